@@ -1,8 +1,8 @@
-//! The command line: what it takes, what it prints, how it exits.
+//! The `gogate` command line: argument parsing, dispatch and exit codes.
 //!
-//! Invariants: a response goes to stdout, everything else to stderr; exit codes are 0 done, 1 refused or failed, 2 wrong
-//! usage, 3 outcome unknown; the environment is what `main` read. Neighbours: one file below for each group of
-//! commands; those that talk to a cluster do so through `gogate_client` alone.
+//! Results go to stdout and diagnostics to stderr. The exit code is 0 on success, 1 on failure, 2 for a usage
+//! error, and 3 if the outcome is unknown. Each group of commands has a submodule. Commands reach a cluster
+//! only through `gogate_client`, and use the environment variables that `main` passes in.
 
 mod backends;
 mod budget;
@@ -37,10 +37,10 @@ use clap::{
 use gogate_client::{self as client, Client};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Where the admin API is unless told otherwise.
+/// The admin API address used if neither `--admin` nor `GOGATE_ADMIN` is set.
 const ADMIN_DEFAULT: &str = "http://127.0.0.1:7070";
 
-/// The variables that the process was started with and that concern it.
+/// The environment variables relevant to gogate, captured at startup.
 pub type Environment = BTreeMap<String, String>;
 
 #[derive(Parser)]
@@ -52,16 +52,17 @@ pub type Environment = BTreeMap<String, String>;
 )]
 struct Cli {
     #[command(flatten)]
-    target: Target,
+    options: GlobalOptions,
     #[command(subcommand)]
     command: Command,
 }
 
-/// Which cluster, and how its responses are shown.
+/// Options shared by all commands: the connection to the cluster and the output format.
 #[derive(Args)]
 #[command(next_help_heading = "Global options")]
-struct Target {
-    /// Admin API of the nodes; if one does not respond, the next is tried [env: GOGATE_ADMIN] [default: http://127.0.0.1:7070]
+struct GlobalOptions {
+    /// Admin API addresses of the nodes; if a node does not respond, the next is tried [env: GOGATE_ADMIN]
+    /// [default: http://127.0.0.1:7070]
     #[arg(long, global = true, value_name = "URL[,URL...]")]
     admin: Option<String>,
     /// Token for the admin API [env: GOGATE_TOKEN]
@@ -70,7 +71,7 @@ struct Target {
     /// CA certificate (PEM) that verifies the nodes, for https:// addresses [env: GOGATE_CA]
     #[arg(long, global = true, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Client certificate (PEM), with --key [env: GOGATE_CERT]
+    /// Client certificate (PEM); requires --key [env: GOGATE_CERT]
     #[arg(long, global = true, value_name = "FILE")]
     cert: Option<PathBuf>,
     /// Private key of the client certificate [env: GOGATE_KEY]
@@ -81,14 +82,14 @@ struct Target {
     output: Format,
 }
 
-/// How a response is shown.
+/// The output format selected by `--output`.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// Tables, for people
+    /// Human-readable tables
     Table,
     /// JSON, as the API returns it
     Json,
-    /// The same as YAML
+    /// The API response converted to YAML
     Yaml,
 }
 
@@ -98,14 +99,14 @@ enum Command {
     Serve(serve::Serve),
     /// Run a temporary cluster on this machine, with sample services behind it
     Dev(dev::Dev),
-    /// Run one node that serves a domain over HTTPS, with a certificate that it orders and renews
+    /// Run a single-node HTTPS reverse proxy for a domain, with automatic certificates
     Proxy(proxy::Proxy),
     /// Validate a node file or a gateway document
     Check {
-        /// The file
+        /// File to validate; `-` reads standard input
         file: PathBuf,
     },
-    /// Make a gateway document of another gateway's configuration
+    /// Convert another gateway's configuration to a gateway document
     Import(import::Import),
     /// Read and change the gateway document
     #[command(subcommand)]
@@ -113,21 +114,21 @@ enum Command {
     /// Register and look up service instances
     #[command(subcommand)]
     Service(service::Service),
-    /// Show the rate limits that the nodes share
+    /// Show the cluster-wide rate limits
     #[command(subcommand)]
     Budget(budget::Budget),
-    /// Show which route and service take a request, and why other routes do not
+    /// Show which route and service would handle a request, and why other routes would not
     Explain(explain::Explain),
-    /// Show every endpoint as every node sees it: health, circuit breaker, last error
+    /// Show the health, circuit breaker state and last error of every endpoint, per node
     Backends {
         /// Only endpoints of this service
         service: Option<String>,
     },
-    /// Show the last requests that failed or were refused, and why
+    /// Show recent failed or rejected requests with their reasons
     Failures(failures::Failures),
     /// Watch the traffic and health of the whole cluster
     Top,
-    /// Show the certificates of the gateway document and their state on each node, and renew them
+    /// List, renew and import TLS certificates
     #[command(subcommand)]
     Certificate(certificate::Certificate),
     /// Show the cluster and manage its nodes
@@ -138,12 +139,12 @@ enum Command {
     Token(token::Token),
     /// Print a manual page: `gogate man config apply | man -l -`
     Man {
-        /// The command [default: gogate itself]
+        /// Command to print the manual page for [default: gogate itself]
         command: Vec<String>,
     },
     /// Print a script for shell completion: `source <(gogate completions bash)`
     Completions {
-        /// The shell
+        /// Shell to generate completions for
         shell: clap_complete::Shell,
     },
     /// Print the version
@@ -151,38 +152,39 @@ enum Command {
     /// Run a small HTTP service that registers itself
     #[command(hide = true)]
     Sample(sample::Sample),
-    /// Exit with 0 if the node is ready, for health checks of containers
+    /// Exit with status 0 if the node is ready; intended for container health checks
     Ready,
 }
 
-/// Why a command did not do what was asked, and so the exit code.
+/// An error from a command. The variant determines the exit code.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// Refused or failed: 1.
+    /// The command failed or was rejected (exit code 1).
     #[error("{0}")]
     Failed(String),
-    /// Wrong usage: 2.
+    /// The arguments are invalid (exit code 2).
     #[error("{0}")]
     Usage(String),
-    /// It may have been done, or may yet be: 3.
+    /// The change may have been applied, or may still be applied later (exit code 3).
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// It is written, but does not run everywhere yet: 3.
+    /// The change is committed, but not yet active on every node (exit code 3).
     #[error("{0}")]
     NotYet(String),
 }
 
-/// Runs the command that `args` name.
+/// Parses `args`, runs the selected command and returns its exit code.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -> ExitCode {
     let cli = match Cli::try_parse_from(args) {
         Ok(cli) => cli,
         Err(mut error) => {
-            let found = elsewhere(&error);
+            let found = suggested_commands(&error);
             if !found.is_empty() {
                 error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(found));
             }
-            // Help and version are no errors, and go to stdout.
+            // clap also reports `--help` and `--version` as errors. It prints them to stdout, with exit code
+            // 0.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
@@ -196,8 +198,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -
     }
 }
 
-/// The commands that may be meant by a word that is none in its place: `config apply` for `gogate apply`.
-fn elsewhere(error: &clap::Error) -> Vec<String> {
+/// Suggests replacements for an unknown subcommand, such as `config apply` for `gogate apply`.
+fn suggested_commands(error: &clap::Error) -> Vec<String> {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return Vec::new();
     };
@@ -215,13 +217,13 @@ fn elsewhere(error: &clap::Error) -> Vec<String> {
     groups.map(|group| format!("{} {word}", group.get_name())).collect()
 }
 
-/// Runs `work` on a runtime that ends with it: a command needs no more than one thread.
+/// Runs `work` to completion on a new single-threaded runtime.
 fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let failed = |error: std::io::Error| CliError::Failed(format!("cannot start: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
     runtime.block_on(async {
-        // Whoever rotates logs sends these to every process that is called gogate. Once they are listened to, they end
-        // nothing.
+        // Log rotation scripts send these signals to every process named gogate. Registering a handler
+        // disables the default action, which would terminate this command.
         for kind in [SignalKind::hangup(), SignalKind::user_defined1()] {
             drop(signal(kind).map_err(failed)?);
         }
@@ -233,9 +235,9 @@ fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, Cli
 
 impl Cli {
     fn run(self, environment: Environment) -> Result<ExitCode, CliError> {
-        let Self { target, command } = self;
-        let client = || target.client(&environment);
-        let output = target.output;
+        let Self { options, command } = self;
+        let client = || options.client(&environment);
+        let output = options.output;
         match command {
             Command::Serve(serve) => serve.run(environment)?,
             Command::Dev(dev) => block_on(dev.run(environment))?,
@@ -262,13 +264,13 @@ impl Cli {
                 clap_complete::generate(shell, &mut Self::command(), "gogate", &mut script);
                 output::print(&String::from_utf8_lossy(&script))?;
             }
-            Command::Man { command } => output::print(&page(&command)?)?,
+            Command::Man { command } => output::print(&man_page(&command)?)?,
             Command::Version => println!("gogate {}", crate::node::BUILD),
             Command::Sample(sample) => block_on(sample.run(client()?))?,
             Command::Ready => {
-                let is_named = target.admin.is_some()
+                let is_named = options.admin.is_some()
                     || environment.get("GOGATE_ADMIN").is_some_and(|admin| !admin.is_empty());
-                let client = if is_named { client()? } else { probe::own_node(&environment)? };
+                let client = if is_named { client()? } else { probe::local_node_client(&environment)? };
                 block_on(probe::ready(&client))?;
             }
         }
@@ -276,8 +278,8 @@ impl Cli {
     }
 }
 
-/// The manual's page of a command, in roff.
-fn page(path: &[String]) -> Result<String, CliError> {
+/// Renders the manual page of a command in roff format.
+fn man_page(path: &[String]) -> Result<String, CliError> {
     let mut gogate = Cli::command();
     gogate.build();
     let mut command = &gogate;
@@ -287,15 +289,15 @@ fn page(path: &[String]) -> Result<String, CliError> {
             .ok_or_else(|| CliError::Usage(format!("`{}` has no command `{name}`", command.get_name())))?;
     }
     let name = ["gogate"].into_iter().chain(path.iter().map(String::as_str)).collect::<Vec<_>>().join("-");
-    let mut page = Vec::new();
-    let rendered = clap_mangen::Man::new(command.clone()).title(name).render(&mut page);
+    let mut man_page = Vec::new();
+    let rendered = clap_mangen::Man::new(command.clone()).title(name).render(&mut man_page);
     rendered.map_err(|error| CliError::Failed(error.to_string()))?;
-    Ok(String::from_utf8_lossy(&page).into_owned())
+    Ok(String::from_utf8_lossy(&man_page).into_owned())
 }
 
-// === impl Target ===
+// === impl GlobalOptions ===
 
-impl Target {
+impl GlobalOptions {
     fn client(&self, environment: &Environment) -> Result<Client, CliError> {
         // An empty variable counts as missing.
         let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
@@ -309,7 +311,7 @@ impl Target {
         let own = match (&cert, &key) {
             (Some(cert), Some(key)) => Some((cert.as_path(), key.as_path())),
             (None, None) => None,
-            _ => return Err(CliError::Usage("--cert and --key go together".into())),
+            _ => return Err(CliError::Usage("--cert and --key must be used together".into())),
         };
         let Some(ca) = file(&self.ca, "GOGATE_CA") else {
             return Ok(Client::new(addresses, token)?);
@@ -334,12 +336,12 @@ impl CliError {
 impl From<client::Error> for CliError {
     fn from(error: client::Error) -> Self {
         match error {
-            client::Error::Address(said) => Self::Usage(said),
+            client::Error::Address(message) => Self::Usage(message),
             client::Error::Refused { kind, detail, .. } if kind == "not-yet" => Self::NotYet(detail),
             client::Error::Refused { detail, .. } => Self::Failed(detail),
-            client::Error::Unknown(said) => Self::Unknown(said),
-            client::Error::Unreachable(said) => Self::Failed(format!(
-                "{said}\nstart one with `gogate dev` or `gogate serve`, or name the nodes with --admin or GOGATE_ADMIN"
+            client::Error::Unknown(message) => Self::Unknown(message),
+            client::Error::Unreachable(message) => Self::Failed(format!(
+                "{message}\nstart one with `gogate dev` or `gogate serve`, or name the nodes with --admin or GOGATE_ADMIN"
             )),
             client::Error::InvalidResponse(_) => Self::Failed(error.to_string()),
         }
@@ -351,13 +353,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn the_clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn a_command_without_its_group_is_found() {
-        let found = |line: &str| elsewhere(&Cli::try_parse_from(line.split(' ')).err().unwrap());
+    fn an_unknown_subcommand_suggests_the_full_command() {
+        let found = |line: &str| suggested_commands(&Cli::try_parse_from(line.split(' ')).err().unwrap());
         assert_eq!(found("gogate apply f"), ["config apply"]);
         assert_eq!(found("gogate status"), ["config status", "cluster status"]);
         assert_eq!(found("gogate config check f"), ["check"]);
@@ -366,10 +368,11 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_a_page_of_the_manual() {
-        let page = |path: &[&str]| page(&path.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
-        assert!(page(&[]).unwrap().contains("config"));
-        assert!(page(&["config", "apply"]).unwrap().contains("if\\-version"));
-        assert!(matches!(page(&["config", "nothing"]), Err(CliError::Usage(_))));
+    fn man_renders_known_commands_and_rejects_unknown_commands() {
+        let man_page =
+            |path: &[&str]| man_page(&path.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
+        assert!(man_page(&[]).unwrap().contains("config"));
+        assert!(man_page(&["config", "apply"]).unwrap().contains("if\\-version"));
+        assert!(matches!(man_page(&["config", "nothing"]), Err(CliError::Usage(_))));
     }
 }

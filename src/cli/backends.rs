@@ -1,4 +1,4 @@
-//! `gogate backends`: every endpoint as every node sees it.
+//! `gogate backends`: shows the health of every endpoint as observed by each node.
 
 use gogate_api::{Backends, StateGroup};
 
@@ -9,7 +9,7 @@ use super::{
     output::{Table, or_dash, printable, show},
 };
 
-/// Shows the endpoints of `service`, or all.
+/// Prints the endpoints of `service`, or of all services if it is `None`.
 pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) -> Result<(), CliError> {
     let path = match service {
         Some(service) => format!("/v1/backends?service={}", encode(service)),
@@ -31,14 +31,14 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
     }
     if !backends.missing.is_empty() {
         eprintln!(
-            "no response from {}: how they see the endpoints is not shown",
+            "no response from {}: their endpoint states are not shown",
             printable(&backends.missing.join(", "))
         );
     }
     Ok(())
 }
 
-/// One line for each endpoint, or for each group of nodes that see it alike; sick ones first.
+/// Builds one row per endpoint and group of nodes that agree on its state. Failing endpoints come first.
 fn table(backends: &Backends) -> Table {
     let mut table =
         Table::new(&["SERVICE", "ENDPOINT", "NODES", "HEALTH", "BREAKER", "SINCE", "LAST ERROR", "AT"]);

@@ -1,4 +1,4 @@
-//! `gogate budget`: the cluster-wide budgets, and what each node has and spends of them.
+//! `gogate budget`: shows the cluster-wide budgets with each node's lease and usage.
 
 use clap::Subcommand;
 use gogate_api as api;
@@ -16,7 +16,7 @@ pub(super) enum Budget {
     List,
     /// Show one budget, node by node
     Get {
-        /// Its name in the document; NAME@ROUTE if each route has its own
+        /// Budget name in the gateway document; NAME@ROUTE for a per-route budget
         name: String,
     },
 }
@@ -43,15 +43,15 @@ fn list(budgets: &[api::Budget]) -> Table {
     let mut table = Table::new(&["BUDGET", "RATE", "BURST", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
     for budget in budgets {
         let nodes = || budget.nodes.iter();
-        let cut_off = nodes().filter(|node| node.floor_ms.is_some() || does_not_respond(node));
+        let partitioned = nodes().filter(|node| node.floor_ms.is_some() || is_unreachable(node));
         table.row([
             budget.name.clone(),
             rate(budget),
             budget.burst.to_string(),
-            amount(budget, nodes().filter_map(|node| node.demand).sum()),
+            format_amount(budget, nodes().filter_map(|node| node.demand).sum()),
             nodes().filter_map(|node| node.admitted).sum::<u64>().to_string(),
             refused(budget, nodes().filter_map(|node| node.refused).sum::<u64>().to_string()),
-            text_or_dash(&cut_off.map(|node| node.node.as_str()).collect::<Vec<_>>().join(",")),
+            text_or_dash(&partitioned.map(|node| node.node.as_str()).collect::<Vec<_>>().join(",")),
         ]);
     }
     table
@@ -60,10 +60,10 @@ fn list(budgets: &[api::Budget]) -> Table {
 fn nodes(budget: &api::Budget) -> Table {
     let mut table = Table::new(&["NODE", "LEASE", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
     for node in &budget.nodes {
-        let number = |rate: Option<f64>| or_dash(&rate.map(|rate| amount(budget, rate)));
+        let number = |rate: Option<f64>| or_dash(&rate.map(|rate| format_amount(budget, rate)));
         let since = match node.floor_ms {
             Some(ms) => format!("{} s", ms / 1000),
-            None if does_not_respond(node) => "no response".into(),
+            None if is_unreachable(node) => "no response".into(),
             None => "-".into(),
         };
         table.row([
@@ -78,12 +78,12 @@ fn nodes(budget: &api::Budget) -> Table {
     table
 }
 
-/// A node that the others do not reach has no lease from them.
-fn does_not_respond(node: &api::BudgetShare) -> bool {
+/// Returns whether the node is unreachable, which the API reports as a missing lease.
+fn is_unreachable(node: &api::BudgetShare) -> bool {
     node.lease.is_none()
 }
 
-/// With `enforce: false`, nothing is refused.
+/// Formats the count of rejected requests. With `enforce: false`, requests over the limit are only counted.
 fn refused(budget: &api::Budget, count: String) -> String {
     if budget.enforce { count } else { format!("0 ({count} tolerated)") }
 }
@@ -99,7 +99,7 @@ fn rate(budget: &api::Budget) -> String {
     }
 }
 
-fn amount(budget: &api::Budget, rate: f64) -> String {
+fn format_amount(budget: &api::Budget, rate: f64) -> String {
     match budget.in_flight.is_some() {
         true => format!("{rate:.0}"),
         false if rate < 10.0 => format!("{rate:.1}/s"),

@@ -14,26 +14,26 @@ use super::{
     output::{Table, or_dash, print, show, text_or_dash},
 };
 
-/// Longer than a node waits for a renewal.
+/// Client timeout for a renewal. It exceeds the node's own timeout, so that the node's error is received.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(70);
 
 #[derive(Subcommand)]
 pub(super) enum Certificate {
-    /// List all certificates, and on which nodes there is a problem
+    /// List all certificates and the nodes that report a problem with them
     List,
     /// Show one certificate, node by node
     Get {
-        /// Its name in the document
+        /// Certificate name in the gateway document
         name: String,
     },
-    /// Order a certificate anew, and wait until every node serves it
+    /// Renew a certificate now, and wait until every node serves the new certificate
     Renew {
-        /// Its name in the document
+        /// Certificate name in the gateway document
         name: String,
     },
-    /// Take over the certificates of Traefik, certbot or Caddy, so that none is ordered anew
+    /// Import certificates from Traefik, certbot or Caddy to avoid ordering them again
     Import {
-        /// Traefik's acme.json, certbot's /etc/letsencrypt, or Caddy's data folder
+        /// Traefik's acme.json, certbot's /etc/letsencrypt, or Caddy's data directory
         path: PathBuf,
     },
     /// Print the certificate of the cluster's own CA (`directory: internal`), for clients to trust
@@ -46,7 +46,7 @@ impl Certificate {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List => {
-                let (certificates, value) = all(client).await?;
+                let (certificates, value) = fetch_certificates(client).await?;
                 show(output, &value, || list(&certificates))?;
                 for one in certificates.iter().filter(|_| output == Format::Table) {
                     if let Some(error) = &one.error {
@@ -56,19 +56,19 @@ impl Certificate {
                 Ok(())
             }
             Self::Get { name } => {
-                let (certificates, value) = all(client).await?;
+                let (certificates, value) = fetch_certificates(client).await?;
                 let found = certificates.iter().position(|one| one.name == name);
                 let found = found.ok_or_else(|| {
                     CliError::Failed(format!(
                         "the gateway document has no certificate `{name}`: `gogate certificate list` shows those that it has"
                     ))
                 })?;
-                show_one(output, &value[found])
+                show_certificate(output, &value[found])
             }
             Self::Renew { name } => {
                 eprintln!("waiting for the CA");
                 let call = Call::new(Method::POST, format!("/v1/certificates/{}/renew", encode(&name)));
-                show_one(output, &client.with_timeout(RENEW_TIMEOUT).call(&call).await?.json()?)
+                show_certificate(output, &client.with_timeout(RENEW_TIMEOUT).call(&call).await?.json()?)
             }
             Self::Import { path } => certificate_import::run(client, output, &path).await,
             Self::Root => {
@@ -78,11 +78,11 @@ impl Certificate {
     }
 }
 
-async fn all(client: &Client) -> Result<(Vec<api::Certificate>, Value), CliError> {
+async fn fetch_certificates(client: &Client) -> Result<(Vec<api::Certificate>, Value), CliError> {
     Ok(fetch(client, &Call::get("/v1/certificates")).await?)
 }
 
-fn show_one(output: Format, value: &Value) -> Result<(), CliError> {
+fn show_certificate(output: Format, value: &Value) -> Result<(), CliError> {
     let certificate: api::Certificate = parse(value)?;
     if output == Format::Table && certificate.source == "acme" {
         let facts = [

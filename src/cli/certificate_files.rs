@@ -1,6 +1,7 @@
-//! What `gogate check` finds in the certificates of a document, as far as this machine has their files.
+//! Validates a document's certificates for `gogate check`.
 //!
-//! Neighbours: `config::check` has judged those that stand in the document itself; each node reads its own files.
+//! Each node reads its own copy of a certificate file, so a file that is missing on this machine is only a
+//! warning. `config::check` has already validated the inline certificates.
 
 use crate::config::{
     self, Problem,
@@ -8,14 +9,14 @@ use crate::config::{
     document::{Certificate, Document, HostPattern},
 };
 
-/// What is wrong, and what is to be warned of.
-pub(super) fn look(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
+/// Checks the document's certificates and whether they cover its hosts. Returns `(errors, warnings)`.
+pub(super) fn validate(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
     let at = |path: String, problem: String, suggestion: Option<String>| Problem {
         path,
         ..Problem::general(problem, suggestion)
     };
-    let mut known = std::collections::BTreeMap::new();
+    let mut loaded = std::collections::BTreeMap::new();
     for (name, certificate) in &document.certificates {
         let path = format!("certificates.{name}");
         let texts = match certificate {
@@ -34,7 +35,7 @@ pub(super) fn look(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
                 let is_of_files = matches!(certificate, Certificate::Files { .. });
                 let warning = certified.warning().filter(|_| is_of_files);
                 warnings.extend(warning.map(|warning| at(path, warning, None)));
-                known.insert(name, certified);
+                loaded.insert(name, certified);
             }
             Ok(Err((problem, suggestion))) => {
                 let files = match certificate {
@@ -51,20 +52,20 @@ pub(super) fn look(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
     }
     for (listener, tls) in document.listeners.iter().filter_map(|(name, one)| Some((name, one.tls.as_ref()?)))
     {
-        // One whose files are elsewhere may be for any host.
+        // A certificate that could not be loaded on this machine is assumed to cover every host.
         let is_for = |name: &String, host: &str| match document.certificates.get(name) {
             Some(Certificate::Acme { acme, .. }) => acme.is_for(host),
-            _ => known.get(name).is_none_or(|certified| certified.covers(host)),
+            _ => loaded.get(name).is_none_or(|certified| certified.covers(host)),
         };
-        for (place, route) in document.routes.iter().enumerate() {
+        for (index, route) in document.routes.iter().enumerate() {
             let HostPattern::Exact(host) = &route.matches.host else { continue };
             if route.is_on(listener)
                 && !tls.certificates.iter().chain(tls.hosts()).any(|name| is_for(name, host))
             {
                 let problem = format!(
-                    "no certificate of listener `{listener}` is for `{host}`: its clients are warned"
+                    "no certificate of listener `{listener}` covers `{host}`: clients will see a certificate warning"
                 );
-                warnings.push(at(format!("routes[{place}].match.host"), problem, None));
+                warnings.push(at(format!("routes[{index}].match.host"), problem, None));
             }
         }
     }
@@ -82,7 +83,7 @@ mod tests {
     use crate::config::check::document;
 
     #[test]
-    fn certificates_are_looked_at_where_their_files_are() {
+    fn mismatched_keys_missing_files_expiry_and_uncovered_hosts_are_reported() {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: String| fs::write(folder.path().join(name), text).unwrap();
         for name in ["a", "b", "old"] {
@@ -106,21 +107,21 @@ routes:
   - { name: b, match: { host: b.example }, service: s }
 ";
         let document = document(&text.replace("DIR", &folder.path().display().to_string())).unwrap();
-        let (problems, warnings) = look(&document);
-        let said = |all: &[Problem]| all.iter().map(Problem::message).collect::<Vec<_>>();
-        let problems = said(&problems);
+        let (problems, warnings) = validate(&document);
+        let messages = |all: &[Problem]| all.iter().map(Problem::message).collect::<Vec<_>>();
+        let problems = messages(&problems);
         assert!(problems.len() == 1 && problems[0].starts_with("certificates.mixed: /"), "{problems:?}");
         assert!(
             problems[0].ends_with("b.key: the private key does not belong to the certificate"),
             "{problems:?}"
         );
-        let warnings = said(&warnings);
+        let warnings = messages(&warnings);
         assert!(warnings[0].starts_with("certificates.away: not checked: "), "{warnings:?}");
         assert_eq!(
             warnings[1..],
             [
                 "certificates.old: the certificate expires in 4 days: renew it",
-                "routes[1].match.host: no certificate of listener `web` is for `b.example`: its clients are warned"
+                "routes[1].match.host: no certificate of listener `web` covers `b.example`: clients will see a certificate warning"
             ]
         );
     }

@@ -1,4 +1,5 @@
-//! `gogate certificate import PATH`: hands the cluster the certificates that Traefik, certbot or Caddy have ordered.
+//! `gogate certificate import PATH`: uploads certificates obtained by Traefik, certbot or Caddy to the
+//! cluster.
 
 use std::{
     fs,
@@ -18,32 +19,35 @@ use super::{
 };
 use crate::config::{self, certificates::Certified, pem};
 
-/// Levels of folders below the one that is named: Caddy's are `certificates/CA/HOST`.
+/// Maximum directory depth to search. Caddy needs three levels (`certificates/CA/HOST`).
 const DEPTH_MAX: usize = 3;
 
-/// In the names of the CAs of Let's Encrypt's staging environment, which no client trusts.
+/// Marker in the CA names of Let's Encrypt's staging environment, which clients do not trust.
 const STAGING: &[u8] = b"(STAGING)";
 
-struct Found {
-    /// For messages.
-    place: String,
-    /// A certificate and its key, both in PEM, or why they are not there.
+struct ImportCandidate {
+    /// The certificate's source file, for error messages.
+    location: String,
+    /// The PEM certificate chain and key, or an error if either is missing.
     pair: Result<(String, String), String>,
 }
 
 pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<(), CliError> {
     let found = if path.is_dir() {
-        // Names of folders count, and `.` has none.
-        in_folder(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), DEPTH_MAX)
+        // Make the path absolute, because Caddy's file names derive from the directory name and `.` has no
+        // name.
+        scan_directory(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), DEPTH_MAX)
     } else {
-        read(path).and_then(|text| of_traefik(path, &text))
+        read(path).and_then(|text| parse_traefik_store(path, &text))
     };
     let mut imported = Vec::new();
-    for Found { place, pair } in found.map_err(CliError::Failed)? {
-        match pair.and_then(|(chain, key)| call(&chain, &key)) {
-            Err(problem) => eprintln!("{place}: left out: {problem}"),
+    for ImportCandidate { location, pair } in found.map_err(CliError::Failed)? {
+        match pair.and_then(|(chain, key)| upload_call(&chain, &key)) {
+            Err(problem) => eprintln!("{location}: left out: {problem}"),
             Ok(call) => match client.call(&call).await {
-                Err(Error::Refused { status: 422, detail, .. }) => eprintln!("{place}: left out: {detail}"),
+                Err(Error::Refused { status: 422, detail, .. }) => {
+                    eprintln!("{location}: left out: {detail}")
+                }
                 reply => imported.push(reply?.json()?),
             },
         }
@@ -65,22 +69,25 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
     })
 }
 
-/// The call that hands a certificate over, or why it is of no use.
-fn call(chain: &str, key: &str) -> Result<Call, String> {
+/// Builds the API call that uploads a certificate. Rejects invalid, expired and staging certificates.
+fn upload_call(chain: &str, key: &str) -> Result<Call, String> {
     let certified = Certified::new(chain, key).map_err(|(problem, _)| problem)?;
     let all = pem::certificates(chain).unwrap_or_default();
     if certified.seconds_left() <= 0 {
         return Err("it has expired".to_owned());
     } else if all.iter().any(|one| memchr::memmem::find(one, STAGING).is_some()) {
-        return Err("it is of Let's Encrypt's staging environment, which clients do not trust".to_owned());
+        return Err(
+            "it was issued by Let's Encrypt's staging environment, which clients do not trust".to_owned()
+        );
     }
     let body = api::CertificateWithKey { cert: chain.into(), key: key.into() };
     Ok(Call::new(Method::POST, "/v1/certificates").json(&json!(body)).repeatable())
 }
 
-/// Traefik 1 has one list; later versions have one for each resolver, and other capitals.
-fn of_traefik(path: &Path, text: &str) -> Result<Vec<Found>, String> {
-    // Traefik is given an empty file to begin with.
+/// Parses Traefik's `acme.json`. Traefik 1 stores a single certificate list. Later versions store a list per
+/// resolver and capitalize the keys differently.
+fn parse_traefik_store(path: &Path, text: &str) -> Result<Vec<ImportCandidate>, String> {
+    // A new Traefik installation starts with an empty `acme.json`.
     let root: Value = serde_json::from_str(if text.trim().is_empty() { "{}" } else { text })
         .map_err(|error| format!("{}: not an acme.json of Traefik: {error}", path.display()))?;
     let stores = root.as_object().into_iter().flatten().map(|(_, store)| store).chain([&root]);
@@ -93,32 +100,37 @@ fn of_traefik(path: &Path, text: &str) -> Result<Vec<Found>, String> {
         let domain = one["domain"]["main"].as_str().or(one["Domain"]["Main"].as_str());
         let name = domain
             .map_or_else(|| format!("certificate {number}"), |domain| domain.escape_debug().to_string());
-        let place = format!("{}, {name}", path.display());
-        Found { place, pair: Ok((decoded(["certificate", "Certificate"]), decoded(["key", "Key"]))) }
+        let location = format!("{}, {name}", path.display());
+        ImportCandidate {
+            location,
+            pair: Ok((decoded(["certificate", "Certificate"]), decoded(["key", "Key"]))),
+        }
     };
     Ok(all.zip(1..).map(found).collect())
 }
 
-/// certbot has `fullchain.pem` and `privkey.pem` in a folder for each certificate, Caddy `FOLDER.crt` and `FOLDER.key`.
-fn in_folder(folder: &Path, depth: usize) -> Result<Vec<Found>, String> {
+/// Searches a directory tree for certificates, one per directory. certbot names the files `fullchain.pem` and
+/// `privkey.pem`, and Caddy names them `DIRECTORY.crt` and `DIRECTORY.key`.
+fn scan_directory(folder: &Path, depth: usize) -> Result<Vec<ImportCandidate>, String> {
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
     let pairs =
         [["fullchain.pem".into(), "privkey.pem".into()], [format!("{name}.crt"), format!("{name}.key")]];
     let pairs = pairs.map(|names| names.map(|name| folder.join(name)));
     if let Some([chain, key]) = pairs.iter().find(|[chain, _]| chain.is_symlink() || chain.is_file()) {
-        // What a removed certificate has left must not keep the others out. One that may not be read is an error.
+        // A missing file only skips this certificate, so that leftovers of a deleted certificate do not abort
+        // the import. An unreadable file is an error.
         let pair = match [chain, key].into_iter().find(|file| matches!(file.try_exists(), Ok(false))) {
             Some(missing) => Err(format!("{} is missing", missing.display())),
             None => Ok((read(chain)?, read(key)?)),
         };
-        return Ok(vec![Found { place: chain.display().to_string(), pair }]);
+        return Ok(vec![ImportCandidate { location: chain.display().to_string(), pair }]);
     }
-    let entries = fs::read_dir(folder).map_err(|error| failed(folder, &error))?;
+    let entries = fs::read_dir(folder).map_err(|error| io_error_message(folder, &error))?;
     let mut folders: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    // Caddy's own CA has issued those below `local`, and clients are to trust the cluster's.
+    // Skip certificates issued by Caddy's internal CA, because clients should trust the cluster's CA instead.
     folders.retain(|path| depth > 0 && path.is_dir() && !path.ends_with("certificates/local"));
     folders.sort();
-    let found = folders.iter().map(|folder| in_folder(folder, depth - 1));
+    let found = folders.iter().map(|folder| scan_directory(folder, depth - 1));
     Ok(found.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
 }
 
@@ -126,7 +138,7 @@ fn read(file: &Path) -> Result<String, String> {
     config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
 }
 
-fn failed(path: &Path, error: &std::io::Error) -> String {
+fn io_error_message(path: &Path, error: &std::io::Error) -> String {
     let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
     format!(
         "{}: {error}{}",

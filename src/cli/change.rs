@@ -1,7 +1,6 @@
-//! What a new gateway document changes, and what it leaves without endpoints: for whoever applies it.
+//! Summarizes the changes made by `gogate config apply`, and warns about services without endpoints.
 //!
-//! Invariant: nothing of a secret is compared or told; what cannot be found out is not worth a failure. Neighbour: `config`
-//! prints it beside the node's response.
+//! Secrets are never compared or printed. The summary is best effort and never makes the command fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +14,7 @@ use crate::config::{
     problem::nearest,
 };
 
-/// The sections whose entries have names, one and several.
+/// The document sections that contain named entries, as `(plural, singular)`.
 const SECTIONS: [(&str, &str); 6] = [
     ("listeners", "listener"),
     ("routes", "route"),
@@ -25,18 +24,18 @@ const SECTIONS: [(&str, &str); 6] = [
     ("certificates", "certificate"),
 ];
 
-/// Names that a line lists.
+/// Maximum number of names printed in one list.
 const NAMES_MAX: usize = 10;
 
-/// A document as names and values.
+/// A gateway document as untyped JSON, with its secrets redacted.
 pub(super) struct Outline(Map<String, Value>);
 
 // === impl Outline ===
 
 impl Outline {
-    /// None: the text is no document.
-    pub(super) fn of(text: &str) -> Option<Self> {
-        // A patch without a change.
+    /// Returns `None` if the text is not a YAML or JSON mapping.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        // Merging an empty patch converts the YAML to JSON.
         let json = config::merge(&config::redact(text), &json!({})).ok()?;
         match serde_json::from_str(&json).ok()? {
             Value::Object(sections) => Some(Self(sections)),
@@ -58,7 +57,8 @@ impl Outline {
         }
     }
 
-    /// `removes 1 listener, 4 routes; adds 1 service`, then the names of what is removed; empty: nothing that has a name.
+    /// Returns a summary such as `removes 1 listener, 4 routes; adds 1 service`, followed by the names of the
+    /// removed entries. The summary is empty if no entry differs.
     pub(super) fn changes_to(&self, new: &Self) -> String {
         let (mut removed, mut added, mut changed, mut names) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -68,14 +68,18 @@ impl Outline {
                 1 => format!("1 {one}"),
                 count => format!("{count} {section}"),
             };
-            let gone: Vec<&str> =
+            let removed_names: Vec<&str> =
                 old.keys().filter(|name| !new.contains_key(*name)).map(String::as_str).collect();
             let more = new.keys().filter(|name| !old.contains_key(*name)).count();
             let others =
                 old.iter().filter(|(name, value)| new.get(*name).is_some_and(|new| new != *value)).count();
-            if !gone.is_empty() {
-                removed.push(count(gone.len()));
-                names.push(format!("{} {}", if gone.len() == 1 { one } else { section }, listed(&gone)));
+            if !removed_names.is_empty() {
+                removed.push(count(removed_names.len()));
+                names.push(format!(
+                    "{} {}",
+                    if removed_names.len() == 1 { one } else { section },
+                    join_names(&removed_names)
+                ));
             }
             added.extend((more > 0).then(|| count(more)));
             changed.extend((others > 0).then(|| count(others)));
@@ -87,17 +91,18 @@ impl Outline {
         changed.extend(others.iter().filter(is_other).map(|key| format!("`{key}`")));
         let parts = [("removes", removed), ("adds", added), ("changes", changed)];
         let parts = parts.iter().filter(|(_, list)| !list.is_empty());
-        let mut told =
+        let mut report =
             parts.map(|(verb, list)| format!("{verb} {}", list.join(", "))).collect::<Vec<_>>().join("; ");
         if !names.is_empty() {
-            told.push_str(&format!("\nremoved: {}", names.join("; ")));
+            report.push_str(&format!("\nremoved: {}", names.join("; ")));
         }
-        told
+        report
     }
 }
 
-/// The services of routes that no request could be sent to, with the cause where instances have another name.
-pub(super) async fn without_endpoints(
+/// Returns a warning for each routed service that has no endpoint. If instances are registered under a
+/// previous or similar service name, the warning mentions that name.
+pub(super) async fn missing_endpoint_warnings(
     client: &Client,
     old: Option<&Outline>,
     document: &Document,
@@ -126,40 +131,40 @@ pub(super) async fn without_endpoints(
         *registered.entry(&instance.name).or_default() += 1;
     }
     let before = old.map(|old| old.entries("services")).unwrap_or_default();
-    let is_homeless = |name: &str| !document.services.contains_key(name);
+    let is_undeclared = |name: &str| !document.services.contains_key(name);
     let lost: Vec<&str> =
-        registered.keys().copied().filter(|name| is_homeless(name) && before.contains_key(*name)).collect();
-    let others = || registered.keys().copied().filter(|name| is_homeless(name));
-    let mut told = Vec::new();
+        registered.keys().copied().filter(|name| is_undeclared(name) && before.contains_key(*name)).collect();
+    let others = || registered.keys().copied().filter(|name| is_undeclared(name));
+    let mut report = Vec::new();
     for (service, routes) in empty.iter().filter(|(service, _)| !registered.contains_key(service.as_str())) {
         let is_new = !before.contains_key(*service);
         let renamed = match lost[..] {
             [name] if is_new => Some(name),
             _ => nearest(service, others()),
         };
-        told.push(match renamed {
+        report.push(match renamed {
             Some(name) => {
-                let count = are(registered[name]);
+                let count = count_with_verb(registered[name]);
                 format!("`{service}` has no instance; {count} registered as `{name}`, which is not in this document")
             }
             None => format!(
                 "`{service}` has no endpoint and no instance yet: {} respond with 503",
-                of_routes(routes)
+                describe_routes(routes)
             ),
         });
     }
-    told
+    report
 }
 
-fn are(count: usize) -> String {
+fn count_with_verb(count: usize) -> String {
     if count == 1 { "1 is".to_owned() } else { format!("{count} are") }
 }
 
-fn of_routes(names: &[&str]) -> String {
-    format!("requests for {} {}", if names.len() == 1 { "route" } else { "routes" }, listed(names))
+fn describe_routes(names: &[&str]) -> String {
+    format!("requests for {} {}", if names.len() == 1 { "route" } else { "routes" }, join_names(names))
 }
 
-fn listed(names: &[&str]) -> String {
+fn join_names(names: &[&str]) -> String {
     let mut list = names.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
     if names.len() > NAMES_MAX {
         list.push_str(&format!(" and {} more", names.len() - NAMES_MAX));
@@ -172,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_document_removes_is_told_first_and_by_name() {
+    fn the_summary_lists_removals_first_and_by_name() {
         let old = "listeners: { web: { address: '127.0.0.1:80' }, inner: { address: '127.0.0.1:81' } }
 services: { shop: {}, blog: {} }
 routes: [{ name: a, service: shop }, { name: b, match: { path: /b }, service: blog }, { name: c, match: { path: /c }, service: blog }]
@@ -180,7 +185,7 @@ limits: { headers: 50 }
 ";
         let new = "{\"listeners\": {\"web\": {\"address\": \"127.0.0.1:80\"}}, \"services\": {\"shop\": {}, \"api\": {}, \"blog\": {}},
 \"routes\": [{\"name\": \"a\", \"service\": \"api\"}]}";
-        let [old, new] = [old, new].map(|text| Outline::of(text).unwrap());
+        let [old, new] = [old, new].map(|text| Outline::parse(text).unwrap());
         assert_eq!(
             old.changes_to(&new),
             "removes 1 listener, 2 routes; adds 1 service; changes 1 route, `limits`\nremoved: listener inner; routes b, c"

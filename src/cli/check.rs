@@ -1,6 +1,6 @@
-//! `gogate check FILE`: every problem of a node file, gateway document or tokens file, or one line that says what it is.
+//! `gogate check FILE`: validates a node file, gateway document or tokens file.
 //!
-//! Neighbours: `config::check` and `config::node_file` find the problems.
+//! Prints every problem found, or a one-line summary if the file is valid.
 
 use std::{
     io::{self, Write},
@@ -14,8 +14,8 @@ use crate::{
     proxy::ways_round,
 };
 
-/// What a valid file is, and what a node would warn of that has it.
-type Valid = (String, Vec<Problem>);
+/// The one-line summary of a valid file, and its warnings.
+type CheckReport = (String, Vec<Problem>);
 
 /// Checks the file and prints to `output`; the exit code is 0 when it is valid and 1 when not.
 ///
@@ -30,7 +30,7 @@ pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
             }
             let count = match warnings.len() {
                 0 => String::new(),
-                count => format!("; {}", counted(count, "warning")),
+                count => format!("; {}", pluralize(count, "warning")),
             };
             writeln!(output, "{name}: {what}{count}")?;
             Ok(ExitCode::SUCCESS)
@@ -39,19 +39,19 @@ pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
             for problem in &problems {
                 writeln!(output, "{}", problem.in_file(&name))?;
             }
-            writeln!(output, "{name}: {}", counted(problems.len(), "problem"))?;
+            writeln!(output, "{name}: {}", pluralize(problems.len(), "problem"))?;
             Ok(ExitCode::FAILURE)
         }
     }
 }
 
-fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
+fn check(file: &Path) -> Result<CheckReport, Vec<Problem>> {
     let text = &config::read_argument(file).map_err(|problem| vec![problem])?;
     match config::kind(text) {
         Kind::Document => {
             let (document, mut warnings) = config::check::document_and_warnings(text)?;
             warnings.extend(ways_round(&document));
-            let (problems, more) = certificate_files::look(&document);
+            let (problems, more) = certificate_files::validate(&document);
             warnings.extend(more);
             warnings.extend(unusable_files(text));
             if problems.is_empty() { Ok((summary(&document), warnings)) } else { Err(problems) }
@@ -62,20 +62,22 @@ fn check(file: &Path) -> Result<Valid, Vec<Problem>> {
         Kind::Tokens => config::tokens::parse(text).map(|tokens| {
             let open = permissions::open_file(file);
             let warning = open.map(|problem| Problem::general(problem, None));
-            let what = format!("a valid tokens file: {}", counted(tokens.len(), "token"));
+            let what = format!("a valid tokens file: {}", pluralize(tokens.len(), "token"));
             (what, warning.into_iter().collect())
         }),
     }
 }
 
-/// Only warnings: documents are also checked on machines that run no node.
+/// Reports referenced files that cannot be read. These are only warnings, because documents are also checked
+/// on machines that run no node.
 fn unusable_files(text: &str) -> impl Iterator<Item = Problem> {
-    // `certificate_files` reads the former; a program may be named without its folder.
-    let is_apart = |key: &FileKey| {
+    // Skip certificate files, which `certificate_files` checks, and DNS commands, which may be found via
+    // `PATH`.
+    let is_skipped = |key: &FileKey| {
         key.path.starts_with("certificates.") && !key.path.contains(".acme.")
             || key.path.ends_with(".dns.command")
     };
-    config::check::files(text).into_iter().filter(move |key| !is_apart(key)).filter_map(|key| {
+    config::check::files(text).into_iter().filter(move |key| !is_skipped(key)).filter_map(|key| {
         let error = named_file::read(&key.file, config::TEXT_BYTES_MAX as u64).err()?;
         let advice =
             (error.kind() == io::ErrorKind::NotFound).then(|| "every node needs its own copy".into());
@@ -86,15 +88,15 @@ fn unusable_files(text: &str) -> impl Iterator<Item = Problem> {
 fn summary(document: &Document) -> String {
     format!(
         "a valid gateway document: {}, {}, {}{}",
-        counted(document.listeners.len(), "listener"),
-        counted(document.services.len(), "service"),
-        counted(document.routes.len(), "route"),
-        inherited(document)
+        pluralize(document.listeners.len(), "listener"),
+        pluralize(document.services.len(), "service"),
+        pluralize(document.routes.len(), "route"),
+        describe_listener_policies(document)
     )
 }
 
-/// The policies of listeners, and the routes that leave them out.
-fn inherited(document: &Document) -> String {
+/// Describes each listener's policies and the routes that opt out of them.
+fn describe_listener_policies(document: &Document) -> String {
     let mut text = String::new();
     for (name, listener) in &document.listeners {
         for policy in &listener.policies {
@@ -108,7 +110,7 @@ fn inherited(document: &Document) -> String {
     text
 }
 
-fn counted(count: usize, what: &str) -> String {
+fn pluralize(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
     use crate::config::check::EXAMPLE;
 
-    /// What is printed for a file of this content, and whether it is valid.
+    /// Runs `gogate check` on a file with this content, and asserts the output and the exit status.
     fn check(content: &[u8], expected: &str, valid: bool) {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("f.yaml");
@@ -136,13 +138,13 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_document_is_summed_up() {
+    fn a_valid_document_is_summarized() {
         let expected = "f.yaml: a valid gateway document: 1 listener, 1 service, 1 route\n";
         check(EXAMPLE.as_bytes(), expected, true);
     }
 
     #[test]
-    fn the_policies_of_a_listener_are_told_with_the_routes_that_leave_them_out() {
+    fn the_summary_lists_listener_policies_and_exempt_routes() {
         check(
             b"listeners: { web: { address: '0.0.0.0:80', policies: [office] } }
 policies: { office: { ip_allow: [10.0.0.0/8] } }
@@ -153,7 +155,7 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
     }
 
     #[test]
-    fn a_node_file_is_told_by_its_keys() {
+    fn a_node_file_is_recognized_by_its_keys() {
         check(b"node: { name: n1 }\n", "f.yaml: a valid node file\n", true);
         check(
             b"node: { nam: n1 }\nlog: { format: xml }\n",
@@ -165,7 +167,7 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
     }
 
     #[test]
-    fn what_a_node_would_warn_of_is_told_before_it_runs() {
+    fn valid_files_are_reported_with_their_warnings() {
         check(
             b"policies:\n  login:\n    jwt: { algorithms: [HS512], secret: hunter2 }\n",
             "f.yaml:3: warning: policies.login.jwt.secret: 7 bytes are fewer than the 64 that HS512 requires (`openssl rand -hex 32` makes one that is long enough)\n\
@@ -180,13 +182,13 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
             true,
         );
         let tokens = b"tokens: [{ name: a, role: read, certificate: a }]\n";
-        let said = "f.yaml: warning: other users can read or write this file: chmod 600 (mode 644)\n\
+        let expected = "f.yaml: warning: other users can read or write this file: chmod 600 (mode 644)\n\
                     f.yaml: a valid tokens file: 1 token; 1 warning\n";
-        check(tokens, said, true);
+        check(tokens, expected, true);
     }
 
     #[test]
-    fn every_file_that_this_machine_lacks_is_named() {
+    fn each_missing_referenced_file_causes_a_warning() {
         check(
             b"policies:
   login: { basic_auth: { users_file: /nowhere/users } }
@@ -201,7 +203,7 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
     }
 
     #[test]
-    fn a_named_file_that_no_node_could_read_is_named_with_the_cause() {
+    fn a_referenced_file_in_utf_16_causes_a_warning() {
         let keys = tempfile::NamedTempFile::new().unwrap();
         fs::write(&keys, b"\xff\xfea\0:\0b\0").unwrap();
         let document =

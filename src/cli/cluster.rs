@@ -1,4 +1,4 @@
-//! `gogate cluster`: its nodes, its leader, and changes of them.
+//! `gogate cluster`: status, membership changes, backups, recovery and upgrades.
 
 use std::{
     fs::File,
@@ -21,53 +21,54 @@ use super::{
 };
 use crate::node::offline;
 
-/// What a change of the members may take, and how long its response is waited for.
-const CHANGE: &str = "30s";
+/// Server-side timeout for a cluster change. The client waits slightly longer, to receive the node's error.
+const CHANGE_SERVER_TIMEOUT: &str = "30s";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// Between two looks at something that goes on.
+/// Polling interval while a new member catches up.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show the nodes: role, state, lag, and what each runs
+    /// Show each node's role, state, replication lag, configuration version and build
     Status,
     /// Add a running node that waits to join; it becomes a voter once it has caught up
     Add {
-        /// Its peer address, such as 10.0.0.4:7170
+        /// Peer address of the new node, such as 10.0.0.4:7170
         address: String,
-        /// Add it as a learner: it replicates and serves, but does not vote
+        /// Add the node as a learner, which replicates and serves traffic but does not vote
         #[arg(long)]
         learner: bool,
     },
     /// Promote a learner to voter
     Promote {
-        /// Its name or id, as `status` shows them; a number is an id
+        /// Node name or numeric id, as shown by `status`
         node: String,
     },
-    /// Remove a node for good, whether it runs or not
+    /// Remove a node permanently, whether or not it is running
     Remove {
-        /// Its name or id, as `status` shows them; a number is an id
+        /// Node name or numeric id, as shown by `status`
         node: String,
     },
-    /// Remove the nodes that a Kubernetes StatefulSet has no replicas for any more
+    /// Remove the nodes that exceed the replica count of a Kubernetes StatefulSet
     ScaleDown {
         /// The name of the StatefulSet: its nodes are NAME-0, NAME-1 and so on
         name: String,
-        /// How many of them stay
+        /// Number of replicas to keep
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         replicas: u64,
     },
     /// Transfer leadership to another node
     TransferLeader {
-        /// Its name or id, as `status` shows them; a number is an id [default: the best candidate]
+        /// Node name or numeric id, as shown by `status` [default: the best candidate]
         node: Option<String>,
     },
     /// Take a snapshot on every node and truncate its log
     Snapshot,
     /// Save all instances and documents to a file
     Backup {
-        /// Replaced atomically after a check; readable by its owner only, because it contains secrets; `-`: the output
+        /// Output file, or `-` for standard output. The file is replaced atomically once the backup is
+        /// verified, and only its owner can read it because it contains secrets
         file: PathBuf,
         /// Save the last known state of one node; works without a quorum
         #[arg(long)]
@@ -75,30 +76,30 @@ pub(super) enum ClusterCommand {
     },
     /// Restore instances and documents from a file into an empty cluster
     Restore {
-        /// A file written by `backup`; `-`: the input
+        /// A file written by `backup`; `-` reads standard input
         file: PathBuf,
-        /// Leave out the certificates that the old cluster obtained, if their key is lost
+        /// Skip the certificates that the old cluster obtained; use this if their encryption key is lost
         #[arg(long)]
         without_secrets: bool,
-        /// Replace what the cluster has
+        /// Overwrite the existing data of a non-empty cluster
         #[arg(long)]
         force: bool,
     },
     /// Recover from the permanent loss of a majority: one stopped node becomes the only member of a new cluster
     Recover {
-        /// The data folder of the stopped node
+        /// Data directory of the stopped node
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
         /// The cluster's name, to confirm; without it, only show what would be done
         #[arg(long, value_name = "NAME")]
         confirm: Option<String>,
     },
-    /// Decide when an upgrade can no longer be taken back
+    /// Hold or finalize the storage format upgrade, which rules out a downgrade
     Upgrade {
         /// Keep the storage format, so that the old release can start again; run it before the last node is upgraded
         #[arg(long, required_unless_present = "finish", conflicts_with = "finish")]
         hold: bool,
-        /// Let the storage format rise: from then on, the old release cannot start
+        /// Allow the storage format to be upgraded; afterwards the old release cannot start
         #[arg(long)]
         finish: bool,
     },
@@ -123,19 +124,20 @@ impl ClusterCommand {
                     }
                 }
                 if cluster.leader.is_none() {
-                    eprintln!("{}", leaderless(&cluster));
+                    eprintln!("{}", no_leader_message(&cluster));
                 }
                 Ok(())
             }
             Self::Add { address, learner } => add(client, output, &address, learner).await,
             Self::Promote { node } => {
-                let id = id_of(client, &node).await?;
-                let path = format!("/v1/cluster/members/{id}/promote?timeout={CHANGE}");
-                let (member, value) = change(client, Call::new(Method::POST, path).repeatable()).await?;
+                let id = resolve_node_id(client, &node).await?;
+                let path = format!("/v1/cluster/members/{id}/promote?timeout={CHANGE_SERVER_TIMEOUT}");
+                let (member, value) =
+                    request_change(client, Call::new(Method::POST, path).repeatable()).await?;
                 show(output, &value, || members(&member))
             }
             Self::Remove { node } => {
-                let id = id_of(client, &node).await?;
+                let id = resolve_node_id(client, &node).await?;
                 remove(client, id).await?;
                 let name = if node.parse::<u64>().is_ok() { format!("node {id}") } else { node };
                 eprintln!("{name} is no longer a member; if it still runs, it can be stopped");
@@ -143,13 +145,13 @@ impl ClusterCommand {
             }
             Self::ScaleDown { name, replicas } => scale_down(client, &name, replicas).await,
             Self::TransferLeader { node } => {
-                let path = format!("/v1/cluster/transfer-leader?timeout={CHANGE}");
+                let path = format!("/v1/cluster/transfer-leader?timeout={CHANGE_SERVER_TIMEOUT}");
                 let to = match node {
-                    Some(node) => Some(id_of(client, &node).await?),
+                    Some(node) => Some(resolve_node_id(client, &node).await?),
                     None => None,
                 };
                 let call = Call::new(Method::POST, path).json(&json!(api::NewLeader { to }));
-                let (api::Leader { leader, .. }, value) = change(client, call).await?;
+                let (api::Leader { leader, .. }, value) = request_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["LEADER"]);
                     table.row([leader.to_string()]);
@@ -158,8 +160,9 @@ impl ClusterCommand {
             }
             Self::Snapshot => {
                 let call =
-                    Call::new(Method::POST, format!("/v1/cluster/snapshot?timeout={CHANGE}")).repeatable();
-                let (api::Snapshots { nodes, .. }, value) = change(client, call).await?;
+                    Call::new(Method::POST, format!("/v1/cluster/snapshot?timeout={CHANGE_SERVER_TIMEOUT}"))
+                        .repeatable();
+                let (api::Snapshots { nodes, .. }, value) = request_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "INDEX"]);
                     for (name, index) in nodes {
@@ -175,8 +178,9 @@ impl ClusterCommand {
             Self::Recover { data_dir, confirm } => recover(&data_dir, confirm.as_deref()),
             Self::Upgrade { hold, finish } => {
                 let method = if hold && !finish { Method::PUT } else { Method::DELETE };
-                let call = Call::new(method, format!("/v1/cluster/hold?timeout={CHANGE}")).repeatable();
-                let (api::FormatHold { nodes, .. }, value) = change(client, call).await?;
+                let call = Call::new(method, format!("/v1/cluster/hold?timeout={CHANGE_SERVER_TIMEOUT}"))
+                    .repeatable();
+                let (api::FormatHold { nodes, .. }, value) = request_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "DONE"]);
                     for (name, done) in nodes {
@@ -190,8 +194,8 @@ impl ClusterCommand {
     }
 }
 
-/// The id of the node that has this id or this name.
-async fn id_of(client: &Client, node: &str) -> Result<u64, CliError> {
+/// Resolves a node name or numeric id to an id.
+async fn resolve_node_id(client: &Client, node: &str) -> Result<u64, CliError> {
     if let Ok(id) = node.parse() {
         return Ok(id);
     }
@@ -199,7 +203,7 @@ async fn id_of(client: &Client, node: &str) -> Result<u64, CliError> {
     let mut ids = nodes.iter().filter(|known| known.name == node).map(|known| known.id);
     let problem = match (ids.next(), ids.next()) {
         (Some(id), None) => return Ok(id),
-        // A dead node, and the one that is about to replace it.
+        // A dead node and its replacement can have the same name.
         (Some(_), Some(_)) => format!("several nodes are named `{node}`: use an id"),
         (None, _) => format!("no node is named `{node}`"),
     };
@@ -207,7 +211,7 @@ async fn id_of(client: &Client, node: &str) -> Result<u64, CliError> {
     Err(CliError::Failed(format!("{problem}; the nodes are {}", known.join(", "))))
 }
 
-async fn change<T: DeserializeOwned>(client: &Client, call: Call) -> Result<(T, Value), CliError> {
+async fn request_change<T: DeserializeOwned>(client: &Client, call: Call) -> Result<(T, Value), CliError> {
     Ok(fetch(&client.with_timeout(CHANGE_TIMEOUT), &call).await?)
 }
 
@@ -228,8 +232,8 @@ fn nodes(cluster: &api::Cluster) -> Table {
     table
 }
 
-/// What it means that there is no leader.
-fn leaderless(cluster: &api::Cluster) -> String {
+/// Explains the effect of having no leader and what the operator can do about it.
+fn no_leader_message(cluster: &api::Cluster) -> String {
     let voters: Vec<_> = cluster.nodes.iter().filter(|node| node.role == "voter").collect();
     let responding = voters.iter().filter(|node| node.state != "unreachable").count();
     let needed = voters.len() / 2 + 1;
@@ -252,10 +256,10 @@ fn members(member: &api::Member) -> Table {
 
 async fn add(client: &Client, output: Format, address: &str, learner: bool) -> Result<(), CliError> {
     let wanted = if learner { "learner" } else { "voter" };
-    let path = format!("/v1/cluster/members?timeout={CHANGE}");
+    let path = format!("/v1/cluster/members?timeout={CHANGE_SERVER_TIMEOUT}");
     let body = json!(api::NewMember { address: address.into(), role: Some(wanted.into()) });
     let call = Call::new(Method::POST, path).json(&body).repeatable();
-    let (mut member, mut value) = change::<api::Member>(client, call).await?;
+    let (mut member, mut value) = request_change::<api::Member>(client, call).await?;
     let mut reported_lag = None;
     while member.role.as_deref() != Some(wanted) {
         let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
@@ -274,12 +278,12 @@ async fn add(client: &Client, output: Format, address: &str, learner: bool) -> R
 }
 
 async fn remove(client: &Client, id: u64) -> Result<(), CliError> {
-    let path = format!("/v1/cluster/members/{id}?timeout={CHANGE}");
+    let path = format!("/v1/cluster/members/{id}?timeout={CHANGE_SERVER_TIMEOUT}");
     client.with_timeout(CHANGE_TIMEOUT).call(&Call::new(Method::DELETE, path)).await?;
     Ok(())
 }
 
-/// The last ones go first, as Kubernetes ends them.
+/// Removes the surplus members, highest ordinal first, in the order in which Kubernetes terminates pods.
 async fn scale_down(client: &Client, name: &str, replicas: u64) -> Result<(), CliError> {
     let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
     let ordinal = |node: &str| node.strip_prefix(name)?.strip_prefix('-')?.parse::<u64>().ok();
@@ -313,32 +317,32 @@ async fn drain(client: &Client) -> Result<(), CliError> {
 const KEY_REQUIRED: &str = "Its certificates are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
     else of `secrets.key` in a node's data folder.";
 
-/// What a restore of a large cluster may take, and the bytes of a backup.
-const LONG: &str = "60s";
-const LONG_TIMEOUT: Duration = Duration::from_secs(65);
+/// Server-side timeout for a restore. The client waits slightly longer, for both backups and restores.
+const RESTORE_SERVER_TIMEOUT: &str = "60s";
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(65);
 
-const LEFT_OUT: &str = "a backup lacks node files, the files that the document names (such as certificates), and which instances are disabled";
+const BACKUP_EXCLUSIONS_NOTICE: &str = "a backup lacks node files, the files that the document names (such as certificates), and which instances are disabled";
 
 async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Result<(), CliError> {
     let call = Call::get(if stale { "/v1/cluster/backup?stale" } else { "/v1/cluster/backup" });
-    let reply = client.with_timeout(LONG_TIMEOUT).call(&call).await?;
+    let reply = client.with_timeout(BACKUP_TIMEOUT).call(&call).await?;
     let unsound = |problem| CliError::Failed(format!("the response is not a valid backup: {problem}"));
-    let about = offline::inspect(&reply.body).map_err(unsound)?;
-    eprintln!("{LEFT_OUT}");
-    if about["secrets"] != 0 {
+    let summary = offline::inspect(&reply.body).map_err(unsound)?;
+    eprintln!("{BACKUP_EXCLUSIONS_NOTICE}");
+    if summary["secrets"] != 0 {
         eprintln!("{KEY_REQUIRED}");
     }
     if file == Path::new("-") {
         eprintln!(
             "{} bytes of cluster {}, index {}",
-            about["bytes"],
-            cell(&about["cluster"]),
-            about["index"]
+            summary["bytes"],
+            cell(&summary["cluster"]),
+            summary["index"]
         );
         return write(&reply.body).map(drop);
     }
     replace(file, &reply.body).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
-    show(output, &about, || contents(&about))
+    show(output, &summary, || backup_table(&summary))
 }
 
 async fn restore(
@@ -355,24 +359,32 @@ async fn restore(
         false => File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
     };
     read.map_err(|error| failed(error.to_string()))?;
-    let about = offline::inspect(&bytes).map_err(failed)?;
-    eprintln!("{} bytes of cluster {}, index {}", about["bytes"], cell(&about["cluster"]), about["index"]);
+    let summary = offline::inspect(&bytes).map_err(failed)?;
+    eprintln!(
+        "{} bytes of cluster {}, index {}",
+        summary["bytes"],
+        cell(&summary["cluster"]),
+        summary["index"]
+    );
     let force = if force { "&force" } else { "" };
     let without = if without_secrets { "&without_secrets" } else { "" };
-    let mut call = Call::new(Method::POST, format!("/v1/cluster/restore?timeout={LONG}{force}{without}"));
+    let mut call = Call::new(
+        Method::POST,
+        format!("/v1/cluster/restore?timeout={RESTORE_SERVER_TIMEOUT}{force}{without}"),
+    );
     call.body = bytes.into();
     call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
-    let (api::Restored { nodes, .. }, value) = fetch(&client.with_timeout(LONG_TIMEOUT), &call).await?;
-    eprintln!("{LEFT_OUT}");
+    let (api::Restored { nodes, .. }, value) = fetch(&client.with_timeout(BACKUP_TIMEOUT), &call).await?;
+    eprintln!("{BACKUP_EXCLUSIONS_NOTICE}");
     for (node, state) in nodes {
         eprintln!("{node}: {state}");
     }
-    show(output, &value, || contents(&value))
+    show(output, &value, || backup_table(&value))
 }
 
-fn contents(about: &Value) -> Table {
+fn backup_table(summary: &Value) -> Table {
     let mut table = Table::new(&["INDEX", "INSTANCES", "VERSION", "VERSIONS", "BYTES"]);
-    table.row(["index", "instances", "version", "versions", "bytes"].map(|key| cell(&about[key])));
+    table.row(["index", "instances", "version", "versions", "bytes"].map(|key| cell(&summary[key])));
     table
 }
 

@@ -22,10 +22,10 @@ use crate::{
     proxy::ways_round,
 };
 
-/// How often a change is tried that others come before each time.
+/// Maximum number of attempts for a change that keeps conflicting with concurrent changes.
 const TRIES_MAX: u32 = 20;
 
-/// From this size on, the nodes get 30 s for a document, and their response is awaited a little longer.
+/// Documents above this size get a server-side timeout of 30 s and a slightly longer client timeout.
 const LARGE_BYTES: usize = 256 << 10;
 const LARGE_TIMEOUT: Duration = Duration::from_secs(35);
 
@@ -33,16 +33,16 @@ const LARGE_TIMEOUT: Duration = Duration::from_secs(35);
 pub(super) enum Config {
     /// Print the document
     Get {
-        /// Another version than the current one
+        /// Version to print [default: the current version]
         #[arg(long, value_name = "N")]
         version: Option<u64>,
-        /// Only this part
+        /// Print only this part of the document
         #[arg(long, value_name = "NAME", value_parser = part_name)]
         part: Option<String>,
         /// Include secrets; requires the role admin
         #[arg(long)]
         secrets: bool,
-        /// Read the node's last known state, without asking the leader
+        /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
         stale: bool,
     },
@@ -50,13 +50,14 @@ pub(super) enum Config {
     Apply {
         /// YAML or JSON; `-` reads the standard input
         file: PathBuf,
-        /// Ask every node whether it can run it, and change nothing
+        /// Validate the document on every node without applying it
         #[arg(long)]
         dry_run: bool,
-        /// Only if this version is the current one
+        /// Apply only if the current version is N
         #[arg(long, value_name = "N")]
         if_version: Option<u64>,
-        /// Replace only this part [default: the part `default`; the whole, if entries of the file name parts]
+        /// Replace only this part [default: the part `default`, or the whole document if entries in the file
+        /// specify parts]
         #[arg(long, value_name = "NAME", value_parser = part_name)]
         part: Option<String>,
     },
@@ -64,33 +65,33 @@ pub(super) enum Config {
     Parts,
     /// Remove a part of the document, with all its entries
     Remove {
-        /// The part
+        /// Name of the part to remove
         #[arg(long, value_name = "NAME", value_parser = part_name)]
         part: String,
     },
     /// Show what changed between two versions
     Diff {
-        /// The old one: a version, or a file [default: the one before B]
+        /// Old version number or file [default: the version before B]
         a: Option<String>,
-        /// The new one: a version, or a file [default: the current one]
+        /// New version number or file [default: the current version]
         b: Option<String>,
-        /// Only this part [default: with a file, what `apply` would replace]
+        /// Compare only this part [default: for a file, the part that `apply` would replace]
         #[arg(long, value_name = "NAME", value_parser = part_name)]
         part: Option<String>,
-        /// Read the node's last known state, without asking the leader
+        /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
         stale: bool,
     },
     /// Edit the current version in $VISUAL or $EDITOR, and apply it unless another version was applied meanwhile
     Edit,
-    /// Print a JSON Schema of the document, for editors; no node is asked
+    /// Print the document's JSON Schema, for editors; works offline
     Schema,
     /// List the stored versions
     Log {
-        /// Only those in which this part changed
+        /// List only the versions that changed this part
         #[arg(long, value_name = "NAME", value_parser = part_name)]
         part: Option<String>,
-        /// Read the node's last known state, without asking the leader
+        /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
         stale: bool,
     },
@@ -98,20 +99,21 @@ pub(super) enum Config {
     Status,
     /// Apply the content of an old version as a new version
     Rollback {
-        /// The old one; without it, the stored versions are listed
+        /// Version to roll back to; if omitted, the stored versions are listed
         version: Option<u64>,
-        /// Only this part; the others stay as they are
+        /// Roll back only this part of the document
         #[arg(long, value_name = "NAME", value_parser = part_name)]
         part: Option<String>,
     },
 }
 
-/// What a file replaces.
+/// The portion of the document that an applied file replaces.
 #[derive(Clone, Copy)]
 enum Scope<'a> {
     Whole,
     Part(&'a str),
-    /// The whole if its entries name parts, as those of `gogate config get` do; else the default part.
+    /// The whole document if the file's entries specify parts (as in the output of `gogate config get`),
+    /// otherwise the default part.
     ByFile,
 }
 
@@ -131,7 +133,7 @@ impl Config {
                 if output != Format::Json {
                     return print(&text);
                 }
-                // A patch without a change.
+                // Merging an empty patch converts the YAML to JSON.
                 let json = config::merge(&text, &json!({}));
                 print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
             }
@@ -150,9 +152,10 @@ impl Config {
                     table
                 })
             }
-            Self::Remove { part } => {
-                applied(output, &propose(client, &Call::new(Method::DELETE, path(Some(&part))), None).await?)
-            }
+            Self::Remove { part } => print_apply_result(
+                output,
+                &propose(client, &Call::new(Method::DELETE, path(Some(&part))), None).await?,
+            ),
             Self::Diff { a, b, part, stale } => diff(client, a, b, part.as_deref(), stale).await,
             Self::Edit => edit(client, output, environment).await,
             Self::Schema => print(&format!("{:#}\n", config::check::schema())),
@@ -172,18 +175,18 @@ impl Config {
             }
             Self::Rollback { version: None, part } => {
                 log(client, output, part.as_deref(), false).await?;
-                Err(CliError::Usage("say which version: gogate config rollback N".into()))
+                Err(CliError::Usage("specify a version: gogate config rollback N".into()))
             }
             Self::Rollback { version: Some(version), part } => {
                 let body = json!(api::Rollback { version, part });
                 let call = Call::new(Method::POST, "/v1/config/rollback").json(&body);
-                applied(output, &propose(client, &call, None).await?)
+                print_apply_result(output, &propose(client, &call, None).await?)
             }
         }
     }
 }
 
-/// A second table of `config status`; other formats have it in the first.
+/// Prints container problems as a second table of `config status`. JSON and YAML output already include them.
 fn show_containers(output: Format, notices: Vec<api::ContainerNotice>) -> Result<(), CliError> {
     if output != Format::Table || notices.is_empty() {
         return Ok(());
@@ -216,7 +219,7 @@ fn part_name(name: &str) -> Result<String, &'static str> {
     config::check_name(name).map(|()| name.to_owned())
 }
 
-/// Of a part, or of the whole.
+/// Returns the API path of a part, or of the whole document if `part` is `None`.
 fn path(part: Option<&str>) -> String {
     part.map_or_else(|| "/v1/config".to_owned(), |part| format!("/v1/config/parts/{part}"))
 }
@@ -242,9 +245,9 @@ async fn apply(
         Scope::ByFile if !has_named_parts(&content) => Some(DEFAULT_PART),
         Scope::ByFile | Scope::Whole => None,
     };
-    // Before the first version, everything is new.
+    // The request fails if no document exists yet. The change summary is then omitted.
     let before = match client.call(&get(part, None, false, true)).await {
-        Ok(reply) => Outline::of(&String::from_utf8_lossy(&reply.body)),
+        Ok(reply) => Outline::parse(&String::from_utf8_lossy(&reply.body)),
         Err(_) => None,
     };
     let name = file.display().to_string();
@@ -253,19 +256,19 @@ async fn apply(
         for warning in warnings {
             eprintln!("{}: warning: {}", warning.place_in(&name), warning.message());
         }
-        for warning in change::without_endpoints(client, before.as_ref(), &document).await {
+        for warning in change::missing_endpoint_warnings(client, before.as_ref(), &document).await {
             eprintln!("{name}: warning: {}", printable(&warning));
         }
     }
-    let changes = before.zip(Outline::of(&content)).map(|(old, new)| old.changes_to(&new));
+    let changes = before.zip(Outline::parse(&content)).map(|(old, new)| old.changes_to(&new));
     let value = match put(client, part, &content, dry_run, if_version).await {
-        // A node of a release without parts, whose document has none.
+        // Older releases have no API for parts, so replace the whole document instead.
         Err(client::Error::Refused { status: 404, .. }) if part == Some(DEFAULT_PART) => {
             put(client, None, &content, dry_run, if_version).await
         }
         value => value,
     }?;
-    applied(output, &value)?;
+    print_apply_result(output, &value)?;
     if !dry_run {
         warn_of_certificates(client).await;
     }
@@ -302,7 +305,7 @@ async fn put(
     client.call(&call).await?.json()
 }
 
-/// What clients of the new version may stumble over: a certificate that has expired, or soon will.
+/// Prints a warning for each certificate problem that a node reports, such as an expired certificate.
 async fn warn_of_certificates(client: &Client) {
     let certificates = fetch::get::<Vec<api::Certificate>>(client, "/v1/certificates").await;
     for certificate in certificates.unwrap_or_default() {
@@ -315,8 +318,10 @@ async fn warn_of_certificates(client: &Client) {
     }
 }
 
-/// Changes the document once, at whichever node responds. One that was paused may get on with the call much later: it is for the
-/// version that was current here, unless `if_version` says which.
+/// Submits a document change so that it is applied at most once.
+///
+/// A paused node might process the request much later. The request is therefore conditional on `if_version`,
+/// or by default on the version that is current when it is sent.
 async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Result<Value, client::Error> {
     let mut tries = 0;
     loop {
@@ -326,20 +331,20 @@ async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Resul
         };
         tries += 1;
         match client.call(&call.clone().once().if_version(version)).await {
-            // Another change came in between: this one is to follow it.
+            // A concurrent change was applied first. Retry on top of the new version.
             Err(client::Error::Refused { status: 412, .. }) if if_version.is_none() && tries < TRIES_MAX => {}
             reply => return reply?.json(),
         }
     }
 }
 
-/// None: there is no document yet.
+/// Returns `None` if no document has been applied yet.
 async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
     let versions: Vec<api::Version> = fetch::get(client, "/v1/config/versions").await?;
     Ok(versions.first().map(|newest| newest.version))
 }
 
-/// Two versions are compared by the node, a file with a version here.
+/// Prints a diff. The node compares two whole versions; files and parts are compared locally.
 async fn diff(
     client: &Client,
     a: Option<String>,
@@ -350,7 +355,7 @@ async fn diff(
     let is_version = |side: &Option<String>| side.as_ref().is_none_or(|text| text.parse::<u64>().is_ok());
     if part.is_some() && a.is_none() {
         return Err(CliError::Usage(
-            "say what to compare: a file, or versions of `gogate config log --part NAME`".into(),
+            "specify what to compare: a file, or versions of `gogate config log --part NAME`".into(),
         ));
     }
     if part.is_none() && is_version(&a) && is_version(&b) {
@@ -360,17 +365,18 @@ async fn diff(
         let reply = client.call(&Call::get(format!("/v1/config/diff?{}", query.join("&")))).await?;
         return print(&String::from_utf8_lossy(&reply.body));
     }
-    // A file alone is what is to follow the current version.
+    // A single file argument is the new side of the diff, and the current version is the old side.
     let (old, new) = if b.is_none() && !is_version(&a) { (None, a) } else { (a, b) };
     let (is_old_version, is_new_version) = (is_version(&old), is_version(&new));
-    let (mut old, mut new) = (side(client, old, stale).await?, side(client, new, stale).await?);
+    let (mut old, mut new) =
+        (load_diff_side(client, old, stale).await?, load_diff_side(client, new, stale).await?);
     let sides = [(is_old_version, &mut old), (is_new_version, &mut new)];
     let names_parts = |of_version: bool| {
         sides.iter().any(|(is_version, side)| *is_version == of_version && has_named_parts(&side.1))
     };
     if part.is_some() || (names_parts(true) && !names_parts(false)) {
         for (is_version, (name, text)) in sides {
-            // Both are written alike: the document has not kept a part's comments.
+            // Normalize both sides, because the stored document does not preserve a part's comments.
             let own =
                 if is_version || has_named_parts(text) { part.unwrap_or(DEFAULT_PART) } else { DEFAULT_PART };
             *text =
@@ -380,8 +386,12 @@ async fn diff(
     print(&config::diff(&old.0, &old.1, &new.0, &new.1))
 }
 
-/// The name and the text of a version, or of a file.
-async fn side(client: &Client, named: Option<String>, stale: bool) -> Result<(String, String), CliError> {
+/// Loads one side of a diff from a stored version or a file. Returns its label and its text.
+async fn load_diff_side(
+    client: &Client,
+    named: Option<String>,
+    stale: bool,
+) -> Result<(String, String), CliError> {
     let version = match &named {
         None => None,
         Some(text) => match text.parse::<u64>() {
@@ -389,13 +399,13 @@ async fn side(client: &Client, named: Option<String>, stale: bool) -> Result<(St
             Err(_) => {
                 let read = config::read_argument(text.as_ref());
                 let read = read.map_err(|problem| CliError::Failed(problem.in_file(text)))?;
-                // As the node shows its versions: else every secret would differ.
+                // Redact the file as the node redacts stored versions, otherwise every secret would differ.
                 return Ok((text.clone(), config::redact(&read).into_owned()));
             }
         },
     };
     let reply = match client.call(&get(None, version, false, stale)).await {
-        // Before the first version everything is new.
+        // No document exists yet, so compare with an empty file.
         Err(client::Error::Refused { status: 404, .. }) if version.is_none() => {
             return Ok(("/dev/null".into(), String::new()));
         }
@@ -405,13 +415,15 @@ async fn side(client: &Client, named: Option<String>, stale: bool) -> Result<(St
     Ok((name, String::from_utf8_lossy(&reply.body).into_owned()))
 }
 
-/// The document goes through a file of its own; what cannot be applied stays there.
+/// Opens the document in an editor and applies the result. If applying fails, the temporary file is kept so
+/// that the edits are not lost.
 async fn edit(client: &Client, output: Format, environment: &Environment) -> Result<(), CliError> {
     let failed = |what: &str, error: std::io::Error| CliError::Failed(format!("{what}: {error}"));
     let version = current_version(client).await?;
     let version =
         version.ok_or_else(|| CliError::Failed("there is no gateway document yet: apply one".into()))?;
-    // Who may not see secrets edits the rest: a mark that stays where it is keeps what it stands for.
+    // A user who may not read secrets edits the redacted document. A redaction placeholder that is left in
+    // place keeps the stored secret.
     let reply = match client.call(&get(None, Some(version), true, false)).await {
         Ok(reply) => reply,
         Err(_) => client.call(&get(None, Some(version), false, false)).await?,
@@ -427,7 +439,7 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
         .find_map(|name| environment.get(name).filter(|editor| !editor.is_empty()));
     let editor = editor.map_or("vi", String::as_str);
     let path = file.path().to_owned();
-    // By a shell, as other programs do it: `EDITOR="code --wait"`.
+    // Run the editor through a shell, so that it can have arguments, as in `EDITOR="code --wait"`.
     let status = Command::new("sh")
         .args(["-c", &format!("{editor} \"$1\""), "sh"])
         .arg(&path)
@@ -450,12 +462,12 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     result
 }
 
-fn applied(output: Format, value: &Value) -> Result<(), CliError> {
+fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }
     let api::Applied { version, dry_run, changed, nodes, .. } = parse(value)?;
-    let mut said = match (dry_run, changed) {
+    let mut report = match (dry_run, changed) {
         (true, true) if version == 0 => "valid; it would be the first version; nothing was changed\n".into(),
         (true, true) => format!("valid; it would replace version {version}; nothing was changed\n"),
         (true, false) => format!("valid; identical to version {version}, which runs\n"),
@@ -463,7 +475,7 @@ fn applied(output: Format, value: &Value) -> Result<(), CliError> {
         (false, false) => format!("no change: identical to version {version}, which runs\n"),
     };
     for (node, running) in nodes {
-        said.push_str(&format!("  {node}: {running}\n"));
+        report.push_str(&format!("  {node}: {running}\n"));
     }
-    print(&said)
+    print(&report)
 }

@@ -1,8 +1,8 @@
 //! `gogate dev`: a temporary cluster on this machine, with sample services behind it.
 //!
-//! Job: real processes, each with its own node file and store, wired to each other on loopback. Invariants:
-//! they end with this process, even if it is killed; their data goes with it unless `--dir` was given; a node
-//! that dies is reported and left dead, because losing one is what people come here to try.
+//! Each node is a child process with its own node file and storage, connected over loopback. The children
+//! exit with this process, even if it is killed. A clean exit deletes their data unless `--dir` was given. A
+//! node that dies is reported but not restarted, so that users can try out a node failure.
 
 use std::{
     collections::BTreeSet,
@@ -25,28 +25,28 @@ use super::{
     CliError, Environment,
     client::{Call, Client},
     fetch,
-    stop::Stop,
+    stop::StopSignal,
 };
 use crate::config::{check, node_file};
 
-/// The ports that are taken if they are free; else the next free ones.
-const WEB: u16 = 8081;
-const SECURE: u16 = 8443;
-const ADMIN: u16 = 7071;
-const PEER: u16 = 7171;
-const SAMPLE: u16 = 9101;
-const SAMPLE_MORE: u16 = 9105;
+/// Preferred ports. If a port is in use, the next free port is chosen.
+const WEB_PORT: u16 = 8081;
+const HTTPS_PORT: u16 = 8443;
+const ADMIN_PORT: u16 = 7071;
+const PEER_PORT: u16 = 7171;
+const SAMPLE_PORT: u16 = 9101;
+const EXTRA_SAMPLE_PORT: u16 = 9105;
 
-/// The sample services, by instance.
+/// The service name of each sample instance.
 const SAMPLES: [&str; 3] = ["hello", "hello", "time"];
 
-/// How long the cluster may take to stand.
+/// Maximum time for the cluster to become ready.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Between two looks at whether it stands.
+/// Interval between readiness checks.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How long processes may take to end before they are killed.
+/// Grace period between SIGTERM and SIGKILL.
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
 
 const GATEWAY: &str = "\
@@ -73,7 +73,7 @@ pub(super) struct Dev {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Keep the data in this folder; without it, the data is deleted on exit
+    /// Keep the data in this directory; by default, the data is deleted on exit
     #[arg(long)]
     dir: Option<PathBuf>,
 }
@@ -87,100 +87,103 @@ struct Node {
     peer: SocketAddr,
 }
 
-/// One process that was started.
-struct Running {
+struct ChildProcess {
     name: String,
     pid: i32,
     is_node: bool,
 }
 
-/// All processes that were started.
+/// The running child processes, and a channel that reports their exits.
 struct Processes {
-    running: Vec<Running>,
+    running: Vec<ChildProcess>,
     ended: mpsc::Receiver<(i32, Option<ExitStatus>)>,
     end: mpsc::Sender<(i32, Option<ExitStatus>)>,
 }
 
-/// Ports that are free now, each given once.
+/// Allocates free ports, never returning the same port twice.
 #[derive(Default)]
-struct Ports {
-    given: BTreeSet<u16>,
+struct PortAllocator {
+    allocated: BTreeSet<u16>,
 }
 
 // === impl Dev ===
 
 impl Dev {
     pub(super) async fn run(self, environment: Environment) -> Result<(), CliError> {
-        let mut stop = Stop::listen()?;
+        let mut stop = StopSignal::listen()?;
         let throw_away = self.dir.is_none();
         let dir = match &self.dir {
             Some(dir) => {
                 let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-                made.map(|()| dir.clone()).map_err(|error| in_dir(dir, &error))
+                made.map(|()| dir.clone()).map_err(|error| directory_error(dir, &error))
             }
             None => {
                 let dir = std::env::temp_dir().join(format!("gogate-dev-{:016x}", rand::random::<u64>()));
-                make_private(&dir).map(|()| dir.clone()).map_err(|error| in_dir(&dir, &error))
+                create_private_dir(&dir).map(|()| dir.clone()).map_err(|error| directory_error(&dir, &error))
             }
         }?;
-        let dir = dir.canonicalize().map_err(|error| in_dir(&dir, &error))?;
+        let dir = dir.canonicalize().map_err(|error| directory_error(&dir, &error))?;
         let _lock = lock(&dir)?;
 
         let (end, ended) = mpsc::channel(16);
         let mut processes = Processes { running: Vec::new(), ended, end };
         let result = tokio::select! {
-            result = self.live(&dir, &environment, &mut processes) => result,
-            () = stop.told() => Ok(()),
+            result = self.start_and_monitor(&dir, &environment, &mut processes) => result,
+            () = stop.received() => Ok(()),
         };
         if result.is_ok() {
-            say("\nstopping");
+            print_line("\nstopping");
         }
         processes.stop().await;
         if throw_away && result.is_ok() {
             let _ = std::fs::remove_dir_all(&dir);
         } else {
-            say(&format!("data and logs are in {}", dir.display()));
+            print_line(&format!("data and logs are in {}", dir.display()));
         }
         result
     }
 
-    /// Starts everything, tells how to use it, and reports what dies.
-    async fn live(
+    /// Starts the nodes and sample services, prints the usage guide, and then reports each process that
+    /// exits.
+    async fn start_and_monitor(
         &self,
         dir: &Path,
         environment: &Environment,
         processes: &mut Processes,
     ) -> Result<(), CliError> {
-        let mut ports = Ports::default();
+        let mut ports = PortAllocator::default();
         let nodes = self.nodes(dir, &mut ports)?;
         if let Some(first) = nodes.first() {
-            say(&format!("web console: http://{}/", first.admin));
+            print_line(&format!("web console: http://{}/", first.admin));
         }
-        say(&format!("starting {} nodes; data and logs in {}", nodes.len(), dir.display()));
+        print_line(&format!("starting {} nodes; data and logs in {}", nodes.len(), dir.display()));
         for node in &nodes {
             let file = node.file.display().to_string();
-            // A listener that is added later has one address for all of them.
+            // Share ports, because a listener that the user adds later has the same address on every node.
             let args = ["serve".into(), "--config".into(), file, "--share-ports".into()];
             processes.start(&node.name, &args, dir, environment, true)?;
         }
         let admin: Vec<String> = nodes.iter().map(|node| format!("http://{}", node.admin)).collect();
         let admin = admin.join(",");
-        for (place, name) in SAMPLES.iter().enumerate() {
-            let listen = format!("127.0.0.1:{}", ports.from(SAMPLE)?);
+        for (index, name) in SAMPLES.iter().enumerate() {
+            let listen = format!("127.0.0.1:{}", ports.allocate(SAMPLE_PORT)?);
             let args = ["sample", "--name", name, "--listen", &listen, "--admin", &admin].map(String::from);
-            processes.start(&format!("{name}-{}", place + 1), &args, dir, environment, false)?;
+            processes.start(&format!("{name}-{}", index + 1), &args, dir, environment, false)?;
         }
-        self.wait_until_it_stands(&nodes, processes).await?;
+        self.wait_until_ready(&nodes, processes).await?;
         let secure = secure_port(&admin).await;
-        say(&format!("\n{}", guide(&nodes, processes, &admin, ports.from(SAMPLE_MORE)?, secure)?));
+        print_line(&format!(
+            "\n{}",
+            guide(&nodes, processes, &admin, ports.allocate(EXTRA_SAMPLE_PORT)?, secure)?
+        ));
         loop {
-            let (running, status) = processes.next_end().await;
-            say(&obituary(&running, status, &nodes));
+            let (running, status) = processes.next_exit().await;
+            print_line(&exit_message(&running, status, &nodes));
         }
     }
 
-    /// The nodes of this folder, or new ones.
-    fn nodes(&self, dir: &Path, ports: &mut Ports) -> Result<Vec<Node>, CliError> {
+    /// Loads the node files in `dir`, or creates them if any is missing.
+    fn nodes(&self, dir: &Path, ports: &mut PortAllocator) -> Result<Vec<Node>, CliError> {
         let names: Vec<String> = (1..=self.nodes).map(|number| format!("n{number}")).collect();
         let file = |name: &str| dir.join(name).join("node.yaml");
         if names.iter().all(|name| file(name).exists()) {
@@ -188,26 +191,26 @@ impl Dev {
         }
         let gateway = dir.join("gateway.yaml");
         if !gateway.exists() {
-            std::fs::write(&gateway, GATEWAY.replace("SECURE", &ports.from(SECURE)?.to_string()))
-                .map_err(|error| in_dir(&gateway, &error))?;
+            std::fs::write(&gateway, GATEWAY.replace("SECURE", &ports.allocate(HTTPS_PORT)?.to_string()))
+                .map_err(|error| directory_error(&gateway, &error))?;
         }
         let mut nodes = Vec::new();
         for (name, number) in names.into_iter().zip(0..) {
             let mut address = |first: u16| {
-                ports.from(first + number).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+                ports.allocate(first + number).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
             };
-            let (web, admin, peer) = (address(WEB)?, address(ADMIN)?, address(PEER)?);
+            let (web, admin, peer) = (address(WEB_PORT)?, address(ADMIN_PORT)?, address(PEER_PORT)?);
             nodes.push(Node { file: file(&name), name, web, admin, peer });
         }
         let peers: Vec<String> = nodes.iter().map(|node| node.peer.to_string()).collect();
         for node in &nodes {
-            node.write(&gateway, &peers).map_err(|error| in_dir(&node.file, &error))?;
+            node.write(&gateway, &peers).map_err(|error| directory_error(&node.file, &error))?;
         }
         Ok(nodes)
     }
 
     /// Returns once every node is ready and requests through each of them reach both sample services.
-    async fn wait_until_it_stands(&self, nodes: &[Node], processes: &mut Processes) -> Result<(), CliError> {
+    async fn wait_until_ready(&self, nodes: &[Node], processes: &mut Processes) -> Result<(), CliError> {
         let deadline = Instant::now() + START_DEADLINE;
         for node in nodes {
             for (address, path, what) in [
@@ -217,13 +220,15 @@ impl Dev {
             ] {
                 loop {
                     if let Ok((ended, status)) = processes.ended.try_recv() {
-                        return Err(processes.died_early(ended, status, node));
+                        return Err(processes.early_exit_error(ended, status, node));
                     }
                     let client = Client::new([address.to_string()], None)?;
-                    // A kept folder's document may have other routes by now: then 404 is the right response.
-                    let stands = |status: StatusCode| status.is_success() || status == StatusCode::NOT_FOUND;
-                    if client.send(&Call::get(path)).await.is_ok_and(|reply| stands(reply.status)) {
-                        say(&format!("  {} {what}", node.name));
+                    // Accept 404, because the document in a reused `--dir` may no longer have the sample
+                    // routes.
+                    let is_ready =
+                        |status: StatusCode| status.is_success() || status == StatusCode::NOT_FOUND;
+                    if client.send(&Call::get(path)).await.is_ok_and(|reply| is_ready(reply.status)) {
+                        print_line(&format!("  {} {what}", node.name));
                         break;
                     }
                     if Instant::now() > deadline {
@@ -241,7 +246,8 @@ impl Dev {
     }
 }
 
-/// The port of the listener `secure`, once its certificate is there; none: a kept folder's document has them no more.
+/// Waits for the `local` certificate and returns the port of the `secure` listener. Returns `None` on an
+/// error or timeout, or if the document in a reused directory lacks either entry.
 async fn secure_port(admin: &str) -> Option<u16> {
     let client = Client::new(admin.split(',').map(str::to_owned), None).ok()?;
     let document = client.call(&Call::get("/v1/config")).await.ok()?.body;
@@ -258,39 +264,39 @@ async fn secure_port(admin: &str) -> Option<u16> {
     None
 }
 
-/// Tells a person. Nobody may be listening any more, and that must not end the cluster.
-fn say(text: &str) {
+/// Prints a line and ignores write errors, so that a closed stdout does not stop the cluster.
+fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// Makes a folder for this user alone. What is there already is an error, a link too: others may write where temporary
-/// files lie, and would have this process follow it.
-fn make_private(dir: &Path) -> std::io::Result<()> {
+/// Creates a directory that only this user can access. Fails if the path exists, because another user could
+/// have planted a symlink in the shared temporary directory.
+fn create_private_dir(dir: &Path) -> std::io::Result<()> {
     DirBuilder::new().mode(0o700).create(dir)
 }
 
-/// Holds the folder for this process, to its end: two clusters on the same ports and data would be none.
+/// Locks the directory until the returned file is dropped, so that two clusters cannot share ports and data.
 fn lock(dir: &Path) -> Result<File, CliError> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
-    let file = file.map_err(|error| in_dir(&path, &error))?;
+    let file = file.map_err(|error| directory_error(&path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(CliError::Failed(format!(
             "{}: another `gogate dev` runs there: stop it, or choose another folder with --dir",
             dir.display()
         ))),
-        Err(TryLockError::Error(error)) => Err(in_dir(&path, &error)),
+        Err(TryLockError::Error(error)) => Err(directory_error(&path, &error)),
     }
 }
 
-fn in_dir(path: &Path, error: &std::io::Error) -> CliError {
+fn directory_error(path: &Path, error: &std::io::Error) -> CliError {
     CliError::Failed(format!("{}: {error}; choose another folder with --dir", path.display()))
 }
 
-fn obituary(running: &Running, status: Option<ExitStatus>, nodes: &[Node]) -> String {
+fn exit_message(running: &ChildProcess, status: Option<ExitStatus>, nodes: &[Node]) -> String {
     let how = status.map_or_else(|| "ended".to_owned(), |status| format!("ended ({status})"));
-    let Running { name, pid, .. } = running;
+    let ChildProcess { name, pid, .. } = running;
     match nodes.iter().find(|node| node.name == *name) {
         None => format!("{name} (pid {pid}) {how}"),
         Some(node) => {
@@ -300,12 +306,12 @@ fn obituary(running: &Running, status: Option<ExitStatus>, nodes: &[Node]) -> St
     }
 }
 
-/// This program, as a shell would call it.
+/// Returns the path of this executable, for use in suggested shell commands.
 fn program() -> String {
     std::env::current_exe().map_or_else(|_| "gogate".into(), |path| path.display().to_string())
 }
 
-/// Where everything is, and five things to try.
+/// Builds the startup guide, with the node addresses and five example commands.
 fn guide(
     nodes: &[Node],
     processes: &Processes,
@@ -408,17 +414,17 @@ impl Processes {
             .map_err(failed)?;
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         command.args(args).arg("--die-with").arg(std::process::id().to_string());
-        // The variables are for this command, not for the nodes that it makes up; and a Ctrl-C in the terminal
-        // is for this process alone, which then ends the others in order.
+        // The children must not inherit this command's settings from the environment. They also get their own
+        // process group, so that Ctrl-C reaches only this process, which then stops them in order.
         for variable in environment.keys() {
             command.env_remove(variable);
         }
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
         let mut child = command.spawn().map_err(failed)?;
         let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else {
-            return Err(CliError::Failed(format!("{name} ended at once")));
+            return Err(CliError::Failed(format!("{name} exited immediately")));
         };
-        self.running.push(Running { name: name.to_owned(), pid, is_node });
+        self.running.push(ChildProcess { name: name.to_owned(), pid, is_node });
         let end = self.end.clone();
         tokio::spawn(async move {
             let status = child.wait().await.ok();
@@ -427,8 +433,8 @@ impl Processes {
         Ok(())
     }
 
-    /// The next process that ends.
-    async fn next_end(&mut self) -> (Running, Option<ExitStatus>) {
+    /// Waits for the next child process to exit.
+    async fn next_exit(&mut self) -> (ChildProcess, Option<ExitStatus>) {
         loop {
             // This struct holds a sender itself, so the channel is never closed.
             let Some((pid, status)) = self.ended.recv().await else { std::future::pending().await };
@@ -438,28 +444,29 @@ impl Processes {
         }
     }
 
-    fn forget(&mut self, pid: i32) -> Option<Running> {
-        let place = self.running.iter().position(|running| running.pid == pid)?;
-        Some(self.running.remove(place))
+    fn forget(&mut self, pid: i32) -> Option<ChildProcess> {
+        let index = self.running.iter().position(|running| running.pid == pid)?;
+        Some(self.running.remove(index))
     }
 
-    fn died_early(&mut self, pid: i32, status: Option<ExitStatus>, node: &Node) -> CliError {
+    fn early_exit_error(&mut self, pid: i32, status: Option<ExitStatus>, node: &Node) -> CliError {
         let name = self.forget(pid).map_or_else(|| pid.to_string(), |running| running.name);
         let how = status.map_or_else(String::new, |status| format!(" ({status})"));
         let dir = node.file.parent().and_then(Path::parent).unwrap_or(Path::new("."));
         let log = dir.join(format!("{name}.log"));
-        let said = std::fs::read_to_string(&log).unwrap_or_default();
-        let last = said.lines().last().unwrap_or_default();
+        let log_text = std::fs::read_to_string(&log).unwrap_or_default();
+        let last = log_text.lines().last().unwrap_or_default();
         CliError::Failed(format!("{name} ended{how}: {last}\nits log: {}", log.display()))
     }
 
-    /// Ends the services, which deregister, then the nodes; kills what does not end.
+    /// Stops the sample services first, so that they can deregister, and then the nodes. Kills any process
+    /// that outlasts the grace period.
     async fn stop(&mut self) {
         for nodes in [false, true] {
             self.signal(Signal::TERM, nodes);
             let ended = async {
                 while self.running.iter().any(|running| running.is_node == nodes) {
-                    self.next_end().await;
+                    self.next_exit().await;
                 }
             };
             if tokio::time::timeout(STOP_DEADLINE, ended).await.is_err() {
@@ -477,21 +484,21 @@ impl Processes {
     }
 }
 
-// === impl Ports ===
+// === impl PortAllocator ===
 
-impl Ports {
-    /// The first free port from `first` on.
-    fn from(&mut self, first: u16) -> Result<u16, CliError> {
+impl PortAllocator {
+    /// Returns the lowest free port that is at least `first`.
+    fn allocate(&mut self, first: u16) -> Result<u16, CliError> {
         let free = |port: &u16| {
-            !self.given.contains(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok()
+            !self.allocated.contains(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok()
         };
         let Some(port) = (first..=first.saturating_add(900)).find(free) else {
             return Err(CliError::Failed(format!("no port from {first} on is free")));
         };
-        if port != first && !self.given.contains(&first) {
-            say(&format!("port {first} is taken: {port} is used instead"));
+        if port != first && !self.allocated.contains(&first) {
+            print_line(&format!("port {first} is taken: {port} is used instead"));
         }
-        self.given.insert(port);
+        self.allocated.insert(port);
         Ok(port)
     }
 }
@@ -503,14 +510,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_temporary_folder_that_somebody_planted_is_not_used() {
+    fn creating_the_private_directory_fails_on_an_existing_path_or_symlink() {
         let temporary = tempfile::tempdir().unwrap();
         let (elsewhere, planted) = (temporary.path().join("elsewhere"), temporary.path().join("planted"));
-        make_private(&elsewhere).unwrap();
+        create_private_dir(&elsewhere).unwrap();
         assert_eq!(elsewhere.metadata().unwrap().permissions().mode() & 0o777, 0o700);
         symlink(&elsewhere, &planted).unwrap();
         for taken in [&planted, &elsewhere] {
-            assert_eq!(make_private(taken).unwrap_err().kind(), std::io::ErrorKind::AlreadyExists);
+            assert_eq!(create_private_dir(taken).unwrap_err().kind(), std::io::ErrorKind::AlreadyExists);
         }
     }
 }

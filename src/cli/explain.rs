@@ -1,4 +1,4 @@
-//! `gogate explain`: where a request would go, and why not elsewhere.
+//! `gogate explain`: shows how a request would be routed, and why other routes do not match.
 
 use clap::Args;
 use gogate_api as api;
@@ -13,16 +13,17 @@ use super::{
 #[derive(Args)]
 #[command(override_usage = "gogate explain [OPTIONS] [METHOD] URL")]
 pub(super) struct Explain {
-    /// The URL, after its method if that is not GET: `http://api.example.com/v1`, `POST http://api.example.com/v1`
+    /// Request URL, optionally preceded by a method other than GET: `http://api.example.com/v1`,
+    /// `POST http://api.example.com/v1`
     #[arg(value_name = "REQUEST", num_args = 1..=2, required = true)]
     request: Vec<String>,
     /// A header of the request, as in -H 'X-Beta: 1'; `Host` replaces the URL's host
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE")]
     headers: Vec<String>,
-    /// The listener that it comes to [default: the one at the URL's port]
+    /// Listener that receives the request [default: the listener on the URL's port]
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
-    /// Another version of the gateway document than the one that runs
+    /// Version of the gateway document to use [default: the active version]
     #[arg(long, value_name = "N")]
     version: Option<u64>,
 }
@@ -45,18 +46,18 @@ impl Explain {
         self.version.iter().for_each(|version| add("version", &version.to_string()));
         let path = format!("/v1/explain?{}", query.join("&"));
         let (explained, value) = fetch::<api::Explanation>(client, &Call::get(path)).await?;
-        show(output, &value, || outcome(&explained))?;
+        show(output, &value, || steps_table(&explained))?;
         let rejected = &explained.rejected;
         if output != Format::Table || rejected.is_empty() {
             return Ok(());
         }
         print("\n")?;
-        show(output, &value, || others(rejected))
+        show(output, &value, || rejected_routes_table(rejected))
     }
 }
 
-/// The way of the request, as far as it goes.
-fn outcome(explained: &api::Explanation) -> Table {
+/// Builds a table of the processing steps that the request would reach.
+fn steps_table(explained: &api::Explanation) -> Table {
     let split = explained.split.iter().map(|share| format!("{} {}%", share.service, share.percent));
     let service = explained.service.clone().unwrap_or_else(|| split.collect::<Vec<_>>().join(", "));
     let mut table = Table::new(&["STEP", "RESULT"]);
@@ -77,7 +78,7 @@ fn outcome(explained: &api::Explanation) -> Table {
     table
 }
 
-/// `login.jwt`, or `inside.any_of(office | login)`.
+/// Formats a policy step, such as `login.jwt` or `inside.any_of(office | login)`.
 fn step(api::PolicyStep { policy, kind, members, .. }: &api::PolicyStep) -> String {
     let members = if members.is_empty() { String::new() } else { format!("({})", members.join(" | ")) };
     format!("{policy}.{kind}{members}")
@@ -93,7 +94,7 @@ fn response(response: &api::OwnResponse) -> String {
     text
 }
 
-fn others(rejected: &[api::RejectedRoute]) -> Table {
+fn rejected_routes_table(rejected: &[api::RejectedRoute]) -> Table {
     let mut table = Table::new(&["NOT TAKEN BY", "BECAUSE"]);
     for route in rejected {
         table.row([route.route.clone(), route.because.clone()]);

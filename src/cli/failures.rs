@@ -1,4 +1,4 @@
-//! `gogate failures`: why requests were refused or failed, on any node.
+//! `gogate failures`: lists recent failed or rejected requests from all nodes.
 
 use clap::Args;
 use gogate_api as api;
@@ -10,24 +10,24 @@ use super::{
     output::{Table, or_dash, printable, show, text_or_dash},
 };
 
-/// Which ones to show.
+/// Filters for the list of failed requests.
 #[derive(Debug, Args)]
 pub(super) struct Failures {
-    /// The request with this id: clients find it in `X-Request-ID`
+    /// Show only the request with this id, which clients receive in `X-Request-ID`
     id: Option<String>,
-    /// Only those with this status
+    /// Show only requests with this status code
     #[arg(long)]
     status: Option<u16>,
-    /// Only those that this node saw
+    /// Show only requests handled by this node
     #[arg(long)]
     node: Option<String>,
-    /// Only those of this route
+    /// Show only requests for this route
     #[arg(long)]
     route: Option<String>,
-    /// Only those of this service
+    /// Show only requests for this service
     #[arg(long)]
     service: Option<String>,
-    /// At most so many, the newest first
+    /// Maximum number of requests to show, newest first
     #[arg(long, default_value_t = 50)]
     limit: u16,
 }
@@ -51,11 +51,11 @@ impl Failures {
         let (response, value) = fetch::<api::Failures>(client, &Call::get(path)).await?;
         show(output, &value, || table(&response))?;
         if response.failures.is_empty() {
-            eprintln!("no such request among the last that failed");
+            eprintln!("no such request among the recent failures");
         }
         if !response.missing.is_empty() {
             eprintln!(
-                "no response from {}: what failed there is not shown",
+                "no response from {}: their failed requests are not shown",
                 printable(&response.missing.join(", "))
             );
         }

@@ -1,4 +1,4 @@
-//! Where responses go: to a person as a table, to a program as JSON or YAML, or into a file.
+//! Output helpers for commands: tables, JSON, YAML and atomic file replacement.
 
 use std::{
     fmt::Display,
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{CliError, Format};
 
-/// Shows `value` as a program wants it, or the `table` that a person wants.
+/// Prints `value` as JSON or YAML, or prints `table`, depending on `format`.
 pub(super) fn show(format: Format, value: &Value, table: impl FnOnce() -> Table) -> Result<(), CliError> {
     let text = match format {
         Format::Json => format!("{value:#}\n"),
@@ -20,17 +20,17 @@ pub(super) fn show(format: Format, value: &Value, table: impl FnOnce() -> Table)
     print(&text)
 }
 
-/// Writes to stdout. A reader that has gone away, as `head` does, is no error.
+/// Writes to stdout. A broken pipe, as with `| head`, is not an error.
 pub(super) fn print(text: &str) -> Result<(), CliError> {
-    tell(text).map(drop)
+    print_chunk(text).map(drop)
 }
 
-/// Writes to stdout, one of many times; false: the reader has gone away.
-pub(super) fn tell(text: &str) -> Result<bool, CliError> {
+/// Writes part of a stream to stdout. Returns `false` if the reader has closed the pipe.
+pub(super) fn print_chunk(text: &str) -> Result<bool, CliError> {
     write(text.as_bytes())
 }
 
-/// The same for what is no text.
+/// Writes bytes to stdout. Returns `false` if the reader has closed the pipe.
 pub(super) fn write(bytes: &[u8]) -> Result<bool, CliError> {
     let mut stdout = io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
@@ -40,7 +40,7 @@ pub(super) fn write(bytes: &[u8]) -> Result<bool, CliError> {
     }
 }
 
-/// Replaces `file` whole, for its owner alone: whoever reads it meanwhile sees the old one or the new one.
+/// Replaces `file` atomically. Only the owner can access the new file.
 pub(super) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
     let mut new = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
@@ -50,7 +50,7 @@ pub(super) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Rows under a head.
+/// A text table with a header row and aligned columns.
 pub(super) struct Table {
     head: Vec<&'static str>,
     rows: Vec<Vec<String>>,
@@ -59,12 +59,11 @@ pub(super) struct Table {
 // === impl Table ===
 
 impl Table {
-    /// A table with these columns.
     pub(super) fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }
     }
 
-    /// Adds a row: for each column what `fields` has under its name, in the columns' order.
+    /// Appends a row, given in column order, and escapes its control characters.
     pub(super) fn row(&mut self, fields: impl IntoIterator<Item = String>) {
         self.rows.push(fields.into_iter().map(|field| printable(&field)).collect());
     }
@@ -112,8 +111,8 @@ pub(super) fn cell(value: &Value) -> String {
     }
 }
 
-/// The same text without characters that move the cursor, change colours, or hide or reorder others: names and messages
-/// come from anybody.
+/// Escapes control, invisible and bidirectional characters, so that untrusted names and messages cannot
+/// manipulate the terminal.
 pub(super) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
@@ -134,7 +133,7 @@ pub(super) fn time_of_day() -> String {
     format!("{:02}:{:02}:{:02}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-/// JSON as block YAML; texts are quoted as JSON quotes them, which YAML reads alike.
+/// Formats a JSON value as block-style YAML. Strings keep their JSON quoting, which is also valid YAML.
 pub(super) fn yaml(value: &Value) -> String {
     let mut text = String::new();
     write_yaml(&mut text, value, 0, false);
@@ -149,15 +148,15 @@ fn write_yaml(text: &mut String, value: &Value, depth: usize, after_dash: bool) 
     };
     match value {
         Value::Array(items) if !items.is_empty() => {
-            for (place, item) in items.iter().enumerate() {
-                indent(text, place == 0);
+            for (index, item) in items.iter().enumerate() {
+                indent(text, index == 0);
                 text.push_str("- ");
                 write_yaml(text, item, depth + 1, true);
             }
         }
         Value::Object(fields) if !fields.is_empty() => {
-            for (place, (key, field)) in fields.iter().enumerate() {
-                indent(text, place == 0);
+            for (index, (key, field)) in fields.iter().enumerate() {
+                indent(text, index == 0);
                 text.push_str(&Value::from(key.as_str()).to_string());
                 let nested = match field {
                     Value::Array(items) => !items.is_empty(),
@@ -182,14 +181,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_written_is_for_its_owner_alone() {
+    fn a_replaced_file_is_accessible_only_to_its_owner() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("backup");
         std::fs::write(&file, "old").unwrap();
         replace(&file, b"new").unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"new");
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_a_table_is_text_and_nothing_else() {
+    fn table_cells_escape_control_characters() {
         let mut table = Table::new(&["NAME"]);
         table.row(["a\x1b[2J\nb\u{202e}é".into()]);
         assert_eq!(table.text(false), "NAME\na\\u{1b}[2J\\nb\\u{202e}é\n");

@@ -1,4 +1,4 @@
-//! `gogate ready`: the health check of a container, by the binary itself.
+//! `gogate ready`: a container health check that needs no external HTTP client.
 
 use std::path::Path;
 
@@ -8,29 +8,29 @@ use super::{
 };
 use crate::{config::node_file, node, tls};
 
-/// A client of the node that has the same variables, wherever its admin API listens.
-pub(super) fn own_node(environment: &Environment) -> Result<Client, CliError> {
+/// Returns a client for the local node, whose admin address is derived from the same environment variables.
+pub(super) fn local_node_client(environment: &Environment) -> Result<Client, CliError> {
     let file = environment.get("GOGATE_CONFIG").filter(|file| !file.is_empty()).map(Path::new);
     let failed =
-        |problems: Vec<_>| CliError::Failed(format!("{} of the node's settings are wrong", problems.len()));
-    // Whether it may do without credentials is the node's question.
+        |problems: Vec<_>| CliError::Failed(format!("{} of the node's settings are invalid", problems.len()));
+    // Load the settings as with `--insecure`, because requiring credentials is up to the node itself.
     let config = node_file::load(file, environment.clone(), &[], true).map_err(failed)?;
     let url = node::admin_url(&config);
     if !url.starts_with("https:") {
         return Ok(Client::new([url], None)?);
     }
-    // Its certificate is for the name that others use. Nothing secret is sent.
+    // Skip verification, because the node's certificate covers only its external name. No secret is sent.
     let tls = tls::for_service(false, None, None, &["http/1.1"]);
     Ok(Client::with_tls([url], None, tls.map_err(|(problem, _)| CliError::Failed(problem))?)?)
 }
 
-/// Fails unless the node says that it can serve traffic.
+/// Returns an error unless the node reports that it is ready for traffic.
 pub(super) async fn ready(client: &Client) -> Result<(), CliError> {
     let reply = client.send(&Call::get("/readyz")).await?;
     if reply.status.is_success() {
         return Ok(());
     }
-    // A second call, because the reasons take longer to find than whether there are any.
+    // Request the reasons only after a failure, because the verbose check is slower.
     let reply = client.send(&Call::get("/readyz?verbose")).await?;
     Err(CliError::Failed(String::from_utf8_lossy(&reply.body).trim().to_owned()))
 }

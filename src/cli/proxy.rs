@@ -1,7 +1,7 @@
-//! `gogate proxy`: one node that serves a domain over HTTPS, with nothing to write.
+//! `gogate proxy`: a single-node HTTPS reverse proxy that needs no configuration file.
 //!
-//! Job: the flags become a gateway document in the data folder, and the node is one like any other that has it as its
-//! `gateway.file`. Invariant: the certificate stays in the data folder, so that a restart orders none.
+//! The command generates a gateway document from its flags and runs an ordinary node with that document as
+//! its `gateway.file`. Certificates are stored in the data directory, so that a restart reuses them.
 
 use std::{
     fs::{DirBuilder, File},
@@ -22,13 +22,14 @@ use crate::config::{
 
 #[derive(Args)]
 pub(super) struct Proxy {
-    /// The domain to serve; can be repeated. `localhost` gets a certificate of gogate's own CA, which `gogate certificate root` prints
+    /// Domain to serve; can be repeated. `localhost` gets a certificate from gogate's internal CA, whose root
+    /// `gogate certificate root` prints
     #[arg(long, required = true, value_name = "DOMAIN")]
     from: Vec<String>,
-    /// Where requests go: HOST:PORT, :PORT, or a URL without a path; can be repeated
+    /// Upstream address: HOST:PORT, :PORT, or a URL without a path; can be repeated
     #[arg(long, required = true, value_name = "ADDRESS")]
     to: Vec<String>,
-    /// How the CA reaches you
+    /// Contact email address for the ACME account
     #[arg(long)]
     email: Option<String>,
     /// The CA: letsencrypt, letsencrypt-staging, internal, or the URL of its directory [default: letsencrypt; internal for local names]
@@ -37,7 +38,7 @@ pub(super) struct Proxy {
     /// CA certificate (PEM) that verifies the directory, if the system does not trust it
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
-    /// Port or IP:PORT for clear text: challenges, and redirects to HTTPS
+    /// Port or IP:PORT for plain HTTP, which serves ACME challenges and redirects to HTTPS
     #[arg(long, default_value = "80", value_name = "ADDRESS", value_parser = listen_address)]
     http: SocketAddr,
     /// Port or IP:PORT for HTTPS
@@ -60,7 +61,7 @@ impl Proxy {
         let document = self.document()?;
         let mut config = serve::load(None, environment, &self.set, false)?;
         for (flag, address) in [("--http", self.http), ("--https", self.https)] {
-            // The node would go on running, without listeners.
+            // Fail early if a port cannot be bound, because the node would keep running without listeners.
             TcpListener::bind(address).map_err(|error| {
                 let remedy = match error.kind() {
                     ErrorKind::PermissionDenied => "run it as root or grant CAP_NET_BIND_SERVICE",
@@ -72,7 +73,7 @@ impl Proxy {
             })?;
         }
         let file = config.data_dir.join("proxy.yaml");
-        let _lock = write_alone(&config.data_dir, &file, &document).map_err(|problem| {
+        let _lock = lock_and_write(&config.data_dir, &file, &document).map_err(|problem| {
             CliError::Failed(format!("{problem}; choose another folder with --set node.data_dir=FOLDER"))
         })?;
         let port = if self.https.port() == 443 { String::new() } else { format!(":{}", self.https.port()) };
@@ -91,21 +92,24 @@ impl Proxy {
         serve::run(config, false, None)
     }
 
-    /// As text, and valid.
+    /// Generates the gateway document as YAML and validates it.
     fn document(&self) -> Result<String, CliError> {
         let has_port =
             |domain: &&String| domain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if let Some(domain) = self.from.iter().find(has_port) {
-            return Err(CliError::Usage(format!("--from: `{domain}` has a port: name that with --https")));
+            return Err(CliError::Usage(format!("--from: `{domain}` has a port: set the port with --https")));
         }
         let mut acme = json!({ "email": self.email, "directory": self.directory, "ca_file": self.ca_file.as_ref().map(|file| file.to_string_lossy()) });
         if let Value::Object(keys) = &mut acme {
             keys.retain(|_, value| !value.is_null());
         }
-        let (is_tls, endpoints): (Vec<bool>, Vec<String>) = self.to.iter().map(|to| endpoint(to)).unzip();
+        let (is_tls, endpoints): (Vec<bool>, Vec<String>) =
+            self.to.iter().map(|to| parse_upstream(to)).unzip();
         let mut service = json!({ "endpoints": endpoints });
         match (is_tls.contains(&true), is_tls.contains(&false)) {
-            (true, true) => return Err(CliError::Usage("--to: all addresses have https://, or none".into())),
+            (true, true) => {
+                return Err(CliError::Usage("--to: all addresses must use the same scheme".into()));
+            }
             (true, false) => service["tls"] = json!({}),
             (false, _) => {}
         }
@@ -145,9 +149,9 @@ impl Proxy {
     }
 }
 
-/// Writes the document, unless another `gogate proxy` runs in the folder, which would take it for its own. The folder is this
-/// one's for as long as the returned file is open.
-fn write_alone(folder: &Path, file: &Path, document: &str) -> Result<File, String> {
+/// Locks the data directory and writes the document. The lock is held until the returned file is dropped.
+/// Without it, another `gogate proxy` running in the directory would load this document.
+fn lock_and_write(folder: &Path, file: &Path, document: &str) -> Result<File, String> {
     let failed = |error| format!("cannot write {}: {error}", file.display());
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let lock = File::create(folder.join("proxy.lock")).map_err(failed)?;
@@ -160,8 +164,8 @@ fn is_internal(certificate: &Certificate) -> bool {
     matches!(certificate, Certificate::Acme { acme, .. } if acme.directories().contains(&Directory::Internal))
 }
 
-/// Whether it speaks TLS, and its `host:port`.
-fn endpoint(to: &str) -> (bool, String) {
+/// Parses a `--to` value into `(uses_tls, "host:port")`.
+fn parse_upstream(to: &str) -> (bool, String) {
     let (scheme, address) = to.trim_end_matches('/').split_once("://").unwrap_or(("", to));
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let address = match scheme {
@@ -174,15 +178,20 @@ fn endpoint(to: &str) -> (bool, String) {
     (scheme == "https", address)
 }
 
-/// A port alone is on all addresses, of IPv6 too where the machine has it: CAs prefer it.
+/// Parses a port or `IP:PORT`. A bare port binds all addresses, including IPv6 if available, because CAs
+/// prefer IPv6 for validation.
 fn listen_address(text: &str) -> Result<SocketAddr, String> {
     let Ok(port) = text.trim_start_matches(':').parse::<u16>() else {
         return text
             .parse()
             .map_err(|_| "write a port such as 8443, or an address such as 127.0.0.1:8443".into());
     };
-    let takes_both = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::STREAM, None)
+    let is_dual_stack = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::STREAM, None)
         .and_then(|socket| socket.only_v6())
         .is_ok_and(|only| !only);
-    Ok(if takes_both { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() })
+    Ok(if is_dual_stack {
+        (Ipv6Addr::UNSPECIFIED, port).into()
+    } else {
+        (Ipv4Addr::UNSPECIFIED, port).into()
+    })
 }

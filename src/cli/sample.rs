@@ -1,9 +1,10 @@
-//! `gogate sample`: a small HTTP service that registers itself, for `gogate dev`, the containers and tests.
+//! `gogate sample`: a small self-registering HTTP service for `gogate dev`, the containers and tests.
 //!
-//! It responds to every request with its own name and what reached it. Invariants: it registers under one id for
-//! all of its life, tries until a node takes it, and when it is told to stop it deregisters first, then finishes its
-//! requests, then ends. With an address that it found by itself, as in containers, it accepts connections only once it is
-//! registered: until then gateways may take it for another container, which had the address before.
+//! The service echoes each request together with its own name. It keeps one instance id and retries until a
+//! node accepts the registration. On shutdown it deregisters first and then finishes the requests in flight.
+//!
+//! If the service detects its own address, as in a container, it waits for its registration before accepting
+//! connections. Until then, gateways may send it requests meant for a previous container at that address.
 
 use std::{
     collections::BTreeMap,
@@ -33,23 +34,24 @@ use super::{
     client::{Client, Instance},
     serve::die_with,
     service::{report, until_registered},
-    stop::Stop,
+    stop::StopSignal,
 };
 use crate::node::own_ip;
 
-/// Before it accepts connections again where it could not, or looks for its own address.
-const RETRY: Duration = Duration::from_millis(250);
+/// Delay before retrying a failed `accept` or a failed detection of the local address.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// How long it waits for a node to take it before it accepts connections all the same.
-const REGISTERED_WITHIN: Duration = Duration::from_secs(5);
-/// How long it takes until all nodes have heard of a registration, also busy ones.
-const HEARD_WITHIN: Duration = Duration::from_millis(250);
+/// Maximum wait for the registration. After this time, the service accepts connections anyway.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for a registration to reach all nodes, including busy nodes.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(250);
 const BACKLOG: u32 = 1024;
 
-/// How long it takes new requests after its deregistration, of which all nodes hear within milliseconds.
-const LAST_REQUESTS: Duration = Duration::from_millis(100);
+/// How long new requests are still accepted after deregistration, which reaches all nodes within
+/// milliseconds.
+const DEREGISTRATION_GRACE: Duration = Duration::from_millis(100);
 
-/// How long the requests that are under way then may take.
+/// Maximum time for in-flight requests to finish at shutdown.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
@@ -60,18 +62,19 @@ pub(super) struct Sample {
     /// Listen address
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Address at which the gateways reach it [default: the listen address, or the one from which this machine reaches them]
+    /// Address at which the gateways reach this instance [default: the listen address, or the local address
+    /// used to reach the gateways]
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Time without a heartbeat after which it expires
+    /// Time without a heartbeat after which the instance expires
     #[arg(long, default_value = "10s")]
     ttl: String,
-    /// End with the process of this id, which started this one
+    /// Exit when the parent process with this id exits
     #[arg(long, hide = true, value_name = "PID")]
     die_with: Option<i32>,
 }
 
-/// What every response tells.
+/// The identity of this instance, included in every echo response.
 struct Service {
     name: String,
     id: String,
@@ -97,14 +100,14 @@ impl Sample {
             die_with(parent)?;
         }
         let failed = |error: std::io::Error| CliError::Failed(format!("--listen {}: {error}", self.listen));
-        let socket = bound(self.listen).map_err(failed)?;
+        let socket = bind_socket(self.listen).map_err(failed)?;
         let mut local = socket.local_addr().map_err(failed)?;
-        let mut stop = Stop::listen()?;
+        let mut stop = StopSignal::listen()?;
         let finds_address = self.advertise.is_none() && local.ip().is_unspecified();
         if finds_address {
             tokio::select! {
-                own = found(&client) => local.set_ip(own),
-                () = stop.told() => return Ok(()),
+                own = detect_local_ip(&client) => local.set_ip(own),
+                () = stop.received() => return Ok(()),
             }
         }
         let address = self.advertise.unwrap_or_else(|| local.to_string());
@@ -121,13 +124,13 @@ impl Sample {
         if finds_address {
             let registered = async {
                 until_registered(&mut registration).await;
-                sleep(HEARD_WITHIN).await;
+                sleep(PROPAGATION_DELAY).await;
             };
             tokio::select! {
-                // Either way: without a cluster it can be called directly.
-                _ = timeout(REGISTERED_WITHIN, registered) => {}
-                () = stop.told() => {
-                    // Without it the instance's life ends by itself.
+                // Continue after a timeout too, so that the service can be called directly without a cluster.
+                _ = timeout(REGISTRATION_TIMEOUT, registered) => {}
+                () = stop.received() => {
+                    // If deregistration fails, the instance expires after its TTL.
                     let _ = registration.close().await;
                     return Ok(());
                 }
@@ -136,18 +139,18 @@ impl Sample {
         let listener = socket.listen(BACKLOG).map_err(failed)?;
         let (stopping, stopped) = watch::channel(false);
         let mut connections = JoinSet::new();
-        let living = async {
+        let until_deregistered = async {
             tokio::select! {
                 () = report(&mut registration) => {}
-                () = stop.told() => {}
+                () = stop.received() => {}
             }
-            // Without it the instance's life ends by itself.
+            // If deregistration fails, the instance expires after its TTL.
             let _ = registration.close().await;
-            sleep(LAST_REQUESTS).await;
+            sleep(DEREGISTRATION_GRACE).await;
         };
         tokio::select! {
             () = service.serve(&listener, &mut connections, &stopped) => {}
-            () = living => {}
+            () = until_deregistered => {}
         }
         drop(listener);
         stopping.send_replace(true);
@@ -156,8 +159,8 @@ impl Sample {
     }
 }
 
-/// A socket that has the address; connections are refused until it listens.
-fn bound(address: SocketAddr) -> std::io::Result<TcpSocket> {
+/// Binds a socket without listening, so that connections are still refused.
+fn bind_socket(address: SocketAddr) -> std::io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -165,19 +168,20 @@ fn bound(address: SocketAddr) -> std::io::Result<TcpSocket> {
 }
 
 /// The address from which this machine reaches the nodes.
-async fn found(client: &Client) -> IpAddr {
+async fn detect_local_ip(client: &Client) -> IpAddr {
     loop {
         if let Some(own) = own_ip(client.nodes()).await {
             return own;
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 // === impl Service ===
 
 impl Service {
-    /// Accepts for ever; each connection is served beside the others, and ends after its request once `stopped` is true.
+    /// Accepts connections forever and serves each in its own task. Once `stopped` is true, each connection
+    /// closes after its current request.
     async fn serve(
         self: &Arc<Self>,
         listener: &TcpListener,
@@ -187,7 +191,7 @@ impl Service {
         loop {
             while connections.try_join_next().is_some() {}
             let Ok((stream, _)) = listener.accept().await else {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             };
             let _ = stream.set_nodelay(true);
@@ -204,7 +208,7 @@ impl Service {
                     _ = &mut connection => return,
                     _ = stopped.wait_for(|stopped| *stopped) => connection.as_mut().graceful_shutdown(),
                 }
-                // Its client may be gone.
+                // Ignore errors, because the client may have disconnected.
                 let _ = connection.await;
             });
         }
@@ -231,7 +235,7 @@ impl Service {
             body_bytes: body.to_bytes().len(),
             headers: headers.collect(),
         };
-        let mut bytes = serde_json::to_vec(&echo).expect("texts and numbers are always JSON");
+        let mut bytes = serde_json::to_vec(&echo).expect("strings and numbers always serialize");
         bytes.push(b'\n');
         let mut response = Response::new(Full::new(bytes.into()));
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -20,16 +20,16 @@ pub(super) struct Serve {
     /// Override a key of the node file; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Allow addresses beyond loopback without credentials
+    /// Allow non-loopback admin and peer addresses without authentication
     #[arg(long)]
     insecure: bool,
     /// Exit when the parent process with this id exits
     #[arg(long, hide = true, value_name = "PID")]
     die_with: Option<i32>,
-    /// Share the ports of listeners with other nodes of this machine that do so
+    /// Share listener ports with other nodes on this machine that also set this flag
     #[arg(long, hide = true)]
     share_ports: bool,
-    /// Take over from the process at the other end of the standard input
+    /// Take over from the old node process, which is connected to standard input
     #[arg(long, hide = true)]
     take_over: bool,
 }
@@ -49,7 +49,7 @@ impl Serve {
     }
 }
 
-/// A node's settings, or all their problems.
+/// Loads the node's settings. The error lists every problem found.
 pub(super) fn load(
     file: Option<&Path>,
     environment: Environment,
@@ -63,7 +63,7 @@ pub(super) fn load(
     })
 }
 
-/// Runs a node to its end, as [`node::run`] does, with its log.
+/// Starts logging and runs a node with [`node::run`] until it exits.
 pub(super) fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Result<(), CliError> {
     let log = telemetry::start(&config.log).map_err(CliError::Failed)?;
     if config.insecure {
@@ -77,14 +77,14 @@ pub(super) fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) 
     ended.map_err(|error| CliError::Failed(error.to_string()))
 }
 
-/// Has the kernel end this process when its parent dies, even if that one is killed.
+/// Makes the kernel kill this process when its parent exits, even if the parent is killed.
 pub(super) fn die_with(parent: i32) -> Result<(), CliError> {
     use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
     set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| CliError::Failed(format!("cannot be tied to the parent process: {error}")))?;
-    // It may have died before the line above.
+        .map_err(|error| CliError::Failed(format!("cannot set the parent-death signal: {error}")))?;
+    // The parent may have exited before the death signal was set.
     if getppid().map(Pid::as_raw_pid) != Some(parent) {
-        return Err(CliError::Failed(format!("the process {parent} that started this one is gone")));
+        return Err(CliError::Failed(format!("the parent process {parent} has exited")));
     }
     Ok(())
 }

@@ -9,8 +9,8 @@ use super::{
     CliError, Format,
     client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
     fetch::fetch,
-    output::{Table, or_dash, print, show, tell, time_of_day, yaml},
-    stop::Stop,
+    output::{Table, or_dash, print, print_chunk, show, time_of_day, yaml},
+    stop::StopSignal,
 };
 
 #[derive(Subcommand)]
@@ -22,24 +22,24 @@ pub(super) enum Service {
         /// Only instances with this tag
         #[arg(long)]
         tag: Option<String>,
-        /// Only instances with this in their id, service or address, in any case
+        /// Only instances whose id, service or address contains this text (case-insensitive)
         #[arg(long, value_name = "TEXT")]
         search: Option<String>,
-        /// At most so many
+        /// Maximum number of instances to list
         #[arg(long, value_name = "NUMBER")]
         limit: Option<usize>,
-        /// Continue after this instance, the last one of the page before
+        /// List the instances after this id, the last id of the previous page
         #[arg(long, value_name = "ID")]
         after: Option<String>,
-        /// Read the node's last known state, without asking the leader
+        /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
         stale: bool,
     },
     /// Show one instance
     Get {
-        /// Its id
+        /// Instance id
         id: String,
-        /// Read the node's last known state, without asking the leader
+        /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
         stale: bool,
     },
@@ -47,34 +47,34 @@ pub(super) enum Service {
     Register(Register),
     /// Remove an instance
     Deregister {
-        /// Its id
+        /// Instance id
         id: String,
-        /// Only if it was not registered anew since: the epoch that its registration got
+        /// Proceed only if the instance still has this epoch, that is, it has not been registered again
         #[arg(long)]
         epoch: Option<u64>,
     },
     /// Send a heartbeat for an instance
     Heartbeat {
-        /// Its id
+        /// Instance id
         id: String,
-        /// Only if it was not registered anew since: the epoch that its registration got
+        /// Proceed only if the instance still has this epoch, that is, it has not been registered again
         #[arg(long)]
         epoch: Option<u64>,
     },
-    /// Send an instance no new requests, for example for maintenance; it stays registered
+    /// Stop sending new requests to an instance, for example for maintenance; it stays registered
     Disable {
-        /// Its id; this holds for later registrations of it, too
+        /// Instance id; the instance stays disabled even if it registers again
         id: String,
-        /// How long [default: until `gogate service enable`]
+        /// How long to disable the instance [default: until `gogate service enable`]
         #[arg(long, value_name = "DURATION")]
         r#for: Option<String>,
     },
-    /// Send a disabled instance new requests again
+    /// Resume sending requests to a disabled instance
     Enable {
-        /// Its id
+        /// Instance id
         id: String,
     },
-    /// Print changes as they happen; if the node stops, continue at another one
+    /// Print changes as they happen, failing over to another node if necessary
     Watch {
         /// Only changes of this service
         name: Option<String>,
@@ -89,13 +89,13 @@ pub(super) struct Register {
     /// Address of the instance
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// Unique id in the cluster; the same id again replaces the instance [default: NAME-ADDRESS]
+    /// Cluster-wide unique id; reusing an id replaces that instance [default: NAME-ADDRESS]
     #[arg(long)]
     id: Option<String>,
     /// Keep running and send heartbeats; deregister the instance on exit
     #[arg(long)]
     keep: bool,
-    /// Time without a heartbeat after which the instance expires; 0s: never
+    /// Time without a heartbeat after which the instance expires; 0s disables expiry
     #[arg(long, default_value = "30s")]
     ttl: String,
     /// Weight for load balancing
@@ -128,7 +128,7 @@ impl Service {
                 path.push_str(if stale { "stale" } else { "stale=false" });
                 let (instances, value) = fetch::<Vec<api::Instance<'_>>>(client, &Call::get(path)).await?;
                 let mut rows: Vec<_> = instances.iter().collect();
-                // The last row of a page is what the next one comes after.
+                // Keep a page in the server's order, because its last row is the cursor for the next page.
                 if !is_page {
                     rows.sort_by_key(|instance| instance.expires_in_ms.unwrap_or(u64::MAX));
                 }
@@ -145,28 +145,28 @@ impl Service {
             }
             Self::Disable { id, r#for: lasts } => {
                 let body = json!(api::Disabled { r#for: lasts.clone() });
-                let call = Call::new(Method::PUT, disabled(&id)).json(&body).once();
+                let call = Call::new(Method::PUT, disabled_path(&id)).json(&body).once();
                 client.call(&call).await?;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
                 print(&format!("{id} gets no new requests {until}\n"))
             }
             Self::Enable { id } => {
-                client.call(&Call::new(Method::DELETE, disabled(&id)).once()).await?;
+                client.call(&Call::new(Method::DELETE, disabled_path(&id)).once()).await?;
                 print(&format!("{id} is enabled\n"))
             }
             Self::Watch { name } => watch(client, output, name.as_deref()).await,
-            Self::Register(register) if register.keep => keep(client, register.instance()?).await,
+            Self::Register(register) if register.keep => keep_registered(client, register.instance()?).await,
             Self::Register(register) => {
                 let (instance, value) =
                     fetch::<api::Instance<'_>>(client, &register.instance()?.registration()).await?;
                 show(output, &value, || table([&instance]))
             }
             Self::Deregister { id, epoch } => {
-                client.call(&of_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
+                client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
                 print(&format!("{id} is deregistered\n"))
             }
             Self::Heartbeat { id, epoch } => {
-                let call = of_epoch(Method::PUT, format!("{}/heartbeat", instance_path(&id)), epoch);
+                let call = call_with_epoch(Method::PUT, format!("{}/heartbeat", instance_path(&id)), epoch);
                 let (heartbeat, value) = fetch::<api::Heartbeat>(client, &call.repeatable()).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["EPOCH", "EXPIRES_IN_MS"]);
@@ -198,8 +198,8 @@ impl Register {
     }
 }
 
-/// A call that concerns an instance, or only its registration `epoch`.
-fn of_epoch(method: Method, path: String, epoch: Option<u64>) -> Call {
+/// Builds a call for an instance, conditional on its registration `epoch` if given.
+fn call_with_epoch(method: Method, path: String, epoch: Option<u64>) -> Call {
     let call = Call::new(method, path);
     match epoch {
         Some(epoch) => call.json(&json!({ "epoch": epoch })),
@@ -207,29 +207,29 @@ fn of_epoch(method: Method, path: String, epoch: Option<u64>) -> Call {
     }
 }
 
-fn disabled(id: &str) -> String {
+fn disabled_path(id: &str) -> String {
     format!("{}/disabled", instance_path(id))
 }
 
-/// Keeps `instance` alive until this process is told to end. It may begin before the nodes do.
-async fn keep(client: &Client, instance: Instance) -> Result<(), CliError> {
-    let mut stop = Stop::listen()?;
+/// Keeps `instance` registered until a stop signal arrives. The nodes need not be running yet.
+async fn keep_registered(client: &Client, instance: Instance) -> Result<(), CliError> {
+    let mut stop = StopSignal::listen()?;
     let mut registration = client.keep_registered(instance);
     let id = registration.instance().id.clone();
     tokio::select! {
-        first = first_status(&mut registration) => first?,
-        () = stop.told() => return Ok(registration.close().await?),
+        first = wait_for_first_registration(&mut registration) => first?,
+        () = stop.received() => return Ok(registration.close().await?),
     }
     eprintln!("{id} is registered; it is deregistered when this command ends");
     tokio::select! {
         () = report(&mut registration) => {}
-        () = stop.told() => {}
+        () = stop.received() => {}
     }
     Ok(registration.close().await?)
 }
 
-/// Waits until it is registered. What a node refuses is wrong, and stays so.
-async fn first_status(registration: &mut Registration) -> Result<(), Error> {
+/// Waits for the first successful registration. A 4xx response is fatal, because retrying cannot fix it.
+async fn wait_for_first_registration(registration: &mut Registration) -> Result<(), Error> {
     loop {
         match registration.changed().await {
             Err(error @ Error::Refused { status: 400..=499, .. }) => return Err(error),
@@ -241,14 +241,14 @@ async fn first_status(registration: &mut Registration) -> Result<(), Error> {
     }
 }
 
-/// Tells, without end, when the registration is lost and when it is back.
+/// Prints a message whenever the registration is lost or restored. Never returns.
 pub(super) async fn report(registration: &mut Registration) {
     loop {
         until_registered(registration).await;
     }
 }
 
-/// The same, until it is registered the next time.
+/// Prints registration errors until the next successful registration.
 pub(super) async fn until_registered(registration: &mut Registration) {
     while let Err(error) = registration.changed().await {
         let id = &registration.instance().id;
@@ -257,25 +257,25 @@ pub(super) async fn until_registered(registration: &mut Registration) {
     eprintln!("{} is registered", registration.instance().id);
 }
 
-/// Prints until nobody reads on.
+/// Prints registry events until stdout is closed.
 async fn watch(client: &Client, output: Format, name: Option<&str>) -> Result<(), CliError> {
     let mut watch = client.watch(name).await?;
     loop {
         let event = watch.next().await?;
-        let value = || serde_json::to_value(&event).expect("its keys are texts and nothing in it can fail");
+        let value = || serde_json::to_value(&event).expect("an event always serializes to JSON");
         let text = match output {
             Format::Json => format!("{}\n", value()),
             Format::Yaml => format!("---\n{}", yaml(&value())),
-            Format::Table => lines(&event, &time_of_day()),
+            Format::Table => format_event(&event, &time_of_day()),
         };
-        if !tell(&text)? {
+        if !print_chunk(&text)? {
             return Ok(());
         }
     }
 }
 
-/// An event for a person: when it was heard of, what happened, to whom.
-fn lines(event: &Event, time: &str) -> String {
+/// Formats an event as human-readable lines with the time of receipt, the event type and the instance.
+fn format_event(event: &Event, time: &str) -> String {
     let line = |what: &str, instance: &Instance| {
         let Instance { id, name, address, .. } = instance;
         format!("{time}  {what:<12}  {id:<28}  {name:<16}  {address}\n")

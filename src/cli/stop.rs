@@ -1,7 +1,7 @@
-//! What tells a command that runs until it is stopped to end.
+//! Shutdown signals for long-running commands.
 //!
-//! SIGTERM, Ctrl-C, and the end of the terminal that it was started in. SIGHUP alone is none: whoever rotates logs
-//! sends it to every process that is called gogate. Neighbour: `super::block_on` keeps other commands alive through it.
+//! A command stops on SIGTERM, on Ctrl-C, or when its terminal closes. SIGHUP alone does not stop it, because
+//! log rotation scripts send SIGHUP to every process named gogate.
 
 use std::io::IsTerminal;
 
@@ -9,18 +9,19 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::CliError;
 
-/// Listens from when it is made.
-pub(super) struct Stop {
+/// A listener for shutdown signals. It captures signals from the moment it is created.
+pub(super) struct StopSignal {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
-    /// Whether the end of the terminal is that of this process: one in the background outlives it.
+    /// Whether the process started in the foreground of a terminal. A background process outlives its
+    /// terminal.
     has_terminal: bool,
 }
 
-// === impl Stop ===
+// === impl StopSignal ===
 
-impl Stop {
+impl StopSignal {
     pub(super) fn listen() -> Result<Self, CliError> {
         let listen =
             |kind| signal(kind).map_err(|error| CliError::Failed(format!("cannot handle signals: {error}")));
@@ -32,8 +33,8 @@ impl Stop {
         })
     }
 
-    /// Returns once this process is told to end.
-    pub(super) async fn told(&mut self) {
+    /// Waits for a shutdown signal.
+    pub(super) async fn received(&mut self) {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return,
@@ -48,10 +49,10 @@ impl Stop {
     }
 }
 
-/// Whether this process's group is the one that its terminal listens to: `pgrp` and `tpgid` of proc(5).
+/// Returns whether this process is in its terminal's foreground group (`pgrp` equals `tpgid` in proc(5)).
 fn is_in_foreground() -> bool {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The program's name comes before, in brackets, and may have anything in it.
+    // Skip past the last `)`, because the parenthesized program name may contain any character.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     fields.get(2).is_some_and(|group| fields.get(5) == Some(group))
 }

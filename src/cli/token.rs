@@ -1,4 +1,4 @@
-//! `gogate token`: make what `admin.tokens_file` lists. Talks to no node.
+//! `gogate token`: generates admin API tokens and their entries for `admin.tokens_file`. Works offline.
 
 use std::{
     io::ErrorKind,
@@ -18,29 +18,32 @@ use crate::config::{
     tokens::{self, ServicePattern},
 };
 
-/// Tells people, and programs that look for lost secrets, what it is.
+/// Prefix that lets users and secret scanners recognize a gogate token.
 const PREFIX: &str = "ggt_";
 
 #[derive(Subcommand)]
 pub(super) enum Token {
     /// Create a token: it is printed once, only its hash is stored
     New {
-        /// Name of its owner, for the audit log and the history of documents
+        /// Name of the token's owner, shown in the audit log and the document history
         #[arg(long)]
         name: String,
-        /// Role; each includes those before it
+        /// Role of the token; each role includes the permissions of those listed before it
         #[arg(long, value_parser = ["read", "register", "write", "admin"])]
         role: String,
-        /// With the role register: a service it may register instances of (`web-*` for several, `*` for all); with --part: one that it may declare; can be repeated
+        /// Service that the token may register instances of (with --role register) or declare (with --part);
+        /// accepts `web-*` and `*`; can be repeated
         #[arg(long = "service", value_name = "NAME")]
         services: Vec<String>,
-        /// With the role write: the only part of the document that it may change
+        /// Restrict the token to changing this part of the document; requires --role write
         #[arg(long, value_name = "NAME")]
         part: Option<String>,
-        /// With --part: a host that its routes may name, such as `*.shop.example.com`; can be repeated
+        /// Host that the part's routes may match, such as `*.shop.example.com`; requires --part; can be
+        /// repeated
         #[arg(long = "host", value_name = "HOST", requires = "part")]
         hosts: Vec<String>,
-        /// With --part: a name that its services may be reached at, such as `*.shop.internal`; can be repeated
+        /// Host that the part's services may use as an endpoint, such as `*.shop.internal`; requires --part;
+        /// can be repeated
         #[arg(long = "endpoint", value_name = "HOST", requires = "part")]
         endpoints: Vec<String>,
         /// Add the entry to this tokens file, and print only the token
@@ -61,7 +64,7 @@ impl Token {
             return Err(CliError::Usage(wrong.into()));
         }
         if let Some(wrong) = services.iter().find(|text| ServicePattern::new(text).is_none()) {
-            return Err(CliError::Usage(format!("--service {wrong}: a `*` may stand at the end only")));
+            return Err(CliError::Usage(format!("--service {wrong}: `*` is only allowed at the end")));
         }
         let token = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
         let sha256 = sha256_hex(&token);
@@ -82,7 +85,7 @@ impl Token {
             ));
         }
         if let Some(file) = file {
-            add(&file, &entry)?;
+            append_entry(&file, &entry)?;
             return print(&format!("{token}\n"));
         }
         if output != Format::Table {
@@ -98,8 +101,8 @@ impl Token {
     }
 }
 
-/// Adds an entry to a file, unless that would break it.
-fn add(file: &Path, entry: &str) -> Result<(), CliError> {
+/// Appends an entry to a tokens file, unless the result would be invalid.
+fn append_entry(file: &Path, entry: &str) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
     let mut text = match std::fs::read_to_string(file) {
         Ok(text) => text,

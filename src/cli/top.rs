@@ -1,7 +1,7 @@
-//! `gogate top`: the live view of the whole cluster in the terminal.
+//! `gogate top`: a live terminal view of the whole cluster.
 //!
-//! This file connects the parts, with one request at a time. Neighbours: `terminal` has the keys and the screen, `state`
-//! decides what keys do, `lists` what is shown, `draw` where.
+//! This module runs the event loop, with at most one API request in flight. `terminal` reads keys and writes
+//! the screen, `state` handles keys, `lists` builds the rows and `draw` lays them out.
 
 mod draw;
 mod line;
@@ -24,7 +24,7 @@ use self::{
     draw::draw,
     line::Styles,
     lists::{Snapshot, omitted},
-    state::{Needs, Problem, TopState},
+    state::{ExtraData, RefreshError, TopState},
     terminal::{Terminal, keys},
 };
 use super::{
@@ -32,56 +32,56 @@ use super::{
     client::{self, Client, encode},
     fetch::get,
     output::time_of_day,
-    stop::Stop,
+    stop::StopSignal,
 };
 
-/// Between two looks at the cluster.
-const PERIOD: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A node that takes longer is lost: it waits half a second for the others.
+/// Timeout after which the queried node counts as unreachable. The node itself waits up to half a second for
+/// its peers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Requested failures.
-const FAILURES: &str = "/v1/failures?limit=200";
+/// The API path that returns the rows of the Failures view.
+const FAILURES_PATH: &str = "/v1/failures?limit=200";
 
-/// Shows the cluster until the user leaves.
+/// Shows the live view until the user quits.
 pub(super) async fn run(client: &Client, output: Format, environment: &Environment) -> Result<(), CliError> {
     if output != Format::Table || !stdin().is_terminal() || !stdout().is_terminal() {
         return Err(CliError::Usage(
-            "`gogate top` is for people at a terminal; programs use `gogate backends -o json`, or `GET /v1/stats` of the admin API".into(),
+            "`gogate top` requires a terminal; in scripts, use `gogate backends -o json`, or `GET /v1/stats` of the admin API".into(),
         ));
     }
     let styles = Styles { has_colours: environment.get("NO_COLOR").is_none_or(String::is_empty) };
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::listen()?;
     let terminal = Terminal::open();
     let mut terminal =
         terminal.map_err(|error| CliError::Failed(format!("cannot use the terminal: {error}")))?;
     let client = client.with_timeout(RESPONSE_TIMEOUT);
     tokio::select! {
-        () = stop.told() => Ok(()),
+        () = stop.received() => Ok(()),
         ended = watch(&client, &mut terminal, styles) => ended,
     }
 }
 
-/// Fetches, draws and handles keys until one quits.
+/// Fetches data, redraws the screen and handles keys until the user quits.
 async fn watch(client: &Client, terminal: &mut Terminal, styles: Styles) -> Result<(), CliError> {
     let mut state = TopState::new();
     let mut keys = keys();
     let resized = signal(SignalKind::window_change());
     let mut resized = resized.map_err(|error| CliError::Failed(format!("cannot handle signals: {error}")))?;
-    let mut looking = Box::pin(look(client, Duration::ZERO, state.needs()));
+    let mut pending_fetch = Box::pin(fetch_snapshot(client, Duration::ZERO, state.extra_data()));
     loop {
         match terminal.show(draw(terminal.size(), &state, styles)) {
             Ok(()) => {}
-            // It has gone away.
+            // The terminal was closed.
             Err(_) if !stdout().is_terminal() => return Ok(()),
             Err(error) => return Err(CliError::Failed(format!("cannot write to the terminal: {error}"))),
         }
-        let needed = state.needs();
+        let needed = state.extra_data();
         tokio::select! {
-            seen = &mut looking, if !state.is_paused => {
-                state.update(seen);
-                looking.set(look(client, PERIOD, needed.clone()));
+            snapshot = &mut pending_fetch, if !state.is_paused => {
+                state.update(snapshot);
+                pending_fetch.set(fetch_snapshot(client, REFRESH_INTERVAL, needed.clone()));
             }
             key = keys.recv() => {
                 if key.is_none_or(|key| !state.press(key)) {
@@ -90,19 +90,23 @@ async fn watch(client: &Client, terminal: &mut Terminal, styles: Styles) -> Resu
             }
             _ = resized.recv() => {}
         }
-        if state.needs() != needed && state.needs() != Needs::Nothing {
-            // The request under way does not include it.
-            looking.set(look(client, Duration::ZERO, state.needs()));
+        if state.extra_data() != needed && state.extra_data() != ExtraData::Nothing {
+            // Restart the fetch, because the request in flight lacks the data that the new view needs.
+            pending_fetch.set(fetch_snapshot(client, Duration::ZERO, state.extra_data()));
         }
     }
 }
 
 /// Fetches the state of the cluster after a pause.
-async fn look(client: &Client, wait: Duration, needs: Needs) -> Result<Snapshot, Problem> {
+async fn fetch_snapshot(
+    client: &Client,
+    wait: Duration,
+    extra_data: ExtraData,
+) -> Result<Snapshot, RefreshError> {
     tokio::time::sleep(wait).await;
-    let seen = async {
+    let snapshot = async {
         let mut backends: Backends = get(client, "/v1/backends").await?;
-        if let Needs::Service(name) = &needs
+        if let ExtraData::Service(name) = &extra_data
             && omitted(&backends, name) > 0
         {
             let own: Backends = get(client, &format!("/v1/backends?service={}", encode(name))).await?;
@@ -113,11 +117,15 @@ async fn look(client: &Client, wait: Duration, needs: Needs) -> Result<Snapshot,
             stats: get(client, "/v1/stats").await?,
             cluster: get(client, "/v1/cluster").await?,
             backends,
-            failures: if needs == Needs::Failures { Some(get(client, FAILURES).await?) } else { None },
+            failures: if extra_data == ExtraData::Failures {
+                Some(get(client, FAILURES_PATH).await?)
+            } else {
+                None
+            },
             at: time_of_day(),
         })
     };
-    seen.await.map_err(|error: client::Error| Problem {
+    snapshot.await.map_err(|error: client::Error| RefreshError {
         is_refusal: matches!(error, client::Error::Refused { .. }),
         message: error.to_string(),
     })

@@ -1,23 +1,22 @@
-//! The web console's own files, as they are in this folder and built into the binary.
+//! The static files of the web console, embedded in the binary.
 //!
-//! Invariants: they hold no data, so whoever reaches a node may have them; [`POLICY`] keeps the pages from loading
-//! anything from elsewhere, and from running or styling anything but these files. The pages call the admin API like
-//! anybody else. Neighbour: `control::admin` sends them.
+//! The files contain no cluster data, so they are served without authentication. The pages call the admin API
+//! like any other client. [`POLICY`] restricts their scripts, styles and connections to the same origin.
 
 /// The `Content-Security-Policy` of every file.
 pub const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                           img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
-/// What a browser gets that opens the address.
+/// The name of the file served at the root of the admin address.
 pub const PAGE: &str = "index.html";
 
-/// One of them.
+/// An embedded static file of the console.
 #[derive(Debug)]
 pub struct File {
     name: &'static str,
-    /// Its `Content-Type`.
+    /// The file's `Content-Type`.
     pub kind: &'static str,
-    /// All of it.
+    /// The file's bytes, uncompressed.
     pub content: &'static [u8],
 }
 
@@ -59,7 +58,7 @@ const FILES: &[File] = files![
     SCRIPT "traffic.js",
 ];
 
-/// The file of this name.
+/// Looks up an embedded file by name.
 #[must_use]
 pub fn file(name: &str) -> Option<&'static File> {
     FILES.iter().find(|file| file.name == name)

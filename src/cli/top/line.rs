@@ -1,4 +1,4 @@
-//! One line of the screen of `gogate top`: styled texts from left to right, never beyond its end.
+//! Builds one styled screen line of `gogate top`, truncated to the terminal width.
 
 use unicode_width::UnicodeWidthChar;
 
@@ -12,7 +12,7 @@ pub(super) const PLAIN: Style = "";
 pub(super) const BOLD: Style = "1";
 pub(super) const REVERSED: Style = "7";
 
-/// Styles, without colours where those are not wanted.
+/// The style palette, with monochrome fallbacks for `NO_COLOR`.
 #[derive(Clone, Copy)]
 pub(super) struct Styles {
     pub(super) has_colours: bool,
@@ -20,13 +20,13 @@ pub(super) struct Styles {
 
 pub(super) struct Line {
     text: String,
-    /// What the whole line is shown in.
+    /// The style applied to the whole line.
     base: Style,
     column: u16,
     width: u16,
 }
 
-/// In columns of the screen.
+/// Returns the display width of `text` in terminal columns.
 pub(super) fn width(text: &str) -> u16 {
     text.chars().fold(0, |sum, character| columns(character).saturating_add(sum))
 }
@@ -58,24 +58,24 @@ impl Line {
         Self { text: format!("\x1b[0;{base}m"), base, column: 0, width }
     }
 
-    /// The columns that are left.
-    pub(super) fn room(&self) -> u16 {
+    /// Returns the number of unused columns in this line.
+    pub(super) fn available(&self) -> u16 {
         self.width - self.column
     }
 
     pub(super) fn skip(&mut self, columns: u16) {
-        let columns = columns.min(self.room());
+        let columns = columns.min(self.available());
         self.text.extend(std::iter::repeat_n(' ', columns.into()));
         self.column += columns;
     }
 
-    /// Writes what there is room for.
+    /// Appends `text`, truncated at the end of the line.
     pub(super) fn write(&mut self, text: &str, style: Style) {
-        self.write_columns(text, self.room(), style);
+        self.write_columns(text, self.available(), style);
     }
 
-    fn write_columns(&mut self, text: &str, room: u16, style: Style) {
-        let end = self.column + room.min(self.room());
+    fn write_columns(&mut self, text: &str, available: u16, style: Style) {
+        let end = self.column + available.min(self.available());
         if style != PLAIN {
             self.text.push_str(&format!("\x1b[{style}m"));
         }
@@ -92,33 +92,34 @@ impl Line {
         }
     }
 
-    /// Writes to the right end of the line, if there is room for all of it.
+    /// Appends `text` right-aligned, or omits it if it does not fit.
     pub(super) fn write_right(&mut self, text: &str) {
-        if let Some(free) = self.room().checked_sub(width(text)) {
+        if let Some(free) = self.available().checked_sub(width(text)) {
             self.skip(free);
             self.write(text, PLAIN);
         }
     }
 
-    /// Writes a cell of this width, and the gap behind it.
-    pub(super) fn cell(&mut self, text: &str, room: u16, is_right: bool, style: Style) {
-        let (end, own) = (self.column.saturating_add(room).saturating_add(GAP), width(text));
-        if own > room {
-            self.write_columns(text, room.saturating_sub(1), style);
+    /// Appends a table cell, padded or truncated to `available` columns, followed by the column gap.
+    pub(super) fn cell(&mut self, text: &str, available: u16, is_right: bool, style: Style) {
+        let (end, own) = (self.column.saturating_add(available).saturating_add(GAP), width(text));
+        if own > available {
+            self.write_columns(text, available.saturating_sub(1), style);
             self.write("…", style);
         } else {
             if is_right {
-                self.skip(room - own);
+                self.skip(available - own);
             }
             self.write(text, style);
         }
         self.skip(end.saturating_sub(self.column));
     }
 
-    /// The line for the terminal; one with a style of its own reaches to the end of the screen.
+    /// Returns the rendered line. A line with a base style is padded, so that the style spans the whole
+    /// screen.
     pub(super) fn finish(mut self) -> String {
         if self.base != PLAIN {
-            self.skip(self.room());
+            self.skip(self.available());
         }
         self.text
     }

@@ -1,6 +1,4 @@
-//! What each view of `gogate top` lists, made from the responses of the admin API.
-//!
-//! Neighbours: `state` orders and filters the rows, `draw` finds room for the columns.
+//! Builds the columns and rows of each `gogate top` view from admin API responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,48 +14,50 @@ use super::row::{
 };
 use crate::cli::output::printable;
 
-/// What was seen of the cluster at one time.
+/// The admin API responses from one refresh.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Snapshot {
-    /// The time of day.
+    /// The time of day of the refresh, in UTC.
     pub(super) at: String,
     pub(super) stats: Stats,
     pub(super) cluster: Cluster,
     pub(super) backends: Backends,
-    /// None: not requested, as no view needed them.
+    /// Recent failed requests, or `None` if the current view did not need them.
     pub(super) failures: Option<Failures>,
 }
 
 pub(super) struct List {
-    /// The most important first: what finds no room is left out from the end.
+    /// The columns in order of importance, because a narrow terminal drops the last columns.
     pub(super) columns: Vec<Column>,
     pub(super) rows: Vec<Row>,
-    /// Whether the rows may be put into another order.
+    /// Whether the user's sort order applies to these rows.
     pub(super) is_sortable: bool,
 }
 
 // === impl List ===
 
 impl List {
-    pub(super) fn new(view: &View, seen: &Snapshot) -> Self {
+    pub(super) fn new(view: &View, snapshot: &Snapshot) -> Self {
         let with_traffic = |own: &[Column]| [own, &TRAFFIC].concat();
         let (columns, rows) = match view {
-            View::Routes => (with_traffic(&[Text("ROUTE")]), routes(&seen.stats)),
-            View::Route(name) => (with_traffic(&[Text("SERVICE")]), route(&seen.stats, name)),
-            View::Services => (with_traffic(&[Text("SERVICE"), Number("UP")]), services(seen)),
-            View::Service(name) => (with_traffic(&[Text("ENDPOINT"), Text("HEALTH")]), endpoints(seen, name)),
+            View::Routes => (with_traffic(&[Text("ROUTE")]), routes(&snapshot.stats)),
+            View::Route(name) => (with_traffic(&[Text("SERVICE")]), route(&snapshot.stats, name)),
+            View::Services => (with_traffic(&[Text("SERVICE"), Number("UP")]), services(snapshot)),
+            View::Service(name) => {
+                (with_traffic(&[Text("ENDPOINT"), Text("HEALTH")]), endpoints(snapshot, name))
+            }
             View::Endpoint { service, address } => {
                 let columns = ["NODE", "HEALTH", "BREAKER", "SINCE", "LAST ERROR"].map(Text);
-                (columns.into(), opinions(&seen.backends, service, address))
+                (columns.into(), endpoint_states_by_node(&snapshot.backends, service, address))
             }
             View::Nodes => {
                 let own = [Text("NODE"), Text("STATE"), Number("LAG"), Number("CONFIG"), Number("CONNS")];
-                (with_traffic(&own), nodes(seen))
+                (with_traffic(&own), nodes(snapshot))
             }
-            View::Node(name) => (vec![Text("COUNT"), Number("VALUE")], node(&seen.stats, name)),
+            View::Node(name) => (vec![Text("COUNT"), Number("VALUE")], node(&snapshot.stats, name)),
             View::Failures => {
                 let columns = ["TIME", "CODE", "REASON", "REQUEST", "ROUTE", "NODE"].map(Text);
-                (columns.into(), failures(seen.failures.as_ref()))
+                (columns.into(), failures(snapshot.failures.as_ref()))
             }
             View::FailedRequest(failure) => (["FIELD", "VALUE"].map(Text).into(), failure_fields(failure)),
         };
@@ -85,12 +85,12 @@ fn route(stats: &Stats, name: &str) -> Vec<Row> {
     services.map(row).collect()
 }
 
-/// Those of the document, and those that only have had traffic.
-fn services(seen: &Snapshot) -> Vec<Row> {
+/// Returns a row for each service that is configured or appears in the traffic statistics.
+fn services(snapshot: &Snapshot) -> Vec<Row> {
     let known: BTreeMap<&str, &Service> =
-        seen.backends.services.iter().map(|service| (service.name.as_str(), service)).collect();
+        snapshot.backends.services.iter().map(|service| (service.name.as_str(), service)).collect();
     let traffic: BTreeMap<&str, &Totals> =
-        seen.stats.services.iter().map(|service| (service.name.as_str(), &service.totals)).collect();
+        snapshot.stats.services.iter().map(|service| (service.name.as_str(), &service.totals)).collect();
     let names: BTreeSet<&str> = known.keys().chain(traffic.keys()).copied().collect();
     let row = |name: &str| {
         let up = known.get(name).map_or_else(Cell::none, |service| {
@@ -103,20 +103,20 @@ fn services(seen: &Snapshot) -> Vec<Row> {
     names.into_iter().filter(|name| !name.is_empty()).map(row).collect()
 }
 
-/// Those that there are, and those that have had traffic and are gone.
-fn endpoints(seen: &Snapshot, service: &str) -> Vec<Row> {
-    let services = seen.backends.services.iter().filter(|known| known.name == service);
+/// Returns a row for each endpoint of `service`, including removed endpoints that still have statistics.
+fn endpoints(snapshot: &Snapshot, service: &str) -> Vec<Row> {
+    let services = snapshot.backends.services.iter().filter(|known| known.name == service);
     let states: BTreeMap<&str, &Endpoint> = services
         .flat_map(|service| &service.endpoints)
         .map(|endpoint| (endpoint.address.as_str(), endpoint))
         .collect();
-    let services = seen.stats.services.iter().filter(|known| known.name == service);
+    let services = snapshot.stats.services.iter().filter(|known| known.name == service);
     let traffic: BTreeMap<&str, &Totals> = services
         .flat_map(|service| &service.endpoints)
         .map(|endpoint| (endpoint.address.as_str(), &endpoint.totals))
         .collect();
     let addresses: BTreeSet<&str> = states.keys().chain(traffic.keys()).copied().collect();
-    let absent = if omitted(&seen.backends, service) > 0 { "not listed" } else { "gone" };
+    let absent = if omitted(&snapshot.backends, service) > 0 { "not listed" } else { "gone" };
     let row = |address: &str| {
         let health = states.get(address).map_or_else(|| absent.into(), |endpoint| health(endpoint));
         let detail = View::Endpoint { service: service.to_owned(), address: address.to_owned() };
@@ -126,27 +126,28 @@ fn endpoints(seen: &Snapshot, service: &str) -> Vec<Row> {
     addresses.into_iter().map(row).collect()
 }
 
-/// Endpoints of a service that the node has left out of its list.
+/// Returns how many endpoints of a service were omitted from a truncated API response.
 pub(super) fn omitted(backends: &Backends, name: &str) -> usize {
     let services = backends.services.iter().filter(|service| service.name == name);
     services.map(|service| service.up().1 - service.endpoints.len()).sum()
 }
 
-/// The worst state of an endpoint, and which nodes see it if not all do.
+/// Formats the worst reported state of an endpoint. If the nodes disagree, names those that report that
+/// state.
 fn health(endpoint: &Endpoint) -> Cell {
-    let opinions = endpoint.state_groups();
-    let Some(worst) = opinions.first() else { return Cell::none() };
+    let groups = endpoint.state_groups();
+    let Some(worst) = groups.first() else { return Cell::none() };
     let mut text = worst.state.health();
     if let Some(breaker) = worst.state.breaker.as_ref().filter(|_| worst.state.is_breaker_open()) {
         text = format!("breaker {breaker}");
     }
-    if opinions.len() > 1 {
+    if groups.len() > 1 {
         text = format!("{}: {text}", worst.nodes.join(","));
     }
     Cell::from(text).bad(worst.state.is_failing())
 }
 
-fn opinions(backends: &Backends, service: &str, address: &str) -> Vec<Row> {
+fn endpoint_states_by_node(backends: &Backends, service: &str, address: &str) -> Vec<Row> {
     let endpoints =
         backends.services.iter().filter(|known| known.name == service).flat_map(|service| &service.endpoints);
     let row = |(node, state): (&String, &EndpointState)| {
@@ -159,16 +160,16 @@ fn opinions(backends: &Backends, service: &str, address: &str) -> Vec<Row> {
     endpoints.filter(|endpoint| endpoint.address == address).flat_map(|one| &one.nodes).map(row).collect()
 }
 
-fn nodes(seen: &Snapshot) -> Vec<Row> {
+fn nodes(snapshot: &Snapshot) -> Vec<Row> {
     let row = |node: &ClusterNode| {
         let mut state = node.state.clone();
-        let is_bad = is_lost(node, seen);
+        let is_bad = is_unreachable(node, snapshot);
         if is_bad {
             state = "no response".into();
         } else if node.draining {
             state.push_str(", draining");
         }
-        let stats = seen.stats.nodes.iter().find(|stats| stats.name == node.name);
+        let stats = snapshot.stats.nodes.iter().find(|stats| stats.name == node.name);
         let connections = stats.map(|stats| stats.connections.active);
         let numbers = [node.lag, node.config_version, connections];
         let numbers = numbers.map(|number| Cell::from(&number.map(|number| number.to_string())));
@@ -176,12 +177,11 @@ fn nodes(seen: &Snapshot) -> Vec<Row> {
         let detail = stats.map(|_| View::Node(node.name.clone()));
         Row::new(&node.name, cells, detail).traffic(stats.map(|stats| &stats.totals))
     };
-    seen.cluster.nodes.iter().map(row).collect()
+    snapshot.cluster.nodes.iter().map(row).collect()
 }
 
-/// Whether a node does not respond to the others.
-pub(super) fn is_lost(node: &ClusterNode, seen: &Snapshot) -> bool {
-    node.state == "unreachable" || seen.stats.missing.contains(&node.name)
+pub(super) fn is_unreachable(node: &ClusterNode, snapshot: &Snapshot) -> bool {
+    node.state == "unreachable" || snapshot.stats.missing.contains(&node.name)
 }
 
 fn node(stats: &Stats, name: &str) -> Vec<Row> {
@@ -204,11 +204,11 @@ fn node(stats: &Stats, name: &str) -> Vec<Row> {
 
 fn failures(failures: Option<&Failures>) -> Vec<Row> {
     let row = |failure: &FailedRequest| {
-        // The filter finds what stands in here, too.
+        // Include the request id and endpoint in the row id, because the filter also searches row ids.
         let (request_id, endpoint) = (&failure.request_id, failure.endpoint.as_deref().unwrap_or("-"));
         let id = format!("{} {} {request_id} {endpoint}", failure.node, failure.at);
         let request = [&failure.method, &failure.path].map(|part| part.as_deref().unwrap_or("-")).join(" ");
-        // Of 2026-12-20T22:01:02.123Z the time of day.
+        // Extract the time of day from a timestamp such as 2026-12-20T22:01:02.123Z.
         let time = failure.at.get(11..19).unwrap_or(&failure.at);
         let cells = [
             time.into(),
@@ -223,7 +223,7 @@ fn failures(failures: Option<&Failures>) -> Vec<Row> {
     failures.into_iter().flat_map(|failures| &failures.failures).map(row).collect()
 }
 
-/// Characters of a value in one line: a longer one takes several.
+/// Number of characters after which a field value wraps to the next row.
 const VALUE_CHARS: usize = 60;
 
 fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
@@ -246,10 +246,10 @@ fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
     for (name, value) in fields {
         let Some(value) = value else { continue };
         let characters: Vec<char> = printable(&value).chars().collect();
-        for (place, line) in characters.chunks(VALUE_CHARS).enumerate() {
-            let name = if place == 0 { name } else { "" };
+        for (index, line) in characters.chunks(VALUE_CHARS).enumerate() {
+            let name = if index == 0 { name } else { "" };
             let cells = [name.into(), line.iter().collect::<String>().into()];
-            rows.push(Row::new(&format!("{name} {place}"), cells, None));
+            rows.push(Row::new(&format!("{name} {index}"), cells, None));
         }
     }
     rows

@@ -4,7 +4,7 @@ use gogate_api::{FailedRequest, Latencies, Totals};
 
 use crate::cli::output::printable;
 
-/// What is looked at.
+/// A screen of `gogate top`, either a tab or a detail view.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum View {
     Routes,
@@ -26,28 +26,27 @@ pub(super) enum View {
 
 #[derive(Clone, Copy)]
 pub(super) enum Column {
-    /// As wide as there is room for.
+    /// A left-aligned column that grows into the available space.
     Text(&'static str),
     Number(&'static str),
 }
 
 #[derive(Default)]
 pub(super) struct Row {
-    /// What the row is about: the selection stays with it while rows come and go.
+    /// A stable identifier, so that the selection follows this row across refreshes.
     pub(super) id: String,
     pub(super) cells: Vec<Cell>,
     pub(super) sort_keys: SortKeys,
-    /// What is shown of it in a view of its own.
+    /// The detail view that Enter opens for this row.
     pub(super) detail: Option<View>,
 }
 
 pub(super) struct Cell {
     pub(super) text: String,
-    /// Whether it is a problem.
+    /// Whether the cell is highlighted as a problem.
     pub(super) is_bad: bool,
 }
 
-/// What rows are ordered by.
 #[derive(Clone, Copy, Default)]
 pub(super) struct SortKeys {
     pub(super) rate: f64,
@@ -55,10 +54,10 @@ pub(super) struct SortKeys {
     pub(super) p99: f64,
 }
 
-/// What stands for a route without a name, and for requests that no route took.
+/// The label for unnamed routes and for requests that matched no route.
 pub(super) const NO_ROUTE: &str = "(no name, or no route)";
 
-/// What is shown of all that has traffic.
+/// The traffic columns shared by the route, service, endpoint and node views.
 pub(super) const TRAFFIC: [Column; 6] = [
     Column::Number("REQ/S"),
     Column::Number("ERR/S"),
@@ -68,7 +67,7 @@ pub(super) const TRAFFIC: [Column; 6] = [
     Column::Number("TOTAL"),
 ];
 
-/// A number of requests, short.
+/// Formats a request count compactly, such as `250k` or `1.2M`.
 fn count(count: u64) -> String {
     match count {
         0..100_000 => count.to_string(),
@@ -78,7 +77,7 @@ fn count(count: u64) -> String {
     }
 }
 
-/// A part of 1.
+/// Formats a ratio between 0 and 1 as a percentage.
 pub(super) fn percent(ratio: f64) -> String {
     match ratio * 100.0 {
         none if none <= 0.0 => "0%".into(),
@@ -88,7 +87,7 @@ pub(super) fn percent(ratio: f64) -> String {
     }
 }
 
-/// Requests a second.
+/// Formats a rate in requests per second.
 pub(super) fn rate(rate: f64) -> String {
     match rate {
         rate if rate <= 0.0 => "0".into(),
@@ -109,7 +108,7 @@ pub(super) fn milliseconds(milliseconds: f64) -> String {
 // === impl View ===
 
 impl View {
-    /// What it is about.
+    /// Returns the view's label in the breadcrumbs.
     pub(super) fn title(&self) -> String {
         match self {
             Self::Routes => "routes".into(),
@@ -145,7 +144,7 @@ impl Row {
         Self { id: id.to_owned(), cells: cells.into_iter().collect(), detail, ..Self::default() }
     }
 
-    /// The same row with the columns of `TRAFFIC`; none: nothing was counted.
+    /// Appends the `TRAFFIC` cells to the row, or dashes if `totals` is `None`.
     pub(super) fn traffic(mut self, totals: Option<&Totals>) -> Self {
         let Some(totals) = totals else {
             self.cells.extend(TRAFFIC.map(|_| Cell::none()));
@@ -160,7 +159,7 @@ impl Row {
         self
     }
 
-    /// Whether a text in lower case stands anywhere in it.
+    /// Returns whether the row's id or any cell contains `text`, ignoring case. `text` must be lowercase.
     pub(super) fn matches(&self, text: &str) -> bool {
         self.id.to_lowercase().contains(text)
             || self.cells.iter().any(|cell| cell.text.to_lowercase().contains(text))
@@ -174,7 +173,7 @@ impl Cell {
         "-".into()
     }
 
-    /// The same, marked as a problem or not.
+    /// Sets whether the cell is highlighted as a problem.
     pub(super) fn bad(self, is_bad: bool) -> Self {
         Self { is_bad, ..self }
     }

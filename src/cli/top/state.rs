@@ -1,6 +1,4 @@
-//! What `gogate top` knows and shows, and what each key does to it.
-//!
-//! Invariant: nothing here awaits, draws or reads a clock. Neighbours: `top` feeds it, `draw` shows it.
+//! The UI state of `gogate top` and its key handling. This module does no I/O and reads no clock.
 
 use super::{
     lists::{List, Snapshot, omitted},
@@ -8,13 +6,13 @@ use super::{
     terminal::Key,
 };
 
-/// Characters of a filter.
+/// Maximum length of the filter, in characters.
 const FILTER_MAX: usize = 64;
 
-/// Rows that a page key moves by.
+/// Number of rows that PageUp and PageDown move the selection.
 const PAGE: isize = 10;
 
-/// The views that have a key of their own: 1, 2, …
+/// The top-level views, selected by the keys 1 to 4.
 pub(super) const TABS: [(&str, View); 4] = [
     ("Routes", View::Routes),
     ("Services", View::Services),
@@ -30,38 +28,39 @@ pub(super) enum Sort {
     Name,
 }
 
-/// What the view that is shown requires beside what is always requested.
+/// Data that the current view needs in addition to the data fetched on every refresh.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Needs {
+pub(super) enum ExtraData {
     Nothing,
     Failures,
-    /// The endpoints of this service, of which a long list may lack some.
+    /// The endpoints of this service, which may be truncated in the list of all services.
     Service(String),
 }
 
-/// Why there is nothing newer to see.
-pub(super) struct Problem {
+/// The error from a failed refresh.
+pub(super) struct RefreshError {
     pub(super) is_refusal: bool,
     pub(super) message: String,
 }
 
 pub(super) struct TopState {
-    pub(super) seen: Option<Snapshot>,
-    pub(super) problem: Option<Problem>,
-    /// The path to the view that is shown, which is the last one.
-    pub(super) path: Vec<Place>,
+    pub(super) snapshot: Option<Snapshot>,
+    pub(super) problem: Option<RefreshError>,
+    /// The navigation stack. The last element is the current view.
+    pub(super) path: Vec<ViewState>,
     pub(super) sort: Sort,
     pub(super) is_paused: bool,
     pub(super) is_typing: bool,
     pub(super) is_help: bool,
 }
 
-/// A view, and what is chosen in it.
-pub(super) struct Place {
+/// An open view with its filter and selection.
+pub(super) struct ViewState {
     pub(super) view: View,
     /// Only rows that have this text somewhere are shown.
     pub(super) filter: String,
-    /// Its place, and its id unless it is the first: the first row is whichever is on top.
+    /// The index and id of the selected row. The id is `None` for the first row, so that the selection stays
+    /// at the top when rows are reordered.
     selected: (usize, Option<String>),
 }
 
@@ -70,9 +69,9 @@ pub(super) struct Place {
 impl TopState {
     pub(super) fn new() -> Self {
         Self {
-            seen: None,
+            snapshot: None,
             problem: None,
-            path: vec![Place::new(View::Routes)],
+            path: vec![ViewState::new(View::Routes)],
             sort: Sort::Rate,
             is_paused: false,
             is_typing: false,
@@ -80,69 +79,71 @@ impl TopState {
         }
     }
 
-    /// Takes what was seen, or why nothing was; what was seen before stays.
-    pub(super) fn update(&mut self, seen: Result<Snapshot, Problem>) {
-        match seen {
-            Ok(seen) => {
-                self.seen = Some(seen);
+    /// Stores the result of a refresh. After an error, the previous snapshot remains visible.
+    pub(super) fn update(&mut self, snapshot: Result<Snapshot, RefreshError>) {
+        match snapshot {
+            Ok(snapshot) => {
+                self.snapshot = Some(snapshot);
                 self.problem = None;
             }
             Err(problem) => self.problem = Some(problem),
         }
     }
 
-    pub(super) fn needs(&self) -> Needs {
-        match &self.place().view {
-            View::Failures | View::FailedRequest(_) => Needs::Failures,
-            View::Service(service) | View::Endpoint { service, .. } => Needs::Service(service.clone()),
-            View::Routes | View::Route(_) | View::Services | View::Nodes | View::Node(_) => Needs::Nothing,
+    pub(super) fn extra_data(&self) -> ExtraData {
+        match &self.current().view {
+            View::Failures | View::FailedRequest(_) => ExtraData::Failures,
+            View::Service(service) | View::Endpoint { service, .. } => ExtraData::Service(service.clone()),
+            View::Routes | View::Route(_) | View::Services | View::Nodes | View::Node(_) => {
+                ExtraData::Nothing
+            }
         }
     }
 
     /// The text of a view that has no rows.
-    pub(super) fn empty(&self) -> String {
-        let Place { view, filter, .. } = self.place();
+    pub(super) fn empty_message(&self) -> String {
+        let ViewState { view, filter, .. } = self.current();
         if !filter.is_empty() {
-            return format!("nothing has `{filter}` in it");
+            return format!("no rows match `{filter}`");
         }
-        let text = match (&self.seen, view) {
+        let text = match (&self.snapshot, view) {
             (None, _) => "",
-            (Some(seen), View::Failures) if seen.failures.is_none() => "not requested yet",
+            (Some(snapshot), View::Failures) if snapshot.failures.is_none() => "not requested yet",
             (_, View::Failures) => "no request has failed",
             (_, View::Routes) => "no requests yet",
             (_, View::Services) => "no services",
-            (Some(seen), View::Service(name)) if omitted(&seen.backends, name) > 0 => "not listed",
+            (Some(snapshot), View::Service(name)) if omitted(&snapshot.backends, name) > 0 => "not listed",
             (_, View::Service(_)) => "no endpoints",
-            _ => "nothing is left of it",
+            _ => "no longer available",
         };
         text.to_owned()
     }
 
-    pub(super) fn place(&self) -> &Place {
-        self.path.last().expect("the path begins with a view that no key leaves")
+    pub(super) fn current(&self) -> &ViewState {
+        self.path.last().expect("the navigation stack is never empty")
     }
 
-    fn place_mut(&mut self) -> &mut Place {
-        self.path.last_mut().expect("the path begins with a view that no key leaves")
+    fn current_mut(&mut self) -> &mut ViewState {
+        self.path.last_mut().expect("the navigation stack is never empty")
     }
 
-    /// The rows of the view that is shown, in order, and which of them is selected.
+    /// Returns the filtered and sorted rows of the current view, and the index of the selected row.
     pub(super) fn list(&self) -> (List, usize) {
-        let place = self.place();
+        let current = self.current();
         let nothing = Snapshot::default();
-        let mut list = List::new(&place.view, self.seen.as_ref().unwrap_or(&nothing));
-        let filter = place.filter.to_lowercase();
+        let mut list = List::new(&current.view, self.snapshot.as_ref().unwrap_or(&nothing));
+        let filter = current.filter.to_lowercase();
         list.rows.retain(|row| row.matches(&filter));
         if list.is_sortable {
             list.rows.sort_by(|a, b| self.sort.compare(a, b));
         }
-        let (at, id) = &place.selected;
+        let (at, id) = &current.selected;
         let found = id.as_ref().and_then(|id| list.rows.iter().position(|row| row.id == *id));
         let selected = found.unwrap_or(*at).min(list.rows.len().saturating_sub(1));
         (list, selected)
     }
 
-    /// Handles a key; false: the user quits.
+    /// Handles a key press. Returns `false` if the user quits.
     pub(super) fn press(&mut self, key: Key) -> bool {
         if let Key::Control(character) = key {
             return character != 'c';
@@ -176,13 +177,13 @@ impl TopState {
         true
     }
 
-    /// The tab that the path begins with.
+    /// Returns the index of the active tab.
     pub(super) fn tab(&self) -> usize {
         TABS.iter().position(|(_, view)| *view == self.path[0].view).unwrap_or(0)
     }
 
     fn open_tab(&mut self, tab: usize) {
-        self.path = vec![Place::new(TABS[tab % TABS.len()].1.clone())];
+        self.path = vec![ViewState::new(TABS[tab % TABS.len()].1.clone())];
     }
 
     fn select(&mut self, by: isize) {
@@ -190,7 +191,7 @@ impl TopState {
         let last = list.rows.len().saturating_sub(1);
         let selected = selected.saturating_add_signed(by).min(last);
         let id = list.rows.get(selected).filter(|_| selected > 0).map(|row| row.id.clone());
-        self.place_mut().selected = (selected, id);
+        self.current_mut().selected = (selected, id);
     }
 
     fn open_selected(&mut self) {
@@ -198,21 +199,21 @@ impl TopState {
         if selected < list.rows.len()
             && let Some(view) = list.rows.swap_remove(selected).detail
         {
-            self.path.push(Place::new(view));
+            self.path.push(ViewState::new(view));
         }
     }
 
-    /// Shows all rows again, or the view before.
+    /// Clears the filter if there is one, otherwise returns to the previous view.
     fn back(&mut self) {
-        if !self.place().filter.is_empty() {
-            self.place_mut().filter.clear();
+        if !self.current().filter.is_empty() {
+            self.current_mut().filter.clear();
         } else if self.path.len() > 1 {
             self.path.pop();
         }
     }
 
     fn type_filter(&mut self, key: Key) {
-        let filter = &mut self.place_mut().filter;
+        let filter = &mut self.current_mut().filter;
         match key {
             Key::Character(character) if filter.chars().count() < FILTER_MAX => filter.push(character),
             Key::Backspace => drop(filter.pop()),
@@ -226,17 +227,17 @@ impl TopState {
     }
 }
 
-// === impl Problem ===
+// === impl RefreshError ===
 
-impl Problem {
+impl RefreshError {
     pub(super) fn title(&self) -> &'static str {
         if self.is_refusal { "REFUSED" } else { "NO CONNECTION" }
     }
 }
 
-// === impl Place ===
+// === impl ViewState ===
 
-impl Place {
+impl ViewState {
     fn new(view: View) -> Self {
         Self { view, filter: String::new(), selected: (0, None) }
     }
@@ -263,7 +264,7 @@ impl Sort {
         }
     }
 
-    /// The largest first; what is equal by name, so that rows do not jump.
+    /// Orders rows by descending value. Ties are broken by name, so that rows do not jump between refreshes.
     fn compare(self, a: &Row, b: &Row) -> std::cmp::Ordering {
         let ordering = match self {
             Self::Rate => b.sort_keys.rate.total_cmp(&a.sort_keys.rate),

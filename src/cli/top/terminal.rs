@@ -1,7 +1,7 @@
-//! The terminal of `gogate top`: its mode, its keys, and what changed on its screen.
+//! Terminal handling for `gogate top`: raw mode, key decoding and incremental redraws.
 //!
-//! Invariant: it is given back as it was, also by a panic. The few control sequences are those that every terminal since
-//! the VT220 understands, so no library that knows all terminals is needed.
+//! The terminal is always restored, even after a panic. Only widely supported control sequences are used, so
+//! no terminfo library is needed.
 
 use std::{
     io::{self, Read, Write, stdin, stdout},
@@ -11,15 +11,15 @@ use std::{
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::sync::mpsc;
 
-/// Another screen, without a cursor.
-const OPEN: &str = "\x1b[?1049h\x1b[?25l";
-const CLOSE: &str = "\x1b[0m\x1b[?25h\x1b[?1049l";
+/// Switches to the alternate screen and hides the cursor.
+const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[0m\x1b[?25h\x1b[?1049l";
 
-/// Keys that wait to be handled; beyond it, they wait in the terminal.
+/// Capacity of the key queue. Further input stays in the terminal's buffer.
 const KEYS_MAX: usize = 16;
 
-/// Where a terminal does not know its size.
-const SIZE: (u16, u16) = (80, 24);
+/// The size assumed if the terminal does not report one.
+const DEFAULT_SIZE: (u16, u16) = (80, 24);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key {
@@ -40,7 +40,7 @@ pub(super) enum Key {
     Backspace,
 }
 
-/// Gives the terminal back when it is dropped.
+/// A terminal in raw mode. Dropping it restores the original mode and screen.
 pub(super) struct Terminal {
     original: Termios,
     size: (u16, u16),
@@ -55,26 +55,27 @@ impl Terminal {
         let mut raw = original.clone();
         raw.make_raw();
         let (report, before) = (panic::take_hook(), original.clone());
-        // What a panic says is not to vanish with the screen.
+        // Restore the terminal before a panic is printed, otherwise the message would vanish with the
+        // alternate screen.
         panic::set_hook(Box::new(move |info| {
-            close(&before);
+            restore(&before);
             report(info);
         }));
-        let terminal = Self { original, size: SIZE, shown: Vec::new() };
+        let terminal = Self { original, size: DEFAULT_SIZE, shown: Vec::new() };
         tcsetattr(stdin(), OptionalActions::Now, &raw)?;
-        write(OPEN)?;
+        write(ENTER_ALTERNATE_SCREEN)?;
         Ok(terminal)
     }
 
-    /// Columns and lines.
+    /// Returns the terminal size as `(columns, rows)`.
     pub(super) fn size(&self) -> (u16, u16) {
         match tcgetwinsize(stdout()) {
             Ok(size) if size.ws_col > 0 && size.ws_row > 0 => (size.ws_col, size.ws_row),
-            _ => SIZE,
+            _ => DEFAULT_SIZE,
         }
     }
 
-    /// Shows these lines, of which those that did not change are left alone.
+    /// Redraws the lines that changed since the previous call.
     pub(super) fn show(&mut self, lines: Vec<String>) -> io::Result<()> {
         let mut text = String::new();
         let size = self.size();
@@ -83,9 +84,9 @@ impl Terminal {
             self.shown.clear();
             text.push_str("\x1b[0m\x1b[2J");
         }
-        for (place, line) in lines.iter().enumerate() {
-            if self.shown.get(place) != Some(line) {
-                text.push_str(&format!("\x1b[{};1H\x1b[0m\x1b[2K{line}", place + 1));
+        for (index, line) in lines.iter().enumerate() {
+            if self.shown.get(index) != Some(line) {
+                text.push_str(&format!("\x1b[{};1H\x1b[0m\x1b[2K{line}", index + 1));
             }
         }
         self.shown = lines;
@@ -95,16 +96,16 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // A panic has been reported behind it.
+        // During a panic, the panic hook has already restored the terminal.
         if !std::thread::panicking() {
-            close(&self.original);
+            restore(&self.original);
         }
     }
 }
 
-/// A terminal that has gone away needs nothing.
-fn close(original: &Termios) {
-    let _ = write(CLOSE);
+/// Restores the terminal. Errors are ignored, because the terminal may have been closed.
+fn restore(original: &Termios) {
+    let _ = write(LEAVE_ALTERNATE_SCREEN);
     let _ = tcsetattr(stdin(), OptionalActions::Now, original);
 }
 
@@ -116,14 +117,15 @@ fn write(text: &str) -> io::Result<()> {
 
 // === keys ===
 
-/// The keys that are pressed. The thread that reads them ends with the process: nothing else can wake it.
+/// Spawns a thread that reads key presses. The thread may live until the process exits, because its blocking
+/// read cannot be cancelled.
 pub(super) fn keys() -> mpsc::Receiver<Key> {
     let (sender, receiver) = mpsc::channel(KEYS_MAX);
     std::thread::spawn(move || {
         let (mut bytes, mut buffer) = (Vec::new(), [0; 256]);
         while let Ok(length @ 1..) = stdin().read(&mut buffer) {
             bytes.extend_from_slice(&buffer[..length]);
-            while let Some((key, length)) = key(&bytes) {
+            while let Some((key, length)) = decode_key(&bytes) {
                 bytes.drain(..length);
                 if key.is_some_and(|key| sender.blocking_send(key).is_err()) {
                     return;
@@ -134,16 +136,17 @@ pub(super) fn keys() -> mpsc::Receiver<Key> {
     receiver
 }
 
-/// The first key, unless it means nothing here, and how many bytes it has. None: more are to come.
-fn key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
+/// Decodes the first key in `bytes` and returns it with its length in bytes. The key is `None` if it is not
+/// recognized. Returns `None` if the input is incomplete.
+fn decode_key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     let simple = |key| Some((Some(key), 1));
     match bytes {
         [] => None,
         [b'\x1b', b'[' | b'O', rest @ ..] => {
             let end = rest.iter().position(|byte| (0x40..0x7f).contains(byte))?;
-            Some((sequence(&rest[..end], rest[end]), end + 3))
+            Some((decode_sequence(&rest[..end], rest[end]), end + 3))
         }
-        // One that comes alone, or before something else, is the key itself.
+        // An ESC byte that does not start a control sequence is the Escape key.
         [b'\x1b', ..] => simple(Key::Escape),
         [b'\r' | b'\n', ..] => simple(Key::Enter),
         [b'\t', ..] => simple(Key::Tab),
@@ -154,7 +157,7 @@ fn key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
             let text = bytes.utf8_chunks().next()?;
             match text.valid().chars().next() {
                 Some(character) => Some((Some(Key::Character(character)), character.len_utf8())),
-                // The rest of a character may be on its way.
+                // The remaining bytes of a UTF-8 character may not have arrived yet.
                 None if text.invalid().len() == bytes.len() && bytes.len() < 4 => None,
                 None => Some((None, text.invalid().len())),
             }
@@ -162,9 +165,9 @@ fn key(bytes: &[u8]) -> Option<(Option<Key>, usize)> {
     }
 }
 
-/// What stands behind `ESC [` or `ESC O`.
-fn sequence(parameters: &[u8], end: u8) -> Option<Key> {
-    // The second one says which of Shift, Alt and Control is held.
+/// Decodes the control sequence that follows `ESC [` or `ESC O`.
+fn decode_sequence(parameters: &[u8], end: u8) -> Option<Key> {
+    // Ignore the second parameter, which encodes the Shift, Alt and Control modifiers.
     let number = parameters.split(|byte| *byte == b';').next().unwrap_or_default();
     Some(match (end, number) {
         (b'A', _) => Key::Up,
@@ -188,7 +191,7 @@ mod tests {
     #[track_caller]
     fn check(bytes: &[u8], expected: &[Key]) {
         let (mut keys, mut rest) = (Vec::new(), bytes);
-        while let Some((key, length)) = key(rest) {
+        while let Some((key, length)) = decode_key(rest) {
             keys.extend(key);
             rest = &rest[length..];
         }
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_what_terminals_send_for_them() {
+    fn terminal_input_is_decoded_into_keys() {
         check(b"q\x03", &[Key::Character('q'), Key::Control('c')]);
         check(
             b"\x1b[A\x1bOB\x1b[5~\x1b[6~\x1b[1;5C",
@@ -213,9 +216,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_whose_bytes_come_one_after_the_other_is_one_key() {
+    fn an_incomplete_key_sequence_waits_for_more_bytes() {
         for part in [&b"\x1b["[..], b"\x1b[5", "界".as_bytes().split_last().unwrap().1] {
-            assert_eq!(key(part), None, "{part:?}");
+            assert_eq!(decode_key(part), None, "{part:?}");
         }
     }
 }

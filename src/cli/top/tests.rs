@@ -1,4 +1,4 @@
-//! What a user sees, and what keys change of it.
+//! Tests of the rendering and key handling of `gogate top`.
 
 use serde_json::{Value, json};
 
@@ -6,17 +6,17 @@ use super::{
     draw::draw,
     line::Styles,
     lists::Snapshot,
-    state::{Problem, TopState},
+    state::{RefreshError, TopState},
     terminal::Key,
 };
 
 const STYLES: Styles = Styles { has_colours: true };
 
-/// What stands on a screen of this size.
+/// Renders the screen at the given size as plain text.
 fn screen(state: &TopState, width: u16, height: u16) -> String {
     let mut text = String::new();
     for line in draw((width, height), state, STYLES) {
-        // Each part begins with what ends a style.
+        // Strip the style sequences, which run from `ESC [` to the next `m`.
         let mut parts = line.split("\x1b[");
         text.push_str(parts.next().unwrap_or_default());
         parts.for_each(|part| text.push_str(part.split_once('m').unwrap().1));
@@ -34,7 +34,7 @@ fn press(state: &mut TopState, keys: &str) {
             '↓' => Key::Down,
             other => Key::Character(other),
         };
-        assert!(state.press(code), "{key:?} ends it");
+        assert!(state.press(code), "{key:?} quit unexpectedly");
     }
 }
 
@@ -48,8 +48,8 @@ fn with(mut object: Value, key: &str, value: Value) -> Value {
     object
 }
 
-/// Three nodes, of which the last is lost, and an endpoint that one of the others sees sick.
-fn busy() -> Snapshot {
+/// Returns a snapshot of three nodes in which n3 is unreachable and n2 reports an unhealthy endpoint.
+fn degraded_cluster() -> Snapshot {
     let service = with(
         totals("api", 90.0, 0.5, 9.1),
         "endpoints",
@@ -67,11 +67,11 @@ fn busy() -> Snapshot {
         "leader": 2,
         "nodes": [node(1, "n1", "follower"), node(2, "n2", "leader"), node(3, "n3", "unreachable")],
     });
-    let well = json!({ "health": "healthy", "breaker": "closed" });
-    let sick = json!({ "health": "unhealthy", "breaker": "closed", "last_error": "connection refused" });
+    let healthy = json!({ "health": "healthy", "breaker": "closed" });
+    let unhealthy = json!({ "health": "unhealthy", "breaker": "closed", "last_error": "connection refused" });
     let endpoints = json!([
-        { "address": "10.0.0.1:9000", "nodes": { "n1": well, "n2": sick } },
-        { "address": "10.0.0.2:9000", "nodes": { "n1": well, "n2": well } },
+        { "address": "10.0.0.1:9000", "nodes": { "n1": healthy, "n2": unhealthy } },
+        { "address": "10.0.0.2:9000", "nodes": { "n1": healthy, "n2": healthy } },
     ]);
     let failure = json!({
         "at": "2026-12-20T22:01:02.123Z", "node": "n1", "request_id": "id-7", "method": "GET", "path": "/v1/x",
@@ -87,9 +87,9 @@ fn busy() -> Snapshot {
     }
 }
 
-fn showing(seen: Snapshot) -> TopState {
+fn state_with(snapshot: Snapshot) -> TopState {
     let mut state = TopState::new();
-    state.update(Ok(seen));
+    state.update(Ok(snapshot));
     state
 }
 
@@ -102,30 +102,30 @@ fn assert_shows(state: &TopState, texts: &[&str]) {
 }
 
 #[test]
-fn the_first_line_says_whether_all_is_well() {
-    let mut seen = busy();
+fn the_first_line_summarizes_cluster_health() {
+    let mut snapshot = degraded_cluster();
     assert_shows(
-        &showing(seen.clone()),
+        &state_with(snapshot.clone()),
         &["PROBLEM  2/3 nodes  1/2 endpoints  leader n2  100 req/s  0.5% 5xx  p99 1.2 s"],
     );
-    seen.stats.missing.clear();
-    seen.cluster.nodes.pop();
-    seen.backends.services.clear();
-    assert_shows(&showing(seen.clone()), &["OK  2/2 nodes  leader n2"]);
-    seen.cluster.leader = None;
-    assert_shows(&showing(seen), &["PROBLEM  no leader  2/2 nodes"]);
-    assert_shows(&showing(Snapshot::default()), &["no requests yet"]);
+    snapshot.stats.missing.clear();
+    snapshot.cluster.nodes.pop();
+    snapshot.backends.services.clear();
+    assert_shows(&state_with(snapshot.clone()), &["OK  2/2 nodes  leader n2"]);
+    snapshot.cluster.leader = None;
+    assert_shows(&state_with(snapshot), &["PROBLEM  no leader  2/2 nodes"]);
+    assert_shows(&state_with(Snapshot::default()), &["no requests yet"]);
     assert_shows(&TopState::new(), &["connecting"]);
 }
 
 #[test]
-fn endpoints_that_are_not_listed_count_and_so_does_a_route_without_any() {
+fn the_summary_counts_omitted_endpoints_and_services_without_endpoints() {
     let with_services = |services: Value| {
-        let mut seen = busy();
-        seen.stats.missing.clear();
-        seen.cluster.nodes.pop();
-        seen.backends = serde_json::from_value(json!({ "services": services })).unwrap();
-        showing(seen)
+        let mut snapshot = degraded_cluster();
+        snapshot.stats.missing.clear();
+        snapshot.cluster.nodes.pop();
+        snapshot.backends = serde_json::from_value(json!({ "services": services })).unwrap();
+        state_with(snapshot)
     };
     assert_shows(&with_services(json!([{ "name": "api" }])), &["OK  2/2 nodes"]);
     let routed = with_services(json!([{ "name": "api", "routed": true }]));
@@ -138,8 +138,8 @@ fn endpoints_that_are_not_listed_count_and_so_does_a_route_without_any() {
 }
 
 #[test]
-fn a_row_opens_what_it_is_made_of_and_escape_leads_back() {
-    let mut state = showing(busy());
+fn enter_opens_the_detail_view_and_escape_returns() {
+    let mut state = state_with(degraded_cluster());
     press(&mut state, "2\n");
     assert_shows(&state, &["Services > api", "10.0.0.1:9000", "n2: unhealthy", "10.0.0.2:9000"]);
     press(&mut state, "\n");
@@ -158,7 +158,7 @@ fn a_row_opens_what_it_is_made_of_and_escape_leads_back() {
 
 #[test]
 fn rows_are_sorted_and_filtered_and_the_selection_stays_with_its_row() {
-    let mut state = showing(busy());
+    let mut state = state_with(degraded_cluster());
     let first = |state: &TopState| {
         let (list, selected) = state.list();
         (list.rows[0].id.clone(), list.rows[selected].id.clone())
@@ -171,7 +171,7 @@ fn rows_are_sorted_and_filtered_and_the_selection_stays_with_its_row() {
     press(&mut state, "s");
     assert_eq!(first(&state), both("api", "api-canary"), "by name");
     press(&mut state, "/CANq");
-    assert_shows(&state, &["nothing has `CANq` in it", "/CANq_"]);
+    assert_shows(&state, &["no rows match `CANq`", "/CANq_"]);
     press(&mut state, "\x1b/CAN\n");
     assert_eq!(state.list().0.rows.len(), 1);
     press(&mut state, "\x1b");
@@ -179,30 +179,30 @@ fn rows_are_sorted_and_filtered_and_the_selection_stays_with_its_row() {
 }
 
 #[test]
-fn what_was_seen_stays_while_nobody_responds_and_comes_back() {
-    let mut state = showing(busy());
-    let lost = |is_refusal| Err(Problem { is_refusal, message: "no gogate node responds\nat b".into() });
+fn the_last_snapshot_stays_visible_while_refreshes_fail() {
+    let mut state = state_with(degraded_cluster());
+    let lost = |is_refusal| Err(RefreshError { is_refusal, message: "no gogate node responds\nat b".into() });
     state.update(lost(false));
     assert_shows(&state, &["NO CONNECTION, trying again; last seen at 22:01:05Z", "no gogate node", "100"]);
     state.update(lost(true));
     assert_shows(&state, &["REFUSED"]);
-    state.update(Ok(busy()));
+    state.update(Ok(degraded_cluster()));
     assert_shows(&state, &["PROBLEM  2/3"]);
     let mut state = TopState::new();
     state.update(lost(false));
     assert_shows(&state, &["NO CONNECTION", "at b"]);
-    state.update(Err(Problem { is_refusal: true, message: format!("{} use --token", "x".repeat(80)) }));
+    state.update(Err(RefreshError { is_refusal: true, message: format!("{} use --token", "x".repeat(80)) }));
     assert_shows(&state, &["REFUSED", "use --token"]);
 }
 
 #[test]
-fn hostile_names_are_text_and_any_size_will_do() {
+fn control_characters_are_escaped_and_every_terminal_size_renders() {
     let name = format!("\x1b[2J\n\u{202e}{}", "界".repeat(200));
-    let mut seen = busy();
-    seen.stats.routes[0].name.clone_from(&name);
-    seen.stats.services[0].name.clone_from(&name);
-    seen.cluster.nodes[0].name.clone_from(&name);
-    let mut state = showing(seen);
+    let mut snapshot = degraded_cluster();
+    snapshot.stats.routes[0].name.clone_from(&name);
+    snapshot.stats.services[0].name.clone_from(&name);
+    snapshot.cluster.nodes[0].name.clone_from(&name);
+    let mut state = state_with(snapshot);
     let shown = screen(&state, 80, 24);
     assert!(shown.contains("\\u{1b}[2J\\n\\u{202e}界") && !shown.contains('\x1b'), "{shown}");
     for keys in ["1", "\n", "2", "\n", "\n", "3", "4", "\n", "?", "?/x", "\n"] {
@@ -216,21 +216,21 @@ fn hostile_names_are_text_and_any_size_will_do() {
 
 #[test]
 fn a_small_terminal_shows_the_most_important_columns() {
-    let shown = screen(&showing(busy()), 40, 10);
+    let shown = screen(&state_with(degraded_cluster()), 40, 10);
     assert!(shown.contains("REQ/S") && shown.contains("P99") && !shown.contains("TOTAL"), "{shown}");
 }
 
 #[test]
-fn colours_are_left_out_where_they_are_not_wanted() {
+fn colours_can_be_disabled() {
     let coloured = |has_colours| {
-        let lines = draw((80, 24), &showing(busy()), Styles { has_colours });
+        let lines = draw((80, 24), &state_with(degraded_cluster()), Styles { has_colours });
         lines.iter().any(|line| line.contains("31m"))
     };
     assert!(coloured(true) && !coloured(false));
 }
 
 #[test]
-fn q_and_control_c_end_it_and_a_letter_in_the_filter_does_not() {
+fn q_and_control_c_quit_but_q_in_the_filter_does_not() {
     let mut state = TopState::new();
     press(&mut state, "/q");
     assert!(!state.press(Key::Control('c')));
