@@ -103,7 +103,8 @@ async fn inject(world: &World, fault: Fault, duration: Duration) {
     }
 }
 
-/// Leaves `victim` a link to one other machine. Further machines may be isolated, so that a majority needs that one.
+/// Partitions `victim` from all machines except one bridge. Other voters may be isolated, so that every
+/// majority needs the bridge.
 async fn partial_partition(world: &World, victim: usize, duration: Duration) {
     let (all, voters) = (world.in_service(), world.voters());
     let others = without(&voters, &[victim]);

@@ -41,7 +41,7 @@ fn argument<T: FromStr>(name: &str) -> T {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let run = || simulate_until(Plan::from_seed(1), Duration::from_secs(15)).timeline;
-    // The runs share the processors, so that anything that depends on real time or on another thread differs.
+    // Run both simulations concurrently, to expose any dependence on real time or on other threads.
     let (first, second) = thread::scope(|scope| {
         let first = scope.spawn(run);
         let second = run();

@@ -210,7 +210,8 @@ impl Network {
     fn collect(&mut self) {
         let mut outgoing = std::mem::take(&mut self.outgoing);
         self.stack.egress_all(&mut outgoing);
-        // A runtime that is dropped closes its sockets in an order that depends on other threads.
+        // Sort the packets for determinism, because a dropped runtime closes its sockets in an order that
+        // depends on other threads.
         outgoing.sort_by_key(flow_id);
         outgoing.drain(..).for_each(|packet| self.send(packet));
         self.outgoing = outgoing;

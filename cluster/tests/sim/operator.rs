@@ -25,7 +25,8 @@ use crate::{
 const VOTERS_MAX: usize = 5;
 const NODES_MAX: usize = 7;
 
-/// Older formats have no hashes, by which nodes detect a restored disk (docs/design/consensus.md).
+/// The first storage format with log hashes, which let nodes detect a restored disk
+/// (docs/design/consensus.md).
 const HASHES_SINCE: u8 = 6;
 
 pub struct Operator<'a> {
@@ -273,7 +274,8 @@ impl<'a> Operator<'a> {
         let end = now() + duration;
         let run = async {
             world.wait_until(|| now() >= end || has_taken_over()).await;
-            // All other voters have taken the original for dead, so the clone is that node with a restored disk.
+            // If all other voters consider the original dead, the clone replaces it and acts like a node with
+            // a restored disk.
             if has_taken_over() {
                 world.amnesiac.set(Some(Amnesiac::new(clone, &world.machine(original).disk)));
             }

@@ -1,7 +1,7 @@
-//! Runs that reach faults which the simulation found in the cluster. Each of these tests failed without the fix.
+//! Regression tests for bugs that the simulation found. Each test failed before its fix.
 //!
-//! The runs are short, so that they fit into `cargo test`. Each plan has only the faults that are relevant, and a seed with which
-//! that plan failed.
+//! The runs are short, so that they fit into `cargo test`. Each plan has only the relevant faults, and a seed
+//! with which that plan failed.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Waits until the cluster is what the operator wants it to be.
+//! Waits until the cluster has converged on the membership that the operator intends.
 
 use std::time::Duration;
 
@@ -86,7 +86,8 @@ async fn is_settled(world: &World) -> bool {
     })
 }
 
-/// A node that has set its state aside does not vote until its log is long enough, although it already serves reads.
+/// Returns whether the node may vote. After discarding a diverged state, a node serves reads but does not
+/// vote until its log has caught up.
 fn may_vote(machine: &Machine) -> bool {
     let last_index = machine.durable_position().map_or(0, |position| position.index);
     machine.identity().is_some_and(|identity| identity.votes_from <= last_index)

@@ -29,7 +29,7 @@ pub struct World {
     /// Declared before the network, because a process closes its sockets when it is dropped.
     pub machines: RefCell<Vec<Machine>>,
     pub network: RefCell<Network>,
-    /// The node that has forgotten promises and has not caught up yet.
+    /// The node that has lost votes or acknowledged entries through a disk restore and has not caught up yet.
     pub amnesiac: Cell<Option<Amnesiac>>,
     pub is_forked: Cell<bool>,
     pub is_restoring_backup: Cell<bool>,
@@ -49,7 +49,7 @@ pub struct Amnesiac {
 }
 
 impl Amnesiac {
-    /// `machine` continues without what is on `lost`.
+    /// Records the log position and vote that `machine` loses when the disk `lost` is replaced.
     pub fn new(machine: usize, lost: &SimDisk) -> Self {
         let position = lost.with_log(|log| log.visible.last_position());
         Self { machine, position, vote: lost.with_log(|log| log.visible.vote()), recovered: None }

@@ -86,7 +86,8 @@ impl SimDisk {
         self.versions.lock().unwrap().clone_from(&other.image().versions.lock().unwrap());
     }
 
-    /// Leaves what survives the end of the process, or a power cut. Returns the number of writes that the logs have lost.
+    /// Discards the data that a process crash or a power cut would lose. Returns the number of lost log
+    /// writes.
     pub fn crash(&self, loses_power: bool) -> usize {
         let (mut device, mut versions) = (self.device(), self.versions.lock().unwrap());
         if loses_power {
@@ -270,7 +271,7 @@ impl Disk for SimDisk {
         let Some(Entry::Log(file)) = self.entry(path) else { unreachable!("the log was just created") };
         let device = Some(self.device.clone()).filter(|_| !path.starts_with(MEMORY));
         let log = SimLog { file, device, events: self.events.clone(), _lock: lock };
-        // The real log also syncs what a killed process has left.
+        // Like the real log, sync any unsynced writes of a killed process when opening.
         log.barrier()?;
         Ok(Arc::new(log))
     }

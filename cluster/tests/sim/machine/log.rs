@@ -19,7 +19,7 @@ use rand::{Rng, rngs::SmallRng};
 use super::device::Device;
 use crate::{plan::enabled_bug, timeline};
 
-/// A write of the node that the checks want to know about.
+/// A disk write that is reported to the invariant checks.
 pub enum DiskEvent {
     Appended(EntryRecord),
     /// The node saved a vote. If the vote is not committed, the node campaigned, granted it, or learned of a campaign.
@@ -57,7 +57,7 @@ pub struct LogFile {
 /// An open log.
 pub struct SimLog {
     pub file: Arc<Mutex<LogFile>>,
-    /// `None` for a log in memory.
+    /// The backing device, or `None` for an in-memory log.
     pub device: Option<Arc<Mutex<Device>>>,
     pub events: Arc<Mutex<Vec<DiskEvent>>>,
     pub _lock: DirectoryLock,

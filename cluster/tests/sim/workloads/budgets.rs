@@ -26,8 +26,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// stored that the join is committed.
 const JOIN_GRACE: Duration = Duration::from_secs(2);
 
-/// A node's floor in a cluster of two to four nodes. docs/limits.md allows this much more for each node that the others do not
-/// count, because it was removed or has just joined.
+/// A node's floor (the share it may spend without a lease) in a cluster of two to four nodes. docs/limits.md
+/// allows this much excess for each node that was removed or has just joined.
 const FLOOR_MAX: u32 = WHOLE / 128;
 
 #[derive(Default)]

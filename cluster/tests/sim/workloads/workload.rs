@@ -38,14 +38,14 @@ pub struct Client {
     pub rng: SmallRng,
 }
 
-/// The truth about the run, which no node knows.
+/// The global state of the simulation, which the invariant checks can see but the nodes cannot.
 pub struct View<'a> {
     pub machines: &'a [Machine],
     pub network: &'a Network,
     pub exemptions: Exemptions,
 }
 
-/// The last times at which the operator caused something that the promises exclude.
+/// The times of the latest operator actions that suspend the cluster's guarantees.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Exemptions {
     /// A node had voted with a restored disk, so there may have been two histories (P2).

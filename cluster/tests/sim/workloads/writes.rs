@@ -77,9 +77,10 @@ struct Read {
 enum Guarantee {
     #[default]
     Survives,
-    /// A restored disk voted while no majority had the write.
+    /// The write survives or is saved to a backup file. This applies if a node with a restored disk voted
+    /// while no majority had the write.
     SurvivesOrIsSaved,
-    /// No disk had the write any more, or a backup was being restored.
+    /// The write may be lost, because no disk had it any more or a backup was being restored.
     None,
     /// A backup without the write was restored after the write was acknowledged.
     Disappears,
@@ -189,8 +190,8 @@ impl Writes {
         self.history.borrow().writes.iter().filter(|write| write.acknowledged_at.is_some()).count()
     }
 
-    /// Weakens the guarantees because a restored disk has voted. The arguments are the last positions on the voters' disks, and
-    /// the last position on any disk.
+    /// Weakens the guarantees because a node with a restored disk has voted. The arguments are the last log
+    /// positions on the voters' disks, and the last position on any disk.
     pub fn begin_fork(&self, mut voters: Vec<Option<LogPosition>>, longest: Option<LogPosition>) {
         voters.sort_unstable();
         let on_majority = voters[(voters.len() - 1) / 2];
@@ -212,7 +213,8 @@ impl Writes {
         self.history.borrow_mut().forked_at = None;
     }
 
-    /// Gives up the writes that are not in `backup`, which is about to replace the state.
+    /// Drops the durability guarantee of writes that are not in `backup`, which is about to replace the
+    /// state. Returns the affected writes that were already visible.
     pub fn begin_backup_restore(&self, backup: &BTreeSet<usize>) -> Vec<usize> {
         let history = &mut *self.history.borrow_mut();
         history.is_restoring_backup = true;
@@ -226,7 +228,8 @@ impl Writes {
         replaced
     }
 
-    /// `replaced` is the result of [`Self::begin_backup_restore`].
+    /// Requires the `replaced` writes, as returned by [`Self::begin_backup_restore`], to be absent from now
+    /// on.
     pub fn end_backup_restore(&self, replaced: &[usize]) {
         let history = &mut *self.history.borrow_mut();
         history.is_restoring_backup = false;
