@@ -108,7 +108,7 @@ function header() {
 function main(page) {
   return h('main', { id: 'main', tabindex: '-1', class: lostSince ? 'old' : null },
     h('div', { id: 'connection', role: 'status' }, lostSince && notice('bad',
-      `No connection to node ${caller.node} since ${time(lostSince)}. What you see is from before; trying again…`)),
+      `No connection to node ${caller.node} since ${time(lostSince)}. The data shown may be out of date. Retrying…`)),
     h('h1', {}, page.title),
     refusal && notice('bad', refusal),
     data ? page.view(data, context) : !refusal && h('p', { class: 'empty' }, 'Loading…'));
@@ -120,7 +120,7 @@ function start() {
     h('label', { class: 'field' }, h('span', {}, 'Token'),
       h('input', { id: 'token', type: 'password', autocomplete: 'current-password', required: true, autofocus: true, 'data-own': 'yes' })),
     h('button', { class: 'main', type: 'submit' }, 'Log in'),
-    h('p', { class: 'hint' }, 'It stays in the open tabs of this console. ', h('code', {}, 'gogate token new'), ' makes one.'));
+    h('p', { class: 'hint' }, 'The token is stored only in the open tabs of this console. ', h('code', {}, 'gogate token new'), ' creates a token.'));
   return h('main', { id: 'main', class: 'start', tabindex: '-1' },
     h('h1', {}, 'gogate'),
     h('div', { role: 'alert' }, lostSince ? notice('bad', 'No connection to this node. Trying again…') : refusal && notice('bad', refusal)),
@@ -136,7 +136,7 @@ function logIn(event) {
   input.value = '';
   // A browser would refuse to send it, which looks like a lost connection.
   if (/[^ -~]/.test(typed)) {
-    refusal = 'This is no token: it has characters that no token has.';
+    refusal = 'The token contains invalid characters.';
     draw();
     return;
   }
@@ -155,7 +155,7 @@ function logOut() {
 function askForLogin(error) {
   // Who has no token yet need not be told, but where a certificate would do.
   const isTold = error.status === 429 || error.message.includes('certificate');
-  refusal = token.get() && error.status !== 429 ? 'This node does not know the token.' : isTold && error.message;
+  refusal = token.get() && error.status !== 429 ? 'This node does not recognize the token.' : isTold && error.message;
   token.set(null);
   caller = data = null;
   needsLogin = true;

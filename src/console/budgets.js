@@ -11,8 +11,8 @@ const load = () => all({ budgets: get('/v1/budgets?stale'), stats: stats() });
 
 function limit({ rate, per_ms: per, burst, in_flight: inFlight, key, enforce }) {
   if (!key) return 'not shared among nodes';
-  const amount = inFlight == null ? `${count(rate)} ${per === 1000 ? 'a second' : `per ${span(per)}`}, burst ${count(burst)}` : `${count(inFlight)} at a time`;
-  return [amount, h('small', {}, breakable(key === 'global' ? 'for all together' : `for each ${key}`), !enforce && ', not enforced')];
+  const amount = inFlight == null ? `${count(rate)} ${per === 1000 ? 'per second' : `per ${span(per)}`}, burst ${count(burst)}` : `${count(inFlight)} concurrent`;
+  return [amount, h('small', {}, breakable(key === 'global' ? 'shared by all clients' : `for each ${key}`), !enforce && ', not enforced')];
 }
 
 function refused({ enforce, now }) {
@@ -38,19 +38,19 @@ function view({ budgets, stats }, context) {
       { name: 'Limit', cell: limit },
       { name: 'Admitted/s', number: true, by: ({ now }) => now?.admitted_rate, cell: ({ now }) => rate(now?.admitted_rate) },
       { name: 'Refused/s', number: true, by: ({ now }) => now && now.refused_rate + now.tolerated_rate, cell: refused },
-      { name: 'Most refused lately', cell: topKeys },
-      { name: 'When cut off', wide: true, cell: (budget) => budget.on_partition ?? NONE },
-    ], rows, { key: (budget) => budget.name, empty: 'No route uses a budget of the cluster.', context }),
+      { name: 'Top refused keys', cell: topKeys },
+      { name: 'On partition', wide: true, cell: (budget) => budget.on_partition ?? NONE },
+    ], rows, { key: (budget) => budget.name, empty: 'No route uses a cluster-wide budget.', context }),
     shares.length > 0 && [
-      h('h2', {}, 'Shares of the nodes'),
-      table('Shares of the nodes', [
+      h('h2', {}, 'Shares by node'),
+      table('Shares by node', [
         { name: 'Budget', cell: (share) => share.budget.name },
         { name: 'Node', cell: (share) => share.node },
         { name: 'Share/s', number: true, cell: (share) => rate(share.lease) },
         { name: 'Demand/s', number: true, cell: (share) => rate(share.demand) },
         { name: 'Admitted', number: true, cell: (share) => count(share.admitted) },
         { name: 'Refused', number: true, cell: (share) => `${share.budget.enforce ? '' : 'would be '}${count(share.refused)}` },
-        { name: 'Cut off for', cell: (share) => (share.floor_ms == null ? NONE : state(span(share.floor_ms), 'warn')) },
+        { name: 'Partitioned for', cell: (share) => (share.floor_ms == null ? NONE : state(span(share.floor_ms), 'warn')) },
       ], shares, { key: (share) => `${share.budget.name} ${share.id}`, context }),
     ],
   ];

@@ -19,16 +19,16 @@ async function renew(name, context) {
     await send('POST', `/v1/certificates/${encodeURIComponent(name)}/renew?timeout=15s`);
     outcome = { level: 'good', message: `Certificate ${name} was renewed at ${time(now())}.` };
   } catch (error) {
-    outcome = isUnknown(error) ? { level: 'warn', message: `The renewal of ${name} had no result at ${time(now())}: the table shows how it goes on.` } : { level: 'bad', message: error.message };
+    outcome = isUnknown(error) ? { level: 'warn', message: `The renewal of ${name} was not confirmed by ${time(now())}. The table shows its progress.` } : { level: 'bad', message: error.message };
   }
   context.go({});
 }
 
 function left(certificate) {
   const { not_after: end, state: progress } = certificate;
-  if (!end) return progress === 'pending' ? state('being ordered', 'warn') : state('not there', 'bad');
+  if (!end) return progress === 'pending' ? state('being ordered', 'warn') : state('missing', 'bad');
   const days = daysUntil(end);
-  if (days < 0) return state('ended', 'bad');
+  if (days < 0) return state('expired', 'bad');
   return h('span', { class: 'number' }, state(plural(days, 'day'), endsSoon(certificate) ? 'warn' : 'good'));
 }
 
@@ -44,7 +44,7 @@ function problems({ nodes }) {
 
 function served(certificate) {
   const { error, next_attempt: next, not_after: end, state: progress } = certificate;
-  const order = error && [state(`The order fails: ${error}`, 'bad'), next && h('small', {}, `next attempt: ${time(next)}`)];
+  const order = error && [state(`Order failed: ${error}`, 'bad'), next && h('small', {}, `next attempt: ${time(next)}`)];
   if (!end && progress === 'pending') return NONE;
   return order && !end ? order : h('span', { class: 'views' }, problems(certificate), order);
 }
@@ -57,12 +57,12 @@ function view({ certificates }, context) {
   const rows = certificates.toSorted((one, other) => order(one) - order(other));
   const listed = table('Certificates', [
     { name: 'Certificate', cell: (certificate) => certificate.name },
-    { name: 'Left', cell: left },
-    { name: 'Ends', cell: (certificate) => (certificate.not_after ? day(certificate.not_after) : NONE) },
+    { name: 'Expires in', cell: left },
+    { name: 'Expiry date', cell: (certificate) => (certificate.not_after ? day(certificate.not_after) : NONE) },
     { name: 'Domains', cell: (certificate) => certificate.domains.join(', ') || NONE },
     { name: 'Served', cell: served },
-    { name: 'From', wide: true, cell: ({ source, directory }) => [source, directory && h('small', {}, breakable(directory))] },
-    ...(mayRenew ? [{ name: 'Order', cell: renewal }] : []),
+    { name: 'Source', wide: true, cell: ({ source, directory }) => [source, directory && h('small', {}, breakable(directory))] },
+    ...(mayRenew ? [{ name: 'Actions', cell: renewal }] : []),
   ], rows, { key: (certificate) => certificate.name, empty: 'The configuration has no certificate.' });
   return [h('div', { role: 'status' }, outcome && notice(outcome.level, outcome.message)), listed];
 }

@@ -94,7 +94,7 @@ async function judge() {
   const { nodes } = await put('?dry_run', text, base.version);
   const valid = `Valid: every node can run it${except(nodes, 'ready')}.`;
   if (sent == null) return { level: 'good', message: valid, isValid: true };
-  return { level: 'warn', message: `The response was lost, and version ${base.version} still runs. You can apply again: it is done once at most. ${valid}`, isValid: true };
+  return { level: 'warn', message: `The response was lost, and version ${base.version} is still active. It is safe to retry: the change is applied at most once. ${valid}`, isValid: true };
 }
 
 /** Whether the cluster runs this text. The nodes compare, because secrets are not shown here. */
@@ -148,7 +148,7 @@ function refusal(error) {
   // The next `load` finds the newer version.
   if (error.status === 412) return CHECKING;
   const isOpen = error instanceof Lost || error.status === 429 || error.status >= 500;
-  if (isOpen && draft.sent != null) return { level: 'warn', message: 'The response was lost: your change may be active or not. Comparing it with what runs…', isOpen };
+  if (isOpen && draft.sent != null) return { level: 'warn', message: 'The response was lost: your change may or may not be active. Checking the active version…', isOpen };
   if (error instanceof Lost) return { level: 'warn', message: 'Not checked yet: there is no connection. Your text is kept.', isOpen };
   return { level: 'bad', message: error.message, problems: error.problems, isOpen };
 }
@@ -158,7 +158,7 @@ function refusal(error) {
 function mergeIntoNewest(context) {
   const { version } = newest;
   const parts = merge(draft.base.text, draft.text, newest.text);
-  const message = (text) => (text === newest?.text ? `Version ${version} has all your changes.` : `Merged: your text has what version ${version} changed, too.`);
+  const message = (text) => (text === newest?.text ? `Version ${version} has all your changes.` : `Merged: your draft now includes the changes from version ${version}.`);
   merging = { parts, names: { mine: 'Mine', theirs: `Version ${version}` }, base: newest, message };
   decided(context);
 }
@@ -171,12 +171,12 @@ async function undo(version, context) {
   if (Number(context.parameters.undo) !== version) return;
   context.go({ undo: null });
   if (!texts) {
-    outcome = { level: 'bad', message: `Version ${version} cannot be undone: it or the one before it is not kept.` };
+    outcome = { level: 'bad', message: `Version ${version} cannot be undone: it or the previous version is no longer stored.` };
     return;
   }
   const { text: had } = draft;
-  const secrets = texts[0].text.includes('***') ? ' Secrets stay as they are: only a rollback brings back earlier ones.' : '';
-  const message = (text) => (text === had ? `Nothing of version ${version} is left to undo.` : `Your text lacks what version ${version} changed. It is not applied yet.`) + secrets;
+  const secrets = texts[0].text.includes('***') ? ' Secrets are unchanged; only a rollback restores earlier secrets.' : '';
+  const message = (text) => (text === had ? `The changes from version ${version} are already undone.` : `Your draft reverts version ${version}. It has not been applied yet.`) + secrets;
   merging = { parts: merge(texts[0].text, texts[1].text, had), names: { mine: `Version ${before.version}`, theirs: 'The current text' }, base: draft.base, message };
   decided(context);
 }
@@ -212,7 +212,7 @@ function judged(context) {
   // While it is open whether the newer version is one's own, there is nothing to merge.
   if (isStale() && !isApplying && !(draft.sent != null && verdict?.isOpen)) {
     return [
-      notice('warn', `Version ${newest.version} was applied since you began. Merge your changes into it: you see the result before you apply it.`),
+      notice('warn', `Version ${newest.version} was applied since you started editing. Merge your changes into it, then review the result before applying.`),
       h('p', { class: 'actions' }, h('button', { type: 'button', class: 'main', onclick: () => mergeIntoNewest(context) }, `Merge into version ${newest.version}`)),
     ];
   }
@@ -242,13 +242,13 @@ function review(context) {
 
 function nodes({ nodes }) {
   const level = { active: 'good', pending: 'warn', unknown: 'warn' };
-  return h('ul', { class: 'nodes', 'aria-label': 'What each node runs' }, Object.entries(nodes).map(([name, node]) =>
+  return h('ul', { class: 'nodes', 'aria-label': 'Configuration status by node' }, Object.entries(nodes).map(([name, node]) =>
     h('li', {}, state(`${name}: ${node.state}${node.version ? `, version ${node.version}` : ''}`, level[node.state] ?? 'bad'),
-      [node.error, node.file_error && `its gateway file is refused: ${node.file_error}`].filter(Boolean).map((text) => h('small', {}, text)))));
+      [node.error, node.file_error && `gateway file rejected: ${node.file_error}`].filter(Boolean).map((text) => h('small', {}, text)))));
 }
 
 function containers({ containers = [] }) {
-  return containers.length > 0 && h('ul', { class: 'nodes', 'aria-label': 'Problems of containers' }, containers.map(({ container, node, problem }) =>
+  return containers.length > 0 && h('ul', { class: 'nodes', 'aria-label': 'Container problems' }, containers.map(({ container, node, problem }) =>
     h('li', {}, state(container ? `Container ${container}` : `Node ${node}`, 'warn'), h('small', {}, problem))));
 }
 
@@ -256,13 +256,13 @@ function view({ status }, context) {
   const { version } = newest ?? draft.base;
   const mayWrite = context.mayWrite();
   return [
-    h('p', { class: 'lead', id: 'version' }, version ? `Version ${version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'What changed, when and by whom')),
+    h('p', { class: 'lead', id: 'version' }, version ? `Version ${version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'View history')),
     nodes(status),
     containers(status),
-    !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token of the role write or admin.`),
+    !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token with the write or admin role.`),
     editor({ label: 'Gateway document', text: draft.text, isChanged: draft.isChanged(), oninput: mayWrite && ((text) => edit({ text }, context)), draw: context.draw }),
     h('div', { role: 'status', id: 'verdict', tabindex: '-1' },
-      !draft.isKept && notice('warn', 'This browser cannot keep your draft: a reload would lose it. Apply it, or copy it to a file.'),
+      !draft.isKept && notice('warn', 'This browser cannot save your draft: a reload would lose it. Apply it, or copy it to a file.'),
       outcome && notice(outcome.level, outcome.message),
       judged(context)),
     review(context),

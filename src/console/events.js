@@ -17,12 +17,12 @@ function what({ version, instance }) {
 
 function view({ events }, context) {
   return [
-    h('p', { class: 'lead' }, `The latest that node ${context.caller().node} has learned of since it started.`),
-    table('Events, the newest first', [
+    h('p', { class: 'lead' }, `Recent events received by node ${context.caller().node} since it started.`),
+    table('Events, newest first', [
       { name: 'Time', cell: (event) => h('time', { datetime: event.at }, time(event.at)) },
       { name: 'Event', cell: (event) => state(event.event, LEVELS[event.event]) },
-      { name: 'What', cell: what },
-    ], events, { key: (event) => event.index, empty: 'Nothing has happened yet.', context }),
+      { name: 'Details', cell: what },
+    ], events, { key: (event) => event.index, empty: 'No events yet.', context }),
   ];
 }
 

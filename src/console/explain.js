@@ -29,14 +29,14 @@ function form({ parameters, go }) {
   return h('form', { class: 'explain', onsubmit },
     field('Method', h('select', { id: 'method', 'data-own': 'yes' }, METHODS.map((method) => h('option', { selected: method === parameters.method }, method)))),
     field('URL', h('input', { id: 'url', type: 'text', inputmode: 'url', required: true, placeholder: 'http://api.example.com/v1/orders', 'data-own': 'yes', value: parameters.url ?? '' })),
-    field('Headers, one a line', h('textarea', { id: 'headers', rows: 3, placeholder: 'Accept: application/json', 'data-own': 'yes', value: parameters.headers ?? '' })),
+    field('Headers, one per line', h('textarea', { id: 'headers', rows: 3, placeholder: 'Accept: application/json', 'data-own': 'yes', value: parameters.headers ?? '' })),
     h('button', { class: 'main', type: 'submit' }, 'Explain'));
 }
 
 /** A policy with where it comes from, and what it is made of. */
 function policy(name, { listener_policies: ofListener, steps }) {
   const members = steps?.find((step) => step.policy === name && step.members)?.members;
-  const notes = [ofListener?.includes(name) && 'of the listener', members && `any of ${members.join(', ')}`].filter(Boolean);
+  const notes = [ofListener?.includes(name) && 'from the listener', members && `any of ${members.join(', ')}`].filter(Boolean);
   return notes.length ? `${name} (${notes.join('; ')})` : name;
 }
 
@@ -46,18 +46,18 @@ function result(explanation) {
     ['Listener', listener],
     ['Route', route],
     ['Policies', policies?.map((name) => policy(name, explanation)).join(', then ')],
-    ['Without', without?.length > 0 && `${without.join(', ')} (of the listener)`],
+    ['Skipped policies', without?.length > 0 && `${without.join(', ')} (from the listener)`],
     ['Service', service ? link('services', { service }, service) : split?.map((part) => `${part.service} ${part.percent}%`).join(', ')],
     ['Path', path],
     ['Response', response && `${response.status} by the gateway itself${response.detail ? `: ${response.detail}` : ''}`],
   ].filter(([, value]) => value);
   return [
     h('dl', { class: 'steps' }, steps.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value)))),
-    h('h2', {}, 'Why no other route'),
-    table('Why no other route', [
+    h('h2', {}, 'Routes not selected'),
+    table('Routes not selected', [
       { name: 'Route', cell: (other) => other.route || NONE },
-      { name: 'Because', cell: (other) => other.because },
-    ], rejected ?? [], { key: (other) => other.route, empty: 'No other route comes near.' }),
+      { name: 'Reason', cell: (other) => other.because },
+    ], rejected ?? [], { key: (other) => other.route, empty: 'No other route is a close match.' }),
   ];
 }
 
@@ -65,7 +65,7 @@ function view({ explanation, refusal }, context) {
   return [
     form(context),
     h('div', { role: 'status' }, refusal && notice('bad', refusal), explanation && result(explanation)),
-    !context.parameters.url && notice('', 'Type an address as a client would: you see the route, the policies and the service that take it, by the configuration in force.'),
+    !context.parameters.url && notice('', 'Enter a request URL to see which route, policies and service handle it in the active configuration.'),
   ];
 }
 

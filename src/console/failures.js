@@ -41,7 +41,7 @@ const COLUMNS = [
   { name: 'Request', cell: request },
   { name: 'Route → endpoint', cell: target },
   { name: 'Client', cell: (failure) => failure.client ?? NONE },
-  { name: 'Took', number: true, wide: true, cell: (failure) => latency(failure.duration_ms) },
+  { name: 'Duration', number: true, wide: true, cell: (failure) => latency(failure.duration_ms) },
 ];
 
 function view({ data }, context) {
@@ -59,7 +59,7 @@ function view({ data }, context) {
     without(data.missing),
     table('Failed requests', COLUMNS, data.failures, {
       key: (failure) => `${failure.node} ${failure.at} ${failure.request_id}`,
-      empty: isFiltered ? 'No failed request that the nodes remember fits.' : 'No request has failed since the nodes started.',
+      empty: isFiltered ? 'No recent failed request matches the filters.' : 'No request has failed since the nodes started.',
       context,
     }),
   ];

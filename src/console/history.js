@@ -45,12 +45,12 @@ function settle(versions) {
   const { to, current } = unknown;
   const next = versions.findLast(({ version }) => version > current);
   if (!next) {
-    outcome = { level: 'warn', message: `The response was lost, and version ${current} still runs. You can roll back again: it is done once at most.` };
+    outcome = { level: 'warn', message: `The response was lost, and version ${current} is still active. It is safe to retry: the rollback is applied at most once.` };
     return;
   }
   unknown = null;
   const isDone = next.by.endsWith(`rollback to ${to}`);
-  outcome = isDone ? rolledBack(next.version, to) : { level: 'bad', message: `Not rolled back: version ${next.version} came first.`, version: next.version };
+  outcome = isDone ? rolledBack(next.version, to) : { level: 'bad', message: `Not rolled back: version ${next.version} was applied first.`, version: next.version };
 }
 
 async function rollBack(to, current, context) {
@@ -62,7 +62,7 @@ async function rollBack(to, current, context) {
     outcome = rolledBack((await send('POST', '/v1/config/rollback', JSON.stringify({ version: to }), headers)).version, to);
   } catch (error) {
     if (isUnknown(error)) unknown = { to, current };
-    outcome = unknown ? { level: 'warn', message: 'The response was lost: the rollback may be active or not. Looking at what runs…' } : { level: 'bad', message: error.message };
+    outcome = unknown ? { level: 'warn', message: 'The response was lost: the rollback may or may not be active. Checking the active version…' } : { level: 'bad', message: error.message };
   }
   isUnderWay = false;
   result = 'outcome';
@@ -72,10 +72,10 @@ async function rollBack(to, current, context) {
 function changed({ lines, to, current, isBack, question }, context) {
   const isOvertaken = isBack && !isUnderWay && asked?.question === question && asked.current !== current;
   const content = lines?.length ? diff(`changes-${to}-${isBack && current}`, 'Changes', lines) : h('p', { class: 'empty' },
-    lines ? 'Nothing that is shown here: the content is the same, or differs in secrets only.' : `Version ${to} is not kept.`);
+    lines ? 'No visible changes: the versions are identical or differ only in secrets.' : `Version ${to} is no longer stored.`);
   return h('section', { id: 'shown', tabindex: '-1' },
-    h('h2', {}, isBack ? `From version ${current} back to ${to}` : `What version ${to} changed`),
-    isOvertaken && notice('warn', `Version ${current} was applied while you looked: a rollback takes that back, too.`),
+    h('h2', {}, isBack ? `From version ${current} back to ${to}` : `Changes in version ${to}`),
+    isOvertaken && notice('warn', `Version ${current} was applied while this page was open. A rollback also reverts that version.`),
     content,
     // A focused button never comes to mean another change.
     isBack && lines && context.mayWrite() && h('p', { class: 'actions', 'data-key': `${current} ${to}` },
@@ -98,11 +98,11 @@ function view(data, context) {
     h('h2', {}, 'Versions'),
     table('Versions', [
       { name: 'Version', cell: (version) => [String(version.version), version.current && state('current', 'good')] },
-      { name: 'When', cell: (version) => h('time', { datetime: version.at }, time(version.at)) },
-      { name: 'By', cell: (version) => version.by },
+      { name: 'Time', cell: (version) => h('time', { datetime: version.at }, time(version.at)) },
+      { name: 'Author', cell: (version) => version.by },
       { name: 'Size', number: true, wide: true, cell: (version) => size(version.size) },
       { name: 'Changes', cell: ({ version }) => own({ to: version }, 'Show') },
-      ...(context.mayWrite() ? [{ name: 'Go back', cell: back }] : []),
+      ...(context.mayWrite() ? [{ name: 'Actions', cell: back }] : []),
     ], versions, { key: (version) => version.version, empty: 'There is no configuration yet.' }),
   ];
 }

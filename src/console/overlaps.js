@@ -23,7 +23,7 @@ export function overlap({ parts, names }, ondecide, oncancel) {
     diff(`${name}-${place}`, names[name], [...signed(' ', before.slice(-BEFORE)), ...signed('-', part.base), ...signed('+', part[name])]));
   const choice = (text, lines) => h('button', { type: 'button', onclick: () => { part.lines = lines; ondecide(); } }, text);
   return h('section', { id: 'overlap', tabindex: '-1' },
-    h('h2', {}, `Both changed line ${before.length + 1}`, open > 1 && h('small', {}, `${plural(open - 1, 'more place')} after this`)),
+    h('h2', {}, `Conflict at line ${before.length + 1}`, open > 1 && h('small', {}, `${plural(open - 1, 'more conflict')} after this`)),
     h('div', { class: 'sides' }, side('mine'), side('theirs')),
     h('p', { class: 'actions', 'data-key': place },
       choice(`Take ${names.mine.toLowerCase()}`, part.mine),

@@ -45,7 +45,7 @@ function concerns({ cluster, stats, backends, certificates, status }) {
 
 function ofCluster({ leader, nodes }) {
   const newest = Math.max(...nodes.map((node) => node.config_version ?? 0));
-  const found = leader == null ? [{ level: 'bad', text: 'No node leads: nothing can be changed until a majority of the nodes is back' }] : [];
+  const found = leader == null ? [{ level: 'bad', text: 'No leader: changes are blocked until a majority of the nodes is available' }] : [];
   if (!newest) found.push({ level: 'warn', text: 'There is no configuration yet', page: 'configuration' });
   for (const { name, state, lag, draining, config_version: version } of nodes) {
     if (state === 'unreachable') found.push({ level: 'bad', text: `Node ${name} does not respond` });
@@ -59,7 +59,7 @@ function ofCluster({ leader, nodes }) {
 function ofStatus(status) {
   return Object.entries(status.nodes).flatMap(([name, { error, file_error: refused }]) => [
     error && { level: 'bad', text: `Node ${name} cannot run the current configuration: ${error}`, page: 'configuration' },
-    refused && { level: 'warn', text: `The gateway file of node ${name} is refused: ${refused}`, page: 'configuration' },
+    refused && { level: 'warn', text: `The gateway file of node ${name} was rejected: ${refused}`, page: 'configuration' },
   ].filter(Boolean));
 }
 
@@ -74,7 +74,7 @@ function ofContainers({ containers = [] }) {
 function ofMissing({ nodes }, ...responses) {
   const missing = new Set(responses.flatMap((response) => response.missing));
   const slow = nodes.filter((node) => missing.has(node.name) && node.state !== 'unreachable');
-  return slow.map(({ name }) => ({ level: 'warn', text: `Node ${name} did not tell its traffic and endpoints in time: they are left out here` }));
+  return slow.map(({ name }) => ({ level: 'warn', text: `Node ${name} did not report its traffic and endpoints in time, so they are not included` }));
 }
 
 function ofServices({ services }) {
@@ -90,7 +90,7 @@ function ofTraffic(stats) {
   const failing = stats.routes.filter((route) => route.error_rate > ERRORS_MIN && route.error_rate > ERRORS_MAX * route.rate);
   return failing.map((route) => ({
     level: 'bad',
-    text: `${percent(route.error_rate / route.rate)} of the requests of ${route.name ? `route ${route.name}` : 'no route'} fail`,
+    text: `${percent(route.error_rate / route.rate)} of the requests ${route.name ? `for route ${route.name}` : 'without a route'} fail`,
     page: 'failures',
     parameters: { route: route.name },
   }));
@@ -106,8 +106,8 @@ function ofCertificates(certificates) {
     const { name, not_after: end, nodes, error, state } = certificate;
     const problem = Object.values(nodes).find((node) => node.problem)?.problem;
     const days = end && daysUntil(end);
-    if (endsSoon(certificate)) return [{ level: days < 3 ? 'bad' : 'warn', text: `Certificate ${name} ${days < 0 ? 'has ended' : `ends in ${plural(days, 'day')}`}`, page: 'certificates' }];
-    if (error) return [{ level: end ? 'warn' : 'bad', text: `The order of certificate ${name} fails: ${error}`, page: 'certificates' }];
+    if (endsSoon(certificate)) return [{ level: days < 3 ? 'bad' : 'warn', text: `Certificate ${name} ${days < 0 ? 'has expired' : `expires in ${plural(days, 'day')}`}`, page: 'certificates' }];
+    if (error) return [{ level: end ? 'warn' : 'bad', text: `Ordering certificate ${name} failed: ${error}`, page: 'certificates' }];
     if (state === 'pending' && !end) return [{ level: 'warn', text: `Certificate ${name} is being ordered`, page: 'certificates' }];
     return problem ? [{ level: 'bad', text: `Certificate ${name}: ${problem}`, page: 'certificates' }] : [];
   });
@@ -117,8 +117,8 @@ function ofCertificates(certificates) {
 
 function verdict(data) {
   const found = concerns(data);
-  if (!found.length) return h('p', { class: 'verdict' }, 'All is well.');
-  return h('ul', { class: 'concerns', 'aria-label': 'What needs attention' }, found.slice(0, ROWS_MAX).map(({ level, text, page, parameters }) =>
+  if (!found.length) return h('p', { class: 'verdict' }, 'No problems detected.');
+  return h('ul', { class: 'concerns', 'aria-label': 'Problems' }, found.slice(0, ROWS_MAX).map(({ level, text, page, parameters }) =>
     h('li', { class: level, 'data-key': page ? address(page, parameters) : null }, page ? link(page, parameters, text) : text)),
   found.length > ROWS_MAX && h('li', {}, `and ${count(found.length - ROWS_MAX)} more`));
 }
@@ -128,10 +128,10 @@ function tile(name, value, detail, values) {
 }
 
 function tiles(now, past) {
-  const failing = now.error_rate > 0 ? `${percent(now.error_rate / now.rate)} of all` : '';
+  const failing = now.error_rate > 0 ? `${percent(now.error_rate / now.rate)} of requests` : '';
   return h('dl', { class: 'tiles' },
-    tile('Requests a second', rate(now.rate ?? past.rate.at(-1)), '', past.rate),
-    tile('Errors a second', rate(now.error_rate ?? past.error_rate.at(-1)), failing, past.error_rate),
+    tile('Requests/s', rate(now.rate ?? past.rate.at(-1)), '', past.rate),
+    tile('Errors/s', rate(now.error_rate ?? past.error_rate.at(-1)), failing, past.error_rate),
     tile('Latency, p95', latency(now.p95), now.p99 == null ? '' : `p99: ${latency(now.p99)}`, past.p95_ms),
     tile('Connections', count(now.connections), '', past.connections));
 }
@@ -142,7 +142,7 @@ function nodes({ cluster, stats }) {
   return table('Nodes', [
     { name: 'Node', cell: (node) => node.name },
     { name: 'State', cell: (node) => state(node.draining ? 'draining' : node.state, node.draining ? 'warn' : level[node.state] ?? 'warn') },
-    { name: 'Behind', number: true, cell: (node) => count(node.lag) },
+    { name: 'Lag', number: true, cell: (node) => count(node.lag) },
     { name: 'Configuration', number: true, cell: (node) => count(node.config_version) },
     { name: 'Build', wide: true, cell: (node) => node.build ?? '–' },
     ...columns(totals),
@@ -164,14 +164,14 @@ function reasons({ failures }) {
     return [breakable(row[field] ?? NONE), others > 0 && h('small', {}, `and ${count(others)} more`)];
   };
   return [
-    table('Why requests fail', [
+    table('Recent failures', [
       { name: 'Reason', cell: ({ reason }) => link('failures', { reason }, reason.replaceAll('_', ' ')) },
       { name: 'Status', cell: ({ status }) => state(String(status), status >= 500 ? 'bad' : 'warn') },
       { name: 'Host', cell: latest('host') },
       { name: 'Route → endpoint', cell: target },
       { name: 'Client', cell: latest('client') },
-      { name: 'Lately', number: true, cell: (row) => plural(row.all.length, 'time') },
-      { name: 'Last', number: true, cell: ({ at }) => ago(at) },
+      { name: 'Recent count', number: true, cell: (row) => plural(row.all.length, 'time') },
+      { name: 'Last seen', number: true, cell: ({ at }) => ago(at) },
     ], [...alike.values()].slice(0, ROWS_MAX), { key: (row) => row.key, empty: 'No request has failed.' }),
     alike.size > ROWS_MAX && h('p', { class: 'empty' }, link('failures', {}, 'Earlier failures')),
   ];
@@ -183,7 +183,7 @@ function view(data) {
     tiles(total(data.stats), data.history),
     h('h2', {}, 'Nodes'),
     nodes(data),
-    h('h2', {}, 'Why requests fail'),
+    h('h2', {}, 'Recent failures'),
     reasons(data.failures),
   ];
 }

@@ -40,7 +40,7 @@ export function notice(level, ...content) {
 
 /** Names the nodes whose word a page lacks. */
 export function without(missing) {
-  return missing.length > 0 && notice('warn', `Without what ${missing.join(', ')} ${missing.length > 1 ? 'see' : 'sees'}: no response in time.`);
+  return missing.length > 0 && notice('warn', `Data is incomplete: no response in time from ${missing.join(', ')}.`);
 }
 
 /** Of a page with those parameters that have a value. */

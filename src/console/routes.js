@@ -11,12 +11,12 @@ const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), hi
 /** Host and path in one text. */
 function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
   if (regex) return `${host} ~ ${regex}`.trim();
-  return host + (path ?? prefix ?? '/');
+  return host + (path ?? `${(prefix ?? '').replace(/\/$/, '')}/*`);
 }
 
-function conditions({ path, path_regex: regex, methods, headers, query, listeners }) {
+function conditions({ methods, headers, query, listeners }) {
   const named = (word, names) => names.length > 0 && `${word} ${names.join(', ')}`;
-  return [!path && !regex && 'and below', methods.join(', '), named('header', headers), named('query', query), named('on', listeners)].filter(Boolean).join('; ');
+  return [methods.join(', '), named('header', headers), named('query', query), named('on', listeners)].filter(Boolean).join('; ');
 }
 
 const service = (name) => link('services', { service: name }, name);
@@ -51,11 +51,11 @@ function view({ document: { routes }, stats, history }, context) {
       { name: 'Host and path', by: (row) => row.place, cell: (row) => row.place && [row.place, h('small', {}, breakable(conditions(row)))] },
       { name: 'Service', by: (row) => row.services[0], cell: destination },
       ...columns(),
-      { name: 'Last minutes', wide: true, cell: (row) => !row.of && past.has(row.name) && sparkline(past.get(row.name).rate) },
+      { name: 'Recent traffic', wide: true, cell: (row) => !row.of && past.has(row.name) && sparkline(past.get(row.name).rate) },
       { name: 'Failures', cell: (row) => !row.of && link('failures', row.name ? { route: row.name } : { reason: 'no_route' }, 'show') },
     ], rows, {
       key: (row) => `${row.of ?? ''} ${row.name}`,
-      empty: routes.length ? 'No route has this in its name, host, path, service or policies.' : 'The configuration has no route.',
+      empty: routes.length ? 'No route matches this filter by name, host, path, service or policy.' : 'The configuration has no route.',
       context,
       below,
     }),

@@ -65,7 +65,7 @@ function opened({ name, endpoints, total, failing, routed, totals }, { parameter
   const traffic = new Map(totals?.endpoints.map((own) => [own.address, own]));
   const unlisted = total - endpoints.length;
   const unlistedFailing = failing - endpoints.filter(({ nodes }) => Object.values(nodes).some((node) => ['bad', 'warn'].includes(seen(node)[1]))).length;
-  const empty = routed ? 'It has no endpoint: requests get 503. Register an instance, or add one to the configuration.' : 'It has no endpoint, and no route leads to it.';
+  const empty = routed ? 'This service has no endpoint, so requests get 503. Register an instance, or add an endpoint to the configuration.' : 'This service has no endpoint, and no route uses it.';
   return h('section', { 'data-key': name },
     h('h2', {}, name, totals && h('small', {}, rate(totals.rate), ' requests/s', totals.error_rate > 0 && [', ', errors(totals), ' errors/s'])),
     !total && (routed ? notice('bad', empty) : h('p', { class: 'empty' }, empty)),
@@ -87,7 +87,7 @@ function up(service) {
 
 function list(services, context) {
   return [
-    h('h2', { id: 'all' }, context.parameters.filter ? 'Services that fit' : 'All services', h('small', {}, count(services.length))),
+    h('h2', { id: 'all' }, context.parameters.filter ? 'Matching services' : 'All services', h('small', {}, count(services.length))),
     table('Services', [
       { name: 'Service', by: ({ name }) => name, cell: ({ name }) => link('services', { service: name }, name) },
       { name: 'Endpoints up', by: ({ total, failing }) => (total ? 1 - failing / total : 0), cell: up },
@@ -119,7 +119,7 @@ function registered({ rows, total }, context) {
       { name: 'Address', cell: ({ address, held_back: held }) => [address, held && h('small', {}, `gets no requests: ${held.reason.replaceAll('_', ' ')}`)] },
       { name: 'Expires in', number: true, cell: (instance) => (instance.expires_in_ms == null ? 'never' : span(instance.expires_in_ms)) },
       { name: 'Tags', wide: true, cell: (instance) => instance.tags.join(', ') || NONE },
-    ], rows, { key: (instance) => instance.id, empty: after ? 'No more instances follow.' : filter || service ? 'No instance fits.' : 'No instance is registered.' }),
+    ], rows, { key: (instance) => instance.id, empty: after ? 'No more instances.' : filter || service ? 'No matching instances.' : 'No instance is registered.' }),
     pages({ rows, total }, context),
   ];
 }
@@ -134,10 +134,10 @@ function view({ stats, backends, instances }, context) {
   const unopened = troubled.length - OPENED_MAX;
   return [
     filterField(context, 'Service, instance or address'),
-    service && h('p', { class: 'hint' }, `Only the service ${service}. `, link('services', {}, 'Show all')),
+    service && h('p', { class: 'hint' }, `Showing only service ${service}. `, link('services', {}, 'Show all')),
     !context.parameters.paged && expiresNext(instances.rows),
     without(backends?.missing ?? []),
-    !services.length && h('p', { class: 'empty' }, filter || service ? 'No service of the configuration fits.' : 'The configuration has no service.'),
+    !services.length && h('p', { class: 'empty' }, filter || service ? 'No matching services.' : 'The configuration has no service.'),
     troubled.slice(0, OPENED_MAX).map((own) => opened(own, context)),
     unopened > 0 && notice('warn', `${plural(unopened, 'more service needs', 'more services need')} attention: see the list below.`),
     services.length > 1 && [list(services.toSorted((one, other) => trouble(other) - trouble(one)), context), omitted(stats)],

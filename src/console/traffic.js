@@ -21,7 +21,7 @@ export const byName = (rows) => new Map(rows.map((row) => [row.name, row]));
 
 /** Says so if some routes have traffic that is not counted in here. */
 export function omitted({ omitted_routes: routes }) {
-  return routes > 0 && notice('', `The numbers are those of the busiest routes: ${plural(routes, 'quieter one is', 'quieter ones are')} left out.`);
+  return routes > 0 && notice('', `Statistics cover only the busiest routes; ${plural(routes, 'other route is', 'other routes are')} omitted.`);
 }
 
 /** All nodes together. Latencies cannot be added: those of the slowest node count. */
