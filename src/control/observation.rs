@@ -1,9 +1,9 @@
-//! What this node sees of its traffic, its failures and its endpoints, for views of the whole cluster.
+//! Reports this node's traffic, failed requests and endpoints to the admin API of any node, through the peer
+//! port.
 //!
-//! Job: [`Observer`] responds to any node's admin API, through the peers' port. Invariants: each view is worked out once in
-//! [`FRESH`], however many look; it is bounded, whatever the size of the document; rates need somebody who looks again
-//! within [`WINDOW`], so that only the few totals of [`history`] are read while nobody does. Neighbours: `admin::views`
-//! asks the nodes, the proxy's metrics are the source.
+//! Each kind of report is called a view. Expensive views are cached for half a second, and their size is
+//! bounded regardless of the document's size. Rates are computed from the counters of an earlier query within
+//! about ten seconds. Without queries, only the few totals for [`history`] are collected.
 
 pub mod endpoints;
 pub mod history;
@@ -29,109 +29,111 @@ use crate::{
     telemetry::{histogram::Histogram, traffic::Traffic},
 };
 
-/// The views that a node has.
+/// The name of the view with a node's traffic statistics.
 pub const TRAFFIC: &str = "traffic";
-/// The last requests that failed.
+/// The name of the view with the most recent failed requests.
 pub const FAILURES: &str = "failures";
-/// The endpoints of all services as a plain list, which nodes up to 0.2.0 ask for.
+/// The name of the view with an unfiltered list of endpoints, which nodes up to 0.2.0 request.
 pub const BACKENDS: &str = "backends";
-/// The endpoints of the [`Selection`] that follows as JSON.
+/// The name prefix of the view with filtered endpoints. A [`Selection`] in JSON follows the prefix.
 pub const SELECTED: &str = "endpoints ";
-/// The traffic of the last minutes.
+/// The name of the view with the traffic of the last five minutes.
 pub const HISTORY: &str = "history";
 
-/// For how long a view is shown again as it is.
-const FRESH: Duration = Duration::from_millis(500);
-/// What rates and latencies are of, if somebody has looked for as long.
+/// How long a computed view is cached.
+const CACHE_TTL: Duration = Duration::from_millis(500);
+/// The window over which rates and latencies are measured, provided that traffic has been queried for that
+/// long.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Between two counts that are kept to compare with.
-const STEP: Duration = Duration::from_secs(2);
-/// Routes, and endpoints, that are told of: the busiest.
+/// Minimum interval between the counter snapshots that are stored for computing rates.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of routes, and of endpoints, in a report. The busiest are included.
 const ROWS_MAX: usize = 1000;
 
-/// A value that many ask for and few work out.
+/// A briefly cached value that concurrent callers compute only once.
 #[derive(Debug)]
 pub struct Fresh<T>(tokio::sync::Mutex<Option<(Instant, Arc<T>)>>);
 
-/// The requests of a route, a service or an endpoint.
+/// The request statistics of a route, a service or an endpoint.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Flow {
-    /// By status, since the start.
+    /// The number of responses by status code since the node started.
     pub codes: BTreeMap<u16, u64>,
-    /// A second, within the window.
+    /// Requests per second within the measurement window.
     pub rate: f64,
-    /// Those of them that ended with 5xx.
+    /// 5xx responses per second within the measurement window.
     pub error_rate: f64,
-    /// Within the window; without one, since the start.
+    /// Request durations within the measurement window, or since the node started if there is no window.
     pub durations: Histogram,
 }
 
-/// What a node says of its traffic.
+/// A node's report of its traffic.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct NodeTraffic {
-    /// 0: nobody looked lately, so there is nothing to compare with.
+    /// The length of the measurement window. It is 0 if there was no recent query to compute rates from.
     pub window_ms: u64,
-    /// Open now.
+    /// The number of open client connections.
     pub connections_active: u64,
-    /// Since the start.
+    /// The number of client connections since the node started.
     pub connections_total: u64,
     /// Requests refused or failed, by reason.
     pub rejections: BTreeMap<String, u64>,
-    /// All requests.
+    /// The statistics of all requests together.
     pub all: Flow,
-    /// By route and service.
+    /// Request statistics by route and service.
     pub routes: Vec<(Arc<str>, Arc<str>, Flow)>,
-    /// By service and address.
+    /// Request statistics by service and endpoint address.
     pub endpoints: Vec<(Arc<str>, Arc<str>, Flow)>,
-    /// By service and reason.
+    /// The number of retries by service and reason.
     pub retries: Vec<(Arc<str>, String, u64)>,
-    /// By budget: requests that it admitted and refused, a second.
+    /// Each budget's name, and its admitted and refused requests per second.
     pub budgets: Vec<(Arc<str>, f64, f64)>,
-    /// By budget.
+    /// Details of the requests over the limit, by budget name.
     #[serde(default)]
     pub refusals: BTreeMap<Arc<str>, BudgetRefusals>,
-    /// Rows of `routes` that were left out as less busy.
+    /// The number of less busy entries that were omitted from `routes`.
     #[serde(default)]
     pub omitted_routes: usize,
 }
 
-/// What a budget did not admit, or would not have.
+/// The requests that a budget refused, or would have refused if it were enforced.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct BudgetRefusals {
-    /// Requests a second that passed only because of `enforce: false`.
+    /// Requests per second that were admitted only because of `enforce: false`.
     pub tolerated_rate: f64,
-    /// The same since the start.
+    /// The number of requests since the node started that were admitted only because of `enforce: false`.
     pub tolerated: u64,
-    /// Refused or tolerated lately, by key.
+    /// The number of recent requests over the limit, by rate limit key.
     pub keys: BTreeMap<Arc<str>, u64>,
 }
 
-/// Sees what this node does.
+/// Produces the reports about this node's traffic and endpoints.
 #[derive(Debug)]
 pub struct Observer {
     proxy: Arc<Proxy>,
     docker: Arc<DockerStatus>,
-    /// What was counted lately, the oldest first.
-    counted: parking_lot::Mutex<VecDeque<(Instant, Arc<Counted>)>>,
+    /// Recent counter snapshots, oldest first.
+    counters: parking_lot::Mutex<VecDeque<(Instant, Arc<CounterSnapshot>)>>,
     history: parking_lot::Mutex<History>,
     traffic: Fresh<Bytes>,
     failures: Fresh<Bytes>,
     endpoints: Fresh<AllEndpoints>,
 }
 
-type Names = (Arc<str>, Arc<str>);
+type LabelPair = (Arc<str>, Arc<str>);
 
-/// What is compared with later.
+/// A snapshot of the traffic counters, from which a later query computes rates.
 #[derive(Debug, Default)]
-struct Counted {
-    routes: BTreeMap<Names, Requests>,
-    endpoints: BTreeMap<Names, Requests>,
-    /// By budget: admitted, refused, and those of the admitted that were only tolerated.
+struct CounterSnapshot {
+    routes: BTreeMap<LabelPair, RequestCounters>,
+    endpoints: BTreeMap<LabelPair, RequestCounters>,
+    /// The admitted, refused and tolerated requests of each budget. Tolerated requests also count as
+    /// admitted.
     budgets: BTreeMap<Arc<str>, [u64; 3]>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Requests {
+struct RequestCounters {
     codes: BTreeMap<u16, u64>,
     durations: Histogram,
 }
@@ -145,16 +147,16 @@ impl<T> Default for Fresh<T> {
 }
 
 impl<T> Fresh<T> {
-    /// The value, from `work` if it is older than [`FRESH`].
+    /// Returns the cached value, or computes it with `work` if it is missing or older than half a second.
     pub async fn get(&self, work: impl Future<Output = T>) -> Arc<T> {
-        let mut kept = self.0.lock().await;
-        if let Some((at, value)) = &*kept
-            && at.elapsed() < FRESH
+        let mut stored = self.0.lock().await;
+        if let Some((at, value)) = &*stored
+            && at.elapsed() < CACHE_TTL
         {
             return Arc::clone(value);
         }
         let value = Arc::new(work.await);
-        *kept = Some((Instant::now(), Arc::clone(&value)));
+        *stored = Some((Instant::now(), Arc::clone(&value)));
         value
     }
 }
@@ -162,28 +164,28 @@ impl<T> Fresh<T> {
 // === impl Observer ===
 
 impl Observer {
-    /// Sees what this proxy does, and tells all nodes that ask. On the runtime of whoever calls this: the cluster's own
-    /// thread has no time for it.
+    /// Creates the observer and registers it to respond to the queries of all nodes. Reports are computed on
+    /// the caller's runtime, so that they do not delay the cluster's thread.
     pub fn start(proxy: Arc<Proxy>, docker: Arc<DockerStatus>, cluster: &Cluster) -> Arc<Self> {
         let observer = Arc::new(Self {
             proxy,
             docker,
-            counted: parking_lot::Mutex::default(),
+            counters: parking_lot::Mutex::default(),
             history: parking_lot::Mutex::default(),
             traffic: Fresh::default(),
             failures: Fresh::default(),
             endpoints: Fresh::default(),
         });
-        let (control, asked) = (Handle::current(), Arc::clone(&observer));
+        let (control, shared) = (Handle::current(), Arc::clone(&observer));
         cluster.observe_with(move |view| {
-            let observer = Arc::clone(&asked);
-            let seen = control.spawn(async move { observer.view(&view).await });
-            Box::pin(async { seen.await.ok().flatten().unwrap_or_default() })
+            let observer = Arc::clone(&shared);
+            let report = control.spawn(async move { observer.view(&view).await });
+            Box::pin(async { report.await.ok().flatten().unwrap_or_default() })
         });
         observer
     }
 
-    /// Samples the traffic, for ever.
+    /// Samples the traffic periodically. Never returns.
     pub async fn keep_history(self: Arc<Self>) {
         let mut sampled = Instant::now();
         loop {
@@ -194,10 +196,10 @@ impl Observer {
         }
     }
 
-    /// None: this build has no such view.
+    /// Returns the named view as JSON, or `None` if this build does not support the view.
     async fn view(&self, view: &str) -> Option<Bytes> {
-        let seen = match view {
-            TRAFFIC => self.traffic.get(async { json(&self.see_traffic().await) }).await,
+        let report = match view {
+            TRAFFIC => self.traffic.get(async { json(&self.report_traffic().await) }).await,
             FAILURES => self.failures.get(async { json(&self.proxy.failures().await) }).await,
             HISTORY => {
                 return Some(json(&self.history.lock().samples));
@@ -205,53 +207,54 @@ impl Observer {
             docker::NOTICES => return Some(json(&self.docker.notices())),
             docker::DUTIES => return Some(json(&self.docker.duties())),
             BACKENDS => {
-                return self.see_endpoints(|all| json(&all.select(&Selection::default()).endpoints)).await;
+                return self.report_endpoints(|all| json(&all.select(&Selection::default()).endpoints)).await;
             }
             _ => {
                 let selection: Selection = serde_json::from_str(view.strip_prefix(SELECTED)?).ok()?;
-                return self.see_endpoints(move |all| json(&all.select(&selection))).await;
+                return self.report_endpoints(move |all| json(&all.select(&selection))).await;
             }
         };
-        Some(Bytes::clone(&seen))
+        Some(Bytes::clone(&report))
     }
 
-    /// Of many endpoints this takes longer than other calls should wait.
-    async fn see_endpoints(
+    /// Collects and encodes the endpoints on blocking threads, because a long list would delay other calls.
+    async fn report_endpoints(
         &self,
-        tell: impl FnOnce(&AllEndpoints) -> Bytes + Send + 'static,
+        encode: impl FnOnce(&AllEndpoints) -> Bytes + Send + 'static,
     ) -> Option<Bytes> {
         let proxy = Arc::clone(&self.proxy);
         let all = async { spawn_blocking(move || AllEndpoints::of(&proxy)).await.unwrap_or_default() };
         let all = self.endpoints.get(all).await;
-        spawn_blocking(move || tell(&all)).await.ok()
+        spawn_blocking(move || encode(&all)).await.ok()
     }
 
-    async fn see_traffic(&self) -> NodeTraffic {
+    async fn report_traffic(&self) -> NodeTraffic {
         let mut refused_keys = self.proxy.activity().await.refusals;
         let traffic = self.proxy.traffic().await;
-        let counted = Arc::new(Counted::of(&traffic));
-        let (before, window) = self.compare_with(&counted);
-        let nothing = Counted::default();
+        let counters = Arc::new(CounterSnapshot::of(&traffic));
+        let (before, window) = self.advance_window(&counters);
+        let nothing = CounterSnapshot::default();
         let before = before.as_deref().unwrap_or(&nothing);
-        let flows = |now: &BTreeMap<Names, Requests>, before: &BTreeMap<Names, Requests>| {
-            let flow = |(names, requests): (&Names, &Requests)| {
+        let flows = |now: &BTreeMap<LabelPair, RequestCounters>,
+                     before: &BTreeMap<LabelPair, RequestCounters>| {
+            let flow = |(names, requests): (&LabelPair, &RequestCounters)| {
                 let flow = requests.since(before.get(names), window);
                 (Arc::clone(&names.0), Arc::clone(&names.1), flow)
             };
             now.iter().map(flow).collect::<Vec<_>>()
         };
-        let mut routes = flows(&counted.routes, &before.routes);
+        let mut routes = flows(&counters.routes, &before.routes);
         let mut all = Flow::default();
         routes.iter().for_each(|(_, _, flow)| all.add(flow));
         let omitted_routes = routes.len().saturating_sub(ROWS_MAX);
         keep_busiest(&mut routes);
-        let mut endpoints = flows(&counted.endpoints, &before.endpoints);
+        let mut endpoints = flows(&counters.endpoints, &before.endpoints);
         keep_busiest(&mut endpoints);
-        let budgets = counted.budgets.iter().map(|(name, now)| {
+        let budgets = counters.budgets.iter().map(|(name, now)| {
             let [admitted, refused, _] = before.budgets.get(name).copied().unwrap_or_default();
             (Arc::clone(name), rate(now[0], admitted, window), rate(now[1], refused, window))
         });
-        let refusals = counted.budgets.iter().map(|(name, &[.., tolerated])| {
+        let refusals = counters.budgets.iter().map(|(name, &[.., tolerated])| {
             let tolerated_rate = rate(tolerated, before.budgets.get(name).map_or(0, |old| old[2]), window);
             let keys = refused_keys.remove(name).unwrap_or_default();
             (Arc::clone(name), BudgetRefusals { tolerated_rate, tolerated, keys })
@@ -278,24 +281,26 @@ impl Observer {
         }
     }
 
-    /// What was counted about [`WINDOW`] ago, and how long that is; what is counted now is kept for later.
-    fn compare_with(&self, now: &Arc<Counted>) -> (Option<Arc<Counted>>, Duration) {
+    /// Returns the counter snapshot from about [`WINDOW`] ago and its age, and stores `now` for later
+    /// queries.
+    fn advance_window(&self, now: &Arc<CounterSnapshot>) -> (Option<Arc<CounterSnapshot>>, Duration) {
         let at = Instant::now();
-        let mut kept = self.counted.lock();
-        kept.retain(|(before, _)| at.duration_since(*before) < WINDOW + STEP);
-        let oldest = kept.front().map(|(before, counted)| (Arc::clone(counted), at.duration_since(*before)));
-        if kept.back().is_none_or(|(last, _)| at.duration_since(*last) >= STEP) {
-            kept.push_back((at, Arc::clone(now)));
+        let mut stored = self.counters.lock();
+        stored.retain(|(before, _)| at.duration_since(*before) < WINDOW + SNAPSHOT_INTERVAL);
+        let oldest =
+            stored.front().map(|(before, counters)| (Arc::clone(counters), at.duration_since(*before)));
+        if stored.back().is_none_or(|(last, _)| at.duration_since(*last) >= SNAPSHOT_INTERVAL) {
+            stored.push_back((at, Arc::clone(now)));
         }
         match oldest {
-            Some((counted, window)) => (Some(counted), window),
+            Some((counters, window)) => (Some(counters), window),
             None => (None, Duration::ZERO),
         }
     }
 }
 
 fn json(view: &impl Serialize) -> Bytes {
-    serde_json::to_vec(view).expect("its keys are text and numbers").into()
+    serde_json::to_vec(view).expect("a view has only string and integer keys").into()
 }
 
 fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
@@ -309,33 +314,33 @@ fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
 
 // === impl Counted, Requests ===
 
-impl Counted {
+impl CounterSnapshot {
     fn of(traffic: &Traffic) -> Self {
-        let mut counted = Self::default();
+        let mut counters = Self::default();
         for (labels, count) in &traffic.requests {
             let names = (Arc::clone(&labels.route), Arc::clone(&labels.service));
-            *counted.routes.entry(names).or_default().codes.entry(labels.code).or_default() += count;
+            *counters.routes.entry(names).or_default().codes.entry(labels.code).or_default() += count;
         }
         for (names, durations) in &traffic.durations {
-            counted.routes.entry(names.clone()).or_default().durations = *durations;
+            counters.routes.entry(names.clone()).or_default().durations = *durations;
         }
         for (names, totals) in &traffic.endpoints {
-            let requests = Requests { codes: totals.codes.clone(), durations: totals.durations };
-            counted.endpoints.insert(names.clone(), requests);
+            let requests = RequestCounters { codes: totals.codes.clone(), durations: totals.durations };
+            counters.endpoints.insert(names.clone(), requests);
         }
         for ((budget, decision), count) in &traffic.decisions {
-            let [admitted, refused, tolerated] = counted.budgets.entry(Arc::clone(budget)).or_default();
+            let [admitted, refused, tolerated] = counters.budgets.entry(Arc::clone(budget)).or_default();
             *(if *decision == "refused" { refused } else { admitted }) += count;
             if *decision == "tolerated" {
                 *tolerated += count;
             }
         }
-        counted
+        counters
     }
 }
 
-impl Requests {
-    fn since(&self, before: Option<&Requests>, window: Duration) -> Flow {
+impl RequestCounters {
+    fn since(&self, before: Option<&RequestCounters>, window: Duration) -> Flow {
         let count =
             |codes: &BTreeMap<u16, u64>, from| codes.range(from..).map(|(_, count)| count).sum::<u64>();
         let old = |from| before.map_or(0, |before| count(&before.codes, from));
@@ -351,13 +356,13 @@ impl Requests {
 // === impl Flow ===
 
 impl Flow {
-    /// Requests since the start.
+    /// Returns the number of requests since the node started.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.codes.values().sum()
     }
 
-    /// Adds what another node, or another route, saw.
+    /// Adds the statistics of another node or route.
     pub fn add(&mut self, more: &Flow) {
         for (code, count) in &more.codes {
             *self.codes.entry(*code).or_default() += count;

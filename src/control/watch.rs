@@ -1,21 +1,18 @@
-//! Watches: the changes of the cluster, told to whoever watches at this node.
+//! Distributes the cluster's changes to the watchers on this node.
 //!
-//! One hub for each node. It hears each change once and puts it into a ring of the newest events; a watcher is a
-//! cursor into that ring and no more, so a slow one costs nobody anything: when its place is gone it is told,
-//! and its stream ends. What wakes watchers are groups: of those who watch one service, and of those who watch
-//! everything, so that a change wakes only whom it concerns.
+//! Each node has one hub, which receives every change once and appends it to a ring buffer of recent events.
+//! A watcher is only a cursor into the ring, so a slow watcher delays no other watcher. If its next event has
+//! been evicted, its stream ends. Watchers are grouped by the service that they watch, so that a change wakes
+//! only the affected watchers.
 //!
-//! Invariants:
-//! - a watcher sees the events of its filter in the order of their indexes, each once, none left out, from the
-//!   index that it began at; after a reset (a snapshot was installed, or this hub fell behind) it is told to
-//!   look at the whole state again;
-//! - an event is in the ring before anybody is woken for it, and a watcher looks at the ring after it has noted
-//!   that it was woken, so none sleeps beside an event;
-//! - watchers are woken in portions, between which the other tasks of the control plane have their turn, and a
-//!   pass over many of them is followed by a pause as long: what comes meanwhile goes out together;
-//! - the number of watchers is bounded, and each holds no lock while it waits.
-//!
-//! Neighbours: `Cluster::changes` feeds it, `admin::watch` serves streams, `admin::services` blocking queries.
+//! - A watcher receives every matching event after its start index exactly once, in index order. After a
+//!   reset, which happens if a Raft snapshot is installed or the hub falls behind, the watcher must read the
+//!   whole state again.
+//! - An event is added to the ring before watchers are woken, and a watcher clears its wakeup before it reads
+//!   the ring, so no wakeup is lost.
+//! - Watchers are woken in batches, and other tasks of the control plane run between the batches. Each pass
+//!   over the watchers is followed by an equally long pause, during which new events accumulate.
+//! - The number of watchers is bounded, and a watcher holds no lock while it waits for events.
 
 mod event;
 mod ring;
@@ -36,7 +33,7 @@ use gogate_cluster::{
     state::{Change, ChangeKind},
 };
 use parking_lot::{Mutex, RwLock};
-use ring::{Cursor, Found, Ring};
+use ring::{Cursor, ReadOutcome, Ring};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore, watch},
     task,
@@ -45,36 +42,37 @@ use tokio::{
 
 use crate::proxy::Descriptors;
 
-/// Watchers of one node, blocking queries among them. One more is refused.
+/// Maximum number of watchers on one node, including blocking queries.
 pub const WATCHERS_MAX: usize = 10_000;
 
-/// Watchers that are woken together: what other tasks may have to wait for is a portion's work, some hundred
+/// Number of watchers that are woken before yielding. Other tasks therefore wait for at most a few hundred
 /// small writes.
-const PORTION: usize = 128;
+const WAKE_BATCH: usize = 128;
 
-/// The least time between two passes of waking; the first one after a quiet time is at once.
-const PASS_PERIOD: Duration = Duration::from_millis(5);
+/// Minimum pause between two passes that wake watchers. The first pass after an idle period starts
+/// immediately.
+const WAKE_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// The longest pause after a pass, however long it took.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Maximum pause after a pass that wakes watchers.
+const WAKE_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// Between two signs of life to watchers that have nothing else to hear.
+/// Interval between heartbeats to idle watchers.
 pub const HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// For how long watches go on without a leader: until then they may miss changes that others made.
+/// How long watches continue without a leader. During this time they may lag behind changes on other nodes.
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 
-/// Between two looks at who leads.
-const LEADER_PERIOD: Duration = Duration::from_millis(500);
+/// Interval between checks whether there is a leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Bytes of all different snapshots that are being sent, in KiB; one more waits for its turn.
+/// Memory limit in KiB for all snapshots that are being sent. At the limit, a new snapshot waits.
 const SNAPSHOTS_KIB_MAX: u32 = 256 << 10;
 
-/// The hub of one node.
+/// The hub that buffers change events and wakes this node's watchers.
 pub struct Watches {
     ring: RwLock<Ring>,
     topics: Mutex<Topics>,
-    /// Somebody is to be woken.
+    /// Notified when there are watchers to wake.
     dirty: Notify,
     closed: AtomicBool,
     /// There has been no leader for [`LEADERLESS_MAX`].
@@ -85,13 +83,13 @@ pub struct Watches {
     snapshot_kib: Arc<Semaphore>,
 }
 
-/// Who watches what.
+/// The watchers, grouped by the service that they watch.
 #[derive(Default)]
 struct Topics {
     everything: Topic,
-    /// Those that somebody watches.
+    /// The topics of the services that have at least one watcher.
     services: HashMap<Arc<str>, Topic>,
-    /// Those whose watchers are to be woken.
+    /// The services whose watchers must be woken.
     dirty: BTreeSet<Arc<str>>,
     everything_dirty: bool,
 }
@@ -99,30 +97,30 @@ struct Topics {
 #[derive(Default)]
 struct Topic {
     watchers: usize,
-    groups: Vec<Group>,
+    groups: Vec<WakeGroup>,
     snapshots: SnapshotCells,
 }
 
-/// Wakes up to [`PORTION`] watchers by a new value.
-type Group = Arc<watch::Sender<()>>;
+/// A channel that wakes up to [`WAKE_BATCH`] watchers.
+type WakeGroup = Arc<watch::Sender<()>>;
 
-/// The snapshots that watchers of one topic are being sent, one for each form. The lock is held while one is made:
-/// those who come meanwhile wait, and all who came before the next one began share it.
+/// The shared snapshots of one topic, one for each wire format. The lock is held while a snapshot is encoded,
+/// so that concurrent watchers wait and reuse the result if it is recent enough.
 type SnapshotCells = Arc<[tokio::sync::Mutex<std::sync::Weak<Snapshot>>; Form::COUNT]>;
 
-/// The state of a topic at one index, rendered.
+/// The encoded state of one service, or of all services, at one index.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// The index of the state that it shows.
+    /// The index at which the state was read.
     pub index: u64,
-    /// As it goes out.
+    /// The snapshot in its wire format.
     pub bytes: Bytes,
-    /// The ring's, from before the state was read.
+    /// The ring's generation before the state was read, used to detect a concurrent reset.
     generation: u64,
-    _room: OwnedSemaphorePermit,
+    _memory_permit: OwnedSemaphorePermit,
 }
 
-/// One that watches a service, or everything.
+/// A subscription to the changes of one service, or to all changes.
 pub struct Watcher {
     watches: Arc<Watches>,
     service: Option<Arc<str>>,
@@ -133,30 +131,31 @@ pub struct Watcher {
     is_stale: bool,
 }
 
-/// What a watcher is told next.
+/// The next item that a watcher receives.
 #[derive(Debug)]
 pub enum Notification {
-    /// These happened; there is at least one.
+    /// One or more new events.
     Events(Vec<Arc<Event>>),
-    /// It has seen everything of its filter up to this index.
+    /// The watcher has received all matching events up to this index.
     Heartbeat(u64),
-    /// Everything may have changed: go on from a snapshot.
+    /// The whole state may have changed, so the watcher must continue from a snapshot.
     Reset,
-    /// What it would have seen next is gone: the end.
+    /// The watch ends, because its next event has been evicted from the buffer.
     TooSlow,
-    /// This node has heard of no leader for [`LEADERLESS_MAX`]: the end, unless the watcher is [`stale`](Watcher::stale).
+    /// The watch ends, because this node has had no leader for [`LEADERLESS_MAX`]. A
+    /// [`stale`](Watcher::stale) watcher never receives this notification.
     Leaderless,
-    /// This node stops, or is no member any more: the end.
+    /// The watch ends, because this node is stopping or was removed from the cluster.
     Stopping,
 }
 
-/// Why nobody can begin to watch.
+/// The reason why a new watcher is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// There are too many.
+    /// The node has reached its limit on watchers.
     #[error("this node already has {0} watchers: use another node")]
     Full(usize),
-    /// The end is near.
+    /// The node is stopping or was removed from the cluster.
     #[error("this node no longer receives changes: use another node")]
     Stopping,
 }
@@ -164,7 +163,7 @@ pub enum Refused {
 // === impl Watches ===
 
 impl Watches {
-    /// Without watchers; the first change that it is told of is newer than `index`.
+    /// Creates a hub that buffers the changes after `index`.
     #[must_use]
     pub fn new(index: u64) -> Self {
         Self {
@@ -180,12 +179,12 @@ impl Watches {
         }
     }
 
-    /// Tells watchers of `changes` until there are no more, which have to begin before the index that this hub
-    /// was made with.
+    /// Distributes `changes` to the watchers until the stream ends. The stream must include every change
+    /// after the index that was passed to [`Watches::new`].
     pub async fn run(&self, mut changes: Changes) {
         let feed = async {
             while let Some(changes) = changes.next().await {
-                self.take(&changes);
+                self.publish(&changes);
             }
         };
         tokio::select! {
@@ -195,19 +194,19 @@ impl Watches {
         self.close();
     }
 
-    /// Ends watches when `has_leader` has said no for [`LEADERLESS_MAX`]. Never returns.
+    /// Polls `has_leader`, and ends watches once it has returned false for [`LEADERLESS_MAX`]. Never returns.
     pub async fn follow_leader(&self, has_leader: impl Fn() -> bool) {
-        let mut heard = Instant::now();
+        let mut leader_seen_at = Instant::now();
         loop {
-            tokio::time::sleep(LEADER_PERIOD).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             if has_leader() {
-                heard = Instant::now();
+                leader_seen_at = Instant::now();
             }
-            let without_leader_ms = u64::try_from(heard.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let without_leader_ms = u64::try_from(leader_seen_at.elapsed().as_millis()).unwrap_or(u64::MAX);
             self.without_leader_ms.store(without_leader_ms, Ordering::Relaxed);
-            let is_leaderless = heard.elapsed() >= LEADERLESS_MAX;
+            let is_leaderless = leader_seen_at.elapsed() >= LEADERLESS_MAX;
             if is_leaderless && !self.leaderless.swap(true, Ordering::SeqCst) {
-                self.topics.lock().touch_all();
+                self.topics.lock().mark_all_dirty();
                 self.dirty.notify_one();
             } else if !is_leaderless {
                 self.leaderless.store(false, Ordering::SeqCst);
@@ -221,39 +220,40 @@ impl Watches {
         self.leaderless.load(Ordering::SeqCst)
     }
 
-    /// For how long there has been no leader, to within a look.
+    /// Returns how long this node has had no leader, with a resolution of half a second.
     #[must_use]
     pub fn without_leader_ms(&self) -> u64 {
         self.without_leader_ms.load(Ordering::Relaxed)
     }
 
-    /// The last `count` events that this node remembers, the newest first.
+    /// Returns up to `count` of the most recent events, newest first.
     #[must_use]
     pub fn latest(&self, count: usize) -> Vec<Arc<Event>> {
         self.read_ring(|ring| ring.latest(count))
     }
 
-    /// How many watch now.
+    /// Returns the current number of watchers.
     #[must_use]
     pub fn watchers(&self) -> usize {
         self.watchers.load(Ordering::Relaxed)
     }
 
-    /// How many were cut because they were too slow.
+    /// Returns the number of watchers that were disconnected for being too slow.
     #[must_use]
     pub fn cut(&self) -> u64 {
         self.cut.load(Ordering::Relaxed)
     }
 
-    /// Counts a watcher that was cut because it was too slow.
+    /// Counts a watcher that was disconnected for being too slow.
     pub fn count_cut(&self) {
         self.cut.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Begins to watch `service`, or everything. The watcher stands nowhere until [`Watcher::resume`].
+    /// Creates a watcher of `service`, or of all changes. The watcher has no position until
+    /// [`Watcher::resume`] or [`Watcher::snapshot`] is called.
     ///
     /// # Errors
-    /// When there are too many already, or the end was announced.
+    /// Returns an error if the limit on watchers is reached or the hub is closed.
     pub fn join(self: &Arc<Self>, service: Option<&str>) -> Result<Watcher, Refused> {
         let watchers_max = WATCHERS_MAX.min(Descriptors::get().watchers_max());
         if self.watchers.fetch_add(1, Ordering::AcqRel) >= watchers_max {
@@ -272,7 +272,7 @@ impl Watches {
             heartbeat,
             is_stale: false,
         };
-        // After joining: a watcher that does not see it is seen by `close`.
+        // Check after joining, so that a concurrent `close` is either seen here or wakes this watcher.
         if self.is_closed() { Err(Refused::Stopping) } else { Ok(watcher) }
     }
 
@@ -280,24 +280,24 @@ impl Watches {
     pub fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
         let mut topics = self.topics.lock();
-        topics.touch_all();
+        topics.mark_all_dirty();
         for group in topics.drain() {
             group.send_replace(());
         }
     }
 
-    /// Whether this node hears of no change any more: it stops, or is no member.
+    /// Returns whether the hub is closed, because this node is stopping or was removed from the cluster.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
     }
 
-    fn read_ring<R>(&self, look: impl FnOnce(&Ring) -> R) -> R {
-        look(&self.ring.read())
+    fn read_ring<R>(&self, read: impl FnOnce(&Ring) -> R) -> R {
+        read(&self.ring.read())
     }
 
-    /// Takes in what one log entry changed.
-    fn take(&self, changes: &[Change]) {
+    /// Appends the changes of one log entry to the ring, and schedules a wakeup of the affected watchers.
+    fn publish(&self, changes: &[Change]) {
         let mut touched = Vec::new();
         {
             let mut ring = self.ring.write();
@@ -307,35 +307,35 @@ impl Watches {
         }
         let mut topics = self.topics.lock();
         if changes.iter().any(|change| change.kind == ChangeKind::Reset) {
-            topics.touch_all();
+            topics.mark_all_dirty();
         } else {
-            topics.touch(&touched);
+            topics.mark_dirty(&touched);
         }
         drop(topics);
         self.dirty.notify_one();
     }
 
-    /// Wakes watchers, for ever.
+    /// Wakes watchers in batches after changes, and periodically for heartbeats. Never returns.
     async fn wake(&self) {
         let mut heartbeat = tokio::time::interval(HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = self.dirty.notified() => {}
-                _ = heartbeat.tick() => self.topics.lock().touch_all(),
+                _ = heartbeat.tick() => self.topics.lock().mark_all_dirty(),
             }
             let began = Instant::now();
             let groups = self.topics.lock().drain();
-            let mut portion = 0;
+            let mut batch_size = 0;
             for group in groups {
-                portion += group.receiver_count();
+                batch_size += group.receiver_count();
                 group.send_replace(());
-                if portion >= PORTION {
-                    portion = 0;
+                if batch_size >= WAKE_BATCH {
+                    batch_size = 0;
                     task::yield_now().await;
                 }
             }
-            tokio::time::sleep(began.elapsed().clamp(PASS_PERIOD, PAUSE_MAX)).await;
+            tokio::time::sleep(began.elapsed().clamp(WAKE_PAUSE_MIN, WAKE_PAUSE_MAX)).await;
         }
     }
 }
@@ -350,7 +350,7 @@ impl Topics {
         };
         topic.watchers += 1;
         topic.groups.retain(|group| group.receiver_count() > 0);
-        let free = topic.groups.iter().find(|group| group.receiver_count() < PORTION);
+        let free = topic.groups.iter().find(|group| group.receiver_count() < WAKE_BATCH);
         let woken = if let Some(group) = free {
             group.subscribe()
         } else {
@@ -374,7 +374,7 @@ impl Topics {
         }
     }
 
-    fn touch(&mut self, services: &[Arc<str>]) {
+    fn mark_dirty(&mut self, services: &[Arc<str>]) {
         self.everything_dirty = true;
         for service in services {
             if let Some((service, _)) = self.services.get_key_value(service) {
@@ -383,13 +383,13 @@ impl Topics {
         }
     }
 
-    fn touch_all(&mut self) {
+    fn mark_all_dirty(&mut self) {
         self.everything_dirty = true;
         self.dirty.extend(self.services.keys().cloned());
     }
 
-    /// Takes out the groups that are to be woken.
-    fn drain(&mut self) -> Vec<Group> {
+    /// Returns the groups that must be woken, and clears their dirty marks.
+    fn drain(&mut self) -> Vec<WakeGroup> {
         let mut groups = Vec::new();
         if std::mem::take(&mut self.everything_dirty) {
             groups.extend(self.everything.groups.iter().cloned());
@@ -406,32 +406,32 @@ impl Topics {
 // === impl Watcher ===
 
 impl Watcher {
-    /// Where it watches.
+    /// Returns the hub that this watcher belongs to.
     #[must_use]
     pub fn watches(&self) -> &Watches {
         &self.watches
     }
 
-    /// What it watches; none: everything.
+    /// Returns the watched service, or `None` if all changes are watched.
     #[must_use]
     pub fn service(&self) -> Option<&str> {
         self.service.as_deref()
     }
 
-    /// Goes on without a leader, too.
+    /// Sets whether the watch continues while this node has no leader.
     #[must_use]
     pub fn stale(mut self, is_stale: bool) -> Self {
         self.is_stale = is_stale;
         self
     }
 
-    /// Goes on after `index`, up to which it knows everything; false if that is too old.
+    /// Positions the watcher after `index`. Returns false if the events after `index` are no longer buffered.
     pub fn resume(&mut self, index: u64) -> bool {
         self.cursor = self.watches.read_ring(|ring| ring.after(index));
         self.cursor.is_some()
     }
 
-    /// As [`Self::resume`], and it is also told what only readers of checks can see.
+    /// Like [`Self::resume`], but the watcher also receives updates of health checks.
     pub fn resume_with_checks(&mut self, index: u64) -> bool {
         self.resume(index);
         self.cursor = self.cursor.map(|mut cursor| {
@@ -441,9 +441,11 @@ impl Watcher {
         self.cursor.is_some()
     }
 
-    /// The state of its filter at one index, not older than when this was called, and what it is told next are
-    /// the changes after it. `render` reads the state and makes the bytes; watchers of the same filter that ask
-    /// at the same time for the same `form` share them. None: there was no room for it until `deadline`.
+    /// Returns a snapshot at the index `now` or later, and positions the watcher after the snapshot.
+    ///
+    /// `render` reads and encodes the state. Concurrent watchers of the same service and `form` share the
+    /// result. Returns `None` if no snapshot is available before `deadline`, usually because of the memory
+    /// limit.
     pub async fn snapshot<F>(
         &mut self,
         form: Form,
@@ -457,7 +459,8 @@ impl Watcher {
         tokio::time::timeout_at(deadline, async {
             loop {
                 let snapshot = self.shared_snapshot(form, now, &render).await?;
-                // It may have been too long in the making, or everything changed meanwhile.
+                // Retry if the ring was reset, or evicted the following events, while the snapshot was being
+                // encoded.
                 let cursor = self.watches.read_ring(|ring| {
                     let cursor = ring.after(snapshot.index);
                     cursor.filter(|_| ring.generation() == snapshot.generation)
@@ -477,7 +480,7 @@ impl Watcher {
     where
         F: Future<Output = (u64, Bytes)>,
     {
-        let mut cell = self.snapshots[form.place()].lock().await;
+        let mut cell = self.snapshots[form.index()].lock().await;
         let current = self.watches.read_ring(Ring::generation);
         if let Some(shared) = cell.upgrade()
             && shared.index >= now
@@ -489,16 +492,16 @@ impl Watcher {
         let kib =
             u32::try_from(bytes.len() >> 10).unwrap_or(u32::MAX).saturating_add(1).min(SNAPSHOTS_KIB_MAX);
         // The semaphore is never closed.
-        let room = self.watches.snapshot_kib.clone().acquire_many_owned(kib).await.ok()?;
-        let snapshot = Arc::new(Snapshot { index, bytes, generation: current, _room: room });
+        let permit = self.watches.snapshot_kib.clone().acquire_many_owned(kib).await.ok()?;
+        let snapshot = Arc::new(Snapshot { index, bytes, generation: current, _memory_permit: permit });
         *cell = Arc::downgrade(&snapshot);
         Some(snapshot)
     }
 
-    /// What happened next. Cancel-safe: what was not returned is returned by the next call.
+    /// Waits for the next notification. Cancel-safe: no event is lost if the future is dropped.
     pub async fn next(&mut self) -> Notification {
         loop {
-            // First noted, then looked: what comes after the look wakes it again.
+            // Clear the wakeup before reading the ring, so that a later event wakes this watcher again.
             self.woken.borrow_and_update();
             if self.watches.is_closed() {
                 return Notification::Stopping;
@@ -509,21 +512,22 @@ impl Watcher {
             let Some(cursor) = &mut self.cursor else { return Notification::Reset };
             let service = self.service.as_deref();
             let last = match self.watches.read_ring(|ring| ring.read(cursor, service)) {
-                Found::Events(events) => {
+                ReadOutcome::Events(events) => {
                     self.heartbeat = Instant::now();
                     return Notification::Events(events);
                 }
-                Found::Reset => {
+                ReadOutcome::Reset => {
                     self.cursor = None;
                     return Notification::Reset;
                 }
-                Found::Fallen => {
+                ReadOutcome::Lagged => {
                     self.watches.count_cut();
                     return Notification::TooSlow;
                 }
-                Found::Nothing(last) => last.max(cursor.after),
+                ReadOutcome::Nothing(last) => last.max(cursor.after),
             };
-            // The hub wakes everybody once in a `HEARTBEAT`; half of one is left to the timers.
+            // The hub wakes all watchers once per `HEARTBEAT`. Compare with half that interval to tolerate
+            // timer jitter.
             if self.heartbeat.elapsed() >= HEARTBEAT / 2 {
                 self.heartbeat = Instant::now();
                 return Notification::Heartbeat(last);
@@ -564,7 +568,7 @@ mod tests {
         Change { index, kind: ChangeKind::Registered(Arc::new(instance)) }
     }
 
-    /// A hub whose watchers are woken.
+    /// Creates a hub and spawns the task that wakes its watchers.
     fn hub() -> Arc<Watches> {
         let watches = Arc::new(Watches::new(0));
         let waking = watches.clone();
@@ -572,33 +576,33 @@ mod tests {
         watches
     }
 
-    fn indexes(told: Notification) -> Vec<u64> {
-        match told {
+    fn indexes(notification: Notification) -> Vec<u64> {
+        match notification {
             Notification::Events(events) => events.iter().map(|event| event.index).collect(),
             other => panic!("{other:?}"),
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_those_whom_a_change_concerns_are_told() {
+    async fn a_watcher_receives_only_the_events_of_its_service() {
         let watches = hub();
         let mut watchers: Vec<_> =
             [None, Some("a"), Some("b")].map(|service| watches.join(service).unwrap()).into();
         watchers.iter_mut().for_each(|watcher| assert!(watcher.resume(0)));
-        watches.take(&[registered(1, "a"), registered(2, "c")]);
+        watches.publish(&[registered(1, "a"), registered(2, "c")]);
         assert_eq!(indexes(watchers[0].next().await), [1, 2]);
         assert_eq!(indexes(watchers[1].next().await), [1]);
         assert!(watchers[2].next().now_or_never().is_none());
-        watches.take(&[registered(3, "b")]);
+        watches.publish(&[registered(3, "b")]);
         assert_eq!(indexes(watchers[2].next().await), [3]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_hears_nothing_is_told_how_far_it_has_come() {
+    async fn an_idle_watcher_receives_a_heartbeat_with_the_latest_index() {
         let watches = hub();
         let mut watcher = watches.join(Some("a")).unwrap();
         assert!(watcher.resume(0));
-        watches.take(&[registered(7, "b")]);
+        watches.publish(&[registered(7, "b")]);
         let began = Instant::now();
         assert!(matches!(watcher.next().await, Notification::Heartbeat(7)));
         assert!(began.elapsed() <= HEARTBEAT * 2);
@@ -606,21 +610,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reset_asks_every_watcher_to_look_again() {
+    async fn a_watcher_continues_from_a_snapshot_after_a_reset() {
         let watches = hub();
         let mut watcher = watches.join(Some("a")).unwrap();
         assert!(watcher.resume(0));
-        watches.take(&[Change { index: 5, kind: ChangeKind::Reset }]);
+        watches.publish(&[Change { index: 5, kind: ChangeKind::Reset }]);
         assert!(matches!(watcher.next().await, Notification::Reset));
         let render = || async { (5, Bytes::from_static(b"state")) };
         let snapshot = watcher.snapshot(Form::Json, Instant::now() + HEARTBEAT, 5, render).await.unwrap();
         assert_eq!(snapshot.index, 5);
-        watches.take(&[registered(6, "a")]);
+        watches.publish(&[registered(6, "a")]);
         assert_eq!(indexes(watcher.next().await), [6]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn watchers_that_ask_together_share_a_snapshot() {
+    async fn concurrent_watchers_share_a_snapshot() {
         let watches = hub();
         let mut watchers: Vec<_> = (0..100).map(|_| watches.join(None).unwrap()).collect();
         let made = AtomicUsize::new(0);
@@ -634,7 +638,7 @@ mod tests {
         let snapshots = futures_util::future::join_all(asked).await;
         assert!(snapshots.iter().all(Option::is_some));
         assert_eq!(made.load(Ordering::SeqCst), 1);
-        // An older one is no response to somebody who asks later.
+        // A watcher that needs a newer index must not receive the cached snapshot.
         assert!(watchers[0].snapshot(Form::Json, deadline, 4, render).now_or_never().is_none());
     }
 
@@ -648,20 +652,23 @@ mod tests {
         for cut in 1..=2 {
             let mut watcher = watches.join(None).unwrap();
             assert!(watcher.resume(0) && stale.resume(0));
-            watches.take(&[registered(cut, "a")]);
-            assert!(matches!(watcher.next().await, Notification::Events(_)), "{cut}: at first it goes on");
+            watches.publish(&[registered(cut, "a")]);
+            assert!(
+                matches!(watcher.next().await, Notification::Events(_)),
+                "{cut}: the watch must continue until the timeout"
+            );
             assert!(matches!(watcher.next().await, Notification::Leaderless));
             assert!(began.elapsed() >= LEADERLESS_MAX && watches.is_leaderless());
             assert!(matches!(stale.next().await, Notification::Events(_)));
             has_leader.store(true, Ordering::SeqCst);
-            tokio::time::sleep(2 * LEADER_PERIOD).await;
-            assert!(!watches.is_leaderless(), "a leader is heard again");
+            tokio::time::sleep(2 * LEADER_POLL_INTERVAL).await;
+            assert!(!watches.is_leaderless(), "the leader's return must be detected");
             has_leader.store(false, Ordering::SeqCst);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn there_are_so_many_and_no_more_and_the_end_is_told_to_all() {
+    async fn watchers_are_limited_in_number_and_notified_on_close() {
         let watches = hub();
         let mut watchers: Vec<_> = (0..WATCHERS_MAX).map(|_| watches.join(Some("a")).unwrap()).collect();
         assert_eq!(watches.join(None).err(), Some(Refused::Full(WATCHERS_MAX)));
@@ -673,7 +680,7 @@ mod tests {
         assert!(matches!(first.await, Notification::Stopping));
         assert_eq!(watches.join(None).err(), Some(Refused::Stopping));
         drop(watchers);
-        assert!(watches.topics.lock().services.is_empty(), "nothing is left of what nobody watches");
+        assert!(watches.topics.lock().services.is_empty(), "topics without watchers must be removed");
         assert_eq!(watches.watchers(), 0);
     }
 }

@@ -30,7 +30,7 @@ responses! {
 
     pub struct Endpoint {
         pub address: String,
-        /// `static`, `registered`, …
+        /// The origin of the endpoint: `static`, `discovered` or `registered`.
         pub source: String,
         pub weight: u32,
         pub nodes: BTreeMap<String, EndpointState>,
@@ -88,11 +88,11 @@ impl Endpoint {
             match groups.iter_mut().find(|group| group.state.agrees_with(state)) {
                 Some(group) => {
                     group.nodes.push(node);
-                    let known = &mut group.state;
-                    known.last_error = known.last_error.take().or_else(|| state.last_error.clone());
-                    known.last_error_at = known.last_error_at.take().max(state.last_error_at.clone());
+                    let merged = &mut group.state;
+                    merged.last_error = merged.last_error.take().or_else(|| state.last_error.clone());
+                    merged.last_error_at = merged.last_error_at.take().max(state.last_error_at.clone());
                     // `None` sorts first, and RFC 3339 timestamps in UTC sort chronologically.
-                    known.since = known.since.take().min(state.since.clone());
+                    merged.since = merged.since.take().min(state.since.clone());
                 }
                 None => groups.push(StateGroup { nodes: vec![node], state: state.clone() }),
             }

@@ -31,7 +31,7 @@ responses! {
         pub demand: Option<f64>,
         pub admitted: Option<u64>,
         pub refused: Option<u64>,
-        /// The time for which the node has been limited to its floor.
+        /// How long the node has had no lease, and has therefore applied the budget's `on_partition` setting.
         pub floor_ms: Option<u64>,
     }
 }

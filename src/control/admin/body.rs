@@ -1,6 +1,6 @@
-//! The bodies of calls, and what handlers read from them.
+//! Reads request bodies and validates their JSON fields.
 //!
-//! Invariant: a body is never longer than its bound, nor all together than their share of the memory.
+//! Each body has a size limit, and all bodies that are being read share one memory limit.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde_json::{Map, Value};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{error::ApiError, server::auth::Validity};
+use super::{error::ApiError, server::auth::RevocationWatch};
 use crate::{
     config::{Problem, StrictJson, problem::shown},
     proxy::memory_max,
@@ -24,14 +24,14 @@ use crate::{
 /// The body of a call. Reading fails once the caller's credential is revoked.
 pub(crate) struct Incoming {
     pub(crate) body: hyper::body::Incoming,
-    pub(crate) validity: Validity,
+    pub(crate) revocation: RevocationWatch,
 }
 
 /// Maximum size of a body with only a few short fields.
 pub(crate) const SMALL_BODY_MAX: usize = 4096;
 
-/// Unknown keys of a body that are told one by one.
-const UNKNOWN_MAX: usize = 20;
+/// Maximum number of unknown keys that are reported for one body.
+const UNKNOWN_KEYS_MAX: usize = 20;
 
 // === impl Incoming ===
 
@@ -43,9 +43,9 @@ impl http_body::Body for Incoming {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let Self { body, validity } = self.get_mut();
+        let Self { body, revocation } = self.get_mut();
         let polled = ready!(Pin::new(body).poll_frame(context));
-        validity.check()?;
+        revocation.check()?;
         Poll::Ready(polled.map(|frame| frame.map_err(Into::into)))
     }
 
@@ -58,20 +58,20 @@ impl http_body::Body for Incoming {
     }
 }
 
-/// What may have come of all bodies that are being read.
-fn room_kib() -> u32 {
+/// Returns the memory limit, in KiB, that all partially read request bodies share.
+fn memory_limit_kib() -> u32 {
     const SHARE: usize = 8;
     u32::try_from(memory_max() / SHARE / 1024).unwrap_or(u32::MAX)
 }
 
-/// Reads a body of at most `limit` bytes until `deadline`. What has come of all bodies takes a share of the memory at
-/// most, or else one has all of it.
+/// Reads a body of at most `limit` bytes before `deadline`. Fails if concurrent bodies exhaust their shared
+/// memory limit. A single body may exceed the shared limit, but then no other body can be read.
 pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -> Result<Bytes, ApiError> {
-    static ROOM: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(room_kib() as usize));
+    static MEMORY_KIB: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(memory_limit_kib() as usize));
     let full =
         |_| ApiError::Unavailable("the request bodies being read use all of their memory: try again".into());
     let (mut body, mut read) = (Limited::new(body, limit), BytesMut::new());
-    let mut room = ROOM.try_acquire_many(0).map_err(full)?;
+    let mut reserved = MEMORY_KIB.try_acquire_many(0).map_err(full)?;
     loop {
         let frame = match tokio::time::timeout_at(deadline, body.frame()).await {
             Ok(None) => return Ok(read.freeze()),
@@ -90,19 +90,19 @@ pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -
             }
         };
         read.extend_from_slice(&frame.into_data().unwrap_or_default());
-        let kib = u32::try_from(read.len().div_ceil(1024)).unwrap_or(u32::MAX).min(room_kib());
-        let more = kib.saturating_sub(u32::try_from(room.num_permits()).unwrap_or(u32::MAX));
-        room.merge(ROOM.try_acquire_many(more).map_err(full)?);
+        let kib = u32::try_from(read.len().div_ceil(1024)).unwrap_or(u32::MAX).min(memory_limit_kib());
+        let more = kib.saturating_sub(u32::try_from(reserved.num_permits()).unwrap_or(u32::MAX));
+        reserved.merge(MEMORY_KIB.try_acquire_many(more).map_err(full)?);
     }
 }
 
-/// The JSON of a body.
+/// Parses a request body as JSON.
 pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     let parsed = serde_json::from_slice(body).map(|StrictJson(value)| value);
     parsed.map_err(|error| ApiError::Malformed(format!("the body cannot be read as JSON: {error}")))
 }
 
-/// The fields of a body in JSON; gathers all that is wrong with them.
+/// Extracts fields from a JSON body and collects all validation errors.
 #[derive(Default)]
 pub(crate) struct Fields {
     fields: Map<String, Value>,
@@ -112,17 +112,24 @@ pub(crate) struct Fields {
 // === impl Fields ===
 
 impl Fields {
-    /// Reads an object with no other keys than `known`. What is no JSON is malformed, all else is a problem.
+    /// Parses a JSON object whose allowed keys are `known`. Invalid JSON is an immediate error, while other
+    /// problems are collected.
     pub(crate) fn new(body: &[u8], known: &[&str]) -> Result<Self, ApiError> {
         let mut fields = Self::default();
         match parse(body)? {
             Value::Object(map) => fields.fields = map,
-            other => fields.wrong("", format!("expected an object, not {}", kind(&other)), ""),
+            other => {
+                fields.add_problem("", format!("expected an object, not {}", describe_json_type(&other)), "")
+            }
         }
         let unknown: Vec<String> =
             fields.fields.keys().filter(|key| !known.contains(&key.as_str())).cloned().collect();
-        for key in unknown.iter().take(UNKNOWN_MAX) {
-            fields.wrong(&shown(key), "unknown key".into(), &format!("known keys: {}", known.join(", ")));
+        for key in unknown.iter().take(UNKNOWN_KEYS_MAX) {
+            fields.add_problem(
+                &shown(key),
+                "unknown key".into(),
+                &format!("known keys: {}", known.join(", ")),
+            );
         }
         Ok(fields)
     }
@@ -131,7 +138,7 @@ impl Fields {
     pub(crate) fn requiring(required: &[(&str, &str)]) -> Self {
         let mut fields = Self::default();
         for (key, _) in required.iter().filter(|(_, value)| value.is_empty()) {
-            fields.wrong(key, "missing".into(), "");
+            fields.add_problem(key, "missing".into(), "");
         }
         fields
     }
@@ -140,72 +147,73 @@ impl Fields {
         self.problems.iter().any(|problem| problem.path == path)
     }
 
-    /// Notes a problem with the field at `path`.
-    pub(crate) fn wrong(&mut self, path: &str, problem: String, suggestion: &str) {
+    /// Records a validation error for the field at `path`.
+    pub(crate) fn add_problem(&mut self, path: &str, problem: String, suggestion: &str) {
         let suggestion = Some(suggestion.to_owned()).filter(|text| !text.is_empty());
         self.problems.push(Problem { path: path.into(), ..Problem::general(problem, suggestion) });
     }
 
-    /// The value of `key`, which `read` understands; none if it is missing, null, or wrong, which is noted.
+    /// Removes the field `key` and converts it with `read`. Returns `None` if the field is missing or null,
+    /// or if the conversion fails, which is recorded as a problem.
     fn field<T>(&mut self, key: &str, expected: &str, read: impl Fn(Value) -> Result<T, Value>) -> Option<T> {
         let value = self.fields.remove(key).filter(|value| !value.is_null())?;
         match read(value) {
             Ok(value) => Some(value),
             Err(found) => {
-                self.wrong(key, format!("expected {expected}, not {}", kind(&found)), "");
+                self.add_problem(key, format!("expected {expected}, not {}", describe_json_type(&found)), "");
                 None
             }
         }
     }
 
     pub(crate) fn text(&mut self, key: &str) -> Option<String> {
-        self.field(key, "a string", text_of)
+        self.field(key, "a string", into_string)
     }
 
-    /// A text that has to be there; it is noted if it is not.
-    pub(crate) fn needed(&mut self, key: &str) -> Option<String> {
+    /// Returns a required string field, and records a problem if the field is missing.
+    pub(crate) fn required_text(&mut self, key: &str) -> Option<String> {
         if self.fields.get(key).is_none_or(Value::is_null) {
-            self.wrong(key, "missing".into(), "");
+            self.add_problem(key, "missing".into(), "");
         }
         self.text(key)
     }
 
-    /// A whole number.
     pub(crate) fn number(&mut self, key: &str) -> Option<u64> {
         self.field(key, "a whole number", |value| value.as_u64().ok_or(value))
     }
 
-    /// A list of texts.
     pub(crate) fn texts(&mut self, key: &str) -> Vec<String> {
         let read = |value| match value {
-            Value::Array(items) => items.into_iter().map(text_of).collect(),
+            Value::Array(items) => items.into_iter().map(into_string).collect(),
             other => Err(other),
         };
         self.field(key, "a list of strings", read).unwrap_or_default()
     }
 
-    pub(crate) fn texts_by_name(&mut self, key: &str) -> BTreeMap<String, String> {
+    pub(crate) fn text_map(&mut self, key: &str) -> BTreeMap<String, String> {
         let read = |value| match value {
-            Value::Object(map) => map.into_iter().map(|(key, value)| Ok((key, text_of(value)?))).collect(),
+            Value::Object(map) => {
+                map.into_iter().map(|(key, value)| Ok((key, into_string(value)?))).collect()
+            }
             other => Err(other),
         };
         self.field(key, "an object of strings", read).unwrap_or_default()
     }
 
-    /// All that was wrong; none is Ok.
-    pub(crate) fn checked(self) -> Result<(), ApiError> {
+    /// Returns an error with all recorded problems, if there are any.
+    pub(crate) fn into_result(self) -> Result<(), ApiError> {
         if self.problems.is_empty() { Ok(()) } else { Err(ApiError::Invalid(self.problems)) }
     }
 }
 
-fn text_of(value: Value) -> Result<String, Value> {
+fn into_string(value: Value) -> Result<String, Value> {
     match value {
         Value::String(text) => Ok(text),
         other => Err(other),
     }
 }
 
-fn kind(value: &Value) -> &'static str {
+fn describe_json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "true or false",

@@ -18,45 +18,45 @@ use super::{
 };
 use crate::{config::percent::decode_strict, config::tokens::Role};
 
-/// Bytes of an id, a name, a tag, a key or a value of the metadata.
+/// Maximum length in bytes of an id, a name, a tag, or a metadata key or value.
 pub(crate) const TEXT_MAX: usize = 255;
 
-/// A call that there is.
+/// An operation of the admin API, with its route, required role, handlers and OpenAPI description.
 #[derive(Debug)]
 pub struct Call {
-    /// Its method; a `GET` may be a `HEAD` too.
+    /// The HTTP method. A `GET` call also accepts `HEAD`.
     pub method: &'static str,
-    /// Its path, with a name in braces for any segment.
+    /// The path template. A name in braces matches any one segment.
     pub path: &'static str,
-    /// The least role that it requires; none: no credential.
+    /// The minimum role, or `None` if the call requires no credential.
     pub role: Option<Role>,
     pub(crate) handler: Handler,
     pub(crate) grpc: Option<Rpc>,
-    /// The id of the operation in the OpenAPI document; empty: it is not there.
+    /// The OpenAPI operation id. A call with an empty id is omitted from the OpenAPI document.
     pub(crate) id: &'static str,
-    /// Under which heading it stands there.
+    /// The OpenAPI tag under which the operation is grouped.
     pub(crate) tag: &'static str,
     pub(crate) summary: &'static str,
     pub(crate) description: &'static str,
-    /// None: it ignores its query.
+    /// The accepted parameters. A call without parameters ignores its query string.
     pub(crate) parameters: &'static [Parameter],
     pub(crate) body: Option<RequestBody>,
-    pub(crate) responses: &'static [Success],
-    /// The statuses of errors, beside those that follow from the rest of the row.
+    pub(crate) responses: &'static [SuccessResponse],
+    /// Error statuses to document in addition to those implied by the role, method, parameters and body.
     pub(crate) errors: &'static [u16],
-    /// Whether it is sent again and again, and mostly changes nothing.
+    /// Heartbeats are excluded from the audit log, because they are frequent and rarely change anything.
     is_heartbeat: bool,
 }
 
-/// A response that is no error, as the OpenAPI document has it.
+/// The OpenAPI description of a successful response.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Success {
+pub(crate) struct SuccessResponse {
     pub(crate) status: u16,
     pub(crate) description: &'static str,
-    /// Content types; none: it has no body.
-    pub(crate) kinds: &'static [&'static str],
-    pub(crate) schema: SchemaOf,
-    /// Each header, and its name in the document.
+    /// The content types. The list is empty if the response has no body.
+    pub(crate) content_types: &'static [&'static str],
+    pub(crate) schema: SchemaFn,
+    /// Pairs of a header name and the name of its OpenAPI component.
     pub(crate) headers: &'static [(&'static str, &'static str)],
 }
 
@@ -65,8 +65,8 @@ pub(crate) struct Success {
 pub(crate) struct RequestBody {
     pub(crate) is_required: bool,
     /// The accepted content types.
-    pub(crate) kinds: &'static [&'static str],
-    pub(crate) schema: SchemaOf,
+    pub(crate) content_types: &'static [&'static str],
+    pub(crate) schema: SchemaFn,
     /// An example in JSON.
     pub(crate) example: Option<&'static str>,
 }
@@ -79,12 +79,12 @@ pub(crate) struct Rpc {
     pub(crate) handler: GrpcHandler,
 }
 
-type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
-type GrpcHandler = for<'a> fn(GrpcRequest<'a>) -> Handled<'a>;
+type GrpcHandler = for<'a> fn(GrpcRequest<'a>) -> HandlerFuture<'a>;
 
-pub(crate) type Handler = for<'a> fn(Request<'a>) -> Handled<'a>;
-type Handled<'a> = Pin<Box<dyn Future<Output = Result<Response, ApiError>> + Send + 'a>>;
+pub(crate) type Handler = for<'a> fn(Request<'a>) -> HandlerFuture<'a>;
+type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Result<Response, ApiError>> + Send + 'a>>;
 
 /// An authorized HTTP request.
 pub(crate) struct Request<'a> {
@@ -127,30 +127,36 @@ pub(crate) const fn delete(path: &'static str, role: Option<Role>, handler: Hand
     Call::new("DELETE", path, role, handler)
 }
 
-pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) -> Success {
+pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) -> SuccessResponse {
     content::<T>(status, description, &["application/json"])
 }
 
-pub(crate) const fn plain(status: u16, description: &'static str) -> Success {
+pub(crate) const fn plain(status: u16, description: &'static str) -> SuccessResponse {
     content::<String>(status, description, &["text/plain"])
 }
 
-pub(crate) const fn empty(status: u16, description: &'static str) -> Success {
+pub(crate) const fn empty(status: u16, description: &'static str) -> SuccessResponse {
     content::<()>(status, description, &[])
 }
 
 pub(crate) const fn content<T: JsonSchema>(
     status: u16,
     description: &'static str,
-    kinds: &'static [&'static str],
-) -> Success {
-    Success { status, description, kinds, schema: SchemaGenerator::subschema_for::<T>, headers: &[] }
+    content_types: &'static [&'static str],
+) -> SuccessResponse {
+    SuccessResponse {
+        status,
+        description,
+        content_types,
+        schema: SchemaGenerator::subschema_for::<T>,
+        headers: &[],
+    }
 }
 
 /// Describes a required JSON body.
 pub(crate) const fn body<T: JsonSchema>() -> RequestBody {
     let schema = SchemaGenerator::subschema_for::<T>;
-    RequestBody { is_required: true, kinds: &["application/json"], schema, example: None }
+    RequestBody { is_required: true, content_types: &["application/json"], schema, example: None }
 }
 
 fn segments(path: &str) -> impl Iterator<Item = &str> {
@@ -195,7 +201,7 @@ impl Call {
         Self { body: Some(body), ..self }
     }
 
-    pub(crate) const fn responds(self, responses: &'static [Success]) -> Self {
+    pub(crate) const fn responds(self, responses: &'static [SuccessResponse]) -> Self {
         Self { responses, ..self }
     }
 
@@ -217,39 +223,42 @@ impl Call {
         segments(path).all(|segment| own.next().is_some_and(|own| fits(own, segment))) && own.next().is_none()
     }
 
-    /// Whether it may come by any name of this node: probes tell nothing that another page could use.
+    /// Returns whether this is a health probe. Probes skip the `Host` check, because they reveal nothing that
+    /// a malicious web page could use.
     pub(crate) fn is_probe(&self) -> bool {
         ["/livez", "/readyz", "/health"].contains(&self.path)
     }
 
-    /// Whether it is worth a line in the audit log: it changes something, or hands everything out.
+    /// Returns whether the call is always written to the audit log, because it changes state or exports a
+    /// backup.
     pub(crate) fn is_audited(&self) -> bool {
         let is_change = self.method != "GET" && !self.is_heartbeat;
         is_change || self.path == "/v1/cluster/backup"
     }
 
-    /// Whether a caller may make it so many times a second only: it is read, compiled or agreed on by all nodes.
-    /// A node can always be drained.
+    /// Returns whether `admin.change_rate` applies. The limit covers changes that cause work on all nodes,
+    /// but never the draining of a node.
     pub(crate) fn is_rate_limited(&self) -> bool {
         self.method != "GET" && self.role >= Some(Role::Write) && self.path != "/v1/node/drain"
     }
 
-    /// Refuses a caller whose role does not cover it.
+    /// Returns an error if the caller's role does not permit this call.
     pub(crate) fn check_role(&self, caller: &Caller) -> Result<(), ApiError> {
         let Self { method, path, role, .. } = self;
         match role {
             Some(role) if caller.role() < *role => {
                 Err(caller.refusal(&format!("{method} {path} requires the role {}", role.word())))
             }
-            // These two check which part it is. So a new call is closed to tokens of a part.
+            // These handlers check the name of the part themselves. Every other write, including any added
+            // later, is denied to tokens that are limited to a part.
             _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
             Some(role) if *role > Role::Read => caller.check_part(None),
             _ => Ok(()),
         }
     }
 
-    /// Whether a node that was removed from its cluster still takes it. What it knows of the cluster is old, and gets
-    /// older: a client that has more addresses goes on to the next.
+    /// Returns whether the call concerns only this node. A removed node refuses all other calls, because its
+    /// cluster state is stale and the client should try another node.
     pub(crate) fn is_about_this_node(&self) -> bool {
         !self.path.starts_with("/v1/") || self.path == "/v1/node/drain"
     }
@@ -270,8 +279,8 @@ impl Call {
 
 // === impl Success ===
 
-impl Success {
-    pub(crate) const fn with(self, headers: &'static [(&'static str, &'static str)]) -> Self {
+impl SuccessResponse {
+    pub(crate) const fn with_headers(self, headers: &'static [(&'static str, &'static str)]) -> Self {
         Self { headers, ..self }
     }
 }
@@ -279,8 +288,8 @@ impl Success {
 // === impl Request ===
 
 impl<'a> Request<'a> {
-    /// What stands for the name in braces in the path. A longer one than any instance can have is refused before it
-    /// reaches the log.
+    /// Returns the decoded path parameter. An id longer than [`TEXT_MAX`] is rejected before it can reach the
+    /// Raft log.
     pub(crate) fn id(&self) -> Result<Cow<'a, str>, ApiError> {
         let mut both = segments(self.call.path).zip(segments(self.head.uri.path()));
         let segment = both.find(|(own, _)| own.starts_with('{')).map(|(_, segment)| segment);

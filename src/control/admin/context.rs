@@ -1,4 +1,4 @@
-//! What the handlers of the admin API work with.
+//! The state that the handlers of the admin API share.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -22,86 +22,89 @@ use crate::{
     telemetry::metrics,
 };
 
-/// What the handlers work with.
+/// The node's components and caches that the admin API's handlers use.
 pub struct Context {
     /// The cluster's name.
     pub cluster_name: String,
     /// This node's name.
     pub node: String,
-    /// Where this node's store is.
+    /// The directory of this node's store.
     pub data_dir: PathBuf,
-    /// This node's part in the cluster.
+    /// The handle for reading and changing the replicated state.
     pub cluster: Cluster,
-    /// What the data plane does.
+    /// The data plane.
     pub proxy: Arc<Proxy>,
-    /// What this node runs.
+    /// The configuration that is active on this node.
     pub published: Arc<Published>,
-    /// What DNS knows of endpoints.
+    /// The discovery of endpoints through DNS.
     pub discovery: Discovery,
     /// The cluster's secrets.
     pub secrets: Secrets,
-    /// Those that the cluster orders.
+    /// The certificates that the cluster orders through ACME.
     pub certificates: Certificates,
-    /// Where heartbeats go.
+    /// Forwards the heartbeats of instances to the leader.
     pub heartbeats: Heartbeats,
-    /// Who watches at this node.
+    /// Distributes change events to this node's watchers.
     pub watches: Arc<Watches>,
-    /// This node's way out.
+    /// Controls the draining of this node before shutdown.
     pub drain: Arc<Drain>,
-    /// Whether this node has seen every write of the time before it started.
+    /// Becomes true once this node has applied all writes that were committed before it started.
     pub caught_up: Receiver<bool>,
-    /// Why this node's own gateway file is refused, empty while it is not; none: it has no such file.
+    /// The reason why this node's gateway file is rejected, or an empty string if the file is accepted.
+    /// `None` if the node has no gateway file.
     pub file_error: Option<Receiver<String>>,
-    /// Documents as everybody may see them.
+    /// The cache of documents with their secrets redacted.
     pub redacted: Redacted,
-    /// When the named parts of the document changed.
+    /// Finds the versions in which each named part of the document changed.
     pub part_versions: PartVersions,
-    /// Callers merge their parts one at a time, in the order in which they came: all but one would do so in vain.
+    /// Serializes updates of document parts in arrival order, because all but one of several concurrent
+    /// merges would conflict and have to be repeated.
     pub merging: Mutex<()>,
-    /// What the nodes of the cluster said last of what they see.
+    /// Cached statistics and endpoint states from all nodes.
     pub views: Views,
-    /// Whether other nodes can reach this one, and so join.
+    /// Whether this node has a peer port, which other nodes need in order to join.
     pub serves_peers: bool,
-    /// This node's build.
+    /// The version of this node's binary.
     pub build: &'static str,
     /// Counts the responses of this API.
     pub responses: IntCounterVec,
 }
 
-/// The start of this node, as its callers see it.
+/// The startup state of this node. The admin API accepts connections before startup is complete.
 #[derive(Default)]
 pub struct Start {
-    /// What the handlers work with, once this node takes part in its cluster.
+    /// The handlers' context, which is set once this node has joined its cluster.
     pub context: SetOnce<Context>,
-    /// Until when calls wait for this process to be ready.
+    /// During a takeover from another process, calls wait for readiness until this deadline.
     waits_until: Option<Instant>,
-    /// What it waits for until then; empty: it opens its store.
+    /// Describes what startup is waiting for. The text is empty while the node opens its store.
     pub waits_for: Sender<String>,
 }
 
-/// Shared by all connections.
+/// The startup state, shared by all admin connections.
 pub type Starting = Arc<Start>;
 
-/// How long calls wait at the most while one process takes over from another.
+/// Maximum time that calls wait while one process takes over from another.
 const TAKEOVER_MAX: Duration = Duration::from_secs(10);
 
 // === impl Start ===
 
 impl Start {
-    /// `takes_over`: the process before this one was ready, so callers are not to notice that this one is not yet.
+    /// Creates the startup state. If this process `takes_over` from a running process, calls wait for
+    /// readiness instead of failing, so that clients do not notice the restart.
     #[must_use]
     pub fn new(takes_over: bool) -> Starting {
         let waits_until = takes_over.then(|| Instant::now() + TAKEOVER_MAX);
         Arc::new(Self { waits_until, ..Self::default() })
     }
 
-    /// What the handlers work with; none: this node does not take part in its cluster yet.
+    /// Returns the handlers' context, or `None` if this node has not joined its cluster yet.
     pub(crate) async fn context(&self) -> Option<&Context> {
         if let Some(waits_until) = self.waits_until {
             let is_ready = async {
                 let context = self.context.wait().await;
                 context.published.first().await;
-                // The other end goes with the node.
+                // Ignore the error, because the sender is dropped only when the node shuts down.
                 let _ = context.caught_up.clone().wait_for(|caught_up| *caught_up).await;
             };
             let _ = tokio::time::timeout_at(waits_until, is_ready).await;
@@ -113,7 +116,7 @@ impl Start {
 // === impl Context ===
 
 impl Context {
-    /// For `responses`.
+    /// Creates the counter for [`Context::responses`].
     #[must_use]
     pub fn count_responses() -> IntCounterVec {
         let opts = Opts::new(metrics::ADMIN_REQUESTS_TOTAL, "Calls of the admin API.");

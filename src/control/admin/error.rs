@@ -1,7 +1,7 @@
-//! The admin API's response when it cannot do what was asked: one enum, one table.
+//! The errors of the admin API, and their conversion to RFC 9457 `application/problem+json` responses.
 //!
-//! Invariant: a call whose outcome is not known is `Unknown` and nothing else (P5). Neighbours: every handler
-//! returns [`ApiError`]; `response` alone turns it into RFC 9457 problem+json.
+//! A write with an unknown outcome must be reported as [`ApiError::Unknown`], so that clients never assume
+//! that the write had no effect.
 
 use std::collections::BTreeMap;
 
@@ -19,125 +19,126 @@ use crate::{
     control::watch::{LEADERLESS_MAX, Refused},
 };
 
-/// Why a call was not done.
+/// The reason why a call of the admin API failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ApiError {
-    /// The call itself is wrong.
+    /// The request is malformed.
     #[error("{0}")]
     Malformed(String),
-    /// A page of somewhere else made a browser send it.
+    /// A browser sent the request from an origin that is not allowed.
     #[error(
         "a page of `{origin}` may not call this node: add its host to `admin.hosts` to allow it; nothing was done"
     )]
     Forbidden {
-        /// As the browser said.
+        /// The value of the `Origin` header.
         origin: String,
     },
-    /// Without credentials, a name that is not this node's may be one of somebody else that was made to lead here.
+    /// The `Host` header does not name this node. On a node without authentication, this may be a DNS
+    /// rebinding attack.
     #[error(
         "`{host}` is not a name of this node: use its address, or add the host to `admin.hosts`; nothing was done"
     )]
     ForeignHost {
-        /// As the caller said.
+        /// The host name in the request.
         host: String,
     },
-    /// Nobody knows who calls.
+    /// The credential is missing or invalid.
     #[error("{detail}; nothing was done")]
     Unauthenticated {
-        /// What to send.
+        /// Explains which credential is required.
         detail: String,
-        /// Whether a token was sent that nobody has.
+        /// Whether the caller sent an unknown or revoked credential.
         is_wrong: bool,
     },
-    /// Whoever calls may not.
+    /// The caller lacks the required permission.
     #[error("{detail}")]
     NotAllowed {
-        /// Who may what.
+        /// Explains which permission is missing.
         detail: String,
     },
-    /// Too many wrong tokens came from there.
+    /// The caller's address has sent too many invalid tokens.
     #[error(
         "unknown token, and too many wrong tokens from this address: try again in {seconds} s; nothing was done"
     )]
     TooManyGuesses {
-        /// Until the next wrong one is one of few again.
+        /// The seconds until the count of invalid tokens is reset.
         seconds: u64,
     },
-    /// The caller asks for changes too fast.
+    /// The caller exceeds `admin.change_rate`.
     #[error(
         "{caller} exceeds `admin.change_rate` ({per_second} per second): try again in {seconds} s; nothing was done"
     )]
     TooManyChanges {
-        /// Who it is.
+        /// The caller's name and address.
         caller: String,
-        /// How many it may ask for.
+        /// The allowed number of changes per second.
         per_second: u32,
-        /// Until it may ask again.
+        /// The seconds until the caller may retry.
         seconds: u64,
     },
-    /// The body is not in a format that the call takes.
+    /// The content type of the body is not supported.
     #[error("the body must be JSON: send `Content-Type: application/json`")]
     MediaType,
-    /// Nothing is there.
+    /// The resource does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The path is known, the method is not.
+    /// The path does not support the request's method.
     #[error("this path allows {allow}")]
     Method {
-        /// What it takes, as `Allow` says it.
+        /// The supported methods, formatted for the `Allow` header.
         allow: String,
     },
-    /// A node cannot run what was asked for, or something else is under way.
+    /// A node cannot run the document, or another document is being activated.
     #[error("{detail}")]
     Conflict {
-        /// Which node, and why.
+        /// Describes the conflict.
         detail: String,
-        /// What each node runs.
+        /// The state of the document on each node.
         nodes: BTreeMap<String, String>,
     },
-    /// It would be unsafe, or makes no sense as things are.
+    /// The operation is unsafe or not applicable in the current state.
     #[error("{0}")]
     Refused(String),
-    /// It is written, and not every node runs it yet.
+    /// The document version is not yet active on every node.
     #[error("{detail}")]
     NotYet {
-        /// Which version, and what to do.
+        /// Names the version and explains how to follow its activation.
         detail: String,
-        /// Its number.
+        /// The version that is pending.
         version: u64,
-        /// What each node runs.
+        /// The state of the document on each node.
         nodes: BTreeMap<String, String>,
     },
-    /// The caller knew another version.
+    /// The caller's version precondition failed.
     #[error("{detail}")]
     Stale {
         current: u64,
-        /// What to do.
+        /// Explains how to resolve the conflict.
         detail: String,
     },
-    /// The body has too many bytes.
+    /// The request body exceeds the size limit.
     #[error("the body exceeds the maximum of {limit} bytes")]
     TooLarge {
-        /// How many it may have.
+        /// The maximum size in bytes.
         limit: usize,
     },
     /// The document or the instance is not valid.
-    #[error("{}; nothing was changed", count(.0.len()))]
+    #[error("{}; nothing was changed", format_problem_count(.0.len()))]
     Invalid(Vec<Problem>),
-    /// Nothing was written, or nothing can be read, now.
+    /// The call cannot be served at the moment. Nothing was written.
     #[error("{0}")]
     Unavailable(String),
-    /// The service has no such call.
+    /// The gRPC method is unknown.
     #[error(
         "this node does not implement this method; proto/gogate/v1/control.proto of its version lists them"
     )]
     NotImplemented,
-    /// A watcher fell behind by more than this node keeps.
+    /// A watcher fell so far behind that its next event is no longer buffered.
     #[error(
         "this watcher is too slow: its next events are no longer kept; reconnect with the last event's id for a snapshot"
     )]
     TooSlow,
-    /// It may have been done, or may yet be.
+    /// The outcome is unknown. The write may have been applied, or may be applied later.
     #[error("{0}")]
     Unknown(String),
 }
@@ -148,12 +149,13 @@ fn input_problem(problem: &Problem) -> api::InputProblem {
     api::InputProblem { line, column, source, path, problem, suggestion }
 }
 
-fn count(problems: usize) -> String {
+fn format_problem_count(problems: usize) -> String {
     format!("{problems} problem{}", if problems == 1 { "" } else { "s" })
 }
 
 impl ApiError {
-    /// For watchers and calls that wait for a change, which may have happened elsewhere.
+    /// Returns the error for watches and blocking queries on a node that has no leader and may therefore miss
+    /// changes.
     pub(crate) fn leaderless() -> Self {
         let seconds = LEADERLESS_MAX.as_secs();
         Self::Unavailable(format!(
@@ -165,8 +167,8 @@ impl ApiError {
         Self::NotFound(format!("there is no path `{}`; GET / lists them", shown(path)))
     }
 
-    /// The status, a title that never changes, and the last part of the type's URN.
-    fn table(&self) -> (StatusCode, &'static str, &'static str) {
+    /// Returns the HTTP status, the stable title, and the last segment of the problem type's URN.
+    fn classify(&self) -> (StatusCode, &'static str, &'static str) {
         match self {
             Self::Malformed(_) => (StatusCode::BAD_REQUEST, "malformed request", "malformed"),
             Self::Forbidden { .. } | Self::ForeignHost { .. } => {
@@ -198,21 +200,20 @@ impl ApiError {
         }
     }
 
-    /// The status of its response.
     pub(crate) fn status(&self) -> StatusCode {
-        self.table().0
+        self.classify().0
     }
 
-    /// The problem in JSON; `leader` is told where another node may help.
+    /// Serializes the error as problem JSON. `leader` is included if a retry on another node may succeed.
     pub(crate) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
-        let (status, title, kind) = self.table();
-        let helps = matches!(self, Self::Unavailable(_) | Self::Unknown(_));
+        let (status, title, kind) = self.classify();
+        let is_retryable = matches!(self, Self::Unavailable(_) | Self::Unknown(_));
         json_bytes(&api::Problem {
             r#type: format!("urn:gogate:problem:{kind}"),
             title: title.into(),
             status: status.as_u16(),
             detail: self.to_string(),
-            leader: leader.filter(|_| helps),
+            leader: leader.filter(|_| is_retryable),
             current: if let Self::Stale { current, .. } = self { Some(*current) } else { None },
             version: if let Self::NotYet { version, .. } = self { Some(*version) } else { None },
             nodes: match self {
@@ -227,7 +228,7 @@ impl ApiError {
         })
     }
 
-    /// The response; `leader` is told where another node may help.
+    /// Builds the HTTP error response. `leader` is included if a retry on another node may succeed.
     pub(crate) fn response(&self, leader: Option<NodeId>) -> Response {
         let mut response = Response::new(Full::new(self.problem_json(leader).into()).into());
         *response.status_mut() = self.status();
@@ -239,7 +240,7 @@ impl ApiError {
                 headers.insert(header::ALLOW, allow);
             }
             Self::Unauthenticated { is_wrong, .. } => {
-                // RFC 6750, 3.
+                // The challenge is specified by RFC 6750, section 3.
                 let challenge = if *is_wrong {
                     "Bearer realm=\"gogate\", error=\"invalid_token\""
                 } else {
@@ -305,7 +306,7 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownCheck { .. } => Self::NotFound(detail),
             Refusal::CheckTaken { .. } | Refusal::TooManyChecks { .. } => Self::Malformed(detail),
             Refusal::KeyReused => Self::Invalid(vec![Problem::general(detail, None)]),
-            // None of these is proposed through this API.
+            // The handlers do not directly propose the commands that cause these refusals.
             Refusal::NotEmpty { .. }
             | Refusal::RestoreLost
             | Refusal::SealedChanged { .. }

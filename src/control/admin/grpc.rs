@@ -18,23 +18,23 @@ use super::{
     response::{Body, Response},
 };
 
-/// Bytes that an error may say: clients take 8 KiB of trailers, in which a byte may need three.
+/// Size in bytes at which the list of problems in a status message is truncated. Clients accept 8 KiB of
+/// trailers, and percent-encoding can triple the size.
 const DETAIL_MAX: usize = 2048;
 
-/// The content type of messages.
-const KIND: &str = "application/grpc";
+const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Whether a request is a call over gRPC.
+/// Returns whether the request has a gRPC content type.
 pub(crate) fn is_grpc(head: &Parts) -> bool {
     let kind = head.headers.get(header::CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(KIND.as_bytes()))
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
 }
 
-/// The one message of a body.
-pub(crate) fn unframed(mut body: Bytes) -> Result<Bytes, ApiError> {
+/// Strips the gRPC length prefix from a body that must contain exactly one uncompressed message.
+pub(crate) fn strip_length_prefix(mut body: Bytes) -> Result<Bytes, ApiError> {
     let wrong = |problem: &str| Err(ApiError::Malformed(format!("the body is not one message: {problem}")));
     if body.len() < 5 {
         return wrong("it is too short");
@@ -46,44 +46,46 @@ pub(crate) fn unframed(mut body: Bytes) -> Result<Bytes, ApiError> {
     }
 }
 
-/// `message` with its length before it.
-pub(crate) fn framed(message: &impl Message, into: &mut BytesMut) {
+/// Appends `message` to the buffer, with its gRPC length prefix.
+pub(crate) fn encode_with_prefix(message: &impl Message, into: &mut BytesMut) {
     let length = message.encoded_len();
     into.reserve(5 + length);
     into.put_u8(0);
-    into.put_u32(u32::try_from(length).expect("no response has 4 GiB"));
-    message.encode(into).expect("there is room");
+    into.put_u32(u32::try_from(length).expect("a response is smaller than 4 GiB"));
+    message.encode(into).expect("the buffer has enough capacity");
 }
 
-/// A response of one message.
+/// Builds a successful unary response.
 pub(crate) fn reply(message: &impl Message) -> Response {
     let mut bytes = BytesMut::new();
-    framed(message, &mut bytes);
+    encode_with_prefix(message, &mut bytes);
     unary(bytes.freeze())
 }
 
 /// Returns a response with one framed message and the status OK.
 fn unary(message: Bytes) -> Response {
     let frames = [Ok::<_, Infallible>(Frame::data(message)), Ok(end(None))];
-    with_kind(Response::new(Body::Stream(StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync())))
+    with_grpc_content_type(Response::new(Body::Stream(
+        StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync(),
+    )))
 }
 
-/// A response that says what is wrong and no more.
+/// Builds a trailers-only response with the status of `error`.
 pub(crate) fn refusal(error: &ApiError) -> Response {
-    let mut response = with_kind(Response::new(Full::new(Bytes::new()).into()));
+    let mut response = with_grpc_content_type(Response::new(Full::new(Bytes::new()).into()));
     let (code, detail) = status(error);
     response.headers_mut().insert(STATUS, HeaderValue::from(code as i32));
     response.headers_mut().insert(MESSAGE, detail);
     response
 }
 
-/// The same response, detail to be gRPC's.
-pub(crate) fn with_kind(mut response: Response) -> Response {
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(KIND));
+/// Sets the gRPC content type on a response.
+pub(crate) fn with_grpc_content_type(mut response: Response) -> Response {
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(GRPC_CONTENT_TYPE));
     response
 }
 
-/// The end of a response.
+/// Returns the trailers that end a gRPC response, with the status of `error` or OK.
 pub(crate) fn end(error: Option<&ApiError>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     let Some(error) = error else {
@@ -123,12 +125,12 @@ fn status(error: &ApiError) -> (Code, HeaderValue) {
             detail.push_str(&format!("; {problem}"));
         }
     }
-    // Percent-encoded, as gRPC has it.
+    // gRPC requires `grpc-message` to be percent-encoded.
     let detail = HeaderValue::try_from(gogate_client::encode(&detail));
     (code, detail.unwrap_or(HeaderValue::from_static("")))
 }
 
-/// An instance as messages show it.
+/// Converts an instance to its protobuf message.
 pub(crate) fn instance(instance: &Instance, expires_in_ms: Option<u64>) -> v1::Instance {
     let Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch, held } = instance;
     v1::Instance {
@@ -151,10 +153,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_is_one_message() {
-        assert_eq!(unframed(Bytes::from_static(b"\0\0\0\0\x02ab")), Ok(Bytes::from_static(b"ab")));
+    fn a_body_must_contain_exactly_one_uncompressed_message() {
+        assert_eq!(strip_length_prefix(Bytes::from_static(b"\0\0\0\0\x02ab")), Ok(Bytes::from_static(b"ab")));
         for bad in [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x02a", b"\0\0\0\0\x01ab", b"\x01\0\0\0\x01a"] {
-            let refused = unframed(Bytes::copy_from_slice(bad));
+            let refused = strip_length_prefix(Bytes::copy_from_slice(bad));
             assert!(matches!(refused, Err(ApiError::Malformed(_))), "{refused:?}");
         }
     }

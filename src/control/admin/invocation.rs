@@ -5,7 +5,9 @@ use std::time::Duration;
 use http::{HeaderMap, header, request::Parts};
 use tokio::time::Instant;
 
-use super::{context::Context, error::ApiError, once::Once, query::TIMEOUT_DEFAULT, server::auth::Caller};
+use super::{
+    context::Context, error::ApiError, once::IdempotencyKey, query::TIMEOUT_DEFAULT, server::auth::Caller,
+};
 
 /// An authorized call, with the options that many calls share.
 #[derive(Clone, Copy)]
@@ -47,7 +49,7 @@ impl<'a> Invocation<'a> {
     }
 
     /// Waits until a read of this node's state is linearizable, unless the caller accepts stale data.
-    pub(crate) async fn consistent(&self) -> Result<(), ApiError> {
+    pub(crate) async fn ensure_consistent(&self) -> Result<(), ApiError> {
         if self.stale {
             return Ok(());
         }
@@ -62,10 +64,12 @@ impl<'a> Invocation<'a> {
     }
 
     /// Returns the call's idempotency key, if it has one. A retry must have the same `content`.
-    pub(crate) fn once(&self, content: &[u8]) -> Result<Option<Once>, ApiError> {
+    pub(crate) fn once(&self, content: &[u8]) -> Result<Option<IdempotencyKey>, ApiError> {
         match self.if_version {
-            Some(version) => Once::with_precondition(self.head, version.to_string().as_bytes(), content),
-            None => Once::of(self.head, content),
+            Some(version) => {
+                IdempotencyKey::with_precondition(self.head, version.to_string().as_bytes(), content)
+            }
+            None => IdempotencyKey::of(self.head, content),
         }
     }
 }
@@ -94,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_if_match_that_is_no_version_is_refused() {
+    fn if_match_must_be_a_single_version_or_a_wildcard() {
         let expected = |text: &'static str| {
             if_match(&HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_static(text))]))
         };

@@ -1,9 +1,9 @@
-//! `Idempotency-Key`: a write that may be repeated, at any node and across fail-overs, and is done once.
+//! `Idempotency-Key`: a write can be retried on any node, even across leader changes, and is applied only
+//! once.
 //!
-//! As the IETF's draft has it (draft-ietf-httpapi-idempotency-key-header): the same key for another request is 422.
-//! Invariants: what identifies a request is its method, path, precondition and body, and nothing of the node that
-//! takes it; what the cluster keeps of it is bounded (`gogate_cluster`'s `state::once`). Neighbours: the
-//! handlers of writes.
+//! As in draft-ietf-httpapi-idempotency-key-header, reusing a key for a different request returns 422. A
+//! request is identified by its method, path, precondition and body, and by nothing specific to the receiving
+//! node. The cluster stores a bounded number of keys.
 
 use std::sync::Arc;
 
@@ -13,25 +13,25 @@ use http::{header, request::Parts};
 
 use super::error::ApiError;
 
-/// Bytes of a key.
+/// Maximum length of an idempotency key in bytes.
 const KEY_MAX: usize = 255;
 
-/// A request that has a key.
-pub(crate) struct Once {
+/// An idempotency key, and the fingerprint of its request.
+pub(crate) struct IdempotencyKey {
     key: Arc<str>,
     fingerprint: [u8; 16],
 }
 
-// === impl Once ===
+// === impl IdempotencyKey ===
 
-impl Once {
+impl IdempotencyKey {
     /// Returns the key of a request with this head and body, or `None` if the request has no key.
     pub(crate) fn of(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {
         let precondition = head.headers.get(header::IF_MATCH).map_or(&b""[..], |value| value.as_bytes());
         Self::with_precondition(head, precondition, body)
     }
 
-    /// Like [`Once::of`], but with a precondition that replaces the `If-Match` header.
+    /// Like [`IdempotencyKey::of`], but with a precondition that replaces the `If-Match` header.
     pub(crate) fn with_precondition(
         head: &Parts,
         precondition: &[u8],
@@ -55,7 +55,7 @@ impl Once {
         Ok(Some(Self { key: key.into(), fingerprint }))
     }
 
-    /// `command`, done once if the request has a key.
+    /// Wraps `command` so that it is applied only once, if the request has an idempotency key.
     pub(crate) fn command(once: Option<Self>, command: Command) -> Command {
         match once {
             None => command,
@@ -63,13 +63,15 @@ impl Once {
         }
     }
 
-    /// The same for one of several attempts, each of which has an outcome of its own. No caller's key has a line break.
+    /// Derives a separate key for one attempt of a call. A derived key cannot collide with a caller's key,
+    /// which never contains a line break.
     pub(crate) fn for_attempt(&self, attempt: u32) -> Self {
         let key = if attempt == 0 { self.key.clone() } else { format!("{}\n{attempt}", self.key).into() };
         Self { key, fingerprint: self.fingerprint }
     }
 
-    /// A number that only this key and request have, for what is made by chance otherwise.
+    /// Returns a hash of the key and the request, to replace a random number that must be the same in a
+    /// retry.
     pub(crate) fn number(&self) -> u64 {
         let mut digest = Context::new(&SHA256);
         digest.update(&self.fingerprint);

@@ -1,7 +1,7 @@
-//! The parameters that calls take, and the reading of those in a query.
+//! Declares the parameters of calls and parses query strings.
 //!
-//! Invariant: a parameter that the table does not give to a call is refused, and so is one that is repeated, so that
-//! neither `?dryrun` nor `?dry_run=0&dry_run` applies anything. Neighbour: `calls` says which call takes which.
+//! Undeclared and repeated parameters are rejected, so that a mistake such as `?dryrun` or
+//! `?dry_run=0&dry_run` never applies a change.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -13,91 +13,91 @@ use crate::{
     config::{parse_duration, problem::shown},
 };
 
-/// A parameter of a call, as the table and the OpenAPI document have it.
+/// The declaration of a call's parameter, used for validation and for the OpenAPI document.
 #[derive(Debug, Clone, Copy)]
 pub struct Parameter {
     pub(crate) name: &'static str,
-    /// `query`, `header` or `path`.
-    pub(crate) place: &'static str,
+    /// The location of the parameter: `query`, `header` or `path`.
+    pub(crate) location: &'static str,
     pub(crate) description: &'static str,
-    /// A JSON Schema.
+    /// The JSON Schema of the parameter's value.
     pub(crate) schema: &'static str,
     pub(crate) is_required: bool,
 }
 
-const TEXT: &str = r#"{ "type": "string" }"#;
-const TEXTS: &str = r#"{ "type": "array", "items": { "type": "string" } }"#;
-const NUMBER: &str = r#"{ "type": "integer", "format": "int64", "minimum": 0 }"#;
-const FLAG: &str = r#"{ "type": "boolean" }"#;
-const DURATION: &str = r##"{ "$ref": "#/components/schemas/Duration" }"##;
+const STRING_SCHEMA: &str = r#"{ "type": "string" }"#;
+const STRING_LIST_SCHEMA: &str = r#"{ "type": "array", "items": { "type": "string" } }"#;
+const INTEGER_SCHEMA: &str = r#"{ "type": "integer", "format": "int64", "minimum": 0 }"#;
+const BOOLEAN_SCHEMA: &str = r#"{ "type": "boolean" }"#;
+const DURATION_SCHEMA: &str = r##"{ "$ref": "#/components/schemas/Duration" }"##;
 
 pub(crate) const TIMEOUT: Parameter = duration("timeout", "How long the call may take, 60s at most.")
-    .of(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);
-pub(crate) const STALE: Parameter =
-    flag("stale", "Respond with what this node knows, also without a quorum.");
-pub(crate) const DRY_RUN: Parameter = flag("dry_run", "Have every node check it, and change nothing.");
+    .with_schema(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);
+pub(crate) const STALE: Parameter = flag("stale", "Read this node's local state, even without a quorum.");
+pub(crate) const DRY_RUN: Parameter =
+    flag("dry_run", "Validate the change on every node without applying it.");
 pub(crate) const IF_MATCH: Parameter =
-    header("If-Match", "The current version, as in `ETag`. Another one gives 412.")
-        .of(r#"{ "type": "string", "pattern": "^(\\*|\"[0-9]+\")$" }"#);
+    header("If-Match", "The expected version, as in `ETag`. A mismatch returns 412.")
+        .with_schema(r#"{ "type": "string", "pattern": "^(\\*|\"[0-9]+\")$" }"#);
 pub(crate) const IDEMPOTENCY_KEY: Parameter = header(
     "Idempotency-Key",
-    "A repeated write with the same key is done once, at whichever node, for an hour.",
+    "A write that is retried with the same key within an hour, on any node, is applied only once.",
 )
-.of(r#"{ "type": "string", "pattern": "^[!-~]{1,255}$" }"#);
+.with_schema(r#"{ "type": "string", "pattern": "^[!-~]{1,255}$" }"#);
 
-/// How long a call may take unless it says so itself.
+/// The timeout of a call that does not specify its own.
 pub(crate) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The longest that a call may take.
+/// Maximum timeout that a call may request.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 const fn parameter(
-    place: &'static str,
+    location: &'static str,
     name: &'static str,
     description: &'static str,
     schema: &'static str,
 ) -> Parameter {
-    Parameter { name, place, description, schema, is_required: false }
+    Parameter { name, location, description, schema, is_required: false }
 }
 
 pub(crate) const fn text(name: &'static str, description: &'static str) -> Parameter {
-    parameter("query", name, description, TEXT)
+    parameter("query", name, description, STRING_SCHEMA)
 }
 
-/// One that may be repeated.
+/// Declares a string query parameter that may be repeated.
 pub(crate) const fn texts(name: &'static str, description: &'static str) -> Parameter {
-    parameter("query", name, description, TEXTS)
+    parameter("query", name, description, STRING_LIST_SCHEMA)
 }
 
 pub(crate) const fn number(name: &'static str, description: &'static str) -> Parameter {
-    parameter("query", name, description, NUMBER)
+    parameter("query", name, description, INTEGER_SCHEMA)
 }
 
 pub(crate) const fn flag(name: &'static str, description: &'static str) -> Parameter {
-    parameter("query", name, description, FLAG)
+    parameter("query", name, description, BOOLEAN_SCHEMA)
 }
 
 pub(crate) const fn duration(name: &'static str, description: &'static str) -> Parameter {
-    parameter("query", name, description, DURATION)
+    parameter("query", name, description, DURATION_SCHEMA)
 }
 
 pub(crate) const fn header(name: &'static str, description: &'static str) -> Parameter {
-    parameter("header", name, description, NUMBER)
+    parameter("header", name, description, INTEGER_SCHEMA)
 }
 
-/// What stands in braces in the path of a call.
+/// Declares a path parameter, such as `{id}`.
 pub(crate) const fn in_path(name: &'static str, description: &'static str) -> Parameter {
     parameter("path", name, description, r#"{ "type": "string", "minLength": 1 }"#).required()
 }
 
-/// What is read of a query.
+/// A query string whose parameter names have been validated.
 pub(crate) struct Query<'a>(&'a str);
 
 // === impl Parameter ===
 
 impl Parameter {
-    /// With another schema.
-    pub(crate) const fn of(self, schema: &'static str) -> Self {
+    /// Replaces the parameter's JSON Schema.
+    pub(crate) const fn with_schema(self, schema: &'static str) -> Self {
         Self { schema, ..self }
     }
 
@@ -106,26 +106,27 @@ impl Parameter {
     }
 
     pub(crate) fn is_in_query(&self) -> bool {
-        self.place == "query"
+        self.location == "query"
     }
 
-    /// Whether `?name` alone sets it.
+    /// Returns whether the parameter is a boolean, which `?name` sets without a value.
     pub(crate) fn is_flag(&self) -> bool {
-        self.schema == FLAG
+        self.schema == BOOLEAN_SCHEMA
     }
 }
 
 // === impl Query ===
 
 impl<'a> Query<'a> {
-    /// Reads `query` for a call that takes `parameters`. One that takes none, such as a scrape, ignores its query.
+    /// Validates `query` against the declared `parameters`. A call without parameters, such as `/metrics`,
+    /// ignores its query.
     pub(crate) fn new(query: Option<&'a str>, parameters: &[Parameter]) -> Result<Self, ApiError> {
         if parameters.is_empty() {
             return Ok(Self(""));
         }
         let known = |name: &str| parameters.iter().find(|own| own.is_in_query() && own.name == name);
         let query = Self(query.unwrap_or_default());
-        for (place, (name, _)) in query.pairs().enumerate() {
+        for (index, (name, _)) in query.pairs().enumerate() {
             let Some(parameter) = known(name) else {
                 let list = parameters.iter().filter(|own| own.is_in_query()).map(|own| own.name);
                 let (name, list) = (shown(name), list.collect::<Vec<_>>().join(", "));
@@ -133,12 +134,12 @@ impl<'a> Query<'a> {
                     "unknown query parameter `{name}`: this call takes {list}"
                 )));
             };
-            let is_repeated = || query.pairs().take(place).any(|(before, _)| before == name);
-            if parameter.schema != TEXTS && is_repeated() {
+            let is_repeated = || query.pairs().take(index).any(|(before, _)| before == name);
+            if parameter.schema != STRING_LIST_SCHEMA && is_repeated() {
                 return Err(ApiError::Malformed(format!("query parameter `{name}` is repeated")));
             }
         }
-        // What makes no difference to a call is to make sense all the same.
+        // Validate the common parameters even if the handler does not use them.
         query.timeout()?;
         query.flag("stale")?;
         Ok(query)
@@ -149,12 +150,12 @@ impl<'a> Query<'a> {
         pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
     }
 
-    /// The value of `name`, decoded.
+    /// Returns the percent-decoded value of the parameter `name`.
     pub(crate) fn get(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
         self.all(name).next().transpose()
     }
 
-    /// Every value of `name`, decoded.
+    /// Returns all percent-decoded values of the parameter `name`.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = Result<Cow<'a, str>, ApiError>> {
         let values = self.pairs().filter(move |(key, _)| *key == name);
         values.map(move |(_, value)| {
@@ -163,12 +164,12 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// The text `name`; an empty one is none.
+    /// Returns the parameter `name`, or `None` if it is absent or empty.
     pub(crate) fn text(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
         Ok(self.get(name)?.filter(|text| !text.is_empty()))
     }
 
-    /// Whether `name` is set: present, and not `false` or `0`.
+    /// Returns whether the parameter `name` is present and is neither `false` nor `0`.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name)?.as_deref() {
             None | Some("false" | "0") => Ok(false),
@@ -177,19 +178,19 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// The whole number `name`.
+    /// Parses the parameter `name` as a non-negative integer.
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(value) = self.get(name)? else { return Ok(None) };
         let wrong = || ApiError::Malformed(format!("`{name}` must be a whole number, not `{value}`"));
         whole_number(&value).ok_or_else(wrong).map(Some)
     }
 
-    /// Until when the call may take, all of it.
+    /// Returns the deadline for the whole call, counted from now.
     pub(crate) fn deadline(&self) -> Result<Instant, ApiError> {
         Ok(Instant::now() + self.timeout()?)
     }
 
-    /// The duration `name`, at most `max`.
+    /// Parses the parameter `name` as a duration of at most `max`.
     pub(crate) fn duration(&self, name: &str, max: Duration) -> Result<Option<Duration>, ApiError> {
         let Some(value) = self.get(name)? else { return Ok(None) };
         let duration = parse_duration(&value).ok().filter(|duration| *duration <= max);
@@ -203,7 +204,7 @@ impl<'a> Query<'a> {
         duration.ok_or_else(wrong).map(Some)
     }
 
-    /// How long the call may take.
+    /// Returns the `timeout` parameter or its default.
     pub(crate) fn timeout(&self) -> Result<Duration, ApiError> {
         let Some(value) = self.get("timeout")? else { return Ok(TIMEOUT_DEFAULT) };
         match parse_duration(&value) {
@@ -215,13 +216,13 @@ impl<'a> Query<'a> {
     }
 }
 
-/// A number that has its place in 64 bits with a sign, as it has in most languages.
+/// Parses a non-negative integer that fits in an `i64`, because many client languages have no unsigned type.
 pub(crate) fn whole_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|number| i64::try_from(*number).is_ok())
 }
 
-/// What is left until the deadline, and at least a little, so that a response can still be taken.
-pub(crate) fn left(deadline: Instant) -> Duration {
+/// Returns the time until `deadline`, but at least 10 ms, so that a prompt response can still be received.
+pub(crate) fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(10))
 }
 
@@ -230,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_query_parameter_that_nobody_knows_or_that_is_there_twice_is_refused() {
+    fn an_unknown_or_repeated_query_parameter_is_rejected() {
         let read = |query| Query::new(Some(query), &[DRY_RUN, STALE, texts("header", ""), TIMEOUT, IF_MATCH]);
         for bad in ["dry_run=0&dry_run", "dryrun", "stale=perhaps", "If-Match=1"] {
             assert!(read(bad).is_err(), "{bad}");
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_has_bounds() {
+    fn a_timeout_outside_its_range_is_rejected() {
         let timeout = |text| Query::new(Some(text), &[TIMEOUT]).and_then(|query| query.timeout());
         assert_eq!(timeout(""), Ok(TIMEOUT_DEFAULT));
         assert_eq!(timeout("timeout=250ms"), Ok(Duration::from_millis(250)));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_encodings_are_no_text() {
+    fn invalid_percent_encoding_is_rejected() {
         assert_eq!(decode_strict("a%2Fb").as_deref(), Some("a/b"));
         for bad in ["%", "%4", "%zz", "%ff"] {
             assert_eq!(decode_strict(bad), None, "{bad}");

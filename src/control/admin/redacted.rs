@@ -1,4 +1,4 @@
-//! Documents as everybody may see them.
+//! A cache of gateway documents with their secrets redacted.
 
 use std::sync::{Arc, Weak};
 
@@ -9,23 +9,24 @@ use tokio::sync::Mutex;
 use super::{error::ApiError, work::blocking};
 use crate::config;
 
-/// The texts of versions as everybody may see them. Each is made once, however many ask and leave: reads are not counted.
+/// Caches the redacted text of document versions. Each version is redacted only once, even if callers
+/// disconnect, because reads have no rate limit.
 #[derive(Default)]
 pub struct Redacted {
-    /// Of those that are kept.
-    known: Arc<Mutex<Vec<Known>>>,
+    /// Entries for versions that the cluster has dropped are removed at the next insertion.
+    cached: Arc<Mutex<Vec<CacheEntry>>>,
 }
 
-struct Known {
+struct CacheEntry {
     version: Weak<Version>,
-    shown: Shown,
+    shown: RedactedDocument,
 }
 
-/// What everybody may see of a version.
+/// A document version with its secrets redacted.
 #[derive(Clone)]
-pub(crate) struct Shown {
+pub(crate) struct RedactedDocument {
     pub(crate) text: Bytes,
-    /// Of that text.
+    /// The SHA-256 hash of the redacted text.
     pub(crate) sha256: Arc<str>,
 }
 
@@ -33,21 +34,21 @@ pub(crate) struct Shown {
 
 impl Redacted {
     pub(crate) async fn text(&self, document: &Arc<Version>) -> Result<Bytes, ApiError> {
-        Ok(self.shown(document).await?.text)
+        Ok(self.get(document).await?.text)
     }
 
-    pub(crate) async fn shown(&self, document: &Arc<Version>) -> Result<Shown, ApiError> {
-        let mut known = self.known.clone().lock_owned().await;
+    pub(crate) async fn get(&self, document: &Arc<Version>) -> Result<RedactedDocument, ApiError> {
+        let mut cached = self.cached.clone().lock_owned().await;
         let document = document.clone();
-        let is_it = |known: &&Known| known.version.as_ptr() == Arc::as_ptr(&document);
-        if let Some(known) = known.iter().find(is_it) {
-            return Ok(known.shown.clone());
+        let is_same_version = |cached: &&CacheEntry| cached.version.as_ptr() == Arc::as_ptr(&document);
+        if let Some(cached) = cached.iter().find(is_same_version) {
+            return Ok(cached.shown.clone());
         }
         blocking("the document could not be redacted", move || {
             let text = Bytes::from(config::redact(&document.content).into_owned());
-            let shown = Shown { sha256: config::sha256_hex(&text).into(), text };
-            known.retain(|known| known.version.strong_count() > 0);
-            known.push(Known { version: Arc::downgrade(&document), shown: shown.clone() });
+            let shown = RedactedDocument { sha256: config::sha256_hex(&text).into(), text };
+            cached.retain(|cached| cached.version.strong_count() > 0);
+            cached.push(CacheEntry { version: Arc::downgrade(&document), shown: shown.clone() });
             shown
         })
         .await
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_version_is_redacted_once_and_forgotten_with_it() {
+    async fn redacted_text_is_cached_until_its_version_is_dropped() {
         let version = |content: &str| {
             let content = content.into();
             Arc::new(Version { version: 1, content, sha256: String::new(), by: String::new(), at_ms: 0 })
@@ -70,6 +71,6 @@ mod tests {
         assert_eq!(redacted.text(&first).await.unwrap().as_ptr(), text.as_ptr());
         drop(first);
         assert_eq!(redacted.text(&version("services: {}")).await.unwrap(), "services: {}");
-        assert_eq!(redacted.known.lock().await.len(), 1);
+        assert_eq!(redacted.cached.lock().await.len(), 1);
     }
 }

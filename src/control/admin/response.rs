@@ -12,26 +12,25 @@ use http_body::{Frame, SizeHint};
 use http_body_util::{Full, combinators::UnsyncBoxBody};
 use serde::Serialize;
 
-/// What the server sends.
 pub(crate) type Response = http::Response<Body>;
 
 /// The body of a response.
 pub(crate) enum Body {
-    /// It is all there.
+    /// A body that is completely in memory.
     Whole(Full<Bytes>),
-    /// It comes piece by piece, for as long as it takes.
+    /// A body that is produced incrementally and may never end.
     Stream(UnsyncBoxBody<Bytes, Infallible>),
 }
 
-/// The index of the last change that a response knows of.
+/// The header with the index of the last change that a response reflects.
 pub(crate) const INDEX: HeaderName = HeaderName::from_static("x-gogate-index");
 
-/// The document's version.
+/// The header with the version of the gateway document.
 pub(crate) const VERSION: HeaderName = HeaderName::from_static("x-gogate-version");
 
-/// In the extensions of the response to a watcher.
+/// A response extension that marks a watch stream.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Watching;
+pub(crate) struct WatchMarker;
 
 // === impl Body ===
 
@@ -70,7 +69,7 @@ impl http_body::Body for Body {
     }
 }
 
-/// The response to a `HEAD` (RFC 9110, section 9.3.2).
+/// Converts a response for a `HEAD` request, keeping its `Content-Length` (RFC 9110, section 9.3.2).
 pub(crate) fn without_body(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     if let Some(length) = http_body::Body::size_hint(&body).exact() {
@@ -79,9 +78,9 @@ pub(crate) fn without_body(response: Response) -> Response {
     Response::from_parts(head, Full::default().into())
 }
 
-/// JSON in one line.
+/// Serializes a value as single-line JSON.
 pub(crate) fn json_bytes(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("the API's own types have string keys and no failing impl")
+    serde_json::to_vec(value).expect("the API's types always serialize to JSON")
 }
 
 pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
@@ -91,14 +90,13 @@ pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     response
 }
 
-/// A response whose JSON is there already.
+/// Builds a response from already serialized JSON.
 pub(crate) fn json_text(json: Bytes) -> Response {
     let mut response = Response::new(Full::new(json).into());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-/// A response in plain text.
 pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response {
     let mut response = Response::new(Full::new(text.into()).into());
     *response.status_mut() = status;

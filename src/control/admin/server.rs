@@ -39,11 +39,11 @@ use crate::{control::consul::api as consul, telemetry::metrics};
 async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Request<Incoming>) -> Response {
     let (mut head, body) = request.into_parts();
     if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
-        // HTTP/2 has it there (RFC 9113, section 8.3.1), and a target that has it takes precedence over the field (RFC
-        // 9112, section 3.2.2).
+        // Use the URI's authority as the host. HTTP/2 sends the host there (RFC 9113, section 8.3.1), and in
+        // HTTP/1.1 an absolute target overrides `Host` (RFC 9112, section 3.2.2).
         head.headers.insert(header::HOST, host);
     }
-    console::lead_browser(&mut head);
+    console::route_browser_to_console(&mut head);
     let is_consul = consul::has(head.uri.path());
     if is_consul {
         consul::move_token(&mut head);
@@ -52,8 +52,8 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
     let mut received = ReceivedCall::new(access, origin, head);
     let is_alive = received.head.uri.path() == "/livez";
     let context = if is_alive { start.context.get() } else { start.context().await };
-    let Some(context) = context else { return while_starting(start, received, is_grpc) };
-    // In a box: a connection that waits or is sent a stream should not hold the room that a call takes.
+    let Some(context) = context else { return respond_during_startup(start, received, is_grpc) };
+    // Box the large handler future, so that idle and streaming connections do not retain its memory.
     Box::pin(async {
         let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
             Ok(response) => (response.status(), response),
@@ -72,8 +72,9 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
     .await
 }
 
-/// What a node can say that does not take part in its cluster yet.
-fn while_starting(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: bool) -> Response {
+/// Responds while this node has not joined its cluster yet. Only the probes and the console's files are
+/// served.
+fn respond_during_startup(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: bool) -> Response {
     let starting = ApiError::Unavailable(
         "this node is starting: `/readyz?verbose` says what it waits for; nothing was done".into(),
     );
@@ -85,8 +86,8 @@ fn while_starting(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: boo
             let is_verbose = query.and_then(|query| query.flag("verbose")).unwrap_or(false);
             health::starting(&start.waits_for.borrow(), is_verbose)
         }
-        path if path.starts_with(console::FOLDER) => {
-            let response = permit(&mut received).and_then(|_| console::open_file(&received.head));
+        path if path.starts_with(console::PATH_PREFIX) => {
+            let response = authorize(&mut received).and_then(|_| console::open_file(&received.head));
             response.unwrap_or_else(|error| error.response(None))
         }
         _ => starting.response(None),
@@ -104,8 +105,8 @@ async fn respond(
     let standard = if is_grpc { StandardCall::find(&mut received.head) } else { None };
     let is_own = is_grpc && standard.is_none();
     let grpc_call = if is_own { Some(GrpcCall::find(&mut received.head)?) } else { None };
-    let (call, caller) = permit(received)?;
-    let body = body::Incoming { body, validity: caller.validity().clone() };
+    let (call, caller) = authorize(received)?;
+    let body = body::Incoming { body, revocation: caller.revocation().clone() };
     if let Some(standard) = standard {
         return standard.respond(start, body).await;
     }
@@ -119,25 +120,26 @@ async fn respond(
         None => call.handle(context, &caller, &received.head, body).await?,
     };
     if call.method == "GET" {
-        // It may have waited long for what it tells.
-        caller.validity().check()?;
+        // Check the credential again, because it may have been revoked while a blocking query waited.
+        caller.revocation().check()?;
     }
     Ok(response)
 }
 
-/// Which call it is and who makes it, if there is such a call and they may. Nothing but its head says so.
-fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), ApiError> {
+/// Routes the request, then authenticates and authorizes the caller. Only the request head is used.
+fn authorize(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), ApiError> {
     let ReceivedCall { access, origin, head, .. } = received;
     let find = if consul::has(head.uri.path()) { consul::find } else { calls::find };
     let call = find(&head.method, head.uri.path())?;
     received.call = Some(call);
-    // The console's files hold no data, and behind a proxy their page seems to come from another host.
-    if !call.path.starts_with(console::FOLDER) {
+    // Skip the origin check for the console's files. They contain no data, and behind a reverse proxy the
+    // console appears to have another origin.
+    if !call.path.starts_with(console::PATH_PREFIX) {
         access.check_origin(call.role.is_some(), &head.headers)?;
     }
     check_content_type(head)?;
     let caller = if call.is_probe() {
-        Caller::anybody(origin)
+        Caller::anonymous(origin)
     } else {
         access.identify(call.role.is_some(), head.version, &head.headers, origin)?
     };
@@ -149,9 +151,10 @@ fn permit(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), Ap
     Ok((call, caller))
 }
 
-/// Refuses a write that a form may have made a browser send.
+/// Rejects a POST with a content type that an HTML form can send, to prevent cross-site request forgery.
 fn check_content_type(head: &Parts) -> Result<(), ApiError> {
-    // A browser sends these two from a form without asking; `curl -d` says `x-www-form-urlencoded` of JSON.
+    // Browsers send these content types without a CORS preflight. `x-www-form-urlencoded` stays allowed,
+    // because `curl -d` uses it for JSON too.
     let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let kind = kind.unwrap_or_default().to_ascii_lowercase();
     if head.method == Method::POST && (kind.starts_with("text/plain") || kind.starts_with("multipart/")) {

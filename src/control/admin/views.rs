@@ -1,8 +1,7 @@
-//! What the nodes of the cluster see, asked for once for all who look.
+//! Queries all nodes for their traffic, failures and endpoints, and caches the results.
 //!
-//! Invariants: however many look at this node, it asks the others for a view once in half a second; what takes long is done
-//! beside the thread that other calls need. Neighbours: `observation` on every node says what it sees; `observed`,
-//! `backends` and `history` put it together.
+//! Each result is shared by all callers for half a second. Parsing and merging run on blocking threads, so
+//! that they do not delay other calls.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -17,69 +16,70 @@ use crate::{
     telemetry::failures::FailedRequest,
 };
 
-/// How long a node may take to say what it sees.
+/// Timeout for a node's report.
 const OBSERVE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Selections of endpoints whose responses are shared; beyond, the one that was asked for least recently is forgotten.
+/// Maximum number of endpoint selections with a cached response. At the limit, the least recently used
+/// selection is evicted.
 const SELECTIONS_MAX: usize = 8;
 
-/// The number and the hash of a version of the document, and its routes.
-type Routes = ((u64, String), Bytes);
+/// The number and hash of a document version, and its routes as JSON.
+type CachedRoutes = ((u64, String), Bytes);
 
-/// What the nodes said last. Bytes are responses, as they are sent.
+/// Caches of the nodes' latest reports. The `Bytes` values are serialized response bodies.
 #[derive(Debug, Default)]
 pub struct Views {
-    failures: Fresh<Nodes<Vec<FailedRequest>>>,
+    failures: Fresh<NodeReports<Vec<FailedRequest>>>,
     backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
     pub(crate) traffic: Fresh<Bytes>,
     pub(crate) history: Fresh<Bytes>,
-    pub(crate) routes: Arc<tokio::sync::Mutex<Option<Routes>>>,
+    pub(crate) routes: Arc<tokio::sync::Mutex<Option<CachedRoutes>>>,
 }
 
-/// What each node said.
+/// The reports of the nodes that responded, and the names of the nodes that did not.
 #[derive(Debug)]
-pub(crate) struct Nodes<T> {
-    /// By name.
-    pub(crate) said: Vec<(String, T)>,
+pub(crate) struct NodeReports<T> {
+    /// Pairs of a node name and that node's report.
+    pub(crate) reports: Vec<(String, T)>,
     pub(crate) missing: Vec<String>,
 }
 
 /// Computes and serializes a response on a blocking thread, so that other calls are not delayed.
-pub(crate) async fn beside<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Bytes {
+pub(crate) async fn serialize_blocking<T: Serialize>(work: impl FnOnce() -> T + Send + 'static) -> Bytes {
     let made = tokio::task::spawn_blocking(|| Bytes::from(json_bytes(&work()))).await;
-    made.expect("it does not panic, and the runtime outlives its calls")
+    made.expect("the task does not panic, and the runtime outlives its calls")
 }
 
 impl Views {
-    pub(crate) async fn failures(&self, cluster: &Cluster) -> Arc<Nodes<Vec<FailedRequest>>> {
-        self.failures.get(Nodes::ask(cluster, FAILURES)).await
+    pub(crate) async fn failures(&self, cluster: &Cluster) -> Arc<NodeReports<Vec<FailedRequest>>> {
+        self.failures.get(NodeReports::query(cluster, FAILURES)).await
     }
 
-    /// The response for all who make this selection.
+    /// Returns the cache entry that all calls with this selection share.
     pub(crate) fn backends(&self, selection: &Selection) -> Arc<Fresh<Bytes>> {
-        let mut kept = self.backends.lock();
-        let known =
-            kept.iter().position(|(known, _)| known == selection).and_then(|place| kept.remove(place));
-        let (selection, shared) = known.unwrap_or_else(|| (selection.clone(), Arc::default()));
-        kept.push_front((selection, Arc::clone(&shared)));
-        kept.truncate(SELECTIONS_MAX);
+        let mut cache = self.backends.lock();
+        let cached =
+            cache.iter().position(|(cached, _)| cached == selection).and_then(|index| cache.remove(index));
+        let (selection, shared) = cached.unwrap_or_else(|| (selection.clone(), Arc::default()));
+        cache.push_front((selection, Arc::clone(&shared)));
+        cache.truncate(SELECTIONS_MAX);
         shared
     }
 }
 
-impl<T: DeserializeOwned + Send + 'static> Nodes<T> {
-    pub(crate) async fn ask(cluster: &Cluster, view: &str) -> Self {
+impl<T: DeserializeOwned + Send + 'static> NodeReports<T> {
+    pub(crate) async fn query(cluster: &Cluster, view: &str) -> Self {
         let observations = cluster.member_observations(view, OBSERVE_TIMEOUT).await;
-        // Of many endpoints or routes this takes longer than other calls should wait.
+        // Parse on a blocking thread, because reports with many endpoints or routes would delay other calls.
         let read = tokio::task::spawn_blocking(|| Self::read(observations));
-        read.await.unwrap_or_else(|_| Self { said: Vec::new(), missing: Vec::new() })
+        read.await.unwrap_or_else(|_| Self { reports: Vec::new(), missing: Vec::new() })
     }
 
     fn read(observations: Vec<(Member, Option<Bytes>)>) -> Self {
-        let mut nodes = Self { said: Vec::new(), missing: Vec::new() };
+        let mut nodes = Self { reports: Vec::new(), missing: Vec::new() };
         for (member, json) in observations {
             match json.and_then(|json| serde_json::from_slice(&json).ok()) {
-                Some(said) => nodes.said.push((member.name, said)),
+                Some(report) => nodes.reports.push((member.name, report)),
                 None => nodes.missing.push(member.name),
             }
         }

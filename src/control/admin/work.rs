@@ -1,4 +1,4 @@
-//! How calls that take long leave others their turn.
+//! Helpers that keep expensive calls from delaying other calls.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use tokio::{
 
 use super::error::ApiError;
 
-/// A check that takes so long is the reason if its call has no time left.
-const SLOW_CHECK: Duration = Duration::from_secs(1);
+/// If a call times out after validation took at least this long, the error names validation as the cause.
+const SLOW_VALIDATION: Duration = Duration::from_secs(1);
 
-/// The turn of a call that reads all instances or endpoints: they run one at a time, and others, probes too, come in
-/// between. One thread serves all calls, and reads have no rate limit.
-pub(crate) async fn turn() -> SemaphorePermit<'static> {
-    static TURN: Semaphore = Semaphore::const_new(1);
-    TURN.acquire().await.expect("it is never closed")
+/// Acquires the permit for scanning all instances or endpoints. One thread serves all calls and reads have no
+/// rate limit, so scans run one at a time to let other calls, including probes, run in between.
+pub(crate) async fn scan_permit() -> SemaphorePermit<'static> {
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
+    CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed")
 }
 
-/// Runs what takes long off the threads that serve calls.
+/// Runs `work` on a blocking thread. `failed` begins the error message if the task panics.
 pub(crate) async fn blocking<T: Send + 'static>(
     failed: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -28,9 +28,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
     done.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}; nothing was written")))
 }
 
-/// Refuses a call whose time has gone into checking its document since `begun`, so that the cluster is not blamed.
-pub(crate) fn checked_in_time(begun: Instant, deadline: Instant) -> Result<(), ApiError> {
-    if begun.elapsed() < SLOW_CHECK || Instant::now() < deadline {
+/// Returns an error if the validation that started at `begun` used up the call's time, so that the timeout is
+/// not blamed on the cluster.
+pub(crate) fn check_validation_deadline(begun: Instant, deadline: Instant) -> Result<(), ApiError> {
+    if begun.elapsed() < SLOW_VALIDATION || Instant::now() < deadline {
         return Ok(());
     }
     Err(ApiError::Unavailable(format!(

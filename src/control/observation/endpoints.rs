@@ -1,7 +1,7 @@
-//! Which of its endpoints a node tells of, where there are more than one response should have.
+//! Selects the endpoints that a node reports when there are too many for one response.
 //!
-//! Invariants: the filter comes before the limit; failing endpoints come first; every service that fits is told of with
-//! its counts, also one without endpoints. Neighbours: `admin::backends` asks and adds up, the proxy knows.
+//! The filter applies before the limit, and failing endpoints come first. Every matching service is reported
+//! with its counts, even if it has no endpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,97 +16,97 @@ use crate::{
     proxy::{Backend, Proxy, ServiceView},
 };
 
-/// Endpoints in one response.
+/// Maximum number of endpoints in a response.
 pub const ENDPOINTS_MAX: usize = 10_000;
 
-/// Addresses by the names of their services.
+/// Endpoint addresses by service name.
 pub type Addresses = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
 
-/// The endpoints that somebody wants to see.
+/// The filter and limit of a query for endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
-    /// Of this service only.
+    /// Restricts the result to this service.
     pub service: Option<String>,
-    /// With this in their address or their service's name, in lower case.
+    /// Lower-case text that the endpoint's address or service name must contain.
     pub search: String,
-    /// At most so many.
+    /// Maximum number of endpoints to return.
     pub limit: usize,
-    /// These come before all others: some node sees them fail.
+    /// Endpoints to list first, because some node reports them as failing.
     pub first: Addresses,
 }
 
-/// An endpoint as a node sees it.
+/// The state of an endpoint on one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SeenBackend {
     /// The service's name.
     pub service: Arc<str>,
-    /// As written.
+    /// The address as it was configured or registered.
     pub address: Arc<str>,
-    /// The document has it; else the registry, or DNS.
+    /// Whether the endpoint is declared in the document, as opposed to registered or discovered.
     pub is_declared: bool,
-    /// DNS has it, which the document says to ask.
+    /// Whether the endpoint was discovered through DNS.
     #[serde(default)]
     pub is_discovered: bool,
-    /// Its share.
+    /// The load balancing weight.
     pub weight: u32,
-    /// `healthy`, `unhealthy` or `unknown`.
+    /// The health check status: `healthy`, `unhealthy` or `unknown`.
     pub health: String,
-    /// `closed`, `half-open` or `open`; none: there is no breaker.
+    /// The circuit breaker's state (`closed`, `half-open` or `open`), or `None` if there is no breaker.
     pub breaker: Option<String>,
-    /// It stays out because of errors.
+    /// Whether the endpoint is ejected from load balancing because of errors.
     pub ejected: bool,
-    /// What went wrong last.
+    /// The most recent error of the endpoint.
     pub last_error: Option<String>,
-    /// When that was, in ms since 1970.
+    /// The Unix time of the most recent error, in milliseconds.
     pub last_error_ms: Option<u64>,
-    /// When it became what it is, in ms since 1970; none: it has always been so.
+    /// The Unix time of the last state change in milliseconds, or `None` if the state never changed.
     pub since_ms: Option<u64>,
 }
 
-/// A service as a node sees it, with all its endpoints counted.
+/// The endpoint counts of a service on one node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SeenService {
-    /// As in the document.
+    /// The service's name.
     pub name: Arc<str>,
-    /// Its endpoints.
+    /// The number of endpoints.
     pub total: usize,
-    /// Those of them that fail.
+    /// The number of failing endpoints.
     pub failing: usize,
-    /// A route or a listener leads to it, or asks it whether requests may pass.
+    /// Whether a route or listener forwards requests to the service, or uses it to authorize requests.
     pub is_routed: bool,
 }
 
-/// What a node says to a [`Selection`].
+/// A node's response to a [`Selection`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SelectedEndpoints {
-    /// All that fit.
+    /// All matching services.
     pub services: Vec<SeenService>,
-    /// The most important first.
+    /// The matching endpoints up to the limit, with prioritized and failing endpoints first.
     pub endpoints: Vec<SeenBackend>,
-    /// Endpoints that fit, beyond the limit too.
+    /// The number of matching endpoints, including those beyond the limit.
     pub matching: usize,
-    /// Those of them that fail.
+    /// The number of matching endpoints that are failing.
     pub matching_failing: usize,
 }
 
-/// Every service of a node with its endpoints, by name.
+/// All services of a node with their endpoints, sorted by name.
 #[derive(Debug, Default)]
-pub struct AllEndpoints(Vec<Counted>);
+pub struct AllEndpoints(Vec<ServiceEndpoints>);
 
 /// A service and its endpoints.
 #[derive(Debug)]
-struct Counted {
+struct ServiceEndpoints {
     service: SeenService,
     endpoints: Endpoints,
-    /// The places of those that failed when they were counted, in order.
+    /// The sorted indexes of the endpoints that were failing when the service was inspected.
     failing: Vec<usize>,
 }
 
 #[derive(Debug)]
 enum Endpoints {
-    /// This node's: only those are copied that are selected.
-    Own(ServiceView),
-    Told(Vec<SeenBackend>),
+    /// This node's endpoints, which are copied only if they are selected.
+    Local(ServiceView),
+    Remote(Vec<SeenBackend>),
 }
 
 // === impl Selection ===
@@ -136,7 +136,7 @@ impl SeenBackend {
         }
     }
 
-    /// Whether it gets fewer requests than it should, or none.
+    /// Returns whether the endpoint is unhealthy or ejected, or has a circuit breaker that is not closed.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.health == "unhealthy"
@@ -148,7 +148,7 @@ impl SeenBackend {
 // === impl AllEndpoints ===
 
 impl AllEndpoints {
-    /// What this node sees now.
+    /// Collects the current services and endpoints of this node.
     pub(super) fn of(proxy: &Proxy) -> Self {
         let table = proxy.table();
         let by_routes = table.routing.counted.iter().map(|(_, service)| &**service);
@@ -158,18 +158,18 @@ impl AllEndpoints {
         let now = Instant::now();
         let counted = |view: ServiceView| {
             let fails =
-                |place: &usize| SeenBackend::new(view.name(), &view.endpoint(*place, now)).is_failing();
+                |index: &usize| SeenBackend::new(view.name(), &view.endpoint(*index, now)).is_failing();
             let failing: Vec<usize> = view.impaired(now).filter(fails).collect();
             let (name, is_routed) = (Arc::clone(view.name()), routed.contains(&**view.name()));
             let service = SeenService { name, total: view.count(), failing: failing.len(), is_routed };
-            Counted { service, endpoints: Endpoints::Own(view), failing }
+            ServiceEndpoints { service, endpoints: Endpoints::Local(view), failing }
         };
-        let mut services: Vec<Counted> = proxy.services().into_iter().map(counted).collect();
+        let mut services: Vec<ServiceEndpoints> = proxy.services().into_iter().map(counted).collect();
         services.sort_by(|one, other| one.service.name.cmp(&other.service.name));
         Self(services)
     }
 
-    /// Of the plain list with which nodes up to 0.2.0 respond.
+    /// Groups by service the unfiltered list that nodes up to 0.2.0 send.
     #[must_use]
     pub fn of_list(endpoints: Vec<SeenBackend>) -> Self {
         let mut services: BTreeMap<Arc<str>, Vec<SeenBackend>> = BTreeMap::new();
@@ -178,50 +178,51 @@ impl AllEndpoints {
         }
         let counted = |(name, endpoints): (Arc<str>, Vec<SeenBackend>)| {
             let failing: Vec<usize> =
-                (0..endpoints.len()).filter(|place| endpoints[*place].is_failing()).collect();
+                (0..endpoints.len()).filter(|index| endpoints[*index].is_failing()).collect();
             let service =
                 SeenService { name, total: endpoints.len(), failing: failing.len(), is_routed: false };
-            Counted { service, endpoints: Endpoints::Told(endpoints), failing }
+            ServiceEndpoints { service, endpoints: Endpoints::Remote(endpoints), failing }
         };
         Self(services.into_iter().map(counted).collect())
     }
 
-    /// Those that are asked for first, then failing ones, then the others of their services, then the rest.
+    /// Applies `selection`. The result lists the endpoints in `selection.first`, then failing endpoints, then
+    /// the other endpoints of the affected services, then the rest.
     #[must_use]
     pub fn select(&self, selection: &Selection) -> SelectedEndpoints {
         let Selection { service: wanted, search, limit, first } = selection;
         let limit = ENDPOINTS_MAX.min(*limit);
         let mut selected = SelectedEndpoints::default();
         let mut ranks: [Vec<(&Endpoints, usize)>; 4] = Default::default();
-        for Counted { service, endpoints, failing } in &self.0 {
+        for ServiceEndpoints { service, endpoints, failing } in &self.0 {
             if wanted.as_deref().is_some_and(|wanted| *wanted != *service.name) {
                 continue;
             }
-            let (first, fits_by_name) = (first.get(&service.name), contains(&service.name, search));
+            let (first, name_matches) = (first.get(&service.name), contains(&service.name, search));
             let before = selected.matching;
-            for place in 0..service.total {
-                if !fits_by_name && !contains(endpoints.address(place), search) {
+            for index in 0..service.total {
+                if !name_matches && !contains(endpoints.address(index), search) {
                     continue;
                 }
-                let is_failing = failing.binary_search(&place).is_ok();
+                let is_failing = failing.binary_search(&index).is_ok();
                 selected.matching += 1;
                 selected.matching_failing += usize::from(is_failing);
                 let rank = match first {
-                    Some(first) if first.contains(endpoints.address(place)) => 0,
+                    Some(first) if first.contains(endpoints.address(index)) => 0,
                     _ if is_failing => 1,
                     None if failing.is_empty() => 3,
                     _ => 2,
                 };
                 if ranks[rank].len() < limit {
-                    ranks[rank].push((endpoints, place));
+                    ranks[rank].push((endpoints, index));
                 }
             }
-            if fits_by_name || selected.matching > before {
+            if name_matches || selected.matching > before {
                 selected.services.push(service.clone());
             }
         }
         let (ranked, now) = (ranks.into_iter().flatten().take(limit), Instant::now());
-        selected.endpoints = ranked.map(|(endpoints, place)| endpoints.seen(place, now)).collect();
+        selected.endpoints = ranked.map(|(endpoints, index)| endpoints.state(index, now)).collect();
         selected
     }
 }
@@ -229,17 +230,17 @@ impl AllEndpoints {
 // === impl Endpoints ===
 
 impl Endpoints {
-    fn address(&self, place: usize) -> &str {
+    fn address(&self, index: usize) -> &str {
         match self {
-            Self::Own(view) => view.address(place),
-            Self::Told(endpoints) => &endpoints[place].address,
+            Self::Local(view) => view.address(index),
+            Self::Remote(endpoints) => &endpoints[index].address,
         }
     }
 
-    fn seen(&self, place: usize, now: Instant) -> SeenBackend {
+    fn state(&self, index: usize, now: Instant) -> SeenBackend {
         match self {
-            Self::Own(view) => SeenBackend::new(view.name(), &view.endpoint(place, now)),
-            Self::Told(endpoints) => endpoints[place].clone(),
+            Self::Local(view) => SeenBackend::new(view.name(), &view.endpoint(index, now)),
+            Self::Remote(endpoints) => endpoints[index].clone(),
         }
     }
 }

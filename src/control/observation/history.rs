@@ -1,7 +1,7 @@
-//! The traffic of this node's last minutes, so that a chart does not begin empty.
+//! Records this node's traffic of the last five minutes, so that charts do not start empty.
 //!
-//! Invariants: [`SAMPLES_MAX`] samples with [`ROUTES_MAX`] routes each at most; all nodes sample with the same [`PERIOD`], so
-//! their samples are added up by age, and no clocks are compared. Neighbours: `Observer` feeds it, `admin::history` adds up.
+//! The number of samples, and of routes per sample, is bounded. All nodes sample with the same [`PERIOD`], so
+//! their samples can be summed by age without comparing clocks.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -9,42 +9,42 @@ use serde::{Deserialize, Serialize};
 
 use crate::{proxy::Activity, telemetry::histogram::Histogram};
 
-/// Between two samples.
+/// The interval between traffic samples.
 pub const PERIOD: Duration = Duration::from_secs(5);
-/// Five minutes.
+/// Number of retained samples, which cover five minutes.
 const SAMPLES_MAX: usize = 60;
-/// Routes of a sample: the busiest.
+/// Maximum number of routes in a sample. The busiest routes are included.
 pub const ROUTES_MAX: usize = 100;
 
 /// The traffic of one period.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Sample {
-    /// Requests a second.
+    /// Requests per second.
     pub rate: f64,
-    /// Those of them that ended with 5xx.
+    /// 5xx responses per second.
     pub error_rate: f64,
-    /// Of these requests.
+    /// The durations of the requests in this period.
     pub durations: Histogram,
-    /// Open at its end.
+    /// The number of open connections at the end of the period.
     pub connections: u64,
-    /// Requests a second, by route.
+    /// Requests per second, by route.
     pub routes: Vec<(Arc<str>, f64)>,
 }
 
-/// The last samples, the oldest first.
+/// The most recent traffic samples, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub(super) samples: VecDeque<Sample>,
     before: Activity,
 }
 
-/// What a count has grown by, a second.
+/// Returns the increase of a counter per second, or 0 if the window is empty.
 pub(super) fn rate(now: u64, before: u64, window: Duration) -> f64 {
     if window.is_zero() { 0.0 } else { now.saturating_sub(before) as f64 / window.as_secs_f64() }
 }
 
 impl History {
-    /// Adds what happened in the time that has `passed` since the last call.
+    /// Adds a sample for the time that has `passed` since the previous sample.
     pub(super) fn add(&mut self, now: Activity, passed: Duration) {
         let durations = now.durations.since(&self.before.durations);
         let mut sample = Sample { durations, connections: now.connections, ..Sample::default() };
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_minutes_are_kept_with_their_busiest_routes() {
+    fn history_retains_the_latest_samples_with_their_busiest_routes() {
         let mut history = History::default();
         for round in 1..=100 {
             let routes =

@@ -1,8 +1,8 @@
-//! One change as watchers see it.
+//! The events that watchers receive.
 //!
-//! Invariants: an event is rendered at most once for each form, however many watchers it goes to; a watcher of
-//! one service sees an instance that moves to another service leave, and one of the other service sees it come.
-//! Neighbours: [`super::ring`] keeps events, `admin::watch` renders them.
+//! An event is encoded at most once per wire format, regardless of the number of watchers. If an instance
+//! moves to another service, watchers of the old service receive a deregistration, and watchers of the new
+//! service a registration.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,62 +11,62 @@ use gogate_cluster::state::{Change, ChangeKind, Instance};
 
 use crate::clock::wall_clock_ms;
 
-/// What an event takes beside its texts, for the ring's bound: itself, the instance, its places in maps.
-const OVERHEAD: usize = 400;
+/// Estimated memory use of an event in bytes, excluding its strings. It counts towards the ring's size limit.
+const EVENT_OVERHEAD_BYTES: usize = 400;
 
-/// A change that watchers are told of.
+/// A change that is sent to watchers.
 #[derive(Debug)]
 pub struct Event {
-    /// Where it stands in the order of all changes.
+    /// The position of the change in the cluster-wide order of changes.
     pub index: u64,
-    /// When this node learned of it, in ms since 1970.
+    /// The Unix time in milliseconds at which this node received the change.
     pub at_ms: u64,
-    /// What happened.
+    /// The type and data of the change.
     pub kind: EventKind,
     audience: Audience,
     frames: [OnceLock<Bytes>; Form::COUNT],
 }
 
-/// How what watchers are sent is written.
+/// The wire format of events and snapshots.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Form {
     /// Server-sent events with JSON.
     #[default]
     Json,
-    /// Messages of gRPC.
+    /// gRPC messages.
     Grpc,
 }
 
-/// What happened.
+/// The type and data of an event.
 #[derive(Debug, Clone)]
 pub enum EventKind {
     /// A new instance.
     Registered(Arc<Instance>),
     /// An instance was replaced by one of the same id.
     Updated {
-        /// What it was.
+        /// The instance before the update.
         was: Arc<Instance>,
-        /// What it is.
+        /// The instance after the update.
         now: Arc<Instance>,
     },
     /// An instance was removed.
     Deregistered(Arc<Instance>),
-    /// An instance was not heard from in time.
+    /// An instance expired because it sent no heartbeat within its TTL.
     Expired(Arc<Instance>),
-    /// This version of the gateway document is the current one.
+    /// This version of the gateway document was activated.
     Config(u64),
 }
 
-/// Who is told.
+/// The watchers that receive an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Audience {
-    /// Those who watch its service, and those who watch everything.
+    /// Watchers of the instance's service, and watchers of all changes.
     Service,
-    /// Those who watch its service only: the others are told otherwise.
+    /// Only watchers of the instance's service. Watchers of all changes receive a separate event.
     ServiceOnly,
-    /// Those who watch everything only.
+    /// Only watchers of all changes.
     Everything,
-    /// As `Service`, but only those who read checks.
+    /// Like `Service`, but only watchers that subscribed to updates of health checks.
     Checks,
 }
 
@@ -75,7 +75,7 @@ enum Audience {
 impl Form {
     pub(super) const COUNT: usize = 2;
 
-    pub(super) fn place(self) -> usize {
+    pub(super) fn index(self) -> usize {
         match self {
             Self::Json => 0,
             Self::Grpc => 1,
@@ -86,7 +86,7 @@ impl Form {
 // === impl EventKind ===
 
 impl EventKind {
-    /// As the admin API calls it.
+    /// Returns the event's name in the admin API.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -102,7 +102,8 @@ impl EventKind {
 // === impl Event ===
 
 impl Event {
-    /// The events that `change` makes: several if it concerns two services, none if nobody who watches can tell.
+    /// Converts a change to events. There are several if an instance moves between services, and none if the
+    /// change is invisible to watchers.
     pub(super) fn of(change: &Change) -> Vec<Self> {
         let at_ms = wall_clock_ms();
         let event =
@@ -135,12 +136,12 @@ impl Event {
                 )]
             }
             ChangeKind::Document(version) => vec![event(EventKind::Config(*version), Audience::Everything)],
-            // A version that does not run yet, or never will, changes nothing for those who watch.
+            // Staged and refused versions are invisible to watchers, and the ring handles resets itself.
             ChangeKind::Staged(_) | ChangeKind::Refused(_) | ChangeKind::Reset => Vec::new(),
         }
     }
 
-    /// The instance as it is now, or was last; none: it is about no instance.
+    /// Returns the latest state of the affected instance, or `None` for a configuration event.
     #[must_use]
     pub fn instance(&self) -> Option<&Arc<Instance>> {
         match &self.kind {
@@ -152,7 +153,7 @@ impl Event {
         }
     }
 
-    /// Whether a watcher of `service`, or of everything, is told of it.
+    /// Returns whether a watcher of `service`, or of all changes if `None`, receives this event.
     pub(super) fn is_for(&self, service: Option<&str>, reads_checks: bool) -> bool {
         match (service, self.audience) {
             (_, Audience::Checks) if !reads_checks => false,
@@ -162,7 +163,7 @@ impl Event {
         }
     }
 
-    /// Whether an instance with `tag` is or was concerned.
+    /// Returns whether the instance has `tag`, before or after the change.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         let has = |instance: &Instance| instance.tags.iter().any(|own| own == tag);
@@ -170,12 +171,12 @@ impl Event {
         was || self.instance().is_some_and(|instance| has(instance))
     }
 
-    /// Its bytes on the wire, which the first watcher that needs them in this form makes for all.
+    /// Returns the event encoded in `form`. Only the first caller runs `render`, and the result is cached.
     pub fn rendered(&self, form: Form, render: impl FnOnce(&Self) -> Bytes) -> &Bytes {
-        self.frames[form.place()].get_or_init(|| render(self))
+        self.frames[form.index()].get_or_init(|| render(self))
     }
 
-    /// About how many bytes it keeps alive, rendered and not.
+    /// Estimates the memory that the event retains, including its encoded form.
     pub(super) fn size(&self) -> usize {
         let of = |instance: &Instance| {
             let labels = instance.metadata.iter().map(|(key, value)| key.len() + value.len() + 100);
@@ -187,7 +188,7 @@ impl Event {
             EventKind::Updated { was, .. } => of(was),
             _ => 0,
         };
-        // An instance's texts lie here twice once they are rendered.
-        OVERHEAD + was + self.instance().map_or(0, |instance| 2 * of(instance))
+        // Count the instance twice, because the encoded event contains a copy of its strings.
+        EVENT_OVERHEAD_BYTES + was + self.instance().map_or(0, |instance| 2 * of(instance))
     }
 }

@@ -1,8 +1,8 @@
-//! The newest events of a node, in the order of their indexes: what watchers read from.
+//! The ring buffer of recent events that watchers read from, in index order.
 //!
-//! Invariants: all changes newer than `base` that this node has heard of are here; positions only grow, and a
-//! reset leaves a gap, so that a cursor tells by itself whether it missed a reset or fell behind; the ring is
-//! bounded by count and by bytes, whoever reads or does not. Neighbours: `super` feeds it under a lock.
+//! The ring contains all received changes that are newer than `base`. Positions only increase, and a reset
+//! skips a position, so a cursor alone shows whether its watcher missed a reset or fell behind. The ring is
+//! bounded by count and by bytes, regardless of slow readers.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -10,17 +10,17 @@ use gogate_cluster::state::{Change, ChangeKind};
 
 use super::event::Event;
 
-/// Events kept: at 200 changes a second more than a minute to come back in.
+/// Maximum number of buffered events. At 200 changes per second, a watcher has over a minute to reconnect.
 pub(super) const EVENTS_MAX: usize = 16_384;
 
-/// What they may keep alive together, as [`Event::size`] counts.
+/// Maximum total size of the buffered events, as estimated by [`Event::size`].
 pub(super) const BYTES_MAX: usize = 32 << 20;
 
-/// Events that one read returns at most, and the bytes after which it returns.
+/// Maximum number of events that one read returns.
 const READ_EVENTS_MAX: usize = 128;
 const READ_BYTES_MAX: usize = 16 << 10;
 
-/// The newest events.
+/// A bounded buffer of the most recent events.
 #[derive(Debug)]
 pub(super) struct Ring {
     events: VecDeque<Arc<Event>>,
@@ -29,46 +29,47 @@ pub(super) struct Ring {
     first: u64,
     /// The position after the last reset.
     reset: u64,
-    /// The index of the last change that is not here any more.
+    /// The index of the newest change that is no longer buffered.
     base: u64,
     /// The index of the last change.
     last: u64,
 }
 
-/// Where a watcher stands.
+/// A watcher's read position in the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Cursor {
-    /// The position of the next event to look at.
+    /// The position of the next event to read.
     position: u64,
-    /// Events up to this index are known to the watcher, wherever they stand.
+    /// Events up to this index are skipped, because the watcher already has them.
     pub(super) after: u64,
-    /// Whether the watcher is also told what only readers of checks can see.
+    /// Whether the watcher also receives updates of health checks.
     pub(super) reads_checks: bool,
 }
 
-/// What a watcher finds.
+/// The result of reading the ring at a cursor.
 #[derive(Debug)]
-pub(super) enum Found {
-    /// These, of which there is at least one.
+pub(super) enum ReadOutcome {
+    /// One or more matching events.
     Events(Vec<Arc<Event>>),
-    /// Nothing for it up to this index.
+    /// There are no new matching events up to this index.
     Nothing(u64),
-    /// Everything may have changed.
+    /// The ring was reset, so the watcher needs a new snapshot.
     Reset,
-    /// What it would have seen next is gone.
-    Fallen,
+    /// The watcher's next event has been evicted.
+    Lagged,
 }
 
 // === impl Ring ===
 
 impl Ring {
-    /// Without events; the next change is newer than `index`.
+    /// Creates an empty ring for the changes after `index`.
     pub(super) fn new(index: u64) -> Self {
         Self { events: VecDeque::new(), bytes: 0, first: 1, reset: 1, base: index, last: index }
     }
 
-    /// Takes in a change, and hands each of its events to `told`. One that was seen before is left out.
-    pub(super) fn push(&mut self, change: &Change, mut told: impl FnMut(&Event)) {
+    /// Appends the events of a change and calls `on_event` for each. A change that was already received is
+    /// ignored.
+    pub(super) fn push(&mut self, change: &Change, mut on_event: impl FnMut(&Event)) {
         if let ChangeKind::Reset = change.kind {
             self.first += self.events.len() as u64 + 1;
             self.reset = self.first;
@@ -81,7 +82,7 @@ impl Ring {
         }
         self.last = change.index;
         for event in Event::of(change) {
-            told(&event);
+            on_event(&event);
             self.bytes += event.size();
             self.events.push_back(Arc::new(event));
         }
@@ -93,17 +94,17 @@ impl Ring {
         }
     }
 
-    /// The position after the last reset: whoever saw another one has to look at the state again.
+    /// Returns a number that changes with every reset. A snapshot from another generation is outdated.
     pub(super) fn generation(&self) -> u64 {
         self.reset
     }
 
-    /// The last events of everything, the newest first.
+    /// Returns up to `count` of the most recent events of all services, newest first.
     pub(super) fn latest(&self, count: usize) -> Vec<Arc<Event>> {
         self.events.iter().rev().filter(|event| event.is_for(None, false)).take(count).cloned().collect()
     }
 
-    /// Where a watcher goes on that knows everything up to `index`; none: that is too old.
+    /// Returns a cursor to the events after `index`, or `None` if some of them have been evicted.
     pub(super) fn after(&self, index: u64) -> Option<Cursor> {
         if index < self.base {
             return None;
@@ -112,12 +113,12 @@ impl Ring {
         Some(Cursor { position: self.first + known as u64, after: index, reads_checks: false })
     }
 
-    /// What stands at `cursor` for a watcher of `service`, or of everything; moves the cursor behind it.
-    pub(super) fn read(&self, cursor: &mut Cursor, service: Option<&str>) -> Found {
+    /// Reads the next batch of events for `service`, or for all services, and advances the cursor.
+    pub(super) fn read(&self, cursor: &mut Cursor, service: Option<&str>) -> ReadOutcome {
         if cursor.position < self.reset {
-            return Found::Reset;
+            return ReadOutcome::Reset;
         }
-        let Some(skipped) = cursor.position.checked_sub(self.first) else { return Found::Fallen };
+        let Some(skipped) = cursor.position.checked_sub(self.first) else { return ReadOutcome::Lagged };
         let mut found = Vec::new();
         let mut bytes = 0;
         for event in
@@ -133,7 +134,7 @@ impl Ring {
                 found.push(event.clone());
             }
         }
-        if found.is_empty() { Found::Nothing(self.last) } else { Found::Events(found) }
+        if found.is_empty() { ReadOutcome::Nothing(self.last) } else { ReadOutcome::Events(found) }
     }
 }
 
@@ -162,25 +163,26 @@ mod tests {
         Change { index, kind }
     }
 
-    fn filled(changes: impl IntoIterator<Item = Change>) -> Ring {
+    fn ring_with(changes: impl IntoIterator<Item = Change>) -> Ring {
         let mut ring = Ring::new(0);
         changes.into_iter().for_each(|change| ring.push(&change, |_| {}));
         ring
     }
 
-    /// The indexes that a watcher which knows everything up to `since` sees, to the end.
+    /// Returns the indexes of all events that a watcher receives after `since`.
     fn seen(ring: &Ring, since: u64, service: Option<&str>) -> Vec<u64> {
-        let mut cursor = ring.after(since).expect("it is not too old");
+        let mut cursor = ring.after(since).expect("the index is still buffered");
         let mut indexes = Vec::new();
-        while let Found::Events(events) = ring.read(&mut cursor, service) {
+        while let ReadOutcome::Events(events) = ring.read(&mut cursor, service) {
             indexes.extend(events.iter().map(|event| event.index));
         }
         indexes
     }
 
     #[test]
-    fn a_watcher_sees_what_is_newer_than_it_knows_and_of_its_service() {
-        let ring = filled((1..=300).map(|index| registered(index, if index % 3 == 0 { "a" } else { "b" })));
+    fn a_read_returns_only_newer_events_of_the_watched_service() {
+        let ring =
+            ring_with((1..=300).map(|index| registered(index, if index % 3 == 0 { "a" } else { "b" })));
         assert_eq!(seen(&ring, 0, None), (1..=300).collect::<Vec<_>>());
         assert_eq!(seen(&ring, 297, None), [298, 299, 300]);
         assert_eq!(seen(&ring, 291, Some("a")), [294, 297, 300]);
@@ -188,23 +190,27 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_before_is_not_taken_in_again() {
+    fn duplicate_changes_are_delivered_once() {
         let twice = (1..=3).chain(2..=4).map(|index| registered(index, "a"));
-        assert_eq!(seen(&filled(twice), 0, None), [1, 2, 3, 4]);
-        // The state was read at 6, before the ring heard of 5 and 6.
-        let mut ring = filled((1..=4).map(|index| registered(index, "a")));
+        assert_eq!(seen(&ring_with(twice), 0, None), [1, 2, 3, 4]);
+        // The watcher read the state at index 6, before the ring received the changes 5 and 6.
+        let mut ring = ring_with((1..=4).map(|index| registered(index, "a")));
         let mut cursor = ring.after(6).unwrap();
         (5..=7).for_each(|index| ring.push(&registered(index, "a"), |_| {}));
-        let Found::Events(events) = ring.read(&mut cursor, None) else { panic!("7 is new") };
+        let ReadOutcome::Events(events) = ring.read(&mut cursor, None) else {
+            panic!("expected the event at index 7")
+        };
         assert_eq!(events.iter().map(|event| event.index).collect::<Vec<_>>(), [7]);
     }
 
     #[test]
-    fn an_instance_that_moves_leaves_one_service_and_comes_to_another() {
+    fn a_moved_instance_is_deregistered_from_one_service_and_registered_in_the_other() {
         let (was, now) = (instance("i", "a", "h:1"), instance("i", "b", "h:1"));
-        let ring = filled([Change { index: 1, kind: ChangeKind::Updated { was, now } }]);
+        let ring = ring_with([Change { index: 1, kind: ChangeKind::Updated { was, now } }]);
         let one = |service| {
-            let Found::Events(events) = ring.read(&mut ring.after(0).unwrap(), service) else { return "" };
+            let ReadOutcome::Events(events) = ring.read(&mut ring.after(0).unwrap(), service) else {
+                return "";
+            };
             assert_eq!(events.len(), 1);
             match events[0].kind {
                 super::super::EventKind::Registered(_) => "registered",
@@ -218,12 +224,12 @@ mod tests {
     }
 
     #[test]
-    fn whoever_falls_behind_is_told_and_what_is_gone_is_too_old() {
-        let mut ring = filled([registered(1, "a")]);
+    fn a_watcher_cannot_read_or_resume_at_an_evicted_event() {
+        let mut ring = ring_with([registered(1, "a")]);
         let mut cursor = ring.after(0).unwrap();
         let count = EVENTS_MAX as u64;
         (2..=count + 1).for_each(|index| ring.push(&registered(index, "a"), |_| {}));
-        assert!(matches!(ring.read(&mut cursor, None), Found::Fallen));
+        assert!(matches!(ring.read(&mut cursor, None), ReadOutcome::Lagged));
         assert_eq!(ring.after(0), None);
         assert_eq!(seen(&ring, 1, None).len(), EVENTS_MAX);
     }
@@ -241,16 +247,16 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_is_seen_by_every_cursor_from_before_it_and_by_none_from_after() {
-        let mut ring = filled((1..=3).map(|index| registered(index, "a")));
+    fn a_reset_invalidates_only_earlier_cursors() {
+        let mut ring = ring_with((1..=3).map(|index| registered(index, "a")));
         let (mut at_the_start, mut at_the_end) = (ring.after(0).unwrap(), ring.after(3).unwrap());
         ring.push(&Change { index: 9, kind: ChangeKind::Reset }, |_| {});
-        assert!(matches!(ring.read(&mut at_the_start, None), Found::Reset));
-        assert!(matches!(ring.read(&mut at_the_end, None), Found::Reset));
-        assert_eq!(ring.after(8), None, "what came before the reset is not known");
+        assert!(matches!(ring.read(&mut at_the_start, None), ReadOutcome::Reset));
+        assert!(matches!(ring.read(&mut at_the_end, None), ReadOutcome::Reset));
+        assert_eq!(ring.after(8), None, "a watcher cannot resume before a reset");
         ring.push(&registered(10, "a"), |_| {});
         assert_eq!(seen(&ring, 9, None), [10]);
-        // Back in time, as after a restore.
+        // Reset to a lower index, as after a restore.
         ring.push(&Change { index: 2, kind: ChangeKind::Reset }, |_| {});
         ring.push(&registered(3, "a"), |_| {});
         assert_eq!(seen(&ring, 2, None), [3]);

@@ -1,7 +1,7 @@
-//! `/v1/backends`: every endpoint as every node sees it.
+//! `/v1/backends`: the state of every endpoint on every node.
 //!
-//! Served without a quorum too. Invariants: the response says what it left out, nodes and endpoints; an endpoint that one
-//! node sees fail has the word of the others beside it. Neighbours: `observation::endpoints` selects on each node.
+//! The call works without a quorum. The response reports unresponsive nodes and the number of omitted
+//! endpoints. If an endpoint fails on one node, the response includes its state on the other nodes too.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,7 +22,7 @@ use crate::{
             error::ApiError,
             response::{self, Response},
             time::rfc3339,
-            views::{Nodes, beside},
+            views::{NodeReports, serialize_blocking},
         },
         observation::{
             BACKENDS, SELECTED,
@@ -31,19 +31,20 @@ use crate::{
     },
 };
 
-/// In a cluster of this format, every node can select its endpoints.
-const SELECTS_SINCE: u8 = 6;
+/// The first cluster format in which all nodes can filter their endpoints by a [`Selection`].
+const SELECTION_MIN_FORMAT: u8 = 6;
 
-/// An endpoint, and what each node says of it.
-struct SeenByAll<'a> {
+/// An endpoint, and its state as reported by each node.
+struct EndpointReports<'a> {
     backend: &'a SeenBackend,
     nodes: Vec<(&'a String, &'a SeenBackend)>,
 }
 
 /// `GET /v1/backends`
 pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    /// Reads are not counted, and each of these makes every node look at all its endpoints.
-    static TURNS: Semaphore = Semaphore::const_new(4);
+    /// Bounds concurrent queries, because reads have no rate limit and each query makes every node scan all
+    /// its endpoints.
+    static PERMITS: Semaphore = Semaphore::const_new(4);
     let service = query.text("service")?.map(String::from);
     if let Some(name) = service.as_ref().filter(|name| !context.published.services().contains(*name)) {
         let name = shown(name);
@@ -58,55 +59,60 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
     };
     let shared = context.views.backends(&selection);
     let all = shared.get(async {
-        let _turn = TURNS.acquire().await;
+        let _permit = PERMITS.acquire().await;
         let limit = selection.limit;
-        let nodes = ask_for_the_same(&context.cluster, selection).await;
-        beside(move || combined(&nodes, limit)).await
+        let nodes = query_matching_reports(&context.cluster, selection).await;
+        serialize_blocking(move || merge_reports(&nodes, limit)).await
     });
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-/// Asks a second time if a node has left out, as healthy, what another one sees fail.
-async fn ask_for_the_same(cluster: &Cluster, mut selection: Selection) -> Nodes<SelectedEndpoints> {
-    let nodes = ask(cluster, &selection).await;
-    if nodes.said.iter().all(|(_, said)| said.endpoints.len() == said.matching) {
+/// Queries all nodes. Repeats the query if a node omitted an endpoint as healthy that another node reports as
+/// failing.
+async fn query_matching_reports(
+    cluster: &Cluster,
+    mut selection: Selection,
+) -> NodeReports<SelectedEndpoints> {
+    let nodes = query_nodes(cluster, &selection).await;
+    if nodes.reports.iter().all(|(_, report)| report.endpoints.len() == report.matching) {
         return nodes;
     }
     let mut is_complete = true;
-    for failing in seen_by_all(&nodes, selection.limit).iter().filter(|endpoint| endpoint.is_failing()) {
+    for failing in group_by_endpoint(&nodes, selection.limit).iter().filter(|endpoint| endpoint.is_failing())
+    {
         let SeenBackend { service, address, .. } = failing.backend;
         selection.first.entry(Arc::clone(service)).or_default().insert(Arc::clone(address));
-        is_complete &= failing.nodes.len() == nodes.said.len();
+        is_complete &= failing.nodes.len() == nodes.reports.len();
     }
-    if is_complete { nodes } else { ask(cluster, &selection).await }
+    if is_complete { nodes } else { query_nodes(cluster, &selection).await }
 }
 
-async fn ask(cluster: &Cluster, selection: &Selection) -> Nodes<SelectedEndpoints> {
+async fn query_nodes(cluster: &Cluster, selection: &Selection) -> NodeReports<SelectedEndpoints> {
     let view = format!("{SELECTED}{}", json!(selection));
-    let mut nodes = Nodes::ask(cluster, &view).await;
-    if !nodes.missing.is_empty() && cluster.read(State::format) < SELECTS_SINCE {
-        // They may be of an older release, which has only the whole list.
-        for (name, list) in Nodes::ask(cluster, BACKENDS).await.said {
-            if let Some(place) = nodes.missing.iter().position(|missing| *missing == name) {
-                nodes.missing.remove(place);
-                nodes.said.push((name, AllEndpoints::of_list(list).select(selection)));
+    let mut nodes = NodeReports::query(cluster, &view).await;
+    if !nodes.missing.is_empty() && cluster.read(State::format) < SELECTION_MIN_FORMAT {
+        // The missing nodes may run an older release, which supports only the unfiltered list.
+        for (name, list) in NodeReports::query(cluster, BACKENDS).await.reports {
+            if let Some(index) = nodes.missing.iter().position(|missing| *missing == name) {
+                nodes.missing.remove(index);
+                nodes.reports.push((name, AllEndpoints::of_list(list).select(selection)));
             }
         }
     }
     nodes
 }
 
-/// The endpoints that some node tells of, failing ones first.
-fn seen_by_all(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> Vec<SeenByAll<'_>> {
-    let mut all: Vec<SeenByAll<'_>> = Vec::new();
-    let mut places = HashMap::new();
-    for (node, said) in &nodes.said {
-        for backend in &said.endpoints {
-            let place = *places.entry((&backend.service, &backend.address)).or_insert(all.len());
-            if place == all.len() {
-                all.push(SeenByAll { backend, nodes: Vec::new() });
+/// Groups the nodes' reports by endpoint, with failing endpoints first.
+fn group_by_endpoint(nodes: &NodeReports<SelectedEndpoints>, limit: usize) -> Vec<EndpointReports<'_>> {
+    let mut all: Vec<EndpointReports<'_>> = Vec::new();
+    let mut indexes = HashMap::new();
+    for (node, report) in &nodes.reports {
+        for backend in &report.endpoints {
+            let index = *indexes.entry((&backend.service, &backend.address)).or_insert(all.len());
+            if index == all.len() {
+                all.push(EndpointReports { backend, nodes: Vec::new() });
             }
-            all[place].nodes.push((node, backend));
+            all[index].nodes.push((node, backend));
         }
     }
     all.sort_by_key(|endpoint| !endpoint.is_failing());
@@ -114,21 +120,21 @@ fn seen_by_all(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> Vec<SeenByAll<
     all
 }
 
-fn combined(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> api::Backends {
+fn merge_reports(nodes: &NodeReports<SelectedEndpoints>, limit: usize) -> api::Backends {
     let mut services: BTreeMap<&Arc<str>, api::Service> = BTreeMap::new();
-    for seen in nodes.said.iter().flat_map(|(_, said)| &said.services) {
+    for seen in nodes.reports.iter().flat_map(|(_, report)| &report.services) {
         let service = services.entry(&seen.name).or_default();
         service.total = service.total.max(seen.total);
         service.failing = service.failing.max(seen.failing);
         service.routed |= seen.is_routed;
         service.available |= seen.failing < seen.total;
     }
-    let endpoints = seen_by_all(nodes, limit);
+    let endpoints = group_by_endpoint(nodes, limit);
     let most = |count: fn(&SelectedEndpoints) -> usize| {
-        nodes.said.iter().map(|(_, said)| count(said)).max().unwrap_or(0)
+        nodes.reports.iter().map(|(_, report)| count(report)).max().unwrap_or(0)
     };
-    let omitted = most(|said| said.matching).saturating_sub(endpoints.len());
-    let omitted_failing = most(|said| said.matching_failing).saturating_sub(count_failing(&endpoints));
+    let omitted = most(|report| report.matching).saturating_sub(endpoints.len());
+    let omitted_failing = most(|report| report.matching_failing).saturating_sub(count_failing(&endpoints));
     for endpoint in endpoints {
         let backend = endpoint.backend;
         services.entry(&backend.service).or_default().endpoints.push(endpoint.describe());
@@ -144,13 +150,13 @@ fn combined(nodes: &Nodes<SelectedEndpoints>, limit: usize) -> api::Backends {
     api::Backends { services, omitted, omitted_failing, missing: nodes.missing.clone() }
 }
 
-fn count_failing(endpoints: &[SeenByAll<'_>]) -> usize {
+fn count_failing(endpoints: &[EndpointReports<'_>]) -> usize {
     endpoints.iter().filter(|endpoint| endpoint.is_failing()).count()
 }
 
 // === impl SeenByAll ===
 
-impl SeenByAll<'_> {
+impl EndpointReports<'_> {
     fn is_failing(&self) -> bool {
         self.nodes.iter().any(|(_, seen)| seen.is_failing())
     }
@@ -161,7 +167,7 @@ impl SeenByAll<'_> {
             SeenBackend { is_discovered: true, .. } => "discovered",
             _ => "registered",
         };
-        let said = |(node, seen): &(&String, &SeenBackend)| {
+        let node_state = |(node, seen): &(&String, &SeenBackend)| {
             let seen = api::EndpointState {
                 health: seen.health.clone(),
                 breaker: seen.breaker.as_deref().map(|phase| phase.replace('-', "_")),
@@ -172,7 +178,8 @@ impl SeenByAll<'_> {
             };
             ((*node).clone(), seen)
         };
-        let (address, nodes) = (self.backend.address.to_string(), self.nodes.iter().map(said).collect());
+        let (address, nodes) =
+            (self.backend.address.to_string(), self.nodes.iter().map(node_state).collect());
         api::Endpoint { address, source: source.into(), weight: self.backend.weight, nodes }
     }
 }

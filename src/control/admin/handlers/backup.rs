@@ -1,8 +1,7 @@
-//! `/v1/cluster/backup`, `/v1/cluster/restore` and `/v1/cluster/snapshot`: the state on disks, and out of them.
+//! Handlers for `/v1/cluster/backup`, `/v1/cluster/restore` and `/v1/cluster/snapshot`.
 //!
-//! Invariants: a backup stands at one index and is checked whole before anything of it is proposed; what encodes or
-//! checks much does it off the runtime's threads. Neighbours: `gogate_cluster`'s `backup` has the format and the way
-//! into the state.
+//! A backup contains the state at a single index, and is fully validated before any of it is proposed.
+//! Encoding and decoding run on blocking threads.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
 use tokio::time::Instant;
 
-use super::config::runs_on;
+use super::config::wait_for_node_states;
 use crate::{
     clock::wall_clock_ms,
     control::{
@@ -21,7 +20,7 @@ use crate::{
             call::Request,
             error::ApiError,
             invocation::Invocation,
-            query::left,
+            query::time_left,
             response::{INDEX, Response, json},
             work::blocking,
         },
@@ -29,16 +28,16 @@ use crate::{
     },
 };
 
-/// How long a restore that is done waits for the nodes to run its document.
-const NODES_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a completed restore waits for the nodes to activate the restored document.
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `GET /v1/cluster/backup`
 pub(crate) async fn backup(Request { context, invocation, .. }: Request<'_>) -> Result<Response, ApiError> {
-    invocation.consistent().await?;
-    let taken = context.cluster.backup(wall_clock_ms());
-    let index = taken.index;
+    invocation.ensure_consistent().await?;
+    let contents = context.cluster.backup(wall_clock_ms());
+    let index = contents.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
-    let bytes = blocking("the backup could not be encoded", move || taken.encode()).await?;
+    let bytes = blocking("the backup could not be encoded", move || contents.encode()).await?;
     let mut response: Response = Response::new(Full::new(bytes).into());
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -55,23 +54,25 @@ pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -
     let without_secrets = query.flag("without_secrets")?;
     let bytes = read_body(body, backup::BYTES_MAX, deadline).await?;
     let decoded = blocking("the backup could not be read", move || Backup::decode(&bytes)).await?;
-    let mut taken = decoded.map_err(|problem| {
+    let mut contents = decoded.map_err(|problem| {
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
     })?;
-    if let Some(sealed) = taken.sealed.take()
+    if let Some(sealed) = contents.sealed.take()
         && !without_secrets
     {
         let adopted = context.secrets.adopt(sealed).await;
         let refused = |error| ApiError::Refused(format!("{error}; nothing was changed"));
-        taken.sealed = Some(adopted.map_err(refused)?);
+        contents.sealed = Some(adopted.map_err(refused)?);
     }
-    // A cluster that was restored from the same backup before has made fewer changes than microseconds have passed.
-    taken.index = taken.index.max(wall_clock_ms() * 1000);
-    let (instances, versions) = (taken.instances.len(), taken.versions.len());
-    let index = context.cluster.restore(taken, force, left(deadline)).await?;
+    // Advance the index to the current time in microseconds. That exceeds every index of a cluster that was
+    // restored from the same backup earlier, because a cluster makes less than one change per microsecond.
+    contents.index = contents.index.max(wall_clock_ms() * 1000);
+    let (instances, versions) = (contents.instances.len(), contents.versions.len());
+    let index = context.cluster.restore(contents, force, time_left(deadline)).await?;
     let version = context.cluster.read(|state| state.documents().current_version());
-    // A backup lacks the files that its document names.
-    let nodes = runs_on(context, version, deadline.min(Instant::now() + NODES_TIMEOUT)).await;
+    // Report each node's state, because the document may refer to files that the backup does not contain.
+    let nodes =
+        wait_for_node_states(context, version, deadline.min(Instant::now() + ACTIVATION_TIMEOUT)).await;
     Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes }))
 }
 

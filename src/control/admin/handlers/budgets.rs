@@ -1,6 +1,6 @@
-//! `/v1/budgets`: the cluster-wide budgets, and what each node has and spends of them.
+//! `/v1/budgets`: the cluster-wide rate limits, with each node's lease and usage.
 //!
-//! Served without a quorum too: it shows then who lives on its floor.
+//! The call works without a quorum, so that an operator can see which nodes have lost their leases.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::{
     proxy::ClusterBudget,
 };
 
-/// How long a node may take to say what it spends.
+/// Timeout for a node's report of its budget usage.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-static NOTHING: BudgetReport =
+static EMPTY_REPORT: BudgetReport =
     BudgetReport { name: String::new(), part: 0, wanted: 0, admitted: 0, refused: 0, floor_ms: None };
 
 /// `GET /v1/budgets`
@@ -51,9 +51,9 @@ async fn budgets(call: Invocation<'_>, budgets: &[ClusterBudget]) -> Vec<api::Bu
         let budget = shared.budget();
         let nodes = reports.iter().map(|(member, report)| {
             let own = report.as_ref().map(|report| {
-                // A node that does not run the budget yet has nothing of it.
-                let place = report.budgets.binary_search_by(|own| own.name.as_str().cmp(&shared.name));
-                place.map_or(&NOTHING, |place| &report.budgets[place])
+                // Report zeros for a node that has not activated this budget yet.
+                let index = report.budgets.binary_search_by(|own| own.name.as_str().cmp(&shared.name));
+                index.map_or(&EMPTY_REPORT, |index| &report.budgets[index])
             });
             share(shared, member, own)
         });

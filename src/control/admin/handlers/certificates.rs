@@ -1,7 +1,7 @@
 //! `/v1/certificates`: the certificates of the gateway document and their state on each node.
 //!
-//! Served without a quorum too: it is what an operator looks at when clients refuse to connect. Invariant: nothing of a
-//! private key is in a response. Neighbour: `publish` on every node says what it shows its clients.
+//! Listing works without a quorum, because operators need the list when clients cannot connect. Responses
+//! never contain private keys.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,26 +32,31 @@ use crate::{
     },
 };
 
-/// How long a node may take to report their state.
+/// Timeout for a node's report of its certificates.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a renewal is waited for, unless the caller says: a CA takes longer than other calls do.
+/// Default timeout of a renewal. It is longer than for other calls, because the renewal waits for a CA.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Of a certificate and its key, in JSON.
+/// Maximum size of a JSON body with a certificate and its key.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// `GET /v1/certificates`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, ApiError> {
-    Ok(described(call.context, declared(call.context).await?, REPORT_TIMEOUT.min(call.timeout())).await)
+    Ok(certificate_states(
+        call.context,
+        declared_certificates(call.context).await?,
+        REPORT_TIMEOUT.min(call.timeout()),
+    )
+    .await)
 }
 
 /// `POST /v1/certificates`
 pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
     let mut fields =
         Fields::new(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, &["cert", "key"])?;
-    let [chain, key] = ["cert", "key"].map(|key| fields.needed(key).unwrap_or_default());
-    fields.checked()?;
+    let [chain, key] = ["cert", "key"].map(|key| fields.required_text(key).unwrap_or_default());
+    fields.into_result()?;
     context.cluster.linearizable(query.timeout()?).await?;
     let imported = certificates::import(&context.secrets, &context.proxy.table(), chain, key).await;
     let imported = imported.map_err(|error| match error {
@@ -59,8 +64,10 @@ pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) ->
         ImportError::Store(SecretError::Unknown(reason)) => ApiError::Unknown(reason),
         ImportError::Store(error) => ApiError::Unavailable(error.to_string()),
     })?;
-    let about =
-        api::ImportedCertificate { domains: imported.domains(), not_after: date(imported.not_after()) };
+    let about = api::ImportedCertificate {
+        domains: imported.domains(),
+        not_after: format_timestamp(imported.not_after()),
+    };
     Ok(json(StatusCode::OK, &about))
 }
 
@@ -69,7 +76,7 @@ pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Cer
     let (context, deadline) =
         (call.context, Instant::now() + call.requested_timeout.unwrap_or(RENEW_TIMEOUT));
     context.cluster.linearizable(call.timeout()).await?;
-    let Some(certificate) = declared(context).await?.remove(&name) else {
+    let Some(certificate) = declared_certificates(context).await?.remove(&name) else {
         return Err(ApiError::NotFound(format!(
             "the gateway document has no certificate `{}`",
             shown(&name)
@@ -80,27 +87,27 @@ pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Cer
             "certificate `{name}` is not ordered by gogate: replace its files or its text, or declare it with `acme`"
         )));
     }
-    let goes_on = format!("`gogate certificate get {name}` shows how it goes on");
+    let advice = format!("`gogate certificate get {name}` shows how it goes on");
     let revision = match timeout_at(deadline, context.certificates.renew(&name)).await {
         Ok(Ok(Renewing::Done(revision))) => revision,
         Ok(Ok(Renewing::Failed(reason))) => {
             return Err(ApiError::Refused(format!(
-                "certificate `{name}` is not renewed yet: {reason}; {goes_on}"
+                "certificate `{name}` is not renewed yet: {reason}; {advice}"
             )));
         }
         Ok(Err(SecretError::Unknown(reason))) => return Err(ApiError::Unknown(reason)),
         Ok(Err(error)) => return Err(ApiError::Unavailable(error.to_string())),
-        Err(_) => return Err(ApiError::Unknown(format!("the CA has not issued `{name}` yet: {goes_on}"))),
+        Err(_) => return Err(ApiError::Unknown(format!("the CA has not issued `{name}` yet: {advice}"))),
     };
     let left = deadline.saturating_duration_since(Instant::now());
     let behind = context.certificates.nodes_behind(&name, revision, left).await;
     if !behind.is_empty() {
         let behind = behind.join(", ");
         return Err(ApiError::Unknown(format!(
-            "`{name}` is renewed, but not served by {behind} yet: {goes_on}"
+            "`{name}` is renewed, but not served by {behind} yet: {advice}"
         )));
     }
-    let renewed = described(context, BTreeMap::from([(name, certificate)]), REPORT_TIMEOUT).await;
+    let renewed = certificate_states(context, BTreeMap::from([(name, certificate)]), REPORT_TIMEOUT).await;
     Ok(renewed.into_iter().next().unwrap_or_default())
 }
 
@@ -113,16 +120,16 @@ pub(crate) async fn root(Request { context, .. }: Request<'_>) -> Result<Respons
     Ok(text(StatusCode::OK, root))
 }
 
-/// Asks all nodes.
-async fn described(
+/// Queries all nodes for the state of `certificates` and merges their reports.
+async fn certificate_states(
     context: &Context,
     certificates: BTreeMap<String, Certificate>,
     timeout: Duration,
 ) -> Vec<api::Certificate> {
     let names: Vec<String> = certificates.keys().cloned().collect();
     let nodes = context.cluster.member_certificates(&names, timeout).await;
-    let mut described = Vec::new();
-    for (place, (name, certificate)) in certificates.into_iter().enumerate() {
+    let mut certificate_states = Vec::new();
+    for (index, (name, certificate)) in certificates.into_iter().enumerate() {
         let (source, mut domains, progress) = match certificate {
             Certificate::Files { .. } => ("file", Vec::new(), None),
             Certificate::Inline { .. } => ("inline", Vec::new(), None),
@@ -133,7 +140,7 @@ async fn described(
         };
         let (mut not_after, mut seen, mut is_everywhere) = (None, BTreeMap::new(), true);
         for (member, reports) in &nodes {
-            let report = reports.as_ref().and_then(|reports| reports.get(place)).cloned();
+            let report = reports.as_ref().and_then(|reports| reports.get(index)).cloned();
             let revision = progress.as_ref().map_or(0, |progress| progress.issued_revision);
             is_everywhere &=
                 report.iter().all(|report| report.not_after.is_some() && report.revision >= revision);
@@ -145,43 +152,46 @@ async fn described(
                 domains = report.domains;
             }
             not_after = [not_after, report.not_after].into_iter().flatten().min();
-            let node =
-                api::NodeCertificate { not_after: report.not_after.map(date), problem: report.problem };
+            let node = api::NodeCertificate {
+                not_after: report.not_after.map(format_timestamp),
+                problem: report.problem,
+            };
             seen.insert(member.name.clone(), node);
         }
-        let has_ended = not_after.is_some_and(|end| end < wall_clock_s());
+        let has_expired = not_after.is_some_and(|end| end < wall_clock_s());
         let state = match &progress {
             Some(Progress { is_failing: true, .. }) => "failing",
-            Some(Progress { is_issued, .. }) if !is_issued || !is_everywhere || has_ended => "pending",
-            None if !is_everywhere || has_ended => "failing",
+            Some(Progress { is_issued, .. }) if !is_issued || !is_everywhere || has_expired => "pending",
+            None if !is_everywhere || has_expired => "failing",
             Some(_) | None => "active",
         };
         let Progress { issuer, error, next_attempt, .. } = progress.unwrap_or_default();
-        described.push(api::Certificate {
+        certificate_states.push(api::Certificate {
             name,
             domains,
-            not_after: not_after.map(date),
+            not_after: not_after.map(format_timestamp),
             source: source.into(),
             state: state.into(),
             error,
-            next_attempt: next_attempt.map(date),
+            next_attempt: next_attempt.map(format_timestamp),
             directory: issuer,
             nodes: seen,
         });
     }
-    described
+    certificate_states
 }
 
-/// The certificates of the current document. This node may run another document, just because it cannot read one of them.
-async fn declared(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
-    /// Reads are not counted: however many ask, they take one core from the proxy.
-    static TURN: Semaphore = Semaphore::const_new(1);
+/// Returns the certificates of the cluster's current document. This node's active document is not used,
+/// because an unreadable certificate may have kept the node on an older version.
+async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
+    /// Limits document parsing to one core, because reads have no rate limit and compete with the proxy.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
         return Ok(BTreeMap::new());
     };
-    let turn = TURN.acquire().await.expect("it is never closed");
+    let permit = CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed");
     let read = blocking("the document could not be read", move || {
-        let _turn = turn;
+        let _permit = permit;
         check::stored_document(&current.content)
     });
     let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
@@ -190,7 +200,7 @@ async fn declared(context: &Context) -> Result<BTreeMap<String, Certificate>, Ap
     Ok(document.certificates)
 }
 
-/// As RFC 3339 has it, from seconds since 1970.
-fn date(seconds: i64) -> String {
+/// Formats a Unix timestamp in seconds as RFC 3339.
+fn format_timestamp(seconds: i64) -> String {
     rfc3339(u64::try_from(seconds).unwrap_or_default().saturating_mul(1000))
 }

@@ -1,6 +1,6 @@
-//! `/v1/cluster`: who is in it, who leads, who lags.
+//! `/v1/cluster`: the members, the leader and the replication lag.
 //!
-//! Served without a quorum too: it is what an operator looks at when there is none.
+//! The call works without a quorum, because operators use it to diagnose a lost quorum.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use gogate_cluster::{Member, MemberReport};
 
 use crate::control::admin::invocation::Invocation;
 
-/// How long a node may take to say how it is.
+/// Timeout for a node's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `GET /v1/cluster`
@@ -17,7 +17,8 @@ pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
     let (context, timeout) = (call.context, call.timeout());
     let reports = context.cluster.member_reports(REPORT_TIMEOUT.min(timeout)).await;
     let status = context.cluster.status();
-    // What the leader has applied, or the furthest of those that respond.
+    // Lag is measured against the highest applied index among the responding nodes, which is usually the
+    // leader's.
     let furthest = reports
         .iter()
         .filter_map(|(_, report)| Some(report.as_ref()?.applied))
@@ -27,7 +28,7 @@ pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
         reports.into_iter().map(|(member, report)| node(member, report, furthest)).collect();
     let (leader, term, applied, format) = (status.leader, status.term, status.applied, status.format);
     if leader.is_none() {
-        // A leader that no majority hears leads nobody.
+        // Show a node that claims leadership without a quorum as a follower.
         nodes
             .iter_mut()
             .filter(|node| node.state == "leader")

@@ -1,8 +1,8 @@
-//! `/v1/config`: read, apply, history, status, rollback.
+//! `/v1/config`: reads, applies and rolls back the gateway document, and reports its history and status.
 //!
-//! Invariants: what is proposed was validated here, so a document with problems costs the cluster nothing;
-//! the response to a change tells what every node runs, and a node that does not respond is not waited for.
-//! Neighbours: `config::check` judges, the leader activates, `publish` on every node reports.
+//! A document is validated before it is proposed, so an invalid document causes no work in the cluster. The
+//! response to a change reports the state of every node, but does not wait for unreachable nodes to activate
+//! the change.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,25 +26,25 @@ use crate::{
             context::Context,
             error::ApiError,
             invocation::Invocation,
-            once::Once,
-            query::left,
+            once::IdempotencyKey,
+            query::time_left,
             response::{Response, json, with_version},
-            server::{audit::Subject, auth::Caller},
+            server::{audit::AuditSubject, auth::Caller},
             time::rfc3339,
-            work::{blocking, checked_in_time},
+            work::{blocking, check_validation_deadline},
         },
         compile,
         publish::refusal_of,
     },
 };
 
-/// Bytes of a gateway document.
+/// Maximum size of a gateway document in bytes.
 pub(crate) const BODY_MAX: usize = config::TEXT_BYTES_MAX;
 
-/// Between two looks at what the nodes run.
-const POLL: Duration = Duration::from_millis(10);
+/// Interval between polls of the nodes' active versions.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a node may take to say what it runs before it counts as unreachable.
+/// A node that does not report its active version within this time counts as unreachable.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// The text of the document, or of one part.
@@ -54,23 +54,23 @@ pub(crate) struct DocumentText {
     pub(crate) has_secrets: bool,
 }
 
-/// What one node makes of a version, and of its own gateway file.
+/// The state of a document version, and of the gateway file, on one node.
 struct NodeState {
     name: String,
-    running: Running,
-    /// Why that file is refused; empty: it is not.
+    running: ActivationState,
+    /// The reason why the node's gateway file is rejected, or an empty string.
     file_error: String,
 }
 
-/// What one node makes of a version.
-enum Running {
-    /// That version, or a later one.
+/// The activation state of a document version on one node. Each number is the version that the node runs.
+enum ActivationState {
+    /// The node runs the requested version or a later version.
     Active(u64),
     Pending(u64),
     Failed(u64, String),
     Unreachable,
-    /// The call's own deadline was too short to hear from it.
-    Unheard,
+    /// The node did not respond, but the call's deadline was too short to consider the node unreachable.
+    TimedOut,
 }
 
 /// `GET /v1/config`
@@ -83,13 +83,13 @@ pub(crate) async fn get(
     if secrets {
         caller.check_secrets()?;
     }
-    call.consistent().await?;
+    call.ensure_consistent().await?;
     let found = context.cluster.read(|state| match wanted {
         Some(version) => state.documents().get(version).cloned(),
         None => state.documents().current().cloned(),
     });
     let document = found.ok_or_else(|| match wanted {
-        Some(version) => not_kept(version),
+        Some(version) => version_not_found(version),
         None => ApiError::NotFound("there is no gateway document yet: apply one".into()),
     })?;
     let content = if secrets {
@@ -115,39 +115,47 @@ pub(crate) async fn put(call: Invocation<'_>, body: &[u8], dry_run: bool) -> Res
     let once = call.once(body)?;
     if content.contains(config::MARK) {
         let whole = move |current: &str| Ok(config::keep_secrets(&content, current).into_owned());
-        return change(context, caller, expected, once, dry_run, deadline, whole).await;
+        return update_document(context, caller, expected, once, dry_run, deadline, whole).await;
     }
-    put_document(context, caller, New { content, expected, once, changes: None }, dry_run, deadline).await
+    put_document(
+        context,
+        caller,
+        DocumentUpdate { content, expected, once, changes: None },
+        dry_run,
+        deadline,
+    )
+    .await
 }
 
-/// A document that shall become the current one.
-struct New {
+/// A document to apply, with its precondition and idempotency key.
+struct DocumentUpdate {
     content: Arc<str>,
     expected: Option<u64>,
-    once: Option<Once>,
-    /// The version that it was made from.
+    once: Option<IdempotencyKey>,
+    /// The version from which the new document was derived.
     changes: Option<Arc<Version>>,
 }
 
 async fn put_document(
     context: &Context,
     caller: &Caller,
-    new: New,
+    new: DocumentUpdate,
     dry_run: bool,
     deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
     const FAILED: &str = "the document could not be checked";
-    let New { content, expected, once, changes } = new;
+    let DocumentUpdate { content, expected, once, changes } = new;
     let check = move |content: &str| match &changes {
         Some(current) => compile::check_change(content, &current.content),
         None => compile::check(content),
     };
-    // As it was written first, for the lines of its problems, and without a quorum too.
-    let (judged, first) = (content.clone(), check.clone());
+    // Validate the submitted text first, so that errors have the caller's line numbers and are reported even
+    // without a quorum.
+    let (submitted, first) = (content.clone(), check.clone());
     let begun = Instant::now();
-    let document = blocking(FAILED, move || first(&judged)).await?.map_err(ApiError::Invalid)?;
-    checked_in_time(begun, deadline)?;
-    context.cluster.linearizable(left(deadline)).await?;
+    let document = blocking(FAILED, move || first(&submitted)).await?.map_err(ApiError::Invalid)?;
+    check_validation_deadline(begun, deadline)?;
+    context.cluster.linearizable(time_left(deadline)).await?;
     let current = context.cluster.read(|state| state.documents().current().cloned());
     let with_parts = blocking(FAILED, move || {
         match current.and_then(|current| match keep_parts(&content, &current.content) {
@@ -165,17 +173,22 @@ async fn put_document(
     context.published.will_run(content.clone(), document);
     let by = format!("{caller} at {}", context.node);
     let command = Command::PutDocument(NewDocument { expected, content, by, at_ms: wall_clock_ms() });
-    activated(context, stage(context, Once::command(once, command), deadline).await?, deadline).await
+    wait_for_activation(
+        context,
+        stage(context, IdempotencyKey::command(once, command), deadline).await?,
+        deadline,
+    )
+    .await
 }
 
-pub(crate) fn not_kept(version: u64) -> ApiError {
+pub(crate) fn version_not_found(version: u64) -> ApiError {
     ApiError::NotFound(format!(
         "version {version} is not kept: GET /v1/config/versions (`gogate config log`) lists those that are"
     ))
 }
 
-/// `PATCH /v1/config`: a JSON merge patch (RFC 7396) on the current version. Without `If-Match` a change that came in
-/// between is merged with, too.
+/// `PATCH /v1/config`. Applies a JSON merge patch (RFC 7396) to the current version. Without `If-Match` or an
+/// idempotency key, the patch is retried after a concurrent change.
 pub(crate) async fn patch(
     call: Invocation<'_>,
     body: &[u8],
@@ -189,26 +202,27 @@ pub(crate) async fn patch(
         let merged = config::merge(current, &patch)?;
         Ok(config::keep_secrets(&merged, current).into_owned())
     };
-    change(context, caller, given, once, dry_run, deadline, merged).await
+    update_document(context, caller, given, once, dry_run, deadline, merged).await
 }
 
-/// Applies what `make` makes of the current version, again if another change came in between and `given` does not
-/// forbid it.
-async fn change(
+/// Applies the document that `make` derives from the current version. Retries after a concurrent change,
+/// unless the caller specified a version (`given`) or an idempotency key.
+async fn update_document(
     context: &Context,
     caller: &Caller,
     given: Option<u64>,
-    mut once: Option<Once>,
+    mut once: Option<IdempotencyKey>,
     dry_run: bool,
     deadline: Instant,
     make: impl Fn(&str) -> Result<String, Problem> + Send + Sync + 'static,
 ) -> Result<api::Applied, ApiError> {
     let make = Arc::new(make);
     loop {
-        context.cluster.linearizable(left(deadline)).await?;
+        context.cluster.linearizable(time_left(deadline)).await?;
         let current = context.cluster.read(|state| state.documents().current().cloned());
         let version = current.as_ref().map_or(0, |current| current.version);
-        // One that is done already finds its own version: with a key the cluster knows, and answers it as before.
+        // The retry of a successful write has an outdated precondition. If the retry has an idempotency key,
+        // let it through, so that the cluster returns the original outcome.
         let may_be_done = |expected: u64| once.is_some() && expected < version;
         if let Some(expected) = given.filter(|expected| *expected != version && !may_be_done(*expected)) {
             return Err(Refusal::StaleDocument { current: version, expected }.into());
@@ -219,10 +233,10 @@ async fn change(
         });
         let made = made.await?.map_err(|problem| ApiError::Invalid(vec![problem]))?;
         let expected = Some(given.unwrap_or(version));
-        let new = New { content: made.into(), expected, once: once.take(), changes };
+        let new = DocumentUpdate { content: made.into(), expected, once: once.take(), changes };
         let keyed = new.once.is_some();
         match put_document(context, caller, new, dry_run, deadline).await {
-            // With a key, the first response is sent again.
+            // Do not retry with an idempotency key, because the cluster would return the same refusal.
             Err(ApiError::Stale { .. }) if given.is_none() && !keyed && Instant::now() < deadline => {}
             response => return response,
         }
@@ -235,48 +249,53 @@ pub(crate) async fn diff(
     from: Option<u64>,
     to: Option<u64>,
 ) -> Result<String, ApiError> {
-    /// Reads are not counted: however many ask, they take one core from the proxy.
-    static TURN: Semaphore = Semaphore::const_new(1);
+    /// Limits diffing to one core, because reads have no rate limit and compete with the proxy.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let Invocation { context, deadline, .. } = call;
-    call.consistent().await?;
+    call.ensure_consistent().await?;
     let found = context.cluster.read(|state| {
         let documents = state.documents();
         let to = to.unwrap_or_else(|| documents.current_version());
-        // The one before, whose number is lower by more than one where versions were refused.
-        let before = documents.iter().rev().find(|kept| kept.version < to);
+        // Search for the previous version, because refused versions leave gaps in the numbering.
+        let before = documents.iter().rev().find(|stored| stored.version < to);
         let from = from.or_else(|| before.map(|before| before.version));
         let one = |version: u64| documents.get(version).cloned().ok_or(version);
         Ok((from.map(one).transpose()?, one(to)?))
     });
-    let (from, to) = found.map_err(not_kept)?;
+    let (from, to) = found.map_err(version_not_found)?;
     let name = |version: &Version| format!("version {}\t{}", version.version, rfc3339(version.at_ms));
     let old = match &from {
         Some(from) => (name(from), context.redacted.text(from).await?),
         None => ("/dev/null".to_owned(), Bytes::new()),
     };
     let new = (name(&to), context.redacted.text(&to).await?);
-    let turn = tokio::time::timeout_at(deadline, TURN.acquire()).await;
-    let turn = turn.map_err(|_| ApiError::Unavailable("another diff is being made: try again".into()))?;
-    let told = blocking("the versions could not be compared", move || {
-        let _turn = turn.expect("it is never closed");
+    let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
+    let permit = permit.map_err(|_| ApiError::Unavailable("another diff is being made: try again".into()))?;
+    let diff = blocking("the versions could not be compared", move || {
+        let _permit = permit.expect("the semaphore is never closed");
         let [before, after] = [&old.1, &new.1].map(|text| String::from_utf8_lossy(text));
         config::diff(&old.0, &before, &new.0, &after)
     });
-    told.await
+    diff.await
 }
 
-/// A new version with the content of the version `to`.
+/// Creates a new version with the content of the version `to`.
 pub(crate) async fn roll_back_whole(
     context: &Context,
     caller: &Caller,
     to: u64,
     expected: Option<u64>,
-    once: Option<Once>,
+    once: Option<IdempotencyKey>,
     deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
     let by = format!("{caller} at {}, rollback to {to}", context.node);
     let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
-    activated(context, stage(context, Once::command(once, command), deadline).await?, deadline).await
+    wait_for_activation(
+        context,
+        stage(context, IdempotencyKey::command(once, command), deadline).await?,
+        deadline,
+    )
+    .await
 }
 
 /// `GET /v1/config/versions`
@@ -285,22 +304,22 @@ pub(crate) async fn versions(
     part: Option<String>,
 ) -> Result<Vec<api::Version>, ApiError> {
     let Invocation { context, caller, .. } = call;
-    call.consistent().await?;
-    let (current, kept) = context.cluster.read(|state| {
-        let kept: Vec<Arc<Version>> = state.documents().iter().rev().cloned().collect();
-        (state.documents().current_version(), kept)
+    call.ensure_consistent().await?;
+    let (current, stored) = context.cluster.read(|state| {
+        let stored: Vec<Arc<Version>> = state.documents().iter().rev().cloned().collect();
+        (state.documents().current_version(), stored)
     });
-    let kept = match part {
-        Some(part) => context.part_versions.changes(kept, part).await?,
-        None => kept,
+    let stored = match part {
+        Some(part) => context.part_versions.changes(stored, part).await?,
+        None => stored,
     };
     let sees_secrets = caller.check_secrets().is_ok();
-    let mut list = Vec::with_capacity(kept.len());
-    for version in &kept {
+    let mut list = Vec::with_capacity(stored.len());
+    for version in &stored {
         // A short secret could be guessed from the redacted text and the hash of the full text.
         let sha256 = match sees_secrets {
             true => version.sha256.clone(),
-            false => context.redacted.shown(version).await?.sha256.to_string(),
+            false => context.redacted.get(version).await?.sha256.to_string(),
         };
         let (at, by, size) = (rfc3339(version.at_ms), version.by.clone(), version.content.len() as u64);
         let version = version.version;
@@ -312,34 +331,36 @@ pub(crate) async fn versions(
 /// `GET /v1/config/status`
 pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<api::DocumentStatus, ApiError> {
     let Invocation { context, deadline, .. } = call;
-    call.consistent().await?;
+    call.ensure_consistent().await?;
     let version = wait.unwrap_or_else(|| context.cluster.read(|state| state.documents().current_version()));
-    // Nobody runs a version that is not in force: until it is, the nodes are not asked again and again.
-    let in_force = match wait {
+    // Wait for the cluster to activate the version before polling the nodes, because no node can run it
+    // earlier.
+    let is_activated = match wait {
         Some(version) if version > context.cluster.read(|state| state.documents().current_version()) => {
-            context.cluster.fate(version, left(deadline)).await == Fate::Activated
+            context.cluster.fate(version, time_left(deadline)).await == Fate::Activated
         }
         wait => wait.is_some(),
     };
     let nodes = async {
-        if in_force {
-            settled(context, version, deadline).await
+        if is_activated {
+            wait_for_nodes(context, version, deadline).await
         } else {
-            look(context, version, left(deadline)).await
+            query_node_states(context, version, time_left(deadline)).await
         }
     };
     let (nodes, containers) = tokio::join!(nodes, containers::notices(context, deadline));
-    if wait.is_some() && nodes.iter().any(|node| node.running.is_open()) {
+    if wait.is_some() && nodes.iter().any(|node| node.running.is_pending()) {
         let detail = format!("not every node runs version {version} yet");
-        return Err(ApiError::NotYet { detail, version, nodes: in_words(nodes) });
+        return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
     }
     let nodes = nodes.into_iter().map(|node| (node.name, node.running.json(node.file_error))).collect();
     let version = context.cluster.read(|state| state.documents().current_version());
     Ok(api::DocumentStatus { version, nodes, containers })
 }
 
-/// Waits until what was staged is activated and every live node runs it, or until it is refused because one cannot (P7).
-pub(crate) async fn activated(
+/// Waits until a staged version is active on every reachable node, or is refused because a node cannot run
+/// it.
+pub(crate) async fn wait_for_activation(
     context: &Context,
     outcome: Outcome,
     deadline: Instant,
@@ -350,91 +371,97 @@ pub(crate) async fn activated(
         outcome => return Err(unexpected(outcome)),
     };
     if staged {
-        match context.cluster.fate(version, left(deadline)).await {
+        match context.cluster.fate(version, time_left(deadline)).await {
             Fate::Activated => {}
             Fate::Refused { reason } => {
                 let detail = format!(
                     "version {version} was refused by {reason}; nothing was changed: correct the document or that node, then apply it again"
                 );
                 let current = context.cluster.read(|state| state.documents().current_version());
-                let nodes = look(context, current, left(deadline)).await;
-                let goes_on = |running: Running| match running {
-                    Running::Active(runs) => format!("runs version {runs}"),
+                let nodes = query_node_states(context, current, time_left(deadline)).await;
+                let describe = |running: ActivationState| match running {
+                    ActivationState::Active(runs) => format!("runs version {runs}"),
                     other => other.text(),
                 };
-                let nodes = nodes.into_iter().map(|node| (node.name, goes_on(node.running))).collect();
+                let nodes = nodes.into_iter().map(|node| (node.name, describe(node.running))).collect();
                 return Err(ApiError::Conflict { detail, nodes });
             }
             Fate::Staged | Fate::Unknown => {
                 let detail = format!(
                     "version {version} is stored, but not every node has reported yet whether it can run it; see `gogate config status` or GET /v1/config/status?wait={version}"
                 );
-                let nodes = in_words(look(context, version, left(deadline)).await);
+                let nodes = describe_states(query_node_states(context, version, time_left(deadline)).await);
                 return Err(ApiError::NotYet { detail, version, nodes });
             }
         }
     }
-    let nodes = settled(context, version, deadline).await;
-    if nodes.iter().any(|node| node.running.is_open()) {
+    let nodes = wait_for_nodes(context, version, deadline).await;
+    if nodes.iter().any(|node| node.running.is_pending()) {
         let detail = format!(
             "version {version} is current, but not every node runs it yet; see `gogate config status` or GET /v1/config/status?wait={version}"
         );
-        return Err(ApiError::NotYet { detail, version, nodes: in_words(nodes) });
+        return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
     }
-    Ok(api::Applied { version, dry_run: false, changed: staged, nodes: in_words(nodes) })
+    Ok(api::Applied { version, dry_run: false, changed: staged, nodes: describe_states(nodes) })
 }
 
-/// Proposes a document once no other one is being put into force.
+/// Proposes a document, waiting and retrying while another document is being activated.
 pub(crate) async fn stage(
     context: &Context,
     command: Command,
     deadline: Instant,
 ) -> Result<Outcome, ApiError> {
     loop {
-        match context.cluster.propose(command.clone(), left(deadline)).await? {
+        match context.cluster.propose(command.clone(), time_left(deadline)).await? {
             Outcome::Refused(Refusal::Staging { version }) if Instant::now() < deadline => {
-                context.cluster.fate(version, left(deadline)).await;
+                context.cluster.fate(version, time_left(deadline)).await;
             }
             outcome => return Ok(outcome),
         }
     }
 }
 
-/// What each node makes of `version`: once none that responds is still on its way to it, or at the deadline.
-async fn settled(context: &Context, version: u64, deadline: Instant) -> Vec<NodeState> {
+/// Polls the nodes until `version` is no longer pending on any reachable node or the deadline passes, and
+/// returns their states.
+async fn wait_for_nodes(context: &Context, version: u64, deadline: Instant) -> Vec<NodeState> {
     loop {
-        let nodes = look(context, version, left(deadline)).await;
-        let open = nodes.iter().any(|node| node.running.is_open());
-        if !open || left(deadline) <= POLL {
+        let nodes = query_node_states(context, version, time_left(deadline)).await;
+        let open = nodes.iter().any(|node| node.running.is_pending());
+        if !open || time_left(deadline) <= POLL_INTERVAL {
             return nodes;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// By node, whether it runs a version that is in force, or why not.
-pub(crate) async fn runs_on(context: &Context, version: u64, deadline: Instant) -> BTreeMap<String, String> {
-    in_words(settled(context, version, deadline).await)
+/// Waits for the nodes to run an activated version, and returns a description of each node's state.
+pub(crate) async fn wait_for_node_states(
+    context: &Context,
+    version: u64,
+    deadline: Instant,
+) -> BTreeMap<String, String> {
+    describe_states(wait_for_nodes(context, version, deadline).await)
 }
 
-async fn look(context: &Context, version: u64, left: Duration) -> Vec<NodeState> {
+async fn query_node_states(context: &Context, version: u64, left: Duration) -> Vec<NodeState> {
     let reports = context.cluster.member_reports(REPORT_TIMEOUT.min(left)).await;
-    let silent = || if left < REPORT_TIMEOUT { Running::Unheard } else { Running::Unreachable };
+    let no_response =
+        || if left < REPORT_TIMEOUT { ActivationState::TimedOut } else { ActivationState::Unreachable };
     let state = |(member, report): (Member, Option<MemberReport>)| {
-        let running = report.as_ref().map_or_else(silent, |report| Running::of(version, report));
+        let running = report.as_ref().map_or_else(no_response, |report| ActivationState::of(version, report));
         let file_error = report.map(|report| report.file_error).unwrap_or_default();
         NodeState { name: member.name, running, file_error }
     };
     reports.into_iter().map(state).collect()
 }
 
-fn in_words(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
+fn describe_states(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
     nodes.into_iter().map(|node| (node.name, node.running.text())).collect()
 }
 
 // === impl Running ===
 
-impl Running {
+impl ActivationState {
     fn of(version: u64, report: &MemberReport) -> Self {
         match refusal_of(version, &report.config_error) {
             Some(reason) => Self::Failed(report.config_version, reason.to_owned()),
@@ -443,10 +470,10 @@ impl Running {
         }
     }
 
-    /// Whether waiting may still show something else.
-    fn is_open(&self) -> bool {
+    /// Returns whether further polling may yield a different state.
+    fn is_pending(&self) -> bool {
         match self {
-            Self::Pending(_) | Self::Unheard => true,
+            Self::Pending(_) | Self::TimedOut => true,
             Self::Active(_) | Self::Failed(..) | Self::Unreachable => false,
         }
     }
@@ -457,7 +484,7 @@ impl Running {
             Self::Pending(runs) => format!("pending: still runs version {runs}"),
             Self::Failed(_, reason) => format!("failed: {reason}"),
             Self::Unreachable => "unreachable".into(),
-            Self::Unheard => "unknown: it did not respond in time".into(),
+            Self::TimedOut => "unknown: it did not respond in time".into(),
         }
     }
 
@@ -467,7 +494,7 @@ impl Running {
             Self::Pending(runs) => ("pending", Some(runs), None),
             Self::Failed(runs, reason) => ("failed", Some(runs), Some(reason)),
             Self::Unreachable => ("unreachable", None, None),
-            Self::Unheard => ("unknown", None, None),
+            Self::TimedOut => ("unknown", None, None),
         };
         api::NodeConfig { state: state.into(), version, error, file_error }
     }
@@ -479,7 +506,7 @@ impl DocumentText {
     /// Adds the version headers. If the text includes secrets, also marks the response for the audit log.
     pub(crate) fn annotate(&self, mut response: Response) -> Response {
         if self.has_secrets {
-            response.extensions_mut().insert(Subject("the document with its secrets".into()));
+            response.extensions_mut().insert(AuditSubject("the document with its secrets".into()));
         }
         with_version(response, self.version)
     }

@@ -1,7 +1,7 @@
-//! The web console: its files at `/console/…`, its page at `/` too, and `/v1/caller`, which it asks first.
+//! Serves the web console's files at `/console/…`, and `/v1/caller`, which the console requests first.
 //!
-//! Invariant: only a browser is given the page at `/`; everybody else gets the list of calls. Neighbours: `auth` has the
-//! files open to callers without a credential, `crate::console` has them.
+//! At `/`, browsers receive the console's page, while other clients receive the list of calls. The files
+//! require no credential.
 
 use bytes::Bytes;
 use gogate_api as api;
@@ -20,19 +20,20 @@ use crate::{
     },
 };
 
-/// Where its files are.
-pub(crate) const FOLDER: &str = "/console/";
+/// The URL path prefix of the console's files.
+pub(crate) const PATH_PREFIX: &str = "/console/";
 
-/// Marks a request for the page that came to `/`.
+/// Marks a request for the console's page whose original path was `/`.
 #[derive(Clone)]
-struct AtRoot;
+struct RequestedAtRoot;
 
-/// Has a browser that opens the address find the console's page there.
-pub(crate) fn lead_browser(head: &mut Parts) {
+/// Rewrites a browser's request for `/` to the console's page.
+pub(crate) fn route_browser_to_console(head: &mut Parts) {
     let accepts = head.headers.get(header::ACCEPT).and_then(|accepts| accepts.to_str().ok());
     if head.uri.path() == "/" && accepts.is_some_and(|accepts| accepts.contains("text/html")) {
-        head.uri = Uri::try_from(format!("{FOLDER}{}", console::PAGE)).expect("the name is a valid path");
-        head.extensions.insert(AtRoot);
+        head.uri =
+            Uri::try_from(format!("{PATH_PREFIX}{}", console::PAGE)).expect("the name is a valid path");
+        head.extensions.insert(RequestedAtRoot);
     }
 }
 
@@ -41,21 +42,22 @@ pub(crate) async fn file(Request { head, .. }: Request<'_>) -> Result<Response, 
     open_file(head)
 }
 
-/// The same of a node that starts.
+/// Serves a console file. It needs no context, so that it also works during startup.
 pub(crate) fn open_file(head: &Parts) -> Result<Response, ApiError> {
     let path = head.uri.path();
     let file =
-        path.strip_prefix(FOLDER).and_then(console::file).ok_or_else(|| ApiError::unknown_path(path))?;
-    let content = match head.extensions.get::<AtRoot>() {
-        // The page names its files relative to `/`, so that they are found below any path of a proxy.
+        path.strip_prefix(PATH_PREFIX).and_then(console::file).ok_or_else(|| ApiError::unknown_path(path))?;
+    let content = match head.extensions.get::<RequestedAtRoot>() {
+        // The page uses links relative to the root, so that it works under any path prefix of a reverse
+        // proxy. Adjust the links if the page is requested from `/console/`.
         None if path.ends_with(console::PAGE) => {
             Bytes::from(String::from_utf8_lossy(file.content).replace("\"console/", "\""))
         }
-        Some(AtRoot) | None => Bytes::from_static(file.content),
+        Some(RequestedAtRoot) | None => Bytes::from_static(file.content),
     };
     let hash = sha256(&content);
     let tag = format!("\"{:032x}\"", u128::from_le_bytes(hash[..16].try_into().expect("16 of 32 bytes")));
-    let mut response = if is_known(&head.headers, &tag) {
+    let mut response = if matches_etag(&head.headers, &tag) {
         let mut response = Response::new(Full::default().into());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
@@ -70,7 +72,7 @@ pub(crate) fn open_file(head: &Parts) -> Result<Response, ApiError> {
         (header::CONTENT_SECURITY_POLICY, console::POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        // After an update of the node the browser has the new files at once.
+        // Require revalidation, so that browsers load the new files immediately after an upgrade.
         (header::CACHE_CONTROL, "no-cache"),
         (header::VARY, "accept"),
     ] {
@@ -79,9 +81,9 @@ pub(crate) fn open_file(head: &Parts) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-fn is_known(headers: &HeaderMap, tag: &str) -> bool {
-    let known = headers.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
-    known.is_some_and(|known| known.contains(tag))
+fn matches_etag(headers: &HeaderMap, tag: &str) -> bool {
+    let tags = headers.get(header::IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
+    tags.is_some_and(|tags| tags.contains(tag))
 }
 
 /// `GET /v1/caller`

@@ -1,4 +1,4 @@
-//! What the nodes have to say about containers, for `GET /v1/config/status`.
+//! Collects the nodes' problems with Docker containers for `GET /v1/config/status`.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +6,16 @@ use gogate_api as api;
 use tokio::time::{Instant, timeout_at};
 
 use crate::control::{
-    admin::{context::Context, views::Nodes},
+    admin::{context::Context, views::NodeReports},
     docker::status::{NOTICES, Notice},
 };
 
-/// Of the nodes that respond in time. Those that follow one engine say the same of its containers: it is there once.
+/// Returns the container problems of all nodes that respond in time. Duplicates are removed, because nodes
+/// that watch the same Docker engine report the same problems.
 pub(crate) async fn notices(context: &Context, deadline: Instant) -> Vec<api::ContainerNotice> {
-    let nodes = timeout_at(deadline, Nodes::<Vec<Notice>>::ask(&context.cluster, NOTICES)).await;
+    let nodes = timeout_at(deadline, NodeReports::<Vec<Notice>>::query(&context.cluster, NOTICES)).await;
     let mut all = BTreeMap::new();
-    for (node, notices) in nodes.map(|nodes| nodes.said).unwrap_or_default() {
+    for (node, notices) in nodes.map(|nodes| nodes.reports).unwrap_or_default() {
         for notice in notices {
             let own = notice.container.is_empty().then(|| node.clone());
             all.entry((notice, own)).or_insert_with(|| node.clone());

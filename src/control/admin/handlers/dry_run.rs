@@ -1,8 +1,7 @@
-//! `?dry_run`: the response that applying a document would get, without one.
+//! `?dry_run`: checks whether a document could be applied, without applying it.
 //!
-//! Invariants: nothing is proposed; the nodes are asked as for a document that is staged, so that what is approved here
-//! is refused by none of them a moment later unless something changed. Neighbours: `config` has checked the document,
-//! `publish` replies on every node.
+//! Nothing is proposed. Every node runs the same checks as for a staged document, so an approved document can
+//! be applied unless something changes in between.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,16 +9,16 @@ use gogate_api as api;
 use gogate_cluster::state::Refusal;
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::control::admin::{context::Context, error::ApiError, query::left};
+use crate::control::admin::{context::Context, error::ApiError, query::time_left};
 
-/// Whether `content` could follow the current version, which is `expected` if that is said.
+/// Checks that all nodes could run `content`, and that the current version equals `expected`, if given.
 pub(crate) async fn dry_run(
     context: &Context,
     content: &Arc<str>,
     expected: Option<u64>,
     deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
-    context.cluster.linearizable(left(deadline)).await?;
+    context.cluster.linearizable(time_left(deadline)).await?;
     let (version, changed) = context.cluster.read(|state| {
         let current = state.documents().current();
         let is_same = current.is_some_and(|current| current.content == *content);
@@ -28,24 +27,26 @@ pub(crate) async fn dry_run(
     if let Some(expected) = expected.filter(|expected| *expected != version) {
         return Err(Refusal::StaleDocument { current: version, expected }.into());
     }
-    let nodes = if changed { ask(context, content, deadline).await? } else { BTreeMap::new() };
+    let nodes = if changed { check_on_all_nodes(context, content, deadline).await? } else { BTreeMap::new() };
     Ok(api::Applied { version, dry_run: true, changed, nodes })
 }
 
-/// What each node says, if none refuses the document.
-async fn ask(
+/// Has every node check the document. Returns each node's result, or an error if any node refuses the
+/// document.
+async fn check_on_all_nodes(
     context: &Context,
     content: &Arc<str>,
     deadline: Instant,
 ) -> Result<BTreeMap<String, String>, ApiError> {
-    /// Each has the document once for every node.
-    static TURN: Semaphore = Semaphore::const_new(1);
-    let turn = tokio::time::timeout_at(deadline, TURN.acquire()).await;
-    let _turn = turn.map_err(|_| ApiError::Unavailable("another dry run is under way: try again".into()))?;
+    /// Allows one dry run at a time, because a dry run holds one copy of the document per node.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
+    let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
+    let _permit =
+        permit.map_err(|_| ApiError::Unavailable("another dry run is under way: try again".into()))?;
     let mut refused = Vec::new();
     let mut nodes = BTreeMap::new();
-    for (member, said) in context.cluster.dry_run(content, left(deadline)).await {
-        let said = match said {
+    for (member, result) in context.cluster.dry_run(content, time_left(deadline)).await {
+        let result = match result {
             Some(Ok(())) => "ready".to_owned(),
             Some(Err(reason)) => {
                 refused.push(format!("{}: {reason}", member.name));
@@ -53,7 +54,7 @@ async fn ask(
             }
             None => "unknown: it did not respond in time".to_owned(),
         };
-        nodes.insert(member.name, said);
+        nodes.insert(member.name, result);
     }
     if refused.is_empty() {
         return Ok(nodes);

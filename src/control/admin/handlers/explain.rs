@@ -1,8 +1,8 @@
-//! `/v1/explain`: which listener, route and service a request would take, and why other routes do not take it.
+//! `/v1/explain`: reports the listener, route and service that a request would use, and why other routes do
+//! not match.
 //!
-//! Served from what this node runs, without a quorum; another version is read and compiled beside it. Invariants: nothing
-//! that runs is touched; one call at a time does the work, off the threads that serve calls. Neighbours:
-//! `proxy::exchange::explain` finds out, `gogate explain` shows it.
+//! The call uses this node's routing table and needs no quorum. Any other version is compiled separately,
+//! without affecting live traffic. The work runs on a blocking thread, for one call at a time.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,7 +10,7 @@ use gogate_api as api;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, request::Parts};
 use tokio::sync::Semaphore;
 
-use super::config::not_kept;
+use super::config::version_not_found;
 use crate::{
     config::{check, document::Document, problem::shown},
     control::admin::{
@@ -25,26 +25,26 @@ use crate::{
 
 /// `GET /v1/explain`
 pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    /// Reads are not counted: however many ask, they take one core from the proxy.
-    static TURN: Semaphore = Semaphore::const_new(1);
+    /// Limits explanations to one core, because reads have no rate limit and compete with the proxy.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let deadline = query.deadline()?;
     let request = explained_request(&query)?;
     let listener = query.text("listener")?.map(String::from);
     let running = context.proxy.table();
     let version = query.number("version")?.unwrap_or_else(|| running.version());
-    let kept = context.cluster.read(|state| state.documents().get(version).cloned());
-    let kept = kept.ok_or_else(|| match version {
+    let stored = context.cluster.read(|state| state.documents().get(version).cloned());
+    let stored = stored.ok_or_else(|| match version {
         0 => ApiError::NotFound("this node runs no gateway document yet: apply one".into()),
-        _ => not_kept(version),
+        _ => version_not_found(version),
     })?;
-    let turn = tokio::time::timeout_at(deadline, TURN.acquire()).await;
-    let turn =
-        turn.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
+    let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
+    let permit =
+        permit.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
     let proxy = context.proxy.clone();
     let explained = blocking("the request could not be explained", move || {
-        let _turn = turn.expect("it is never closed");
-        let (document, _) = check::stored_document(&kept.content).map_err(ApiError::Invalid)?;
-        let table = if version == running.version() { running } else { compiled(version, &document)? };
+        let _permit = permit.expect("the semaphore is never closed");
+        let (document, _) = check::stored_document(&stored.content).map_err(ApiError::Invalid)?;
+        let table = if version == running.version() { running } else { compile_table(version, &document)? };
         proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
     });
     Ok(json(StatusCode::OK, &describe(explained.await??)))
@@ -84,8 +84,8 @@ fn describe(explanation: Explanation) -> api::Explanation {
     }
 }
 
-/// The table of a version that does not run here. It shares nothing with the one that does.
-fn compiled(version: u64, document: &Document) -> Result<Arc<RoutingTable>, ApiError> {
+/// Compiles the routing table of an inactive version. The table shares no state with the active table.
+fn compile_table(version: u64, document: &Document) -> Result<Arc<RoutingTable>, ApiError> {
     let table = RoutingTable::compile(version, document, &BTreeMap::new(), &RoutingTable::default());
     let table = table.map_err(|error| {
         ApiError::Refused(format!("version {version} cannot run on this node any more: {error}"))
@@ -93,7 +93,8 @@ fn compiled(version: u64, document: &Document) -> Result<Arc<RoutingTable>, ApiE
     table.map(Arc::new)
 }
 
-/// The request that the call asks about. Errors do not repeat what may be a secret.
+/// Builds the request to explain from the query. Errors do not echo the URL or headers, which may contain
+/// secrets.
 fn explained_request(query: &Query<'_>) -> Result<Parts, ApiError> {
     let (mut request, ()) = http::Request::new(()).into_parts();
     let url = query.text("url")?.ok_or_else(|| {
@@ -101,7 +102,7 @@ fn explained_request(query: &Query<'_>) -> Result<Parts, ApiError> {
             "`url` is missing: say what is requested, as in url=http://api.example.com/v1".into(),
         )
     })?;
-    request.uri = absolute(&url)?;
+    request.uri = parse_absolute_url(&url)?;
     if let Some(method) = query.text("method")? {
         request.method = Method::from_bytes(method.as_bytes())
             .map_err(|_| ApiError::Malformed(format!("`{}` is no HTTP method", shown(&method))))?;
@@ -120,7 +121,7 @@ fn explained_request(query: &Query<'_>) -> Result<Parts, ApiError> {
     Ok(request)
 }
 
-fn absolute(url: &str) -> Result<Uri, ApiError> {
+fn parse_absolute_url(url: &str) -> Result<Uri, ApiError> {
     let wrong = |problem: &str| Err(ApiError::Malformed(format!("`url` {problem}")));
     let Some((_, rest)) = url.split_once("://").filter(|(scheme, _)| matches!(*scheme, "http" | "https"))
     else {
@@ -145,7 +146,7 @@ mod tests {
     use crate::control::admin::query::{text, texts};
 
     #[test]
-    fn a_request_that_cannot_be_sent_is_refused_in_words() {
+    fn an_invalid_request_is_rejected_without_echoing_secrets() {
         for (query, expected) in [
             ("", "`url` is missing"),
             ("url=", "`url` is missing"),
@@ -162,8 +163,8 @@ mod tests {
             ("url=http://a/&header=%20:1", "NAME:VALUE"),
         ] {
             let read = Query::new(Some(query), &[text("url", ""), text("method", ""), texts("header", "")]);
-            let said = explained_request(&read.unwrap()).unwrap_err().to_string();
-            assert!(said.contains(expected) && !said.contains("hunter2"), "{query}: {said}");
+            let message = explained_request(&read.unwrap()).unwrap_err().to_string();
+            assert!(message.contains(expected) && !message.contains("hunter2"), "{query}: {message}");
         }
     }
 }

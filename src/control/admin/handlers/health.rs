@@ -14,7 +14,7 @@ use crate::control::admin::{
     response::{Response, text},
 };
 
-/// How long the probe waits for a quorum before it says that there is none.
+/// How long the probe waits before it reports that there is no quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `GET /livez`
@@ -22,48 +22,49 @@ pub(crate) async fn alive(_: Request<'_>) -> Result<Response, ApiError> {
     Ok(text(StatusCode::OK, "ok\n"))
 }
 
-/// `GET /readyz` of a node that does not take part in its cluster yet.
+/// Returns the `/readyz` response of a node that has not joined its cluster yet.
 pub(crate) fn starting(waits_for: &str, is_verbose: bool) -> Response {
     let waits_for = if waits_for.is_empty() { "this node opens its store" } else { waits_for };
     let why = if is_verbose { format!("[-] state: {waits_for}\n") } else { String::new() };
     text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}not ready\n"))
 }
 
-/// What has to hold for a node to get traffic.
-struct Conditions {
+/// The conditions that determine whether this node is ready for traffic.
+struct ReadinessConditions {
     is_draining: bool,
     is_removed: bool,
-    /// Why it is not to be the member that its data folder says.
+    /// The reason if this node is excluded because its data directory is a copy of another member's.
     copied: Option<String>,
-    /// Its data directory is from before the cluster grew.
+    /// Whether the data directory dates from before the cluster gained more members.
     is_outdated: bool,
-    /// It has heard from its cluster.
-    is_informed: bool,
-    /// It runs a document, or there is none yet.
+    /// Whether this node has loaded a document or caught up with its cluster.
+    has_cluster_state: bool,
+    /// Whether this node runs a document, or no document is expected yet.
     is_serving: bool,
     version: u64,
-    /// Why it does not run the current document.
+    /// The reason why this node does not run the current document.
     error: String,
-    /// Why its own gateway file is refused.
+    /// The reason why this node's gateway file is rejected.
     file_error: String,
 }
 
 /// `GET /readyz`
 pub(crate) async fn ready(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let conditions = Conditions::of(context);
+    let conditions = ReadinessConditions::of(context);
     let failed_parts = context.published.failed_parts();
-    let others_can = !failed_parts.is_empty() && another_runs_all(context, conditions.version).await;
-    let is_ready = conditions.are_met() && !others_can;
+    let has_better_peer =
+        !failed_parts.is_empty() && peer_runs_complete_document(context, conditions.version).await;
+    let is_ready = conditions.are_met() && !has_better_peer;
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !query.flag("verbose")? {
         return Ok(text(status, if is_ready { "ok\n" } else { "not ready\n" }));
     }
     let quorum = context.cluster.linearizable(QUORUM_TIMEOUT.min(query.timeout()?)).await;
-    let Conditions {
+    let ReadinessConditions {
         is_draining,
         is_removed,
         copied,
-        is_informed,
+        has_cluster_state,
         is_serving,
         version,
         error,
@@ -83,9 +84,9 @@ pub(crate) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
         line(false, "member", &reason);
     }
     line(
-        is_informed,
+        has_cluster_state,
         "state",
-        if is_informed { "ok" } else { "this node has not heard from its cluster yet" },
+        if has_cluster_state { "ok" } else { "this node has not heard from its cluster yet" },
     );
     line(
         is_serving && error.is_empty(),
@@ -95,7 +96,8 @@ pub(crate) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
             (_, "") => format!("version {version} runs"),
             (0, error) => format!("nothing runs: {error}"),
             (_, error) if !failed_parts.is_empty() => {
-                let advice = if others_can { "another node runs all of it" } else { "the rest is served" };
+                let advice =
+                    if has_better_peer { "another node runs all of it" } else { "the rest is served" };
                 format!("not all can run on this node, {advice}; {error}")
             }
             (_, error) => format!("version {version} runs, not {error}"),
@@ -119,14 +121,14 @@ pub(crate) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
     Ok(text(status, lines))
 }
 
-/// Whether this node should get traffic.
+/// Returns whether this node should receive traffic, judging by its own state only.
 pub(crate) fn is_ready(context: &Context) -> bool {
-    Conditions::of(context).are_met()
+    ReadinessConditions::of(context).are_met()
 }
 
 // === impl Conditions ===
 
-impl Conditions {
+impl ReadinessConditions {
     fn of(context: &Context) -> Self {
         let (version, error) = (context.published.version(), context.published.error());
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
@@ -135,9 +137,9 @@ impl Conditions {
             is_removed: context.cluster.is_removed(),
             copied: context.cluster.copied(),
             is_outdated: context.cluster.is_outdated(),
-            is_informed: context.published.once() && (version > 0 || *context.caught_up.borrow()),
-            // A cluster without a document waits for its first one, which is applied at any node that is ready. A node
-            // that brings its own has nothing to serve until that one runs, or another.
+            has_cluster_state: context.published.once() && (version > 0 || *context.caught_up.borrow()),
+            // A node without a document is ready, so that the first document can be applied through it. A
+            // node that has a gateway file is ready only once some document is active.
             is_serving: version > 0 || (error.is_empty() && file_error.is_none()),
             version,
             error,
@@ -147,12 +149,13 @@ impl Conditions {
 
     fn are_met(&self) -> bool {
         let is_member = !self.is_removed && self.copied.is_none() && !self.is_outdated;
-        self.is_informed && self.is_serving && !self.is_draining && is_member
+        self.has_cluster_state && self.is_serving && !self.is_draining && is_member
     }
 }
 
-/// Whether a node that responds runs all of the document, so that requests are better off there.
-async fn another_runs_all(context: &Context, version: u64) -> bool {
+/// Returns whether another reachable node runs the complete document, and should therefore receive the
+/// traffic instead.
+async fn peer_runs_complete_document(context: &Context, version: u64) -> bool {
     let own = context.cluster.node_id();
     let reports = context.cluster.member_reports(QUORUM_TIMEOUT).await;
     reports.into_iter().any(|(member, report)| {

@@ -1,7 +1,6 @@
-//! `/v1/stats/history` and `/v1/events`: the last minutes, for those who did not look then.
+//! `/v1/stats/history` and `/v1/events`: recent traffic and recent changes.
 //!
-//! Served without a quorum too, and from memory: a node forgets both when it restarts. Neighbours: `observation::history`
-//! samples the traffic on each node, `control::watch` keeps the events.
+//! Both calls work without a quorum. Their data is held in memory and is lost when a node restarts.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,7 +15,7 @@ use crate::control::{
         error::ApiError,
         response::{self, Response},
         time::rfc3339,
-        views::{Nodes, beside},
+        views::{NodeReports, serialize_blocking},
     },
     observation::{
         HISTORY,
@@ -25,32 +24,32 @@ use crate::control::{
     watch::{Event, EventKind},
 };
 
-/// Events in one response.
+/// Maximum number of events in a response.
 const EVENTS_MAX: usize = 300;
 
 /// `GET /v1/stats/history`
 pub(crate) async fn traffic(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let all = context.views.history.get(async {
-        let nodes = Nodes::ask(&context.cluster, HISTORY).await;
-        beside(move || added_up(&nodes)).await
+        let nodes = NodeReports::query(&context.cluster, HISTORY).await;
+        serialize_blocking(move || sum_samples(&nodes)).await
     });
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-fn added_up(nodes: &Nodes<Vec<Sample>>) -> api::StatsHistory {
-    let length = nodes.said.iter().map(|(_, samples)| samples.len()).max().unwrap_or(0);
+fn sum_samples(nodes: &NodeReports<Vec<Sample>>) -> api::StatsHistory {
+    let length = nodes.reports.iter().map(|(_, samples)| samples.len()).max().unwrap_or(0);
     let mut sums = vec![Sample::default(); length];
     let mut routes: BTreeMap<&Arc<str>, Vec<f64>> = BTreeMap::new();
-    for (_, samples) in &nodes.said {
-        // A node that started later has the last ones only.
-        for (place, sample) in (length - samples.len()..).zip(samples) {
-            let sum = &mut sums[place];
+    for (_, samples) in &nodes.reports {
+        // Align the samples at the end, because a recently started node has only the latest samples.
+        for (index, sample) in (length - samples.len()..).zip(samples) {
+            let sum = &mut sums[index];
             sum.rate += sample.rate;
             sum.error_rate += sample.error_rate;
             sum.connections += sample.connections;
             sum.durations.add(&sample.durations);
             for (route, rate) in &sample.routes {
-                routes.entry(route).or_insert_with(|| vec![0.0; length])[place] += rate;
+                routes.entry(route).or_insert_with(|| vec![0.0; length])[index] += rate;
             }
         }
     }

@@ -1,7 +1,7 @@
-//! The response of `GET /v1/services`, which may be long: written piece by piece, as its client takes it.
+//! Streams the response of `GET /v1/services` in chunks, which are encoded as the client reads them.
 //!
-//! Invariants: all pieces are of the state at one index; a client that does not read keeps one piece and pointers to the
-//! instances, not the text of all of them. Neighbours: `services` finds the instances.
+//! All chunks reflect the state at one index. A stalled client retains pointers to the instances and a few
+//! chunks, but not the whole encoded list.
 
 use std::{borrow::Cow, convert::Infallible, sync::Arc};
 
@@ -22,32 +22,32 @@ use crate::control::admin::{
     time::rfc3339,
 };
 
-/// A piece has so many bytes, and what is left of an instance.
-const PIECE: usize = 32 << 10;
+/// Target size of a chunk in bytes. A chunk may exceed this size by one instance.
+const CHUNK_BYTES: usize = 32 << 10;
 
-/// Instances that are rendered where calls are served.
-const INSTANCES_AT_ONCE: usize = 500;
+/// Maximum number of instances that are encoded inline instead of on a blocking thread.
+const INLINE_INSTANCES_MAX: usize = 500;
 
-/// An instance, and the milliseconds until it expires unless it is heard from; none: never.
-pub(crate) type Life = (Option<u64>, Arc<Instance>);
+/// The milliseconds until an instance expires (`None` if it never expires), and the instance.
+pub(crate) type ExpiringInstance = (Option<u64>, Arc<Instance>);
 
-/// The instances of `service`, or all.
-pub(crate) fn lives(state: &State, service: Option<&str>) -> Vec<Life> {
-    let with_life = |instance: &Arc<Instance>| (state.expires_in_ms(&instance.id), instance.clone());
+/// Returns the instances of `service`, or of all services, with their expiry times.
+pub(crate) fn list_with_expiry(state: &State, service: Option<&str>) -> Vec<ExpiringInstance> {
+    let with_expiry = |instance: &Arc<Instance>| (state.expires_in_ms(&instance.id), instance.clone());
     match service {
-        Some(name) => state.registry().of_service(name).map(with_life).collect(),
-        None => state.registry().iter().map(with_life).collect(),
+        Some(name) => state.registry().of_service(name).map(with_expiry).collect(),
+        None => state.registry().iter().map(with_expiry).collect(),
     }
 }
 
-pub(crate) fn json(instances: Vec<Life>) -> Response {
-    let mut pieces = json_pieces(instances);
-    let first: Vec<Bytes> = pieces.by_ref().take(2).collect();
+pub(crate) fn json(instances: Vec<ExpiringInstance>) -> Response {
+    let mut chunks = json_chunks(instances);
+    let first: Vec<Bytes> = chunks.by_ref().take(2).collect();
     let body = match &*first {
         [whole] => Full::new(whole.clone()).into(),
         _ => {
-            let pieces = first.into_iter().chain(pieces);
-            let frames = pieces.map(|piece| Ok::<_, Infallible>(Frame::data(piece)));
+            let chunks = first.into_iter().chain(chunks);
+            let frames = chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk)));
             Body::Stream(StreamBody::new(stream::iter(frames)).boxed_unsync())
         }
     };
@@ -56,36 +56,42 @@ pub(crate) fn json(instances: Vec<Life>) -> Response {
     response
 }
 
-fn json_pieces(instances: Vec<Life>) -> impl Iterator<Item = Bytes> + Send + 'static {
+fn json_chunks(instances: Vec<ExpiringInstance>) -> impl Iterator<Item = Bytes> + Send + 'static {
     let mut rest = Some(instances.into_iter());
     let mut before = b'[';
     std::iter::from_fn(move || {
-        let mut piece = Vec::new();
-        for (life, instance) in rest.as_mut()? {
-            piece.push(before);
+        let mut chunk = Vec::new();
+        for (expiry, instance) in rest.as_mut()? {
+            chunk.push(before);
             before = b',';
-            piece.extend_from_slice(&json_bytes(&describe(&instance, life, None)));
-            if piece.len() >= PIECE {
-                return Some(piece.into());
+            chunk.extend_from_slice(&json_bytes(&describe(&instance, expiry, None)));
+            if chunk.len() >= CHUNK_BYTES {
+                return Some(chunk.into());
             }
         }
         rest = None;
-        piece.extend_from_slice(if before == b'[' { b"[]" } else { b"]" });
-        Some(piece.into())
+        chunk.extend_from_slice(if before == b'[' { b"[]" } else { b"]" });
+        Some(chunk.into())
     })
 }
 
-/// The instances as one message of gRPC; `total` fit on all pages.
-pub(crate) async fn message(index: u64, total: usize, instances: Vec<Life>) -> Result<Response, ApiError> {
+/// Streams the instances as one gRPC message. `total` is the number of matches on all pages.
+pub(crate) async fn message(
+    index: u64,
+    total: usize,
+    instances: Vec<ExpiringInstance>,
+) -> Result<Response, ApiError> {
     let end = v1::ListReply { instances: Vec::new(), index, total: total as u64 };
     let count = instances.len();
-    // A message says first how long it is.
+    // Compute the size first, because a gRPC message begins with its length.
     let measure = move || {
-        let length: usize =
-            instances.iter().map(|(life, instance)| part(instance, *life).encoded_len()).sum();
+        let length: usize = instances
+            .iter()
+            .map(|(expiry, instance)| single_instance_reply(instance, *expiry).encoded_len())
+            .sum();
         (length, instances)
     };
-    let (length, instances) = rendered(count, measure).await;
+    let (length, instances) = render_list(count, measure).await;
     let length = u32::try_from(length + end.encoded_len()).map_err(|_| {
         ApiError::Refused("the list exceeds the maximum size of a message: request one service".into())
     })?;
@@ -94,36 +100,38 @@ pub(crate) async fn message(index: u64, total: usize, instances: Vec<Life>) -> R
     head.put_u32(length);
     let mut instances = instances.into_iter();
     let mut begun = Some(head);
-    let pieces = std::iter::from_fn(move || {
-        let mut piece = begun.take().unwrap_or_default();
-        for (life, instance) in instances.by_ref() {
-            piece.extend_from_slice(&part(&instance, life).encode_to_vec());
-            if piece.len() >= PIECE {
+    let chunks = std::iter::from_fn(move || {
+        let mut chunk = begun.take().unwrap_or_default();
+        for (expiry, instance) in instances.by_ref() {
+            chunk.extend_from_slice(&single_instance_reply(&instance, expiry).encode_to_vec());
+            if chunk.len() >= CHUNK_BYTES {
                 break;
             }
         }
-        (!piece.is_empty()).then(|| piece.freeze())
+        (!chunk.is_empty()).then(|| chunk.freeze())
     });
-    let frames = pieces.chain([end.encode_to_vec().into()]).map(Frame::data).chain([grpc::end(None)]);
+    let frames = chunks.chain([end.encode_to_vec().into()]).map(Frame::data).chain([grpc::end(None)]);
     let frames = stream::iter(frames.map(Ok::<_, Infallible>));
-    Ok(grpc::with_kind(Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()))))
+    Ok(grpc::with_grpc_content_type(Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()))))
 }
 
-/// A reply with one instance: the encodings of replies, one after the other, are that of one with all that they have.
-fn part(instance: &Arc<Instance>, expires_in_ms: Option<u64>) -> v1::ListReply {
+/// Returns a reply with a single instance. Concatenated protobuf messages decode as one merged message, so
+/// the list can be encoded incrementally.
+fn single_instance_reply(instance: &Arc<Instance>, expires_in_ms: Option<u64>) -> v1::ListReply {
     v1::ListReply { instances: vec![grpc::instance(instance, expires_in_ms)], index: 0, total: 0 }
 }
 
-/// What `render` makes of `count` instances. Many of them take long: not on the thread that serves calls.
-pub(crate) async fn rendered<T: Send + 'static>(
+/// Runs `render` for `count` instances. A long list is rendered on a blocking thread, so that other calls are
+/// not delayed.
+pub(crate) async fn render_list<T: Send + 'static>(
     count: usize,
     render: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    if count <= INSTANCES_AT_ONCE {
+    if count <= INLINE_INSTANCES_MAX {
         return render();
     }
     let rendered = tokio::task::spawn_blocking(render).await;
-    rendered.expect("what is rendered has no failing impl, and the runtime outlives its calls")
+    rendered.expect("rendering does not panic, and the runtime outlives its calls")
 }
 
 /// Returns an instance as JSON responses and events contain it. `index` is the index of the change being reported.
@@ -157,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    fn instances(count: usize) -> Vec<Life> {
+    fn instances(count: usize) -> Vec<ExpiringInstance> {
         let instance = |number: usize| {
             let instance = Instance {
                 id: format!("i{number}").into(),
@@ -176,11 +184,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_is_whole_however_many_pieces_it_has() {
+    async fn a_chunked_list_contains_all_instances() {
         for count in [0, 1, 40, 1000] {
-            let pieces: Vec<Bytes> = json_pieces(instances(count)).collect();
-            assert!(pieces.iter().all(|piece| piece.len() < 2 * PIECE));
-            let list: Vec<serde_json::Value> = serde_json::from_slice(&pieces.concat()).unwrap();
+            let chunks: Vec<Bytes> = json_chunks(instances(count)).collect();
+            assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES));
+            let list: Vec<serde_json::Value> = serde_json::from_slice(&chunks.concat()).unwrap();
             assert_eq!(list.len(), count);
 
             let message =
@@ -197,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_that_nobody_reads_is_not_written() {
+    async fn a_list_is_encoded_only_as_the_client_reads_it() {
         let all = instances(1000);
         let mut body = json(all.clone()).into_body();
         body.frame().await.unwrap().unwrap();

@@ -1,7 +1,7 @@
-//! `/v1/cluster/members`, `/v1/cluster/transfer-leader` and `/v1/node/drain`: running the cluster.
+//! Handlers for membership changes, leadership transfer, the storage format hold and draining.
 //!
-//! Invariants: any node takes these calls, and the leader decides; only `drain` is about the node that is asked.
-//! Neighbours: `gogate_cluster` says what is allowed, `drain` lets this node go.
+//! Any node accepts these calls, and the leader decides on membership and leadership. Only `drain` acts on
+//! just the node that receives the call.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ use crate::{
         context::Context,
         error::ApiError,
         invocation::Invocation,
-        query::left,
+        query::time_left,
         response::{Response, json},
     },
 };
 
-/// Between two looks at whether a node votes by now.
-const POLL: Duration = Duration::from_millis(25);
+/// Interval between checks whether a member has its requested role.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// `POST /v1/cluster/members`
 pub(crate) async fn add(
@@ -36,28 +36,31 @@ pub(crate) async fn add(
     if !address.is_empty()
         && let Err((problem, suggestion)) = config::reach(&address)
     {
-        fields.wrong("address", problem, &suggestion.unwrap_or_default());
+        fields.add_problem("address", problem, &suggestion.unwrap_or_default());
     }
     let learner = match role.as_deref() {
         None | Some("voter") => false,
         Some("learner") => true,
         Some(other) => {
             let problem = format!("expected `voter` or `learner`, found `{}`", config::problem::shown(other));
-            fields.wrong("role", problem, "");
+            fields.add_problem("role", problem, "");
             false
         }
     };
-    fields.checked()?;
+    fields.into_result()?;
     if !context.serves_peers {
         let detail = "this node is the only one of its cluster and opens no peer port: set `peer.listen` in its node file, and `peer.secret_file` to a file that all nodes share, then restart it; nothing was changed";
         return Err(ApiError::Refused(detail.into()));
     }
-    let id = context.cluster.add_member(&address, learner, left(deadline)).await?;
-    // One that is to vote follows first; how far it came is told, not waited for beyond the call's time.
-    let mut member = known(context, id);
-    while member.as_ref().is_none_or(|member| member.voter == learner) && Instant::now() + POLL < deadline {
-        tokio::time::sleep(POLL).await;
-        member = known(context, id);
+    let id = context.cluster.add_member(&address, learner, time_left(deadline)).await?;
+    // A new voter joins as a learner. Wait for its promotion until the deadline, then report its current
+    // role.
+    let mut member = find_member(context, id);
+    while member.as_ref().is_none_or(|member| member.voter == learner)
+        && Instant::now() + POLL_INTERVAL < deadline
+    {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        member = find_member(context, id);
     }
     Ok(describe(id, member))
 }
@@ -65,11 +68,11 @@ pub(crate) async fn add(
 /// `POST /v1/cluster/members/{id}/promote`
 pub(crate) async fn promote(call: Invocation<'_>, id: NodeId) -> Result<api::Member, ApiError> {
     let Invocation { context, deadline, .. } = call;
-    let id = context.cluster.promote_member(id, left(deadline)).await?;
-    let mut member = known(context, id);
-    while member.as_ref().is_none_or(|member| !member.voter) && Instant::now() + POLL < deadline {
-        tokio::time::sleep(POLL).await;
-        member = known(context, id);
+    let id = context.cluster.promote_member(id, time_left(deadline)).await?;
+    let mut member = find_member(context, id);
+    while member.as_ref().is_none_or(|member| !member.voter) && Instant::now() + POLL_INTERVAL < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        member = find_member(context, id);
     }
     Ok(describe(id, member))
 }
@@ -78,8 +81,9 @@ pub(crate) async fn promote(call: Invocation<'_>, id: NodeId) -> Result<api::Mem
 pub(crate) async fn remove(call: Invocation<'_>, id: NodeId) -> Result<(), ApiError> {
     let Invocation { context, deadline, .. } = call;
     let once = call.once(&[])?;
-    match context.cluster.remove_member(id, left(deadline)).await {
-        // An id is never used again: whoever repeats a call finds it done.
+    match context.cluster.remove_member(id, time_left(deadline)).await {
+        // Node ids are never reused, so a retry with an idempotency key succeeds if the node is already
+        // removed.
         Err(ManageError::UnknownNode(_)) if once.is_some() && was_removed(context, id, deadline).await? => {}
         removed => {
             removed?;
@@ -95,10 +99,10 @@ pub(crate) async fn transfer_leader(
     mut fields: Fields,
 ) -> Result<api::Leader, ApiError> {
     if to == Some(0) {
-        fields.wrong("to", "must be the id of a node, 1 or more".into(), "");
+        fields.add_problem("to", "must be the id of a node, 1 or more".into(), "");
     }
-    fields.checked()?;
-    Ok(api::Leader { leader: call.context.cluster.transfer_leader(to, left(call.deadline)).await? })
+    fields.into_result()?;
+    Ok(api::Leader { leader: call.context.cluster.transfer_leader(to, time_left(call.deadline)).await? })
 }
 
 /// `PUT` and `DELETE /v1/cluster/hold`
@@ -116,12 +120,12 @@ pub(crate) async fn hold(
 pub(crate) async fn drain(call: Invocation<'_>) -> api::Drain {
     let Invocation { context, deadline, .. } = call;
     context.drain.begin();
-    let drained = tokio::time::timeout(left(deadline), context.drain.done()).await.is_ok();
+    let drained = tokio::time::timeout(time_left(deadline), context.drain.done()).await.is_ok();
     api::Drain { node: context.node.clone(), state: if drained { "drained" } else { "draining" }.into() }
 }
 
 async fn was_removed(context: &Context, id: NodeId, deadline: Instant) -> Result<bool, ApiError> {
-    context.cluster.linearizable(left(deadline)).await?;
+    context.cluster.linearizable(time_left(deadline)).await?;
     Ok(context.cluster.read(|state| state.members().is_retired(id)))
 }
 
@@ -130,7 +134,7 @@ pub(crate) fn invalid_id(id: &str) -> ApiError {
     ApiError::Malformed(format!("`{id}` is not the id of a node: GET /v1/cluster lists them"))
 }
 
-fn known(context: &Context, id: NodeId) -> Option<Member> {
+fn find_member(context: &Context, id: NodeId) -> Option<Member> {
     context.cluster.status().members.into_iter().find(|member| member.id == id)
 }
 

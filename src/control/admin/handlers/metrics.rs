@@ -27,19 +27,20 @@ use crate::{
     telemetry::metrics,
 };
 
-/// How long the proxy's workers may take to hand in their counts.
+/// Timeout for collecting the counters of the proxy's workers.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What `gather` learns from the proxy's workers, and the caller's turn, which ends when it is dropped.
-pub(crate) async fn gathered<T>(
+/// Collects data from the proxy's workers, for one caller at a time. The next caller proceeds when the
+/// returned permit is dropped.
+pub(crate) async fn gather_from_workers<T>(
     gather: impl Future<Output = T>,
 ) -> Result<(T, SemaphorePermit<'static>), ApiError> {
-    /// A scrape asks every worker. It has a turn of its own: lists do not wait for a worker that is slow.
-    static TURN: Semaphore = Semaphore::const_new(1);
-    let turn = TURN.acquire().await.expect("it is never closed");
+    /// Scrapes have their own semaphore, so that a slow worker does not delay calls that list instances.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
+    let permit = CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed");
     match tokio::time::timeout(GATHER_TIMEOUT, gather).await {
-        Ok(gathered) => Ok((gathered, turn)),
-        // The counters would seem to be gone: no scrape is better than half of one.
+        Ok(counts) => Ok((counts, permit)),
+        // Fail the whole scrape, because a partial result would look as if counters had disappeared.
         Err(_) => {
             let seconds = GATHER_TIMEOUT.as_secs();
             let problem = format!("the proxy's workers did not report their metrics within {seconds} s");
@@ -50,8 +51,8 @@ pub(crate) async fn gathered<T>(
 
 /// `GET /metrics`
 pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let (mut families, _turn) = gathered(context.proxy.gather()).await?;
-    match control(context) {
+    let (mut families, _permit) = gather_from_workers(context.proxy.gather()).await?;
+    match control_plane_metrics(context) {
         Ok(own) => families.extend(own),
         Err(error) => {
             return Err(ApiError::Unavailable(format!("the metrics could not be gathered: {error}")));
@@ -64,8 +65,9 @@ pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
     }
     families.sort_by(|a, b| a.name().cmp(b.name()));
     let is_gzip = accepts_gzip(&head.headers);
-    let written = blocking("the metrics could not be written", move || written(&families, is_gzip)).await?;
-    let body = written
+    let encoded =
+        blocking("the metrics could not be written", move || encode_metrics(&families, is_gzip)).await?;
+    let body = encoded
         .map_err(|error| ApiError::Unavailable(format!("the metrics could not be written: {error}")))?;
     let mut response = text(StatusCode::OK, body);
     let headers = response.headers_mut();
@@ -86,7 +88,7 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-fn written(families: &[MetricFamily], is_gzip: bool) -> Result<Vec<u8>, prometheus::Error> {
+fn encode_metrics(families: &[MetricFamily], is_gzip: bool) -> Result<Vec<u8>, prometheus::Error> {
     let mut text = Vec::new();
     TextEncoder::new().encode(families, &mut text)?;
     if !is_gzip {
@@ -97,8 +99,8 @@ fn written(families: &[MetricFamily], is_gzip: bool) -> Result<Vec<u8>, promethe
     Ok(gzip.finish()?)
 }
 
-/// The control plane's own families, made at the scrape from what is known then.
-fn control(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
+/// Builds the control plane's metric families from the current state.
+fn control_plane_metrics(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
     let registry = Registry::new();
     let gauge = |name: &str, help: &str, value: u64| -> Result<(), prometheus::Error> {
         let gauge = IntGauge::new(name, help)?;
@@ -158,7 +160,8 @@ fn control(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
     let (current, instances_of) = context.cluster.read(|state| {
         let mut counts: BTreeMap<&str, usize> = declared.iter().map(|name| (name.as_str(), 0)).collect();
         for (name, count) in state.registry().services() {
-            // Names come from whoever registers: those that no document knows count together.
+            // Count services that the document does not declare under one label, because clients can register
+            // arbitrary names.
             let known = declared.get(&**name).map_or(metrics::OTHER, String::as_str);
             *counts.entry(known).or_default() += count;
         }
@@ -229,7 +232,7 @@ fn control(context: &Context) -> Result<Vec<MetricFamily>, prometheus::Error> {
     Ok(families)
 }
 
-/// Totals as a Prometheus histogram, whose buckets count what is below them too.
+/// Converts duration totals to a Prometheus histogram with cumulative buckets.
 fn histogram(name: &str, help: &str, totals: &DurationTotals) -> MetricFamily {
     let mut histogram = Histogram::default();
     let mut below = 0;
@@ -261,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_is_sent_to_those_who_accept_it() {
+    fn gzip_is_used_only_if_the_client_accepts_it() {
         for (list, accepted) in [
             ("gzip", true),
             ("br, GZIP;q=0.5", true),

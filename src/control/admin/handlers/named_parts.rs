@@ -1,8 +1,7 @@
-//! `/v1/config/parts`: one named part of the gateway document, read, replaced, removed or rolled back.
+//! `/v1/config/parts`: reads, replaces, removes or rolls back one named part of the gateway document.
 //!
-//! Invariants: changes of other parts neither fail a precondition nor get lost; a call with an `Idempotency-Key` is done
-//! once, however often it is merged. Neighbours: `control::named_parts` merges, `config` waits for the nodes,
-//! `part_versions` knows when a part changed.
+//! Concurrent changes to other parts are never lost and never fail a precondition. A call with an
+//! `Idempotency-Key` takes effect once, even if its merge is retried.
 
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use gogate_cluster::state::{Command, NewDocument, Outcome, Refusal, Version};
 use tokio::time::Instant;
 
 use super::{
-    config::{DocumentText, activated, not_kept, roll_back_whole, stage},
+    config::{DocumentText, roll_back_whole, stage, version_not_found, wait_for_activation},
     dry_run::dry_run,
 };
 use crate::{
@@ -26,45 +25,46 @@ use crate::{
             context::Context,
             error::ApiError,
             invocation::Invocation,
-            once::Once,
+            once::IdempotencyKey,
             server::auth::Caller,
             time::rfc3339,
-            work::{blocking, checked_in_time},
+            work::{blocking, check_validation_deadline},
         },
         named_parts::{Base, Merged, OTHERS_FIRST, ReplaceError, merged},
     },
 };
 
-/// No document has this number: a command that expects it does nothing but tell what became of its key.
+/// A version that no document has. A command that expects this version changes nothing, and only retrieves
+/// the outcome stored for its idempotency key.
 const NO_VERSION: u64 = u64::MAX;
 
 /// The name of a part that the caller may change. It is a separate type, so that the permission can be checked before
 /// a large body is read.
 pub(crate) struct WritablePart(Arc<str>);
 
-/// A change of one part.
-struct Change {
+/// A requested change to one part of the document.
+struct PartChange {
     part: Arc<str>,
-    text: NewText,
-    /// From `If-Match`.
-    given: Option<u64>,
-    once: Option<Once>,
+    text: PartSource,
+    /// The version that the caller specified in `If-Match`.
+    if_match: Option<u64>,
+    once: Option<IdempotencyKey>,
     is_dry_run: bool,
     deadline: Instant,
 }
 
-/// What the part shall be.
+/// The source of a part's new content.
 #[derive(Clone)]
-enum NewText {
-    Written(Arc<str>),
-    AsIn(Arc<Version>),
+enum PartSource {
+    Submitted(Arc<str>),
+    FromVersion(Arc<Version>),
     Removed,
 }
 
 /// `GET /v1/config/parts`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::NamedPart>, ApiError> {
-    call.consistent().await?;
-    let parts = call.context.part_versions.latest(kept(call.context)).await?;
+    call.ensure_consistent().await?;
+    let parts = call.context.part_versions.latest(stored_versions(call.context)).await?;
     let parts = parts.into_iter().map(|(name, (version, entries))| {
         let (at, by) = (rfc3339(version.at_ms), version.by.clone());
         api::NamedPart { name, version: version.version, at, by, entries: entries as u64 }
@@ -84,13 +84,16 @@ pub(crate) async fn get(
     if secrets {
         caller.check_secrets()?;
     }
-    call.consistent().await?;
-    let mut kept = kept(context);
+    call.ensure_consistent().await?;
+    let mut versions = stored_versions(context);
     if let Some(wanted) = wanted {
-        kept.retain(|kept| kept.version <= wanted);
-        kept.first().filter(|kept| kept.version == wanted).ok_or_else(|| not_kept(wanted))?;
+        versions.retain(|versions| versions.version <= wanted);
+        versions
+            .first()
+            .filter(|versions| versions.version == wanted)
+            .ok_or_else(|| version_not_found(wanted))?;
     }
-    let found = context.part_versions.text(kept, part.clone(), secrets).await?;
+    let found = context.part_versions.text(versions, part.clone(), secrets).await?;
     let (version, text) = found.ok_or_else(|| no_such_part(&part))?;
     Ok(DocumentText { content: text.into(), version, has_secrets: secrets })
 }
@@ -103,11 +106,11 @@ pub(crate) async fn put(
     is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    let given = call.expected_version()?;
+    let if_match = call.expected_version()?;
     let text =
-        NewText::Written(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
+        PartSource::Submitted(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
     let once = call.once(body)?;
-    Change { part, text, given, once, is_dry_run, deadline }.apply(context, caller).await
+    PartChange { part, text, if_match, once, is_dry_run, deadline }.apply(context, caller).await
 }
 
 /// `DELETE /v1/config/parts/{part}`
@@ -121,24 +124,31 @@ pub(crate) async fn delete(
     if &*part == DEFAULT_PART {
         return Err(ApiError::Refused(format!("the part `{DEFAULT_PART}` cannot be removed: replace it")));
     }
-    let (given, once) = (call.expected_version()?, call.once(&[])?);
-    Change { part, text: NewText::Removed, given, once, is_dry_run, deadline }.apply(context, caller).await
+    let (if_match, once) = (call.expected_version()?, call.once(&[])?);
+    PartChange { part, text: PartSource::Removed, if_match, once, is_dry_run, deadline }
+        .apply(context, caller)
+        .await
 }
 
-/// `POST /v1/config/rollback`, of one part or of the whole.
+/// `POST /v1/config/rollback`. Rolls back one part or the whole document.
 pub(crate) async fn rollback(
     call: Invocation<'_>,
     api::Rollback { version: to, part }: api::Rollback,
-    once: Option<Once>,
+    once: Option<IdempotencyKey>,
 ) -> Result<api::Applied, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    let given = call.expected_version()?;
+    let if_match = call.expected_version()?;
     caller.check_part(part.as_deref())?;
-    let Some(part) = part else { return roll_back_whole(context, caller, to, given, once, deadline).await };
+    let Some(part) = part else {
+        return roll_back_whole(context, caller, to, if_match, once, deadline).await;
+    };
     let part = part_name(&part)?;
-    call.consistent().await?;
-    let old = context.cluster.read(|state| state.documents().get(to).cloned()).ok_or_else(|| not_kept(to))?;
-    Change { part, text: NewText::AsIn(old), given, once, is_dry_run: false, deadline }
+    call.ensure_consistent().await?;
+    let old = context
+        .cluster
+        .read(|state| state.documents().get(to).cloned())
+        .ok_or_else(|| version_not_found(to))?;
+    PartChange { part, text: PartSource::FromVersion(old), if_match, once, is_dry_run: false, deadline }
         .apply(context, caller)
         .await
 }
@@ -152,8 +162,8 @@ fn no_such_part(part: &str) -> ApiError {
     ApiError::NotFound(format!("there is no part `{part}`: `gogate config parts` lists those that there are"))
 }
 
-/// Newest first.
-fn kept(context: &Context) -> Vec<Arc<Version>> {
+/// Returns the stored versions of the document, newest first.
+fn stored_versions(context: &Context) -> Vec<Arc<Version>> {
     context.cluster.read(|state| state.documents().iter().rev().cloned().collect())
 }
 
@@ -198,13 +208,15 @@ impl WritablePart {
 
 // === impl Change ===
 
-impl Change {
-    /// Each attempt has a key of its own, made of the caller's: the cluster remembers a refusal, too. A repeated call
-    /// meets the outcomes of the same attempts in turn.
+impl PartChange {
+    /// Merges the part into the current document and proposes the result, retrying after a concurrent change.
+    ///
+    /// Each attempt derives its own idempotency key from the caller's key, because the cluster also stores
+    /// refusals. A repeated call replays the stored outcomes of the same attempts in order.
     async fn apply(self, context: &Context, caller: &Caller) -> Result<api::Applied, ApiError> {
         let deadline = self.deadline;
         let by = match &self.text {
-            NewText::AsIn(old) => {
+            PartSource::FromVersion(old) => {
                 format!("{caller} at {}, rollback of {} to {}", context.node, self.part, old.version)
             }
             _ if &*self.part == DEFAULT_PART => format!("{caller} at {}", context.node),
@@ -212,12 +224,13 @@ impl Change {
         };
         let mut attempt = 0;
         loop {
-            let turn = tokio::time::timeout_at(deadline, context.merging.lock()).await;
-            let turn = turn.map_err(|_| ApiError::Unavailable(OTHERS_FIRST.into()))?;
+            let guard = tokio::time::timeout_at(deadline, context.merging.lock()).await;
+            let guard = guard.map_err(|_| ApiError::Unavailable(OTHERS_FIRST.into()))?;
             let base = Base::read(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
             let (content, refused) = match self.content(context, caller, &base).await {
                 Ok(content) => (content, None),
-                // It may be its own doing, if it is repeated.
+                // An earlier execution of this same call may have caused the error, so look up the
+                // idempotency key before failing.
                 Err(error @ (ApiError::Stale { .. } | ApiError::NotFound(_)))
                     if self.once.is_some() && !self.is_dry_run =>
                 {
@@ -226,7 +239,7 @@ impl Change {
                 Err(error) => return Err(error),
             };
             if self.is_dry_run {
-                drop(turn);
+                drop(guard);
                 return dry_run(context, &content, None, deadline).await;
             }
             let expected = Some(if refused.is_some() { NO_VERSION } else { base.version() });
@@ -237,19 +250,19 @@ impl Change {
                 at_ms: wall_clock_ms(),
             });
             let once = self.once.as_ref().map(|once| once.for_attempt(attempt));
-            let outcome = stage(context, Once::command(once, command), deadline).await?;
-            drop(turn);
+            let outcome = stage(context, IdempotencyKey::command(once, command), deadline).await?;
+            drop(guard);
             match outcome {
                 Outcome::Refused(Refusal::StaleDocument { current, expected: NO_VERSION }) => {
                     return Err(refused.unwrap_or_else(|| self.stale(current)));
                 }
                 Outcome::Refused(Refusal::StaleDocument { .. }) => attempt += 1,
-                outcome => return activated(context, outcome, deadline).await,
+                outcome => return wait_for_activation(context, outcome, deadline).await,
             }
         }
     }
 
-    /// The whole document that it makes of the current one.
+    /// Returns the whole document that results from applying this change to `base`.
     async fn content(&self, context: &Context, caller: &Caller, base: &Base) -> Result<Arc<str>, ApiError> {
         self.check_precondition(context, base).await?;
         let current: Arc<str> =
@@ -257,18 +270,18 @@ impl Change {
         let (whole, part, text, rights) =
             (current.clone(), self.part.clone(), self.text.clone(), rights(context, caller));
         let made = blocking("the part could not be checked", move || {
-            let text = text.of(&whole, &part).map_err(|problem| vec![problem])?;
+            let text = text.resolve(&whole, &part).map_err(|problem| vec![problem])?;
             merged(&whole, &part, &text, &rights)
         });
         let begun = Instant::now();
         let made = made.await?.map_err(ApiError::Invalid)?;
-        checked_in_time(begun, self.deadline)?;
+        check_validation_deadline(begun, self.deadline)?;
         match made {
             Some(Merged { content, document }) => {
                 context.published.will_run(content.clone(), document);
                 Ok(content)
             }
-            None if matches!(self.text, NewText::Removed) => Err(no_such_part(&self.part)),
+            None if matches!(self.text, PartSource::Removed) => Err(no_such_part(&self.part)),
             None if current.is_empty() => {
                 Err(ApiError::Invalid(vec![Problem::general("the part has no entries", None)]))
             }
@@ -276,19 +289,22 @@ impl Change {
         }
     }
 
-    /// `If-Match` has any version since which the part has not changed; 0: there is no such part.
+    /// Checks that the part has not changed since the version in `If-Match`. Version 0 requires that the part
+    /// does not exist.
     async fn check_precondition(&self, context: &Context, base: &Base) -> Result<(), ApiError> {
-        let Some(given) = self.given.filter(|given| *given != base.version()) else { return Ok(()) };
+        let Some(if_match) = self.if_match.filter(|if_match| *if_match != base.version()) else {
+            return Ok(());
+        };
         let (part, current) = (self.part.clone(), base.current.clone());
         let is_whole = move || {
             &*part == DEFAULT_PART && current.is_none_or(|current| !has_named_parts(&current.content))
         };
         if blocking("the document could not be read", is_whole).await? {
-            return Err(Refusal::StaleDocument { current: base.version(), expected: given }.into());
+            return Err(Refusal::StaleDocument { current: base.version(), expected: if_match }.into());
         }
-        let mut kept = kept(context);
-        kept.retain(|kept| kept.version <= base.version());
-        if context.part_versions.is_unchanged(kept, self.part.clone(), given).await? {
+        let mut versions = stored_versions(context);
+        versions.retain(|versions| versions.version <= base.version());
+        if context.part_versions.is_unchanged(versions, self.part.clone(), if_match).await? {
             return Ok(());
         }
         Err(self.stale(base.version()))
@@ -298,7 +314,7 @@ impl Change {
         let detail = format!(
             "the part `{}` is not as in version {}, or that is no longer kept: read it again; nothing was changed",
             self.part,
-            self.given.unwrap_or_default()
+            self.if_match.unwrap_or_default()
         );
         ApiError::Stale { current, detail }
     }
@@ -306,25 +322,26 @@ impl Change {
 
 // === impl NewText ===
 
-impl NewText {
-    fn of(&self, current: &str, part: &str) -> Result<String, Problem> {
+impl PartSource {
+    fn resolve(&self, current: &str, part: &str) -> Result<String, Problem> {
         match self {
-            Self::Written(text) => {
+            Self::Submitted(text) => {
                 refuse_empty(text)?;
                 if !text.contains(config::MARK) {
                     return Ok(text.to_string());
                 }
-                // Of its own secrets only.
+                // Restore redacted values from this part only, so that a caller cannot copy the secrets of
+                // another part.
                 Ok(config::keep_secrets(text, &text_of_part(current, part)?).into_owned())
             }
-            Self::AsIn(old) if !Entries::parse(&old.content)?.parts().contains_key(part) => {
+            Self::FromVersion(old) if !Entries::parse(&old.content)?.parts().contains_key(part) => {
                 let problem = format!("version {} has no part `{part}`", old.version);
                 Err(Problem::general(
                     problem,
                     Some(format!("`gogate config log --part {part}` lists its versions")),
                 ))
             }
-            Self::AsIn(old) => Ok(text_of_part(&old.content, part)?.into_owned()),
+            Self::FromVersion(old) => Ok(text_of_part(&old.content, part)?.into_owned()),
             Self::Removed => Ok(String::new()),
         }
     }

@@ -1,6 +1,6 @@
-//! `/v1/stats` and `/v1/failures`: what the nodes of the cluster see, put together.
+//! `/v1/stats` and `/v1/failures`: traffic and failed requests, aggregated over all nodes.
 //!
-//! Served without a quorum too. Invariant: who did not respond is named. Neighbour: `views` asks the nodes.
+//! Both calls work without a quorum, and name the nodes that did not respond.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,37 +15,37 @@ use crate::{
             error::ApiError,
             response::{self, Response},
             time::rfc3339,
-            views::{Nodes, beside},
+            views::{NodeReports, serialize_blocking},
         },
         observation::{BudgetRefusals, Flow, NodeTraffic, TRAFFIC},
     },
     telemetry::failures::FailedRequest,
 };
 
-/// Failed requests that are told unless the caller wants fewer.
+/// Default and maximum number of failed requests in a response.
 const FAILURES_MAX: usize = 1000;
 
-/// Keys of a budget that are told: those that it refused most.
-const KEYS_MAX: usize = 5;
+/// Number of most-refused keys that are reported for each budget.
+const TOP_KEYS_MAX: usize = 5;
 
-/// A service's requests, and those of its endpoints.
+/// The request statistics of a service and of each of its endpoints.
 #[derive(Default)]
-struct ServiceFlows {
+struct ServiceTotals {
     flow: Flow,
     retries: BTreeMap<String, u64>,
     endpoints: BTreeMap<Arc<str>, Flow>,
 }
 
-/// The requests of a route, and how they divide among its services.
+/// The request statistics of a route, in total and by service.
 #[derive(Default)]
-struct RouteFlows<'a> {
+struct RouteTotals<'a> {
     flow: Flow,
     services: BTreeMap<&'a Arc<str>, Flow>,
 }
 
-/// What a budget decided, a second.
+/// The rates at which a budget admitted and refused requests.
 #[derive(Default)]
-struct BudgetFlows {
+struct BudgetTotals {
     admitted_rate: f64,
     refused_rate: f64,
     refusals: BudgetRefusals,
@@ -54,18 +54,18 @@ struct BudgetFlows {
 /// `GET /v1/stats`
 pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let all = context.views.traffic.get(async {
-        let nodes = Nodes::ask(&context.cluster, TRAFFIC).await;
-        beside(move || traffic_of(&nodes)).await
+        let nodes = NodeReports::query(&context.cluster, TRAFFIC).await;
+        serialize_blocking(move || aggregate_traffic(&nodes)).await
     });
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-fn traffic_of(nodes: &Nodes<NodeTraffic>) -> api::Stats {
-    let mut routes: BTreeMap<&Arc<str>, RouteFlows<'_>> = BTreeMap::new();
-    let mut services: BTreeMap<&Arc<str>, ServiceFlows> = BTreeMap::new();
-    let mut budgets: BTreeMap<&Arc<str>, BudgetFlows> = BTreeMap::new();
-    for (_, said) in &nodes.said {
-        for (route, service, flow) in &said.routes {
+fn aggregate_traffic(nodes: &NodeReports<NodeTraffic>) -> api::Stats {
+    let mut routes: BTreeMap<&Arc<str>, RouteTotals<'_>> = BTreeMap::new();
+    let mut services: BTreeMap<&Arc<str>, ServiceTotals> = BTreeMap::new();
+    let mut budgets: BTreeMap<&Arc<str>, BudgetTotals> = BTreeMap::new();
+    for (_, report) in &nodes.reports {
+        for (route, service, flow) in &report.routes {
             let all = routes.entry(route).or_default();
             all.flow.add(flow);
             if !service.is_empty() {
@@ -73,19 +73,19 @@ fn traffic_of(nodes: &Nodes<NodeTraffic>) -> api::Stats {
                 services.entry(service).or_default().flow.add(flow);
             }
         }
-        for (service, address, flow) in &said.endpoints {
+        for (service, address, flow) in &report.endpoints {
             let own = services.entry(service).or_default();
             own.endpoints.entry(Arc::clone(address)).or_default().add(flow);
         }
-        for (service, reason, count) in &said.retries {
+        for (service, reason, count) in &report.retries {
             *services.entry(service).or_default().retries.entry(reason.clone()).or_default() += count;
         }
-        for (budget, admitted, refused) in &said.budgets {
+        for (budget, admitted, refused) in &report.budgets {
             let sum = budgets.entry(budget).or_default();
             sum.admitted_rate += admitted;
             sum.refused_rate += refused;
         }
-        for (budget, refusals) in &said.refusals {
+        for (budget, refusals) in &report.refusals {
             let sum = &mut budgets.entry(budget).or_default().refusals;
             sum.tolerated_rate += refusals.tolerated_rate;
             sum.tolerated += refusals.tolerated;
@@ -94,20 +94,20 @@ fn traffic_of(nodes: &Nodes<NodeTraffic>) -> api::Stats {
             }
         }
     }
-    let node = |(name, said): &(String, NodeTraffic)| api::MemberStats {
+    let node = |(name, report): &(String, NodeTraffic)| api::MemberStats {
         name: name.clone(),
-        totals: totals(&said.all),
-        connections: api::Connections { active: said.connections_active, total: said.connections_total },
-        rejections: said.rejections.clone(),
+        totals: totals(&report.all),
+        connections: api::Connections { active: report.connections_active, total: report.connections_total },
+        rejections: report.rejections.clone(),
     };
-    let route = |(name, all): (&Arc<str>, RouteFlows<'_>)| {
+    let route = |(name, all): (&Arc<str>, RouteTotals<'_>)| {
         let services = all
             .services
             .iter()
             .map(|(name, flow)| api::RouteServiceStats { name: name.to_string(), totals: totals(flow) });
         api::RouteStats { name: name.to_string(), totals: totals(&all.flow), services: services.collect() }
     };
-    let service = |(name, ServiceFlows { flow, retries, endpoints }): (&Arc<str>, ServiceFlows)| {
+    let service = |(name, ServiceTotals { flow, retries, endpoints }): (&Arc<str>, ServiceTotals)| {
         let endpoints = endpoints
             .iter()
             .map(|(address, flow)| api::EndpointStats { address: address.to_string(), totals: totals(flow) })
@@ -115,18 +115,18 @@ fn traffic_of(nodes: &Nodes<NodeTraffic>) -> api::Stats {
         api::ServiceStats { name: name.to_string(), totals: totals(&flow), retries, endpoints }
     };
     api::Stats {
-        window_ms: nodes.said.iter().map(|(_, said)| said.window_ms).max().unwrap_or(0),
-        nodes: nodes.said.iter().map(node).collect(),
+        window_ms: nodes.reports.iter().map(|(_, report)| report.window_ms).max().unwrap_or(0),
+        nodes: nodes.reports.iter().map(node).collect(),
         routes: routes.into_iter().map(route).collect(),
         services: services.into_iter().map(service).collect(),
         budgets: budgets.into_iter().map(budget).collect(),
-        omitted_routes: nodes.said.iter().map(|(_, said)| said.omitted_routes).max().unwrap_or(0),
+        omitted_routes: nodes.reports.iter().map(|(_, report)| report.omitted_routes).max().unwrap_or(0),
         missing: nodes.missing.clone(),
     }
 }
 
-fn budget((name, flows): (&Arc<str>, BudgetFlows)) -> api::BudgetStats {
-    let BudgetFlows { admitted_rate, refused_rate, refusals } = flows;
+fn budget((name, flows): (&Arc<str>, BudgetTotals)) -> api::BudgetStats {
+    let BudgetTotals { admitted_rate, refused_rate, refusals } = flows;
     let mut keys: Vec<_> = refusals.keys.into_iter().collect();
     keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let keys = keys.into_iter().map(|(key, refused)| api::RefusedKey { key: key.to_string(), refused });
@@ -136,7 +136,7 @@ fn budget((name, flows): (&Arc<str>, BudgetFlows)) -> api::BudgetStats {
         refused_rate: rounded(refused_rate),
         tolerated_rate: rounded(refusals.tolerated_rate),
         tolerated: refusals.tolerated,
-        top_keys: keys.take(KEYS_MAX).collect(),
+        top_keys: keys.take(TOP_KEYS_MAX).collect(),
     }
 }
 
@@ -151,7 +151,7 @@ fn totals(flow: &Flow) -> api::Totals {
     }
 }
 
-/// To a thousandth: more digits would only look exact.
+/// Rounds to three decimal places, because more digits would suggest false precision.
 pub(crate) fn rounded(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
@@ -163,7 +163,7 @@ pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
     let (status, limit) = (query.number("status")?, query.number("limit")?);
     let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(FAILURES_MAX);
     let nodes = context.views.failures(&context.cluster).await;
-    let is_asked_for = |name: &str, request: &FailedRequest| {
+    let matches_filter = |name: &str, request: &FailedRequest| {
         let is = |wanted: &Option<std::borrow::Cow<'_, str>>, own: &str| {
             wanted.as_deref().is_none_or(|wanted| wanted == own)
         };
@@ -174,11 +174,12 @@ pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
             && is(&id, &request.request_id)
             && status.is_none_or(|status| status == u64::from(request.status))
     };
-    let all = nodes.said.iter().flat_map(|(name, said)| said.iter().map(move |request| (name, request)));
-    let mut found: Vec<_> = all.filter(|(name, request)| is_asked_for(name, request)).collect();
+    let all =
+        nodes.reports.iter().flat_map(|(name, report)| report.iter().map(move |request| (name, request)));
+    let mut found: Vec<_> = all.filter(|(name, request)| matches_filter(name, request)).collect();
     found.sort_by_key(|(_, request)| std::cmp::Reverse(request.at_ms));
     found.truncate(limit.min(FAILURES_MAX));
-    let known = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let describe = |(node, request): (&String, &FailedRequest)| api::FailedRequest {
         at: rfc3339(request.at_ms),
         node: node.clone(),
@@ -186,12 +187,12 @@ pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
         client: request.client.clone(),
         status: request.status,
         reason: request.reason.clone(),
-        method: known(&request.method),
-        host: known(&request.host),
-        path: known(&request.path),
-        route: known(&request.route),
-        service: known(&request.service),
-        endpoint: known(&request.endpoint),
+        method: non_empty(&request.method),
+        host: non_empty(&request.host),
+        path: non_empty(&request.path),
+        route: non_empty(&request.route),
+        service: non_empty(&request.service),
+        endpoint: non_empty(&request.endpoint),
         duration_ms: Some(rounded(request.duration_ms)),
     };
     let failures = found.into_iter().map(describe).collect();

@@ -1,14 +1,14 @@
-//! Which instances `GET /v1/services` responds with: its filters, its order and its pages.
+//! Filtering, sorting and pagination for `GET /v1/services`.
 //!
-//! Invariants: filters come before the limit; pages go by id, so that an instance that is there throughout is on exactly one
-//! of them, whatever changes in between; without filters a page costs what it holds. Neighbours: `services` asks, `instances`
-//! writes.
+//! Filters apply before the limit. Pages are keyed by id, so an instance that stays registered appears on
+//! exactly one page despite concurrent changes. Without filters, the cost of a page is proportional to its
+//! size.
 
 use std::sync::Arc;
 
 use gogate_cluster::state::{Instance, State};
 
-use super::instances::Life;
+use super::instances::ExpiringInstance;
 use crate::{
     config::problem::shown,
     control::{admin::error::ApiError, search::contains},
@@ -28,14 +28,14 @@ pub(crate) struct PageRequest {
 pub(crate) struct Page {
     pub(crate) name: Option<String>,
     pub(crate) tag: Option<String>,
-    /// In lower case.
+    /// The search text, in lower case.
     search: String,
     order: Order,
     limit: usize,
 }
 
 enum Order {
-    /// From the first id after this one.
+    /// Sorts by id, starting after the given id.
     Id(String),
     Expiry,
 }
@@ -60,20 +60,20 @@ impl Page {
         Ok(Self { name, tag, search, order, limit: limit.unwrap_or(usize::MAX) })
     }
 
-    /// Its instances, and how many fit on all pages.
-    pub(crate) fn select(&self, state: &State) -> (Vec<Life>, usize) {
+    /// Returns the instances on this page, and the number of matches on all pages.
+    pub(crate) fn select(&self, state: &State) -> (Vec<ExpiringInstance>, usize) {
         let registry = state.registry();
-        let fits = |instance: &&Arc<Instance>| self.fits(instance);
+        let matches = |instance: &&Arc<Instance>| self.matches(instance);
         let total = match &self.name {
-            Some(name) => registry.of_service(name).filter(fits).count(),
+            Some(name) => registry.of_service(name).filter(matches).count(),
             None if self.tag.is_none() && self.search.is_empty() => registry.len(),
-            None => registry.iter().filter(fits).count(),
+            None => registry.iter().filter(matches).count(),
         };
-        let page = self.in_order(state).filter(fits).take(self.limit.min(total));
+        let page = self.sorted_instances(state).filter(matches).take(self.limit.min(total));
         (page.map(|instance| (state.expires_in_ms(&instance.id), instance.clone())).collect(), total)
     }
 
-    fn in_order<'a>(&'a self, state: &'a State) -> Instances<'a> {
+    fn sorted_instances<'a>(&'a self, state: &'a State) -> Instances<'a> {
         let registry = state.registry();
         match (&self.name, &self.order) {
             (None, Order::Id(after)) => Box::new(registry.after(after)),
@@ -89,7 +89,7 @@ impl Page {
         }
     }
 
-    fn fits(&self, Instance { id, name, address, tags, .. }: &Instance) -> bool {
+    fn matches(&self, Instance { id, name, address, tags, .. }: &Instance) -> bool {
         self.tag.as_ref().is_none_or(|tag| tags.contains(tag))
             && [&**id, &**name, address.as_str()].into_iter().any(|text| contains(text, &self.search))
     }

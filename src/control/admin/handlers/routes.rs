@@ -1,7 +1,7 @@
-//! `/v1/routes`: the routes of the current document, with what they match and where they lead.
+//! `/v1/routes`: the routes of the current document, with their conditions and targets.
 //!
-//! Served without a quorum too. Invariants: a version is read once, however many ask, and off the thread that serves calls; of
-//! conditions on headers and the query only the names are shown, because their values may be secrets.
+//! The call works without a quorum. Each version is parsed once, on a blocking thread, and the response is
+//! cached. Header and query conditions are listed by name only, because their values may be secrets.
 
 use std::sync::Arc;
 
@@ -23,25 +23,26 @@ use crate::{
 
 /// `GET /v1/routes`
 pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let mut kept = Arc::clone(&context.views.routes).lock_owned().await;
+    let mut cache = Arc::clone(&context.views.routes).lock_owned().await;
     let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
-        return Ok(response::json_text(listed(0, &Document::default())));
+        return Ok(response::json_text(routes_json(0, &Document::default())));
     };
-    // After a restore, the same number may be another document's.
+    // The cache key includes the hash, because a restore can give the same version number to a different
+    // document.
     let identity = (current.version, current.sha256.clone());
-    if let Some((_, json)) = kept.as_ref().filter(|(known, _)| *known == identity) {
+    if let Some((_, json)) = cache.as_ref().filter(|(key, _)| *key == identity) {
         return Ok(response::json_text(json.clone()));
     }
     let read = blocking("the routes could not be read", move || -> Result<Bytes, ApiError> {
         let (document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
-        let json = listed(current.version, &document);
-        *kept = Some((identity, json.clone()));
+        let json = routes_json(current.version, &document);
+        *cache = Some((identity, json.clone()));
         Ok(json)
     });
     Ok(response::json_text(read.await??))
 }
 
-fn listed(version: u64, document: &Document) -> Bytes {
+fn routes_json(version: u64, document: &Document) -> Bytes {
     let routes = document.routes.iter().map(|own| route(own, document)).collect();
     response::json_bytes(&api::Routes { version, routes }).into()
 }

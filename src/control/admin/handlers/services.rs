@@ -1,8 +1,7 @@
-//! `/v1/services`: register, list, get, deregister, heartbeat.
+//! `/v1/services`: registers, lists and deregisters instances, and accepts their heartbeats.
 //!
-//! Invariants: what is proposed was checked and is bounded; a heartbeat costs no log entry and gets what
-//! the leader says; a call that waits for a change waits no longer than it said. Neighbours:
-//! `heartbeats` carries the heartbeats to the leader, `control::watch` says when something changed.
+//! Registrations are validated and bounded in size before they are proposed. A heartbeat is acknowledged by
+//! the leader and needs no log entry of its own. A blocking query waits no longer than the caller specified.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -23,48 +22,48 @@ use crate::{
             context::Context,
             error::ApiError,
             invocation::Invocation,
-            once::Once,
-            query::left,
+            once::IdempotencyKey,
+            query::time_left,
             response::{Response, json, with_index},
-            server::{audit::Subject, auth::Caller},
-            work::turn,
+            server::{audit::AuditSubject, auth::Caller},
+            work::scan_permit,
         },
         heartbeats::Renewal,
         watch::{Event, Form, Notification, Watcher},
     },
 };
 
-/// Bytes of a registration.
+/// Maximum size of a registration body in bytes.
 pub(crate) const BODY_MAX: usize = 64 << 10;
 
-/// Tags of an instance, and entries of its metadata.
+/// Maximum number of tags, and of metadata entries, per instance.
 const LABELS_MAX: usize = 64;
 
-/// How long a call waits for something newer than the index that it names, unless it says so itself.
+/// Default time that a blocking query waits for a change.
 const WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
-/// The longest that it may wait.
+/// Maximum time that a blocking query waits for a change.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// The life without a heartbeat unless it is given.
+/// Default time after which an instance without heartbeats expires.
 const TTL_DEFAULT: Duration = Duration::from_secs(30);
 
-/// The longest life without a heartbeat: a day.
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The shortest: below it, a heartbeat a second would be too slow.
+/// Minimum TTL. With a shorter TTL, one heartbeat per second would not keep an instance alive.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
-/// The format of the cluster that has [`Command::RegisterLimited`]: until all nodes are updated it has an older one.
-const REGISTRARS_SINCE: u8 = 5;
+/// The first cluster format that supports [`Command::RegisterLimited`].
+const REGISTRAR_MIN_FORMAT: u8 = 5;
 
-/// The format that has [`Command::DeregisterEpoch`].
-const EPOCHS_SINCE: u8 = 6;
+/// The first cluster format that supports [`Command::DeregisterEpoch`].
+const EPOCH_MIN_FORMAT: u8 = 6;
 
-/// What has an id that a limited caller asks for.
-pub(crate) struct Owned {
+/// An existing instance that a caller with limited permissions is allowed to change.
+pub(crate) struct OwnedInstance {
     pub(crate) instance: Arc<Instance>,
-    /// As [`Registrar::is_checked`](gogate_cluster::state::Registrar::is_checked) said.
+    /// The value of [`Registrar::is_checked`](gogate_cluster::state::Registrar::is_checked) when the instance
+    /// was registered.
     pub(crate) is_checked: bool,
 }
 
@@ -78,7 +77,9 @@ pub(crate) struct RegisteredInstance {
 impl RegisteredInstance {
     /// Adds the index header and the subject for the audit log.
     pub(crate) fn annotate(&self, mut response: Response) -> Response {
-        response.extensions_mut().insert(Subject(format!("{} of {}", self.instance.id, self.instance.name)));
+        response
+            .extensions_mut()
+            .insert(AuditSubject(format!("{} of {}", self.instance.id, self.instance.name)));
         with_index(response, self.instance.epoch)
     }
 }
@@ -88,14 +89,14 @@ pub(crate) async fn register(
     call: Invocation<'_>,
     request: api::Registration,
     fields: Fields,
-    once: Option<Once>,
+    once: Option<IdempotencyKey>,
 ) -> Result<RegisteredInstance, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
     let registration = validate(request, fields, once.as_ref())?;
     caller.check_service(&registration.name)?;
-    let was = check_owner(context, caller, &registration.id, left(deadline)).await?;
+    let was = check_owner(context, caller, &registration.id, time_left(deadline)).await?;
     let command = register_as(context, caller, registration, was)?;
-    match context.cluster.propose(Once::command(once, command), left(deadline)).await? {
+    match context.cluster.propose(IdempotencyKey::command(once, command), time_left(deadline)).await? {
         Outcome::Registered { instance, created, expires_in_ms } => {
             Ok(RegisteredInstance { instance, created, expires_in_ms })
         }
@@ -103,14 +104,18 @@ pub(crate) async fn register(
     }
 }
 
-/// The command that registers an instance for this caller. One with few rights could have the gateway's own requests reach
-/// what trusts them for where they come from: it may only renew what leads there, `was` being what has the id, or register
-/// again what it had before such was checked.
+/// Builds the command that registers an instance for `caller`. `was` is the existing instance with the same
+/// id.
+///
+/// A limited caller must not register a forbidden address, such as loopback, because the server there may
+/// trust requests that come from the gateway. Such an address is accepted only if the service allows it, if
+/// the caller renews an existing registration, or if the address was registered before this check was
+/// introduced.
 pub(crate) fn register_as(
     context: &Context,
     caller: &Caller,
     registration: Registration,
-    was: Option<Owned>,
+    was: Option<OwnedInstance>,
 ) -> Result<Command, ApiError> {
     if !caller.is_limited() {
         return Ok(Command::Register(registration));
@@ -129,7 +134,7 @@ pub(crate) fn register_as(
             )));
         }
     };
-    let knows_registrars = context.cluster.read(State::format) >= REGISTRARS_SINCE;
+    let knows_registrars = context.cluster.read(State::format) >= REGISTRAR_MIN_FORMAT;
     Ok(match caller.registrar(is_checked).filter(|_| knows_registrars) {
         Some(registrar) => Command::RegisterLimited { registration, registrar },
         None => Command::Register(registration),
@@ -146,23 +151,23 @@ pub(crate) async fn list(
 ) -> Result<Response, ApiError> {
     let Invocation { context, stale, .. } = call;
     let (page, wait) = (Page::new(page)?, wait.unwrap_or(WAIT_DEFAULT));
-    // Before the state is looked at, so that no change comes in between.
+    // Subscribe before reading the state, so that no change is missed.
     let watcher = known.map(|_| context.watches.join(page.name.as_deref())).transpose()?;
     let watcher = watcher.map(|watcher| watcher.stale(stale));
-    call.consistent().await?;
+    call.ensure_consistent().await?;
     let mut unchanged = None;
     if let Some((known, watcher)) = known.zip(watcher) {
-        // An index that the leader has not given is another cluster's; one that this node may only not have
-        // heard of yet is waited for.
+        // After a linearizable read, a higher index must come from another cluster, so respond immediately.
+        // After a stale read, this node may just be behind, so wait.
         let foreign = !stale && known > context.cluster.read(State::index);
-        if !foreign && !newer(watcher, known, page.tag.as_deref(), wait).await? {
+        if !foreign && !wait_for_change(watcher, known, page.tag.as_deref(), wait).await? {
             unchanged = Some(known);
         }
     }
-    let turn = turn().await;
+    let permit = scan_permit().await;
     let (index, (instances, total)) = context.cluster.read(|state| (state.index(), page.select(state)));
-    drop(turn);
-    // Nothing that was asked for has changed: the same index says so.
+    drop(permit);
+    // Return the caller's index if no matching instance has changed.
     let index = unchanged.map_or(index, |known| known.min(index));
     let mut response = match form {
         Form::Grpc => instances::message(index, total, instances).await?,
@@ -172,8 +177,9 @@ pub(crate) async fn list(
     Ok(with_index(response, index))
 }
 
-/// Waits up to `wait` for something newer than `known`; also true when nobody can say that there was nothing.
-async fn newer(
+/// Waits up to `wait` for a change after the index `known`. Returns true if there was a change, or if a
+/// change cannot be ruled out.
+async fn wait_for_change(
     mut watcher: Watcher,
     known: u64,
     tag: Option<&str>,
@@ -199,7 +205,7 @@ async fn newer(
 /// `GET /v1/services/{id}`
 pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
     let (context, id) = (request.context, request.id()?);
-    request.invocation.consistent().await?;
+    request.invocation.ensure_consistent().await?;
     let (index, found) = context.cluster.read(|state| {
         let found = state.registry().get(&id).cloned();
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
@@ -211,22 +217,23 @@ pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
 /// `DELETE /v1/services/{id}`. Returns the index of the change.
 pub(crate) async fn deregister(call: Invocation<'_>, id: &str, epoch: Option<u64>) -> Result<u64, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    check_owner(context, caller, id, left(deadline)).await?;
+    check_owner(context, caller, id, time_left(deadline)).await?;
     let command = match epoch {
         None => Command::Deregister { id: id.into() },
-        Some(epoch) if context.cluster.read(State::format) >= EPOCHS_SINCE => {
+        Some(epoch) if context.cluster.read(State::format) >= EPOCH_MIN_FORMAT => {
             Command::DeregisterEpoch { id: id.into(), epoch }
         }
         Some(epoch) => {
-            // Until all nodes are updated, a registration in this moment may still be lost.
-            context.cluster.linearizable(left(deadline)).await?;
+            // Until all nodes are upgraded, the epoch check is not atomic with the removal, so a concurrent
+            // registration can be lost.
+            context.cluster.linearizable(time_left(deadline)).await?;
             context.cluster.read(|state| state.registry().registration(id, epoch).map(drop))?;
             Command::Deregister { id: id.into() }
         }
     };
     let meant = epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
-    let command = Once::command(call.once(meant.as_bytes())?, command);
-    match context.cluster.propose(command, left(deadline)).await? {
+    let command = IdempotencyKey::command(call.once(meant.as_bytes())?, command);
+    match context.cluster.propose(command, time_left(deadline)).await? {
         Outcome::Deregistered { index } => Ok(index),
         outcome => Err(unexpected(outcome)),
     }
@@ -239,18 +246,19 @@ pub(crate) async fn heartbeat(
     epoch: Option<u64>,
 ) -> Result<api::Heartbeat, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    // An older registration than the caller's: this node is behind, or a backup was restored.
+    // If the local registration is older than the caller's epoch, this node is behind or a backup was
+    // restored.
     let is_older = |instance: &Instance| epoch.is_some_and(|epoch| instance.epoch < epoch);
-    let look = || {
+    let lookup = || {
         let found = context.cluster.read(|state| Some((state.registry().get(id)?.clone(), state.index())));
         found.filter(|(instance, _)| !is_older(instance))
     };
-    let mut seen = look();
+    let mut seen = lookup();
     let (instance, index) = loop {
         if seen.is_none() {
-            // This node may only be behind: it says 404 when it knows that nobody has it.
-            context.cluster.linearizable(left(deadline)).await?;
-            seen = look();
+            // Catch up with the leader before returning 404, because this node may be behind.
+            context.cluster.linearizable(time_left(deadline)).await?;
+            seen = lookup();
         }
         let (instance, index) = seen.ok_or_else(|| unknown(id))?;
         caller.check_service(&instance.name)?;
@@ -259,7 +267,8 @@ pub(crate) async fn heartbeat(
         }
         match context.heartbeats.renew(&instance, deadline).await? {
             Renewal::Lives => break (instance, index),
-            // Or it was registered anew, and this node is behind.
+            // Look the instance up again, because it may have a newer registration that this node has not
+            // applied yet.
             Renewal::Gone => seen = None,
         }
     };
@@ -267,22 +276,24 @@ pub(crate) async fn heartbeat(
     Ok(api::Heartbeat { epoch: instance.epoch, expires_in_ms, held_back: None, index })
 }
 
-/// Refuses a limited caller what would replace or remove an instance of somebody else's service. Between this look
-/// and the change another caller may give the id to another service; ids are to be their owner's. Returns what has the id.
+/// Rejects a limited caller if `id` belongs to a service that the caller may not change. Returns the existing
+/// instance, or `None` if there is no such instance or the caller is not limited.
+///
+/// The check is not atomic with the following change, so different owners should not share ids.
 pub(crate) async fn check_owner(
     context: &Context,
     caller: &Caller,
     id: &str,
     timeout: Duration,
-) -> Result<Option<Owned>, ApiError> {
+) -> Result<Option<OwnedInstance>, ApiError> {
     if !caller.is_limited() {
         return Ok(None);
     }
     context.cluster.linearizable(timeout).await?;
     let found = context.cluster.read(|state| {
-        // One that has expired and may be revived keeps its id.
+        // An expired instance still owns its id as long as it can be revived.
         let listed = state.registry().listed(id)?;
-        Some(Owned { instance: listed.instance, is_checked: listed.is_checked })
+        Some(OwnedInstance { instance: listed.instance, is_checked: listed.is_checked })
     });
     if let Some(found) = &found {
         caller.check_service(&found.instance.name)?;
@@ -295,7 +306,8 @@ pub(crate) fn unknown(id: &str) -> ApiError {
     ApiError::NotFound(format!("{problem}: `gogate service list` shows those that are there"))
 }
 
-/// A refusal, or an outcome of another command, which would be a defect of the cluster's codec.
+/// Converts a refusal to an error. Any other outcome belongs to a different command, which indicates a bug in
+/// the cluster's codec.
 pub(crate) fn unexpected(outcome: Outcome) -> ApiError {
     match outcome {
         Outcome::Refused(refusal) => refusal.into(),
@@ -308,11 +320,11 @@ pub(crate) fn parse_registration(body: &[u8]) -> Result<(api::Registration, Fiel
     let mut fields = Fields::new(body, &["id", "name", "address", "ttl", "weight", "metadata", "tags"])?;
     let request = api::Registration {
         id: fields.text("id"),
-        name: fields.needed("name").unwrap_or_default(),
-        address: fields.needed("address").unwrap_or_default(),
+        name: fields.required_text("name").unwrap_or_default(),
+        address: fields.required_text("address").unwrap_or_default(),
         weight: fields.number("weight").map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
         ttl: fields.text("ttl"),
-        metadata: Some(fields.texts_by_name("metadata")),
+        metadata: Some(fields.text_map("metadata")),
         tags: Some(fields.texts("tags")),
     };
     Ok((request, fields))
@@ -322,7 +334,7 @@ pub(crate) fn parse_registration(body: &[u8]) -> Result<(api::Registration, Fiel
 fn validate(
     request: api::Registration,
     mut fields: Fields,
-    once: Option<&Once>,
+    once: Option<&IdempotencyKey>,
 ) -> Result<Registration, ApiError> {
     let api::Registration { name, address, id, ttl, weight, metadata, tags } = request;
     let name = (!fields.has_problem("name")).then_some(name);
@@ -340,60 +352,61 @@ fn validate(
         check_text(&mut fields, "tags", tag, false);
     }
     if metadata.len() > LABELS_MAX || tags.len() > LABELS_MAX {
-        fields.wrong("metadata", format!("more than {LABELS_MAX} entries of metadata or tags"), "");
+        fields.add_problem("metadata", format!("more than {LABELS_MAX} entries of metadata or tags"), "");
     }
     if let Some(name) = &name
         && let Err(rule) = check_name(name)
     {
-        fields.wrong("name", format!("`{}` cannot name a service", shown(name)), rule);
+        fields.add_problem("name", format!("`{}` cannot name a service", shown(name)), rule);
     }
     let address = address.and_then(|written| match reach(&written) {
         Ok(address) if is_unspecified(&address) => {
             let problem = format!("`{address}` says where a service listens, and not where others reach it");
-            fields.wrong("address", problem, "write the address of its machine, as in 10.0.0.5:9000");
+            fields.add_problem("address", problem, "write the address of its machine, as in 10.0.0.5:9000");
             None
         }
         Ok(address) => Some(address),
         Err((problem, suggestion)) => {
             let usual = "write host:port, as in 10.0.0.5:9000 or [::1]:9000";
-            fields.wrong("address", problem, suggestion.as_deref().unwrap_or(usual));
+            fields.add_problem("address", problem, suggestion.as_deref().unwrap_or(usual));
             None
         }
     });
     let weight = weight.or(Some(1)).filter(|weight| (1..=65535).contains(weight));
     if weight.is_none() {
-        fields.wrong("weight", "is not a valid weight".into(), "use 1 to 65535");
+        fields.add_problem("weight", "is not a valid weight".into(), "use 1 to 65535");
     }
     let ttl = ttl.map_or(Some(TTL_DEFAULT), |written| {
         let ttl = parse_duration(&written).ok();
         let ttl = ttl.filter(|ttl| ttl.is_zero() || (TTL_MIN..=TTL_MAX).contains(ttl));
         if ttl.is_none() {
             let problem = format!("`{}` is not a valid TTL", shown(&written));
-            fields.wrong("ttl", problem, "use 1s to 24h, or 0s to never expire");
+            fields.add_problem("ttl", problem, "use 1s to 24h, or 0s to never expire");
         }
         ttl
     });
-    fields.checked()?;
+    fields.into_result()?;
     let (Some(name), Some(address), Some(weight), Some(ttl)) = (name, address, weight, ttl) else {
         return Err(ApiError::Malformed("the body is not an instance".into()));
     };
-    // With a key, the same call makes the same instance at whichever node it is repeated.
-    let id =
-        id.unwrap_or_else(|| format!("{name}-{:016x}", once.map_or_else(rand::random::<u64>, Once::number)));
+    // Derive the id from the idempotency key, so that a retry on any node registers the same instance.
+    let id = id.unwrap_or_else(|| {
+        format!("{name}-{:016x}", once.map_or_else(rand::random::<u64>, IdempotencyKey::number))
+    });
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     Ok(Registration { id: id.into(), name: name.into(), address, ttl_ms, weight, metadata, tags })
 }
 
-/// Whether each node would take the address for its own machine.
+/// Returns whether the address is `0.0.0.0` or `::`, which each node would treat as its own machine.
 pub(crate) fn is_unspecified(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
 fn check_text(fields: &mut Fields, path: &str, value: &str, may_be_empty: bool) {
     if value.len() > TEXT_MAX {
-        fields.wrong(path, format!("has {} bytes, more than {TEXT_MAX}", value.len()), "");
+        fields.add_problem(path, format!("has {} bytes, more than {TEXT_MAX}", value.len()), "");
     } else if value.chars().any(char::is_control) || (value.is_empty() && !may_be_empty) {
-        fields.wrong(path, "is empty or has control characters".into(), "use printable characters");
+        fields.add_problem(path, "is empty or has control characters".into(), "use printable characters");
     }
 }
 
@@ -406,7 +419,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn problems_of(body: &str) -> Vec<String> {
+    fn invalid_fields(body: &str) -> Vec<String> {
         match registration(body.as_bytes()) {
             Ok(_) => Vec::new(),
             Err(ApiError::Invalid(problems)) => problems.into_iter().map(|problem| problem.path).collect(),
@@ -422,29 +435,29 @@ mod tests {
     }
 
     #[test]
-    fn every_problem_is_listed() {
+    fn validation_reports_every_invalid_field() {
         let body = r#"{"id":"","name":"a\nb","address":"nowhere","ttl":"soon","weight":0}"#;
-        assert_eq!(problems_of(body), ["id", "name", "address", "weight", "ttl"]);
+        assert_eq!(invalid_fields(body), ["id", "name", "address", "weight", "ttl"]);
         let body = r#"{"adress":"h:1","id":7,"ttl":30,"weight":-1,"tags":["a",1],"metadata":[]}"#;
         let wrong = ["adress", "id", "name", "address", "weight", "ttl", "metadata", "tags"];
-        assert_eq!(problems_of(body), wrong);
-        assert_eq!(problems_of(r#"["a","api","h:1"]"#)[0], "", "a list is no instance");
+        assert_eq!(invalid_fields(body), wrong);
+        assert_eq!(invalid_fields(r#"["a","api","h:1"]"#)[0], "", "a JSON array must be rejected");
     }
 
     #[test]
-    fn where_a_service_listens_is_no_address_to_register() {
+    fn an_unspecified_address_is_rejected() {
         for address in ["0.0.0.0:80", "[::]:80", "[0:0::0]:80", "[::ffff:0.0.0.0]:80"] {
-            assert_eq!(problems_of(&format!(r#"{{"name":"a","address":"{address}"}}"#)), ["address"]);
+            assert_eq!(invalid_fields(&format!(r#"{{"name":"a","address":"{address}"}}"#)), ["address"]);
         }
     }
 
     #[test]
-    fn a_life_has_bounds() {
+    fn a_ttl_outside_its_range_is_rejected() {
         for (ttl, good) in
             [("0s", true), ("1s", true), ("24h", true), ("10ms", false), ("25h", false), ("-1s", false)]
         {
             let body = format!(r#"{{"name":"a","address":"h:1","ttl":"{ttl}"}}"#);
-            assert_eq!(problems_of(&body).is_empty(), good, "{ttl}");
+            assert_eq!(invalid_fields(&body).is_empty(), good, "{ttl}");
         }
     }
 }

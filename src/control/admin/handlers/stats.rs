@@ -7,13 +7,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use gogate_api as api;
 use http::StatusCode;
 
-use super::metrics::gathered;
+use super::metrics::gather_from_workers;
 use crate::{
     control::admin::{
         call::Request,
         error::ApiError,
         response::{self, Response},
-        work::turn,
+        work::scan_permit,
     },
     proxy::{Backend, Backends},
     telemetry::traffic::{Connections, RequestTotals, Traffic},
@@ -21,11 +21,11 @@ use crate::{
 
 /// `GET /stats`
 pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let (traffic, _turn) = gathered(context.proxy.traffic()).await?;
-    Ok(response::json(StatusCode::OK, &shown(&context.node, &traffic)))
+    let (traffic, _permit) = gather_from_workers(context.proxy.traffic()).await?;
+    Ok(response::json(StatusCode::OK, &node_stats(&context.node, &traffic)))
 }
 
-fn shown(node: &str, traffic: &Traffic) -> api::NodeStats {
+fn node_stats(node: &str, traffic: &Traffic) -> api::NodeStats {
     let mut all = RequestTotals { bytes: traffic.bytes, ..RequestTotals::default() };
     let mut services: BTreeMap<&Arc<str>, (RequestTotals, Vec<_>)> = BTreeMap::new();
     for (service, connections) in &traffic.upstream_connections {
@@ -33,7 +33,7 @@ fn shown(node: &str, traffic: &Traffic) -> api::NodeStats {
         let totals = RequestTotals { connections: *connections, bytes, ..RequestTotals::default() };
         services.insert(service, (totals, Vec::new()));
     }
-    // What no route took has no service.
+    // Requests that matched no route have no service, and count only towards the total.
     for (labels, count) in &traffic.requests {
         let service = services.get_mut(&labels.service).map(|(totals, _)| totals);
         for totals in [Some(&mut all), service].into_iter().flatten() {
@@ -85,7 +85,7 @@ fn describe(totals: &RequestTotals) -> api::NodeTotals {
 
 /// `GET /backends`
 pub(crate) async fn backends(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let _turn = turn().await;
+    let _permit = scan_permit().await;
     let endpoint = |backend: &Backend| api::NodeEndpoint {
         address: backend.address.to_string(),
         weight: backend.weight,

@@ -1,6 +1,6 @@
-//! How much of the disk this node's store takes, for a scrape.
+//! Measures the disk usage of this node's store for `/metrics`.
 //!
-//! Invariant: a disk that hangs holds one thread, and delays a scrape by [`DISK_TIMEOUT`] at the most.
+//! A hung disk blocks at most one thread, and delays a scrape by at most [`DISK_TIMEOUT`].
 
 use std::{fs, io, path::Path, time::Duration};
 
@@ -9,27 +9,28 @@ use tokio::sync::Semaphore;
 /// How long a scrape waits for the disk.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Bytes of all files in the folder; none: the disk does not respond.
-pub(crate) async fn store_size(folder: &Path) -> Option<u64> {
-    /// Held until the disk has responded.
-    static TURN: Semaphore = Semaphore::const_new(1);
-    let turn = TURN.try_acquire().ok()?;
-    let folder = folder.to_owned();
-    let look = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        bytes_below(&folder)
+/// Returns the total size in bytes of the files in the directory, or `None` if the disk fails or does not
+/// respond.
+pub(crate) async fn store_size(directory: &Path) -> Option<u64> {
+    /// The permit is held until the scan ends, so that a hung disk blocks only one thread.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
+    let permit = CONCURRENCY_LIMIT.try_acquire().ok()?;
+    let directory = directory.to_owned();
+    let scan = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        directory_size(&directory)
     });
-    tokio::time::timeout(DISK_TIMEOUT, look).await.ok()?.ok()?.ok()
+    tokio::time::timeout(DISK_TIMEOUT, scan).await.ok()?.ok()?.ok()
 }
 
-fn bytes_below(folder: &Path) -> io::Result<u64> {
+fn directory_size(directory: &Path) -> io::Result<u64> {
     let mut sum = 0;
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         sum += match fs::symlink_metadata(&path) {
-            Ok(about) if about.is_dir() => bytes_below(&path)?,
-            Ok(about) => about.len(),
-            // Snapshots and parts of the log come and go meanwhile.
+            Ok(metadata) if metadata.is_dir() => directory_size(&path)?,
+            Ok(metadata) => metadata.len(),
+            // Snapshots and log segments can be deleted during the scan.
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(error),
         };

@@ -1,13 +1,12 @@
-//! `/v1/watch`: changes as server-sent events, or as messages of gRPC, for as long as the client listens.
+//! `/v1/watch`: streams changes as server-sent events or gRPC messages.
 //!
-//! An event has its index as its id; whoever comes back with the last one, as `since` or as `Last-Event-ID`,
-//! goes on behind it. Without one, and when it is too old, a `snapshot` comes first. The last event of a stream
-//! that this node ends is `end`, with a problem as its data: a watcher that is too slow, whose token was revoked, a
-//! node that stops. Over gRPC the call's status says so.
+//! The id of an event is its index. A client resumes by sending the last id as `since` or `Last-Event-ID`. If
+//! the id is missing or too old, the stream begins with a `snapshot`. When this node ends a stream, for
+//! example because the watcher is too slow, its token is revoked or the node stops, the last event is `end`
+//! with a problem as its data. Over gRPC, the status carries the reason.
 //!
-//! Invariants: an event is made once for all watchers of one form; a stream holds what it was given to send and no
-//! more: one read of the ring, or a snapshot that it shares, and that for [`SNAPSHOT_DEADLINE`] at most. Neighbours:
-//! `control::watch` says what comes next.
+//! Each event is encoded once per wire format, for all watchers. A stream retains only one batch of events,
+//! or a shared snapshot for at most [`SNAPSHOT_DEADLINE`].
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -25,44 +24,45 @@ use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::instances::{self, Life, lives};
+use super::instances::{self, ExpiringInstance, list_with_expiry};
 use crate::control::{
     admin::{
         error::ApiError,
         grpc,
         invocation::Invocation,
         query::whole_number,
-        response::{Body, INDEX, Response, Watching, json_bytes},
-        server::auth::Validity,
+        response::{Body, INDEX, Response, WatchMarker, json_bytes},
+        server::auth::RevocationWatch,
     },
     watch::{Event, EventKind, Form, Notification, Snapshot, Watcher},
 };
 
-/// The header by which a client that comes back says where it was.
+/// The header in which a reconnecting client sends the id of the last event that it received.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// Bytes of a snapshot that are handed over at once.
-const PIECE: usize = 64 << 10;
+/// Size in bytes of the chunks in which a snapshot is sent.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// How long a snapshot may take to be taken by its watcher, and to be made for one that listens already.
+/// Timeout for a watcher to read a snapshot, and for creating a snapshot after a reset.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Bytes of instances in one message of a snapshot: an instance has 100 KiB at most.
+/// Maximum size of the instances in one gRPC snapshot message. A single instance has at most 100 KiB.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// What is known of a stream under way.
-struct Sending {
+/// The state of an open watch stream.
+struct WatchStream {
     form: Form,
     cluster: Cluster,
     watcher: Watcher,
-    validity: Validity,
-    /// A snapshot on its way; empty when it took too long.
-    pieces: Option<Arc<Mutex<Option<Pieces>>>>,
+    revocation: RevocationWatch,
+    /// The snapshot that is being sent. The inner value becomes `None` if the client does not read the
+    /// snapshot in time.
+    pending: Option<Arc<Mutex<Option<PendingSnapshot>>>>,
     ended: bool,
 }
 
-/// What is left of a snapshot. While it is here, it takes its room among those that are being sent.
-struct Pieces {
+/// The unsent remainder of a snapshot. It keeps the snapshot counted against the memory limit for snapshots.
+struct PendingSnapshot {
     rest: Bytes,
     _snapshot: Arc<Snapshot>,
 }
@@ -82,10 +82,11 @@ pub(crate) async fn watch(
     }
     let watcher = context.watches.join(name)?.stale(stale);
     let cluster = context.cluster.clone();
-    let validity = caller.validity().clone();
-    let mut sending = Sending { form, cluster, watcher, validity, pieces: None, ended: false };
+    let revocation = caller.revocation().clone();
+    let mut watch_stream = WatchStream { form, cluster, watcher, revocation, pending: None, ended: false };
     let known = match since {
-        // Changes that this node has not heard of yet, or another cluster's: the leader knows.
+        // Either this node is behind or the index comes from another cluster. A linearizable read
+        // distinguishes the two cases.
         Some(index) if index > context.cluster.read(State::index) => {
             context.cluster.linearizable(call.timeout()).await?;
             index <= context.cluster.read(State::index)
@@ -93,15 +94,15 @@ pub(crate) async fn watch(
         Some(_) => true,
         None => false,
     };
-    if let Some(index) = since.filter(|index| known && sending.watcher.resume(*index)) {
-        return Ok(sending.response(index));
+    if let Some(index) = since.filter(|index| known && watch_stream.watcher.resume(*index)) {
+        return Ok(watch_stream.response(index));
     }
-    call.consistent().await?;
-    let index = sending.begin_snapshot(deadline).await.ok_or_else(no_room)?;
-    Ok(sending.response(index))
+    call.ensure_consistent().await?;
+    let index = watch_stream.begin_snapshot(deadline).await.ok_or_else(snapshot_memory_error)?;
+    Ok(watch_stream.response(index))
 }
 
-fn no_room() -> ApiError {
+fn snapshot_memory_error() -> ApiError {
     ApiError::Unavailable("too many snapshots are being sent to slow watchers: use another node".into())
 }
 
@@ -111,15 +112,15 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     index.map(Some).ok_or_else(|| ApiError::Malformed("`Last-Event-ID` must be the index of an event".into()))
 }
 
-/// An event as it goes out, the same for all watchers.
+/// Returns the encoded event, which is cached for all watchers.
 fn rendered(event: &Event, form: Form) -> Bytes {
     if form == Form::Grpc {
         return event.rendered(form, message).clone();
     }
     event
         .rendered(form, |event| {
-            let instance = |instance: &Instance, lives: bool| {
-                let expires_in_ms = (lives && instance.ttl_ms > 0).then_some(instance.ttl_ms);
+            let instance = |instance: &Instance, is_live: bool| {
+                let expires_in_ms = (is_live && instance.ttl_ms > 0).then_some(instance.ttl_ms);
                 json_bytes(&instances::describe(instance, expires_in_ms, Some(event.index)))
             };
             let data = match &event.kind {
@@ -134,10 +135,10 @@ fn rendered(event: &Event, form: Form) -> Bytes {
         .clone()
 }
 
-/// The same as a message of gRPC.
+/// Encodes an event as a gRPC message.
 fn message(event: &Event) -> Bytes {
-    let instance = |instance: &Instance, lives: bool| {
-        grpc::instance(instance, (lives && instance.ttl_ms > 0).then_some(instance.ttl_ms))
+    let instance = |instance: &Instance, is_live: bool| {
+        grpc::instance(instance, (is_live && instance.ttl_ms > 0).then_some(instance.ttl_ms))
     };
     watch_event(
         event.index,
@@ -153,41 +154,41 @@ fn message(event: &Event) -> Bytes {
 
 fn watch_event(index: u64, event: watch_event::Event) -> Bytes {
     let mut bytes = BytesMut::new();
-    grpc::framed(&v1::WatchEvent { index, event: Some(event) }, &mut bytes);
+    grpc::encode_with_prefix(&v1::WatchEvent { index, event: Some(event) }, &mut bytes);
     bytes.freeze()
 }
 
-/// A snapshot as messages, each well below what gRPC's clients take.
-fn snapshot_messages(index: u64, config_version: Option<u64>, instances: &[Life]) -> Bytes {
+/// Encodes a snapshot as gRPC messages that are each well below the default size limit of clients.
+fn snapshot_messages(index: u64, config_version: Option<u64>, instances: &[ExpiringInstance]) -> Bytes {
     let mut bytes = BytesMut::new();
     let mut rest = instances;
     loop {
         let mut size = 0;
         let page = rest.iter().take_while(|(_, instance)| {
-            size += size_of(instance);
+            size += estimated_size(instance);
             size <= PAGE_BYTES
         });
         let (page, left) = rest.split_at(page.count().max(1).min(rest.len()));
         rest = left;
-        let instances = page.iter().map(|(life, instance)| grpc::instance(instance, *life)).collect();
+        let instances = page.iter().map(|(expiry, instance)| grpc::instance(instance, *expiry)).collect();
         let snapshot = v1::Snapshot { instances, config_version, more: !rest.is_empty() };
         let event = Some(watch_event::Event::Snapshot(snapshot));
-        grpc::framed(&v1::WatchEvent { index, event }, &mut bytes);
+        grpc::encode_with_prefix(&v1::WatchEvent { index, event }, &mut bytes);
         if rest.is_empty() {
             return bytes.freeze();
         }
     }
 }
 
-/// About how many bytes of a message an instance takes.
-fn size_of(instance: &Instance) -> usize {
+/// Estimates the encoded size of an instance in bytes.
+fn estimated_size(instance: &Instance) -> usize {
     let Instance { id, name, address, metadata, tags, .. } = instance;
     let labels = metadata.iter().map(|(key, value)| key.len() + value.len() + 8);
     let tags = tags.iter().map(|tag| tag.len() + 4);
     id.len() + name.len() + address.len() + 64 + labels.chain(tags).sum::<usize>()
 }
 
-/// One event on the wire. `data` has no line break.
+/// Formats a server-sent event. `data` must not contain a line break.
 fn frame(index: Option<u64>, name: &str, data: &[u8]) -> Bytes {
     let id = index.map_or_else(String::new, |index| format!("id: {index}\n"));
     let head = format!("{id}event: {name}\ndata: ");
@@ -198,10 +199,10 @@ fn frame(index: Option<u64>, name: &str, data: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// The state of a service, or all of it, at one index.
+/// Encodes a snapshot of one service, or of all services, and returns it with its index.
 async fn render_snapshot(cluster: Cluster, service: Option<Arc<str>>, form: Form) -> (u64, Bytes) {
     let (index, version, instances) = cluster.read(|state| {
-        let instances = lives(state, service.as_deref());
+        let instances = list_with_expiry(state, service.as_deref());
         (state.index(), state.documents().current_version(), instances)
     });
     let count = instances.len();
@@ -211,69 +212,73 @@ async fn render_snapshot(cluster: Cluster, service: Option<Arc<str>>, form: Form
             return snapshot_messages(index, config_version, &instances);
         }
         let instances =
-            instances.iter().map(|(life, instance)| instances::describe(instance, *life, None)).collect();
+            instances.iter().map(|(expiry, instance)| instances::describe(instance, *expiry, None)).collect();
         let snapshot = api::Snapshot { index, config_version, instances };
         frame(Some(index), "snapshot", &json_bytes(&snapshot))
     };
-    (index, instances::rendered(count, render).await)
+    (index, instances::render_list(count, render).await)
 }
 
 // === impl Sending ===
 
-impl Sending {
-    /// The response; `index` is what the client knows once it has read what is there already.
+impl WatchStream {
+    /// Builds the streaming response. `index` is the index of the initial snapshot, or the index at which the
+    /// client resumes.
     fn response(self, index: u64) -> Response {
         let form = self.form;
-        let frames = stream::unfold(self, |mut sending| async {
-            let frame = sending.next().await?;
-            Some((Ok::<_, Infallible>(frame), sending))
+        let frames = stream::unfold(self, |mut watch_stream| async {
+            let frame = watch_stream.next().await?;
+            Some((Ok::<_, Infallible>(frame), watch_stream))
         });
         let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
-        response.extensions_mut().insert(Watching);
+        response.extensions_mut().insert(WatchMarker);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        // nginx holds back whatever does not fill a buffer.
+        // Disable buffering in nginx, which would otherwise delay small events.
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
         headers.insert(INDEX, HeaderValue::from(index));
-        if form == Form::Grpc { grpc::with_kind(response) } else { response }
+        if form == Form::Grpc { grpc::with_grpc_content_type(response) } else { response }
     }
 
-    /// What comes next; none: the end.
+    /// Returns the next frame, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<Frame<Bytes>> {
         loop {
             if !self.ended
-                && let Err(revoked) = self.validity.check()
+                && let Err(revoked) = self.revocation.check()
             {
-                // In the middle of an event nothing can be told.
-                let is_within = self.pieces.take().is_some();
+                // An `end` event cannot be sent in the middle of a snapshot, so the stream then just closes.
+                let is_within = self.pending.take().is_some();
                 self.ended = true;
                 return (!is_within).then(|| self.end(&revoked));
             }
-            if let Some(piece) = self.piece() {
-                return Some(Frame::data(piece));
+            if let Some(chunk) = self.next_snapshot_chunk() {
+                return Some(Frame::data(chunk));
             }
             if self.ended {
                 return None;
             }
-            let told = tokio::select! {
-                told = self.watcher.next() => told,
-                () = self.validity.revoked() => continue,
+            let notification = tokio::select! {
+                notification = self.watcher.next() => notification,
+                () = self.revocation.revoked() => continue,
             };
-            match told {
-                Notification::Events(events) => return Some(Frame::data(joined(&events, self.form))),
+            match notification {
+                Notification::Events(events) => {
+                    return Some(Frame::data(concatenate_events(&events, self.form)));
+                }
                 Notification::Heartbeat(index) => {
                     return Some(Frame::data(match self.form {
-                        // Clients skip comments; this one says how far a client that hears nothing has come.
+                        // Send the current index as an SSE comment, which ordinary clients ignore, so that an
+                        // idle client can track its position.
                         Form::Json => format!(": index={index}\n\n").into(),
                         Form::Grpc => watch_event(index, watch_event::Event::Reached(true)),
                     }));
                 }
                 Notification::Reset => {
-                    // In a box: a watcher should not hold the room for it all its life.
+                    // Box the snapshot future, so that it does not enlarge every watcher's state.
                     let deadline = Instant::now() + SNAPSHOT_DEADLINE;
                     if Box::pin(self.begin_snapshot(deadline)).await.is_none() {
-                        return Some(self.end(&no_room()));
+                        return Some(self.end(&snapshot_memory_error()));
                     }
                 }
                 Notification::TooSlow => return Some(self.end(&ApiError::TooSlow)),
@@ -286,52 +291,55 @@ impl Sending {
         }
     }
 
-    /// What comes next of the snapshot.
-    fn piece(&mut self) -> Option<Bytes> {
-        let shared = self.pieces.as_ref()?;
-        let mut pieces = shared.lock();
-        let Some(left) = &mut *pieces else {
-            // In the middle of an event nothing can be told.
-            drop(pieces);
-            (self.pieces, self.ended) = (None, true);
+    /// Returns the next chunk of the pending snapshot.
+    fn next_snapshot_chunk(&mut self) -> Option<Bytes> {
+        let shared = self.pending.as_ref()?;
+        let mut pending = shared.lock();
+        let Some(left) = &mut *pending else {
+            // The snapshot timed out. Close the stream without an `end` event, which cannot be sent in the
+            // middle of a snapshot.
+            drop(pending);
+            (self.pending, self.ended) = (None, true);
             self.watcher.watches().count_cut();
             return None;
         };
-        // Copied: what waits in the connection's buffers must not keep all of it.
-        let piece = left.rest.split_to(left.rest.len().min(PIECE));
-        let (piece, is_last) = (Bytes::copy_from_slice(&piece), left.rest.is_empty());
-        drop(pieces);
+        // Copy the chunk, so that data in the connection's buffers does not keep the whole snapshot alive.
+        let chunk = left.rest.split_to(left.rest.len().min(CHUNK_BYTES));
+        let (chunk, is_last) = (Bytes::copy_from_slice(&chunk), left.rest.is_empty());
+        drop(pending);
         if is_last {
-            self.pieces = None;
+            self.pending = None;
         }
-        Some(piece)
+        Some(chunk)
     }
 
-    /// Makes a snapshot the next to be sent, and returns its index; none: there is no room for it.
+    /// Queues a snapshot and returns its index. Returns `None` if no memory for the snapshot is available
+    /// before `deadline`.
     async fn begin_snapshot(&mut self, deadline: Instant) -> Option<u64> {
         let (cluster, service) = (self.cluster.clone(), self.watcher.service().map(Arc::from));
         let now = cluster.read(State::index);
         let form = self.form;
         let render = || render_snapshot(cluster.clone(), service.clone(), form);
         let snapshot = self.watcher.snapshot(form, deadline, now, render).await?;
-        let (index, are_many) = (snapshot.index, snapshot.bytes.len() > PIECE);
-        let pieces = Pieces { rest: snapshot.bytes.clone(), _snapshot: snapshot };
-        let pieces = Arc::new(Mutex::new(Some(pieces)));
-        if are_many {
-            // A client that takes nothing more is never asked again whether it is late.
-            let pieces = Arc::downgrade(&pieces);
+        let (index, is_chunked) = (snapshot.index, snapshot.bytes.len() > CHUNK_BYTES);
+        let pending = PendingSnapshot { rest: snapshot.bytes.clone(), _snapshot: snapshot };
+        let pending = Arc::new(Mutex::new(Some(pending)));
+        if is_chunked {
+            // Enforce the timeout in a separate task, because the stream of a stalled client is never polled
+            // again.
+            let pending = Arc::downgrade(&pending);
             tokio::spawn(async move {
                 tokio::time::sleep(SNAPSHOT_DEADLINE).await;
-                if let Some(pieces) = pieces.upgrade() {
-                    pieces.lock().take();
+                if let Some(pending) = pending.upgrade() {
+                    pending.lock().take();
                 }
             });
         }
-        self.pieces = Some(pieces);
+        self.pending = Some(pending);
         Some(index)
     }
 
-    /// The last event.
+    /// Ends the stream and returns the final frame, which reports `error`.
     fn end(&mut self, error: &ApiError) -> Frame<Bytes> {
         self.ended = true;
         match self.form {
@@ -341,8 +349,8 @@ impl Sending {
     }
 }
 
-/// The events in one piece: a write costs more than a copy.
-fn joined(events: &[Arc<Event>], form: Form) -> Bytes {
+/// Concatenates the encoded events, because one copy is cheaper than several writes.
+fn concatenate_events(events: &[Arc<Event>], form: Form) -> Bytes {
     if let [event] = events {
         return rendered(event, form);
     }

@@ -1,9 +1,9 @@
-//! A line in the log for every change that was requested, and for every call that was refused.
+//! The audit log, which has a line for every requested change and every denied call.
 //!
-//! Invariants: a caller that leaves before its response is logged, too, for what it requested may be done; a line says
-//! who, from where, what and with what outcome, and never a token nor a query, in which one may have been put by
-//! mistake; `log.level` does not silence it, but for a directive of its own (`audit=off`); an address that is refused
-//! again and again does not fill the log. Neighbour: the router calls.
+//! A line records the caller, address, call and outcome. It never contains a token, nor the query, where a
+//! token may have been put by mistake. A call is logged even if the client disconnects, because the change
+//! may still be applied. Only the directive `audit=off` in `log.level` disables the log. Lines about
+//! unauthenticated and rate-limited calls are limited per address.
 
 use http::{HeaderMap, StatusCode, request::Parts};
 
@@ -16,17 +16,17 @@ use crate::{
     },
 };
 
-/// Lines have this target.
+/// The tracing target of audit log lines.
 const TARGET: &str = crate::telemetry::AUDIT;
 
-/// What a handler says that its response is about; put into the response's extensions.
+/// A response extension that names the affected resource for the audit log.
 #[derive(Debug, Clone)]
-pub(crate) struct Subject(pub(crate) String);
+pub(crate) struct AuditSubject(pub(crate) String);
 
-/// The outcome of a call whose caller left before it was known; nginx has the number for it.
-const LEFT: u16 = 499;
+/// The status that is logged if the client disconnects before the response, as in nginx.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
-/// A call, and what became known of it.
+/// The details of a request that are collected for the audit log while the request is processed.
 pub(crate) struct ReceivedCall<'a> {
     pub(crate) access: &'a Access,
     pub(crate) origin: &'a Origin,
@@ -43,26 +43,26 @@ impl<'a> ReceivedCall<'a> {
         Self { access, origin, head, call: None, caller: None, is_logged: false }
     }
 
-    /// Logs the call, if that is worth it.
+    /// Writes an audit log line if the call is audited, was denied, or has a [`AuditSubject`].
     pub(crate) fn log(mut self, status: StatusCode, response: &Response) {
         self.is_logged = true;
         let refused = matches!(
             status,
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS
         );
-        let subject = response.extensions().get::<Subject>();
+        let subject = response.extensions().get::<AuditSubject>();
         if !refused && !self.is_audited() && subject.is_none() {
             return;
         }
         let mut last = false;
         if refused && (self.name().is_none() || status == StatusCode::TOO_MANY_REQUESTS) {
-            match self.access.tells(self.origin) {
+            match self.access.should_log_refusal(self.origin) {
                 None => return,
                 Some(is_last) => last = is_last,
             }
         }
         let version = response.headers().get(VERSION).and_then(|value| value.to_str().ok());
-        self.line(if refused { "refused" } else { "request" }, status.as_u16(), subject, version);
+        self.write_line(if refused { "refused" } else { "request" }, status.as_u16(), subject, version);
         if last {
             tracing::info!(
                 target: TARGET,
@@ -80,7 +80,7 @@ impl<'a> ReceivedCall<'a> {
         self.caller.as_ref().and_then(Caller::name)
     }
 
-    fn line(&self, what: &str, outcome: u16, subject: Option<&Subject>, version: Option<&str>) {
+    fn write_line(&self, what: &str, outcome: u16, subject: Option<&AuditSubject>, version: Option<&str>) {
         tracing::info!(
             target: TARGET,
             by = self.name().unwrap_or("-"),
@@ -99,12 +99,12 @@ impl<'a> ReceivedCall<'a> {
 impl Drop for ReceivedCall<'_> {
     fn drop(&mut self) {
         if !self.is_logged && self.is_audited() {
-            self.line("request", LEFT, None, None);
+            self.write_line("request", CLIENT_CLOSED_REQUEST, None, None);
         }
     }
 }
 
-/// As the caller gave it, if it is well-formed.
+/// Returns the caller's `X-Request-Id` if it is short and printable.
 fn request_id(headers: &HeaderMap) -> Option<&str> {
     let text = headers.get("x-request-id")?.to_str().ok()?;
     (text.len() <= 128 && text.bytes().all(|byte| byte.is_ascii_graphic())).then_some(text)

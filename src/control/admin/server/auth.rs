@@ -1,8 +1,7 @@
-//! Who calls, and whether they may.
+//! Authentication and authorization for the admin API.
 //!
-//! Invariants: a token is compared by its hash, in constant time, with all there are; it is neither kept nor logged.
-//! Neighbours: `calls` has the role that each call requires, and the router checks it before more of a call is read than
-//! its head; `config::tokens` reads who may call, `control::credentials` keeps that fresh.
+//! The hash of a token is compared in constant time with every configured hash. Tokens are never stored or
+//! logged. The table of calls specifies the role that each call requires.
 
 use std::{
     collections::HashMap,
@@ -21,7 +20,7 @@ use tokio::sync::watch;
 
 use super::{
     hosts::Hosts,
-    rate::{ChangeRate, Counted},
+    rate::{ChangeRate, RateKey},
 };
 use crate::{
     config::{
@@ -32,124 +31,128 @@ use crate::{
     control::admin::error::ApiError,
 };
 
-/// Wrong tokens that an address may show within [`GUESS_WINDOW`]. One that is shown again is no new guess: a client
-/// with an old token is not locked out, nor those beside it.
+/// Maximum number of distinct invalid tokens from one address within [`GUESS_WINDOW`]. A repeated token
+/// counts once, so that a client with an outdated token does not get its address throttled.
 const GUESSES_MAX: usize = 10;
 
-/// From the first guess until it is forgotten.
+/// The period over which an address's failures are counted, starting at its first failure.
 const GUESS_WINDOW: Duration = Duration::from_secs(60);
 
-/// Refusals of one address that are logged within [`GUESS_WINDOW`].
-const TOLD_MAX: u32 = 20;
+/// Maximum number of refusals that are logged for one address within [`GUESS_WINDOW`].
+const LOGGED_REFUSALS_MAX: u32 = 20;
 
-/// Addresses that are remembered; beyond, the one that has been for longest is forgotten.
+/// Maximum number of addresses whose failures are tracked. At the limit, the oldest entry is evicted.
 const ADDRESSES_MAX: usize = 4096;
 
-/// A longer token is nobody's.
+/// Tokens longer than this are always rejected.
 const TOKEN_BYTES_MAX: usize = 1024;
 
-/// Has the token where `Authorization` belongs to a proxy in front; empty: the caller has none. A browser sends it for a page of
-/// another origin only if this node allows that, which it never does.
+/// The header that carries the token if a reverse proxy uses `Authorization` itself. An empty value means no
+/// token. Browsers send this header cross-origin only if CORS allows it, which this node never does.
 const TOKEN: HeaderName = HeaderName::from_static("x-gogate-token");
 
-/// Where a call comes from.
+/// The client of an admin connection.
 #[derive(Debug, Clone)]
 pub struct Origin {
-    /// The other end of the connection.
+    /// The remote address of the connection.
     pub address: SocketAddr,
-    /// The names in its certificate, if it showed one that was verified.
+    /// The names in the verified client certificate, if the client presented a certificate.
     pub names: Arc<[String]>,
 }
 
-/// Who calls.
+/// The identity and permissions of a caller.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// None: nobody is asked who they are.
+    /// `None` if no credential is required.
     who: Option<Arc<Credential>>,
     address: IpAddr,
-    validity: Validity,
+    revocation: RevocationWatch,
 }
 
-/// Whether what a caller showed still counts, for calls that go on.
+/// Tracks whether a caller's credential is revoked during a long-running call.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Validity {
-    /// None: it counts for ever.
+pub(crate) struct RevocationWatch {
+    /// `None` if the credential cannot be revoked.
     is_revoked: Option<watch::Receiver<bool>>,
 }
 
-/// Who may call this node.
+/// The access control of this node's admin API.
 #[derive(Debug)]
 pub struct Access {
-    known: ArcSwap<Known>,
-    refused: Mutex<Refused>,
+    known: ArcSwap<AuthMode>,
+    tracker: Mutex<FailureTracker>,
     changes: ChangeRate,
     hosts: Hosts,
 }
 
 #[derive(Debug)]
-enum Known {
-    /// Without credentials: everybody who reaches it, which loopback or `--insecure` is responsible for.
+enum AuthMode {
+    /// No credential is required. This is allowed only on loopback or with `--insecure`.
     Anyone,
-    /// Everybody with a certificate, which was verified before anything came.
+    /// Any client certificate that the TLS handshake verified grants access.
     Certificates,
-    /// These.
-    Listed(Vec<Arc<Entry>>),
+    /// Only the credentials in the tokens file grant access.
+    Listed(Vec<Arc<CredentialEntry>>),
 }
 
-/// One of the tokens file.
+/// A credential from the tokens file.
 #[derive(Debug)]
-struct Entry {
+struct CredentialEntry {
     credential: Arc<Credential>,
-    /// Turns true when the file has no such entry any more.
+    /// Becomes true when the credential is changed in the tokens file or removed from it.
     is_revoked: watch::Sender<bool>,
 }
 
-/// What addresses were refused, in the last minute.
+/// The authentication failures of the last minute, by address.
 #[derive(Debug, Default)]
-struct Refused {
+struct FailureTracker {
     addresses: HashMap<IpAddr, Failures>,
 }
 
 #[derive(Debug)]
 struct Failures {
     since: Instant,
-    /// The beginnings of the hashes of wrong tokens.
+    /// The first eight bytes of the hash of each invalid token.
     guesses: Vec<u64>,
-    told: u32,
+    refusals: u32,
 }
 
 // === impl Access ===
 
 impl Access {
-    /// `listed`: the tokens file's content, if there is one; `certificates`: whether clients can show one;
-    /// `change_rate`: changes of the document and of the cluster that a caller may ask for each second; `hosts`: what
-    /// this node is called.
+    /// Creates the access control.
+    ///
+    /// `listed` is the content of the tokens file, if there is one. `certificates` specifies whether client
+    /// certificates are verified. `change_rate` is the number of document and cluster changes per second that
+    /// each caller may request. `hosts` contains this node's host names.
     #[must_use]
     pub fn new(listed: Option<Vec<Credential>>, certificates: bool, change_rate: u32, hosts: Hosts) -> Self {
         let known = match (listed, certificates) {
-            (Some(listed), _) => Known::listed(listed, &[]),
-            (None, true) => Known::Certificates,
-            (None, false) => Known::Anyone,
+            (Some(listed), _) => AuthMode::listed(listed, &[]),
+            (None, true) => AuthMode::Certificates,
+            (None, false) => AuthMode::Anyone,
         };
         let (known, changes) = (ArcSwap::from_pointee(known), ChangeRate::new(change_rate));
-        Self { known, refused: Mutex::default(), changes, hosts }
+        Self { known, tracker: Mutex::default(), changes, hosts }
     }
 
-    /// From now on these may call, and nobody else: calls that go on are told, too.
+    /// Replaces the accepted credentials. Calls in flight are notified if their credential is revoked.
     pub fn replace(&self, listed: Vec<Credential>) {
         let known = self.known.load_full();
         let before = known.entries();
-        let now = Arc::new(Known::listed(listed, before));
+        let now = Arc::new(AuthMode::listed(listed, before));
         self.known.store(now.clone());
         for entry in before {
-            // Only now: whoever was found in the old list meanwhile hears of it as well.
+            // Revoke after the new list is stored, so that a caller who concurrently matched the old list is
+            // notified too.
             if !now.entries().iter().any(|kept| Arc::ptr_eq(kept, entry)) {
                 entry.is_revoked.send_replace(true);
             }
         }
     }
 
-    /// Who makes a call; `is_required`: whether the call requires a credential where this node has any.
+    /// Authenticates the caller. `is_required` specifies whether the call needs a credential on a node that
+    /// has authentication enabled.
     pub(crate) fn identify(
         &self,
         is_required: bool,
@@ -159,7 +162,8 @@ impl Access {
     ) -> Result<Caller, ApiError> {
         let has_another_login = headers.contains_key(TOKEN) && headers.contains_key(header::AUTHORIZATION);
         self.find_caller(is_required, version, headers, origin).map_err(|error| match error {
-            // A browser that gets 401 forgets the password that it has sent, and asks for it again.
+            // Return 403, because on 401 a browser discards the reverse proxy's password and prompts for it
+            // again.
             ApiError::Unauthenticated { .. } if has_another_login => {
                 ApiError::NotAllowed { detail: error.to_string() }
             }
@@ -176,14 +180,14 @@ impl Access {
     ) -> Result<Caller, ApiError> {
         let address = origin.address.ip().to_canonical();
         let known = self.known.load();
-        let mut validity = Validity::default();
+        let mut revocation = RevocationWatch::default();
         let who = match &**known {
-            Known::Anyone => {
+            AuthMode::Anyone => {
                 self.hosts.check_host(version, headers)?;
                 None
             }
             _ if !is_required => None,
-            Known::Certificates => match origin.names.first() {
+            AuthMode::Certificates => match origin.names.first() {
                 Some(name) => Some(Arc::new(Credential {
                     name: name.clone(),
                     proof: Proof::Certificate(name.clone()),
@@ -199,24 +203,24 @@ impl Access {
                     return Err(ApiError::Unauthenticated { detail: detail.into(), is_wrong: false });
                 }
             },
-            Known::Listed(listed) => {
-                let entry = self.of(listed, token(headers)?, origin, address)?;
-                validity.is_revoked = Some(entry.is_revoked.subscribe());
+            AuthMode::Listed(listed) => {
+                let entry = self.find_credential(listed, token(headers)?, origin, address)?;
+                revocation.is_revoked = Some(entry.is_revoked.subscribe());
                 Some(entry.credential.clone())
             }
         };
-        Ok(Caller { who, address, validity })
+        Ok(Caller { who, address, revocation })
     }
 
-    fn of<'a>(
+    fn find_credential<'a>(
         &self,
-        listed: &'a [Arc<Entry>],
+        listed: &'a [Arc<CredentialEntry>],
         token: Option<&[u8]>,
         origin: &Origin,
         address: IpAddr,
-    ) -> Result<&'a Arc<Entry>, ApiError> {
+    ) -> Result<&'a Arc<CredentialEntry>, ApiError> {
         let Some(token) = token else {
-            let is_named = |entry: &&Arc<Entry>| matches!(&entry.credential.proof, Proof::Certificate(name) if origin.names.contains(name));
+            let is_named = |entry: &&Arc<CredentialEntry>| matches!(&entry.credential.proof, Proof::Certificate(name) if origin.names.contains(name));
             return listed.iter().find(is_named).ok_or_else(|| {
                 let detail = if origin.names.is_empty() {
                     "this call requires a token: send `Authorization: Bearer TOKEN` (the command line takes --token and GOGATE_TOKEN)"
@@ -228,7 +232,7 @@ impl Access {
         };
         let hash = sha256(token);
         let mut found = None;
-        // All are compared, whichever it is.
+        // Compare with all entries, so that the timing does not reveal which entry matched.
         for entry in listed {
             if let Proof::Token(known) = &entry.credential.proof
                 && verify_slices_are_equal(known, &hash).is_ok()
@@ -236,35 +240,36 @@ impl Access {
                 found = Some(entry);
             }
         }
-        // A good one is let in whatever came from there before: behind one address may be many, and a guess at 256
-        // random bits does not get better by being answered.
+        // Accept a valid token even from a throttled address, because many clients may share an address, and
+        // guessing 256 random bits is infeasible anyway.
         found.filter(|_| token.len() <= TOKEN_BYTES_MAX).ok_or_else(|| {
-            let (mut refused, now) = (self.refused(), Instant::now());
-            if let Some(left) = refused.blocked(address, now) {
+            let (mut tracker, now) = (self.tracker(), Instant::now());
+            if let Some(left) = tracker.throttled_for(address, now) {
                 return ApiError::TooManyGuesses { seconds: left.as_secs() + 1 };
             }
             let guess = u64::from_le_bytes(hash[..8].try_into().expect("8 of 32 bytes"));
-            refused.guessed(address, guess, now);
+            tracker.record_guess(address, guess, now);
             let detail = "unknown token";
             ApiError::Unauthenticated { detail: detail.into(), is_wrong: true }
         })
     }
 
-    /// Refuses a call of a page of somewhere else: it may have a credential that its browser adds. No browser adds [`TOKEN`], so
-    /// a call passes whose token is there and, because it `is_required`, will be verified.
+    /// Rejects a cross-origin request, because the browser may have attached a credential automatically.
+    /// Browsers never attach [`TOKEN`], so a request with that header passes if its token is going to be
+    /// verified.
     pub(crate) fn check_origin(&self, is_required: bool, headers: &HeaderMap) -> Result<(), ApiError> {
         let has_token = headers.contains_key(TOKEN) && matches!(token(headers), Ok(Some(_)));
-        if is_required && has_token && matches!(**self.known.load(), Known::Listed(_)) {
+        if is_required && has_token && matches!(**self.known.load(), AuthMode::Listed(_)) {
             return Ok(());
         }
         self.hosts.check_origin(headers)
     }
 
-    /// Refuses a change to whoever asks for them too fast.
+    /// Counts a change, and rejects it if the caller exceeds `admin.change_rate`.
     pub(crate) fn check_rate(&self, caller: &Caller) -> Result<(), ApiError> {
         let counted = match caller.name() {
-            Some(name) => Counted::Named(name.to_owned()),
-            None => Counted::From(network(caller.address)),
+            Some(name) => RateKey::Named(name.to_owned()),
+            None => RateKey::From(network(caller.address)),
         };
         self.changes.take(&counted, Instant::now()).map_err(|too_fast| ApiError::TooManyChanges {
             caller: caller.to_string(),
@@ -273,17 +278,18 @@ impl Access {
         })
     }
 
-    /// Whether a refusal is to be logged, and whether it is the last one for a while.
-    pub(crate) fn tells(&self, origin: &Origin) -> Option<bool> {
-        self.refused().tells(origin.address.ip().to_canonical(), Instant::now())
+    /// Counts a refusal. Returns `None` if the refusal must not be logged, and `Some(true)` if it is the last
+    /// to be logged in this window.
+    pub(crate) fn should_log_refusal(&self, origin: &Origin) -> Option<bool> {
+        self.tracker().should_log_refusal(origin.address.ip().to_canonical(), Instant::now())
     }
 
-    fn refused(&self) -> parking_lot::MutexGuard<'_, Refused> {
-        self.refused.lock()
+    fn tracker(&self) -> parking_lot::MutexGuard<'_, FailureTracker> {
+        self.tracker.lock()
     }
 }
 
-/// The one token of a call.
+/// Returns the token from `X-Gogate-Token`, or else from `Authorization`. A repeated header is an error.
 fn token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     let mut values = headers.get_all(TOKEN).iter();
     match (values.next(), values.next()) {
@@ -312,19 +318,23 @@ fn bearer(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
 
 // === impl Known ===
 
-impl Known {
-    /// Entries that were there `before` stay the same ones.
-    fn listed(credentials: Vec<Credential>, before: &[Arc<Entry>]) -> Self {
+impl AuthMode {
+    /// Builds the list of credentials. Unchanged entries of `before` are reused, so that their calls in
+    /// flight are not revoked.
+    fn listed(credentials: Vec<Credential>, before: &[Arc<CredentialEntry>]) -> Self {
         let entry = |credential: Credential| {
             let known = before.iter().find(|entry| *entry.credential == credential).cloned();
             known.unwrap_or_else(|| {
-                Arc::new(Entry { credential: Arc::new(credential), is_revoked: watch::Sender::new(false) })
+                Arc::new(CredentialEntry {
+                    credential: Arc::new(credential),
+                    is_revoked: watch::Sender::new(false),
+                })
             })
         };
         Self::Listed(credentials.into_iter().map(entry).collect())
     }
 
-    fn entries(&self) -> &[Arc<Entry>] {
+    fn entries(&self) -> &[Arc<CredentialEntry>] {
         match self {
             Self::Listed(entries) => entries,
             Self::Anyone | Self::Certificates => &[],
@@ -334,8 +344,8 @@ impl Known {
 
 // === impl Validity ===
 
-impl Validity {
-    /// Refuses to go on once the tokens file has no such entry any more.
+impl RevocationWatch {
+    /// Returns an error if the credential has been revoked.
     pub(crate) fn check(&self) -> Result<(), ApiError> {
         match &self.is_revoked {
             Some(is_revoked) if *is_revoked.borrow() => {
@@ -346,7 +356,7 @@ impl Validity {
         }
     }
 
-    /// Returns when it does not count any more. Cancel-safe.
+    /// Waits until the credential is revoked. Cancel-safe.
     pub(crate) async fn revoked(&mut self) {
         if let Some(is_revoked) = &mut self.is_revoked
             && is_revoked.wait_for(|revoked| *revoked).await.is_ok()
@@ -359,28 +369,28 @@ impl Validity {
 
 // === impl Refused ===
 
-impl Refused {
-    /// For how long the wrong tokens of an address are not counted one by one any more.
-    fn blocked(&self, address: IpAddr, now: Instant) -> Option<Duration> {
+impl FailureTracker {
+    /// Returns the remaining throttling time if the address has sent too many invalid tokens.
+    fn throttled_for(&self, address: IpAddr, now: Instant) -> Option<Duration> {
         let failures = self.addresses.get(&network(address))?;
         let left = GUESS_WINDOW.checked_sub(now.saturating_duration_since(failures.since))?;
         (failures.guesses.len() >= GUESSES_MAX).then_some(left)
     }
 
-    fn guessed(&mut self, address: IpAddr, guess: u64, now: Instant) {
-        let failures = self.of(address, now);
+    fn record_guess(&mut self, address: IpAddr, guess: u64, now: Instant) {
+        let failures = self.failures_of(address, now);
         if !failures.guesses.contains(&guess) && failures.guesses.len() < GUESSES_MAX {
             failures.guesses.push(guess);
         }
     }
 
-    fn tells(&mut self, address: IpAddr, now: Instant) -> Option<bool> {
-        let failures = self.of(address, now);
-        failures.told = failures.told.saturating_add(1);
-        (failures.told <= TOLD_MAX).then_some(failures.told == TOLD_MAX)
+    fn should_log_refusal(&mut self, address: IpAddr, now: Instant) -> Option<bool> {
+        let failures = self.failures_of(address, now);
+        failures.refusals = failures.refusals.saturating_add(1);
+        (failures.refusals <= LOGGED_REFUSALS_MAX).then_some(failures.refusals == LOGGED_REFUSALS_MAX)
     }
 
-    fn of(&mut self, address: IpAddr, now: Instant) -> &mut Failures {
+    fn failures_of(&mut self, address: IpAddr, now: Instant) -> &mut Failures {
         let address = network(address);
         let is_over = |failures: &Failures| now.saturating_duration_since(failures.since) >= GUESS_WINDOW;
         if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
@@ -392,7 +402,7 @@ impl Refused {
                 }
             }
         }
-        let fresh = || Failures { since: now, guesses: Vec::new(), told: 0 };
+        let fresh = || Failures { since: now, guesses: Vec::new(), refusals: 0 };
         let failures = self.addresses.entry(address).or_insert_with(fresh);
         if is_over(failures) {
             *failures = fresh();
@@ -401,7 +411,7 @@ impl Refused {
     }
 }
 
-/// Whoever has one address of IPv6 has its /64.
+/// Reduces an IPv6 address to its /64 prefix, because one client usually controls the whole prefix.
 fn network(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
@@ -412,42 +422,46 @@ fn network(address: IpAddr) -> IpAddr {
 // === impl Caller ===
 
 impl Caller {
-    /// Of a call that everybody may make.
-    pub(crate) fn anybody(origin: &Origin) -> Self {
-        Self { who: None, address: origin.address.ip().to_canonical(), validity: Validity::default() }
+    /// Returns the anonymous caller of a call that requires no credential.
+    pub(crate) fn anonymous(origin: &Origin) -> Self {
+        Self {
+            who: None,
+            address: origin.address.ip().to_canonical(),
+            revocation: RevocationWatch::default(),
+        }
     }
 
-    /// Who it is, if that was asked.
+    /// Returns the name of the credential, or `None` if no credential was required.
     pub(crate) fn name(&self) -> Option<&str> {
         self.who.as_ref().map(|who| who.name.as_str())
     }
 
-    /// Where it calls from.
     pub(crate) fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// For a call that goes on.
-    pub(crate) fn validity(&self) -> &Validity {
-        &self.validity
+    /// Returns the handle with which a long-running call detects revocation.
+    pub(crate) fn revocation(&self) -> &RevocationWatch {
+        &self.revocation
     }
 
-    /// What it may do.
+    /// Returns the caller's role, which is `Admin` if no credential was required.
     pub(crate) fn role(&self) -> Role {
         self.who.as_ref().map_or(Role::Admin, |who| who.role)
     }
 
-    /// Whether it may do so with some services only.
+    /// Returns whether the caller is restricted to certain services or to one part of the document.
     pub(crate) fn is_limited(&self) -> bool {
         self.role() == Role::Register || self.part_grant().is_some()
     }
 
-    /// What it is granted, if it is limited to a part of the document.
+    /// Returns the caller's grant if the caller is restricted to one part of the document.
     pub(crate) fn part_grant(&self) -> Option<&PartGrant> {
         self.who.as_ref()?.part.as_ref()
     }
 
-    /// Refuses a change of another part than its own; none: of something that is no part.
+    /// Rejects a caller that is restricted to a part other than `part`. `None` denotes a change that is not
+    /// confined to a part.
     pub(crate) fn check_part(&self, part: Option<&str>) -> Result<(), ApiError> {
         match self.part_grant() {
             Some(PartGrant { name, .. }) if part != Some(name.as_str()) => {
@@ -457,7 +471,8 @@ impl Caller {
         }
     }
 
-    /// As whom it registers instances, if it may have only so many; `is_checked`: whether nodes look where they lead.
+    /// Returns the name and quotas under which a limited caller registers instances. `is_checked` specifies
+    /// whether nodes check the instances for forbidden addresses.
     pub(crate) fn registrar(&self, is_checked: bool) -> Option<Registrar> {
         let who = self.who.as_ref().filter(|_| self.is_limited())?;
         Some(Registrar {
@@ -468,7 +483,7 @@ impl Caller {
         })
     }
 
-    /// Refuses what concerns another service than it may register instances of.
+    /// Returns an error if the caller may not change the instances of `service`.
     pub(crate) fn check_service(&self, service: &str) -> Result<(), ApiError> {
         let Some(who) = self.who.as_ref().filter(|_| self.is_limited()) else { return Ok(()) };
         if who.services.iter().any(|pattern| pattern.matches(service)) {
@@ -478,7 +493,7 @@ impl Caller {
         Err(self.refusal(&format!("limited to the services {}, not `{}`", own.join(", "), shown(service))))
     }
 
-    /// Refuses secrets to whoever is no admin.
+    /// Returns an error unless the caller has the admin role, which is required to read secrets.
     pub(crate) fn check_secrets(&self) -> Result<(), ApiError> {
         if self.role() == Role::Admin {
             return Ok(());
@@ -492,7 +507,7 @@ impl Caller {
     }
 }
 
-/// As the history of documents has it.
+/// Formats the caller as the author in the document's version history.
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.name() {
@@ -527,37 +542,38 @@ mod tests {
         Access::new(Some(tokens::parse(&text).unwrap()), true, 1, Hosts::default())
     }
 
-    fn with(value: &str) -> HeaderMap {
+    fn authorization(value: &str) -> HeaderMap {
         HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())])
     }
 
     #[test]
-    fn callers_are_told_by_token_or_certificate() {
+    fn callers_are_identified_by_token_or_certificate() {
         let access = access();
         let who = |headers: &HeaderMap, names: &[&str]| {
             access
                 .identify(true, Version::HTTP_11, headers, &origin(names))
                 .map(|caller| caller.name().map(str::to_owned))
         };
-        assert_eq!(who(&with("bearer  registering "), &[]), Ok(Some("g".into())));
+        assert_eq!(who(&authorization("bearer  registering "), &[]), Ok(Some("g".into())));
         assert_eq!(who(&HeaderMap::new(), &["x", "c.internal"]), Ok(Some("c".into())));
         for (headers, names) in [
-            (with("Bearer wrong"), &["c.internal"][..]),
-            (with("Basic registering"), &[]),
-            (with("Bearer "), &[]),
+            (authorization("Bearer wrong"), &["c.internal"][..]),
+            (authorization("Basic registering"), &[]),
+            (authorization("Bearer "), &[]),
             (HeaderMap::new(), &["other.internal"]),
         ] {
             assert!(matches!(who(&headers, names), Err(ApiError::Unauthenticated { .. })), "{headers:?}");
         }
-        let mut twice = with("Bearer registering");
+        let mut twice = authorization("Bearer registering");
         twice.append(header::AUTHORIZATION, "Bearer registering".parse().unwrap());
         assert!(who(&twice, &[]).is_err());
-        let open = access.identify(false, Version::HTTP_11, &with("Bearer wrong"), &origin(&[])).unwrap();
+        let open =
+            access.identify(false, Version::HTTP_11, &authorization("Bearer wrong"), &origin(&[])).unwrap();
         assert_eq!(open.name(), None);
     }
 
     #[test]
-    fn a_token_that_will_not_be_verified_excuses_no_origin() {
+    fn an_unverified_token_does_not_bypass_the_origin_check() {
         let sent = [(header::ORIGIN, "https://other.example"), (TOKEN, "any")];
         let headers = HeaderMap::from_iter(sent.map(|(name, value)| (name, HeaderValue::from_static(value))));
         assert!(
@@ -569,7 +585,9 @@ mod tests {
     fn a_registrar_is_limited_to_its_services() {
         let access = access();
         let caller = |token: &str| {
-            access.identify(true, Version::HTTP_11, &with(&format!("Bearer {token}")), &origin(&[])).unwrap()
+            access
+                .identify(true, Version::HTTP_11, &authorization(&format!("Bearer {token}")), &origin(&[]))
+                .unwrap()
         };
         let (reader, registrar) = (caller("reading"), caller("registering"));
         assert_eq!((reader.role(), registrar.role()), (Role::Read, Role::Register));
@@ -580,36 +598,37 @@ mod tests {
     }
 
     #[test]
-    fn guesses_are_counted_and_a_repeated_one_is_none() {
-        let (mut refused, now) = (Refused::default(), Instant::now());
+    fn only_distinct_invalid_tokens_count_towards_throttling() {
+        let (mut tracker, now) = (FailureTracker::default(), Instant::now());
         let (one, other) = (address("10.0.0.1"), address("10.0.0.2"));
         for _ in 0..1000 {
-            refused.guessed(one, 7, now);
+            tracker.record_guess(one, 7, now);
         }
-        assert_eq!(refused.blocked(one, now), None);
+        assert_eq!(tracker.throttled_for(one, now), None);
         for guess in 0..10 {
-            refused.guessed(one, guess, now);
+            tracker.record_guess(one, guess, now);
         }
-        assert_eq!(refused.blocked(one, now), Some(GUESS_WINDOW));
-        assert_eq!(refused.blocked(other, now), None);
-        assert_eq!(refused.blocked(one, now + GUESS_WINDOW + Duration::from_millis(1)), None);
-        refused.guessed(one, 1, now + GUESS_WINDOW);
-        assert_eq!(refused.blocked(one, now + GUESS_WINDOW), None, "it begins anew");
+        assert_eq!(tracker.throttled_for(one, now), Some(GUESS_WINDOW));
+        assert_eq!(tracker.throttled_for(other, now), None);
+        assert_eq!(tracker.throttled_for(one, now + GUESS_WINDOW + Duration::from_millis(1)), None);
+        tracker.record_guess(one, 1, now + GUESS_WINDOW);
+        assert_eq!(tracker.throttled_for(one, now + GUESS_WINDOW), None, "a new window resets the count");
     }
 
     #[test]
-    fn what_is_remembered_of_refusals_is_bounded() {
-        let (mut refused, now) = (Refused::default(), Instant::now());
+    fn failure_tracking_and_logging_are_bounded() {
+        let (mut tracker, now) = (FailureTracker::default(), Instant::now());
         for number in 0..ADDRESSES_MAX + 100 {
             let address = IpAddr::V4(std::net::Ipv4Addr::from(u32::try_from(number).unwrap()));
             for guess in 0..=10 {
-                refused.guessed(address, guess, now);
+                tracker.record_guess(address, guess, now);
             }
         }
-        assert_eq!(refused.addresses.len(), ADDRESSES_MAX);
-        assert!(refused.addresses.values().all(|failures| failures.guesses.len() <= GUESSES_MAX));
+        assert_eq!(tracker.addresses.len(), ADDRESSES_MAX);
+        assert!(tracker.addresses.values().all(|failures| failures.guesses.len() <= GUESSES_MAX));
         assert_eq!(network(address("fd00::1:2:3:4")), network(address("fd00::5")));
-        let told = (0..100).filter_map(|_| refused.tells(address("::1"), now)).collect::<Vec<_>>();
-        assert_eq!((told.len(), told.last()), (20, Some(&true)));
+        let refusals =
+            (0..100).filter_map(|_| tracker.should_log_refusal(address("::1"), now)).collect::<Vec<_>>();
+        assert_eq!((refusals.len(), refusals.last()), (20, Some(&true)));
     }
 }

@@ -1,7 +1,9 @@
-//! Every call of the admin API, once: routing, roles, gRPC, the OpenAPI document and the list at `GET /` come from here.
+//! The table of all calls of the admin API. Routing, required roles, gRPC methods, the OpenAPI document and
+//! the list at `GET /` are derived from this table.
 //!
-//! To add a call, add an entry here, its handler, and its types in `gogate_api`. A gRPC method also needs an entry in
-//! `control.proto` and two adapters. Only calls in the table are served, so no handler can skip the access check.
+//! To add a call, add an entry here, its handler, and its types in `gogate_api`. A gRPC method also needs an
+//! entry in `control.proto` and two adapters. Only calls in the table are served, so no handler can skip the
+//! access check.
 
 use gogate_api::{
     self as api,
@@ -14,7 +16,8 @@ use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
         call::{
-            Call, RequestBody, Success, body, content, delete, empty, get, json, patch, plain, post, put,
+            Call, RequestBody, SuccessResponse, body, content, delete, empty, get, json, patch, plain, post,
+            put,
         },
         error::ApiError,
         handlers::{
@@ -28,21 +31,21 @@ use crate::{
     },
 };
 
-const INSTANCE_ID: Parameter =
-    in_path("id", "Of an instance.").of(r#"{ "type": "string", "minLength": 1, "maxLength": 255 }"#);
+const INSTANCE_ID: Parameter = in_path("id", "The id of the instance.")
+    .with_schema(r#"{ "type": "string", "minLength": 1, "maxLength": 255 }"#);
 const EPOCH: Parameter = number(
     "epoch",
-    "Of the registration that this belongs to, as its response had it. If the id was registered anew since, \
-     nothing is changed. A body in JSON may have it instead.",
+    "The epoch from the registration response. If the id has been registered again since, \
+     nothing is changed. The epoch may be sent in a JSON body instead.",
 );
-const NODE_ID: Parameter =
-    in_path("id", "Of a node, as in `/v1/cluster`.").of(r##"{ "$ref": "#/components/schemas/Id" }"##);
-const PART: Parameter = in_path("part", "Of the document; `default` has the entries that name none.")
-    .of(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
-const NAME: Parameter = text("name", "Of this service only.");
+const NODE_ID: Parameter = in_path("id", "The node id, as in `/v1/cluster`.")
+    .with_schema(r##"{ "$ref": "#/components/schemas/Id" }"##);
+const PART: Parameter = in_path("part", "The name of the part; `default` has all unassigned entries.")
+    .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
+const NAME: Parameter = text("name", "Filter by service.");
 
 const DOCUMENT: RequestBody = RequestBody {
-    kinds: &["application/yaml", "application/json"],
+    content_types: &["application/yaml", "application/json"],
     example: Some(
         r#"{
             "listeners": { "web": { "address": "127.0.0.1:8080" } },
@@ -53,28 +56,28 @@ const DOCUMENT: RequestBody = RequestBody {
     ..body::<AnyObject>()
 };
 const PATCH: RequestBody = RequestBody {
-    kinds: &["application/merge-patch+json"],
+    content_types: &["application/merge-patch+json"],
     example: Some(r#"{ "services": { "old": null } }"#),
     ..body::<AnyObject>()
 };
 
-const INDEXED: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
-const VERSIONED: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version", "Version")];
+const INDEX_HEADERS: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
+const VERSION_HEADERS: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version", "Version")];
 
 pub(crate) const READINESS_PARAMETERS: &[Parameter] =
-    &[flag("verbose", "Also say why, in a line for each condition."), TIMEOUT];
-const READINESS: &[Success] = &[
-    plain(200, "It can."),
-    plain(503, "It cannot, or should not get new traffic: it starts, drains or was removed."),
+    &[flag("verbose", "List each readiness condition."), TIMEOUT];
+const READINESS: &[SuccessResponse] = &[
+    plain(200, "The node is ready."),
+    plain(503, "The node is not ready, for example because it is starting, draining or removed."),
 ];
 
-/// The table.
+/// All calls of the admin API.
 pub static CALLS: &[Call] = &[
-    // Probes: whoever watches a node has no token for it.
+    // Probes require no credential, because health checkers usually have no token.
     get("/livez", None, |call| Box::pin(health::alive(call)))
         .named("node", "isAlive", "Whether the process runs")
         .described("It never depends on other nodes.")
-        .responds(&[plain(200, "It runs.")]),
+        .responds(&[plain(200, "The process is running.")]),
     get("/readyz", None, |call| Box::pin(health::ready(call)))
         .named("node", "isReady", "Whether this node can serve traffic")
         .takes(READINESS_PARAMETERS)
@@ -83,16 +86,18 @@ pub static CALLS: &[Call] = &[
         .named("node", "isHealthy", "The same as /readyz")
         .takes(READINESS_PARAMETERS)
         .responds(READINESS),
-    // Whoever opens the web console has shown no token yet.
+    // The console's files require no credential, because the browser loads them before the user enters a
+    // token.
     get("/console/{file}", None, |call| Box::pin(console::file(call))),
     get("/", Some(Read), |call| Box::pin(openapi::index(call, CALLS)))
         .named("node", "listCalls", "The calls of this API, for people")
         .responds(&[content::<String>(
             200,
-            "A line for each; browsers get the web console.",
+            "One line per call; browsers get the web console.",
             &["text/plain", "text/html"],
         )]),
-    // It names this build, for which there may be known holes: any token will do, but one is required.
+    // A token is required, because the document reveals the build version, which may have known
+    // vulnerabilities.
     get("/openapi.json", Some(Read), |call| Box::pin(openapi::document(call, CALLS)))
         .named("node", "getDescription", "This document")
         .responds(&[json::<AnyObject>(200, "An OpenAPI document.")]),
@@ -108,17 +113,17 @@ pub static CALLS: &[Call] = &[
     get("/v1/caller", Some(Read), |call| Box::pin(console::caller(call)))
         .named("node", "getCaller", "Your name and role")
         .takes(&[TIMEOUT])
-        .responds(&[json::<api::Caller>(200, "As this node knows you.")]),
+        .responds(&[json::<api::Caller>(200, "The caller's identity.")]),
     get("/v1/services", Some(Read), |call| Box::pin(http_adapters::list_instances(call)))
         .named("services", "listInstances", "The registered instances")
         .takes(&[
             NAME,
-            text("tag", "With this tag only."),
-            text("search", "With this in their id, service or address only, in any case."),
-            number("limit", "At most so many."),
-            text("after", "Those whose ids come after this one: the last of the page before."),
-            text("sort", "By `id`, the default, or by `expiry`: those first that expire next.")
-                .of(r#"{ "type": "string", "enum": ["id", "expiry"] }"#),
+            text("tag", "Filter by tag."),
+            text("search", "Case-insensitive search in the id, service and address."),
+            number("limit", "The maximum number of results."),
+            text("after", "The last id of the previous page."),
+            text("sort", "By `id`, the default, or by `expiry`, soonest first.")
+                .with_schema(r#"{ "type": "string", "enum": ["id", "expiry"] }"#),
             number("index", "Respond once something newer than this index happened."),
             duration(
                 "wait",
@@ -129,27 +134,27 @@ pub static CALLS: &[Call] = &[
             TIMEOUT,
         ])
         .responds(&[json::<Vec<api::Instance>>(200, "At the index in `X-Gogate-Index`.")
-            .with(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
+            .with_headers(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
         .grpc(&["Registry/List"], |call| Box::pin(grpc_adapters::list_instances(call))),
     post("/v1/services", Some(Register), |call| Box::pin(http_adapters::register(call)))
         .named("services", "registerInstance", "Register an instance")
         .takes(&[TIMEOUT, IDEMPOTENCY_KEY])
         .with_body(body::<api::Registration>())
         .responds(&[
-            json::<api::Instance>(200, "It replaced the instance with this id.").with(INDEXED),
-            json::<api::Instance>(201, "It is new.").with(INDEXED),
+            json::<api::Instance>(200, "An instance with this id was replaced.").with_headers(INDEX_HEADERS),
+            json::<api::Instance>(201, "The instance was created.").with_headers(INDEX_HEADERS),
         ])
         .fails(&[422, 504])
         .grpc(&["Registry/Register"], |call| Box::pin(grpc_adapters::register(call))),
     get("/v1/services/{id}", Some(Read), |call| Box::pin(services::get(call)))
         .named("services", "getInstance", "One instance")
         .takes(&[INSTANCE_ID, STALE, TIMEOUT])
-        .responds(&[json::<api::Instance>(200, "As it is registered.").with(INDEXED)])
+        .responds(&[json::<api::Instance>(200, "The registered instance.").with_headers(INDEX_HEADERS)])
         .fails(&[404]),
     delete("/v1/services/{id}", Some(Register), |call| Box::pin(http_adapters::deregister(call)))
         .named("services", "deregisterInstance", "Deregister an instance")
         .takes(&[INSTANCE_ID, EPOCH, TIMEOUT, IDEMPOTENCY_KEY])
-        .responds(&[empty(204, "It gets no new requests.").with(INDEXED)])
+        .responds(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
         .fails(&[404, 409, 422, 504])
         .grpc(&["Registry/Deregister"], |call| Box::pin(grpc_adapters::deregister(call))),
     put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(http_adapters::heartbeat(call)))
@@ -160,7 +165,7 @@ pub static CALLS: &[Call] = &[
              registration has the id; continue, and register again once it is gone (404).",
         )
         .takes(&[INSTANCE_ID, EPOCH, TIMEOUT])
-        .responds(&[json::<api::Heartbeat>(200, "It lives for another TTL.")])
+        .responds(&[json::<api::Heartbeat>(200, "The TTL has restarted.")])
         .fails(&[404, 409, 504])
         .grpc(&["Registry/Heartbeat", "Registry/Beat"], |call| Box::pin(grpc_adapters::heartbeat(call))),
     put("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::disable(call)))
@@ -176,29 +181,29 @@ pub static CALLS: &[Call] = &[
             IDEMPOTENCY_KEY,
         ])
         .with_body(RequestBody { is_required: false, ..body::<api::Disabled>() })
-        .responds(&[empty(204, "It gets no new requests.").with(INDEXED)])
+        .responds(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
         .fails(&[404, 422, 504])
         .grpc(&["Registry/Disable"], |call| Box::pin(grpc_adapters::disable(call))),
     delete("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::enable(call)))
         .named("services", "enableInstance", "Send an instance new requests again")
         .takes(&[INSTANCE_ID, TIMEOUT, IDEMPOTENCY_KEY])
-        .responds(&[empty(204, "It is not disabled.").with(INDEXED)])
+        .responds(&[empty(204, "The instance is enabled.").with_headers(INDEX_HEADERS)])
         .fails(&[404, 422, 504])
         .grpc(&["Registry/Enable"], |call| Box::pin(grpc_adapters::enable(call))),
     get("/v1/config", Some(Read), |call| Box::pin(http_adapters::get_document(call)))
         .named("config", "getDocument", "The gateway document")
         .takes(&[
             number("version", "This version; the current one by default."),
-            flag("secrets", "Show them; for the role `admin`."),
+            flag("secrets", "Include secrets. Requires the role `admin`."),
             STALE,
             TIMEOUT,
         ])
         .responds(&[content::<AnyObject>(
             200,
-            "As it was written. Secrets are `***`.",
+            "The document as it was submitted. Secrets are `***`.",
             &["application/yaml", "application/json"],
         )
-        .with(VERSIONED)])
+        .with_headers(VERSION_HEADERS)])
         .fails(&[404])
         .grpc(&["Config/Get"], |call| Box::pin(grpc_adapters::get_document(call))),
     put("/v1/config", Some(Write), |call| Box::pin(http_adapters::apply_document(call)))
@@ -209,7 +214,9 @@ pub static CALLS: &[Call] = &[
         )
         .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(DOCUMENT)
-        .responds(&[json::<api::Applied>(200, "Every node that responds runs it.").with(VERSIONED)])
+        .responds(&[
+            json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
+        ])
         .fails(&[409, 422, 504])
         .grpc(&["Config/Apply"], |call| Box::pin(grpc_adapters::apply_document(call))),
     patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
@@ -217,29 +224,31 @@ pub static CALLS: &[Call] = &[
         .described("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
         .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(PATCH)
-        .responds(&[json::<api::Applied>(200, "Every node that responds runs it.").with(VERSIONED)])
+        .responds(&[
+            json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
+        ])
         .fails(&[409, 422, 504])
         .grpc(&["Config/Patch"], |call| Box::pin(grpc_adapters::patch_document(call))),
     get("/v1/config/parts", Some(Read), |call| Box::pin(http_adapters::list_parts(call)))
         .named("config", "listParts", "The parts of the gateway document")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[json::<Vec<api::NamedPart>>(200, "By name.")])
+        .responds(&[json::<Vec<api::NamedPart>>(200, "The parts, sorted by name.")])
         .grpc(&["Config/ListParts"], |call| Box::pin(grpc_adapters::list_parts(call))),
     get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(http_adapters::get_part(call)))
         .named("config", "getPart", "One part of the gateway document")
         .takes(&[
             PART,
             number("version", "As in this version of the document; the current one by default."),
-            flag("secrets", "Show them; for the role `admin`."),
+            flag("secrets", "Include secrets. Requires the role `admin`."),
             STALE,
             TIMEOUT,
         ])
         .responds(&[content::<AnyObject>(
             200,
-            "Its entries, and the version since which they are so. Secrets are `***`.",
+            "The part's entries, and the version of its last change. Secrets are `***`.",
             &["application/yaml", "application/json"],
         )
-        .with(VERSIONED)])
+        .with_headers(VERSION_HEADERS)])
         .fails(&[404])
         .grpc(&["Config/GetPart"], |call| Box::pin(grpc_adapters::get_part(call))),
     put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::apply_part(call)))
@@ -249,13 +258,17 @@ pub static CALLS: &[Call] = &[
         )
         .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(DOCUMENT)
-        .responds(&[json::<api::Applied>(200, "Every node that responds runs it.").with(VERSIONED)])
+        .responds(&[
+            json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
+        ])
         .fails(&[409, 422, 504])
         .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_part(call))),
     delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_part(call)))
         .named("config", "removePart", "Remove one part of the gateway document")
         .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .responds(&[json::<api::Applied>(200, "Every node that responds runs the rest.").with(VERSIONED)])
+        .responds(&[
+            json::<api::Applied>(200, "Removed on every reachable node.").with_headers(VERSION_HEADERS)
+        ])
         .fails(&[404, 409, 422, 504])
         .grpc(&["Config/RemovePart"], |call| Box::pin(grpc_adapters::remove_part(call))),
     get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
@@ -264,7 +277,7 @@ pub static CALLS: &[Call] = &[
         .responds(&[content::<AnyObject>(200, "Draft 2020-12.", &["application/schema+json"])]),
     get("/v1/config/versions", Some(Read), |call| Box::pin(http_adapters::list_versions(call)))
         .named("config", "listVersions", "The versions that are kept, newest first")
-        .takes(&[text("part", "Those in which this part changed."), STALE, TIMEOUT])
+        .takes(&[text("part", "Only versions that changed this part."), STALE, TIMEOUT])
         .responds(&[json::<Vec<api::Version>>(200, "Who applied them, and when.")])
         .grpc(&["Config/ListVersions"], |call| Box::pin(grpc_adapters::list_versions(call))),
     get("/v1/config/diff", Some(Read), |call| Box::pin(http_adapters::diff(call)))
@@ -289,14 +302,15 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[json::<api::DocumentStatus>(200, "By the nodes' names.")])
+        .responds(&[json::<api::DocumentStatus>(200, "The result for each node.")])
         .fails(&[504])
         .grpc(&["Config/Status"], |call| Box::pin(grpc_adapters::document_status(call))),
     post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back(call)))
         .named("config", "rollBack", "Apply an earlier version again")
         .takes(&[TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(body::<api::Rollback>())
-        .responds(&[json::<api::Applied>(200, "It is a new version with the old content.").with(VERSIONED)])
+        .responds(&[json::<api::Applied>(200, "It is a new version with the old content.")
+            .with_headers(VERSION_HEADERS)])
         .fails(&[404, 409, 422, 504])
         .grpc(&["Config/Rollback"], |call| Box::pin(grpc_adapters::roll_back(call))),
     get("/v1/budgets", Some(Read), |call| Box::pin(http_adapters::list_budgets(call)))
@@ -324,7 +338,7 @@ pub static CALLS: &[Call] = &[
         )
         .takes(&[TIMEOUT])
         .with_body(body::<api::CertificateWithKey>())
-        .responds(&[json::<api::ImportedCertificate>(200, "It is stored, encrypted.")])
+        .responds(&[json::<api::ImportedCertificate>(200, "The certificate is stored encrypted.")])
         .fails(&[422, 504]),
     post("/v1/certificates/{name}/renew", Some(Write), |call| {
         Box::pin(http_adapters::renew_certificate(call))
@@ -334,7 +348,7 @@ pub static CALLS: &[Call] = &[
         "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
              504, the cluster goes on trying.",
     )
-    .takes(&[in_path("name", "Of a certificate."), TIMEOUT])
+    .takes(&[in_path("name", "The name of the certificate."), TIMEOUT])
     .responds(&[json::<api::Certificate>(200, "Every node that responds serves the new one.")])
     .fails(&[404, 409, 422, 504])
     .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_adapters::renew_certificate(call))),
@@ -358,18 +372,18 @@ pub static CALLS: &[Call] = &[
     get("/v1/routes", Some(Read), |call| Box::pin(routes::list(call)))
         .named("traffic", "listRoutes", "The routes of the current document")
         .takes(&[TIMEOUT])
-        .responds(&[json::<api::Routes>(200, "In its order, as this node knows it.")])
+        .responds(&[json::<api::Routes>(200, "The routes in document order.")])
         .fails(&[422]),
     get("/v1/failures", Some(Read), |call| Box::pin(observed::failures(call)))
         .named("traffic", "listFailures", "The last failed requests")
         .takes(&[
-            text("node", "Of this node only."),
-            text("route", "Of this route only."),
-            text("service", "Of this service only."),
-            text("reason", "For this reason only."),
-            number("status", "With this status only."),
-            text("id", "With this request id only."),
-            number("limit", "At most so many."),
+            text("node", "Filter by node."),
+            text("route", "Filter by route."),
+            text("service", "Filter by service."),
+            text("reason", "Filter by reason."),
+            number("status", "Filter by status."),
+            text("id", "Filter by request id."),
+            number("limit", "The maximum number of results."),
             TIMEOUT,
         ])
         .responds(&[json::<api::Failures>(
@@ -379,9 +393,9 @@ pub static CALLS: &[Call] = &[
     get("/v1/backends", Some(Read), |call| Box::pin(backends::list(call)))
         .named("traffic", "listBackends", "Every endpoint as every node sees it")
         .takes(&[
-            text("service", "Of this service only."),
-            text("search", "With this in their address or their service's name only, in any case."),
-            number("limit", "At most so many endpoints, and never more than 10,000."),
+            text("service", "Filter by service."),
+            text("search", "Case-insensitive search in the address and service name."),
+            number("limit", "The maximum number of endpoints, up to 10,000."),
             TIMEOUT,
         ])
         .responds(&[json::<api::Backends>(200, "By service, failing endpoints first.")])
@@ -389,10 +403,10 @@ pub static CALLS: &[Call] = &[
     get("/v1/explain", Some(Read), |call| Box::pin(explain::explain(call)))
         .named("traffic", "explain", "Where a request would go, and why")
         .takes(&[
-            text("method", "Of the request.").of(r#"{ "type": "string", "default": "GET" }"#),
-            text("url", "Of the request.").required(),
+            text("method", "The request method.").with_schema(r#"{ "type": "string", "default": "GET" }"#),
+            text("url", "The request URL.").required(),
             texts("header", "A header of the request, as `NAME:VALUE`; may be repeated."),
-            text("listener", "Where it comes in; by default the listener of the port in `url`."),
+            text("listener", "The receiving listener; by default the listener of the port in `url`."),
             number("version", "By this version of the document; by default the one that this node runs."),
             TIMEOUT,
         ])
@@ -401,19 +415,19 @@ pub static CALLS: &[Call] = &[
     get("/v1/cluster", Some(Read), |call| Box::pin(http_adapters::cluster_status(call)))
         .named("cluster", "getCluster", "The nodes and the leader")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[json::<api::Cluster>(200, "Also without a quorum.")])
+        .responds(&[json::<api::Cluster>(200, "The status, available even without a quorum.")])
         .grpc(&["Cluster/Status"], |call| Box::pin(grpc_adapters::cluster_status(call))),
     post("/v1/cluster/members", Some(Admin), |call| Box::pin(http_adapters::add_member(call)))
         .named("cluster", "addMember", "Add a node that waits to join")
         .takes(&[TIMEOUT])
         .with_body(body::<api::NewMember>())
-        .responds(&[json::<api::Member>(201, "It is a member.")])
+        .responds(&[json::<api::Member>(201, "The node was added.")])
         .fails(&[404, 409, 422, 504])
         .grpc(&["Cluster/AddMember"], |call| Box::pin(grpc_adapters::add_member(call))),
     delete("/v1/cluster/members/{id}", Some(Admin), |call| Box::pin(http_adapters::remove_member(call)))
         .named("cluster", "removeMember", "Remove a node for good")
         .takes(&[NODE_ID, TIMEOUT, IDEMPOTENCY_KEY])
-        .responds(&[empty(204, "It is no member any more.")])
+        .responds(&[empty(204, "The node was removed.")])
         .fails(&[404, 409, 504])
         .grpc(&["Cluster/RemoveMember"], |call| Box::pin(grpc_adapters::remove_member(call))),
     post("/v1/cluster/members/{id}/promote", Some(Admin), |call| {
@@ -421,7 +435,7 @@ pub static CALLS: &[Call] = &[
     })
     .named("cluster", "promoteMember", "Promote a learner to voter")
     .takes(&[NODE_ID, TIMEOUT])
-    .responds(&[json::<api::Member>(200, "It votes, or will once it has caught up.")])
+    .responds(&[json::<api::Member>(200, "The node votes, or will once it has caught up.")])
     .fails(&[404, 409, 504])
     .grpc(&["Cluster/PromoteMember"], |call| Box::pin(grpc_adapters::promote_member(call))),
     post("/v1/cluster/transfer-leader", Some(Admin), |call| Box::pin(http_adapters::transfer_leader(call)))
@@ -431,30 +445,29 @@ pub static CALLS: &[Call] = &[
         .responds(&[json::<api::Leader>(200, "Another node leads.")])
         .fails(&[404, 409, 422, 504])
         .grpc(&["Cluster/TransferLeader"], |call| Box::pin(grpc_adapters::transfer_leader(call))),
-    // It has every secret in it.
+    // A backup requires the admin role, because it contains all secrets.
     get("/v1/cluster/backup", Some(Admin), |call| Box::pin(backup::backup(call)))
         .named("cluster", "backUp", "All instances and documents as one file")
         .takes(&[STALE, TIMEOUT])
-        .responds(&[
-            content::<Binary>(200, "It contains secrets.", &["application/octet-stream"]).with(INDEXED)
-        ]),
+        .responds(&[content::<Binary>(200, "The backup, with secrets.", &["application/octet-stream"])
+            .with_headers(INDEX_HEADERS)]),
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup into an empty cluster")
         .takes(&[
-            flag("force", "Also into one that is not empty: everything there is replaced."),
+            flag("force", "Replace the contents of a cluster that is not empty."),
             flag(
                 "without_secrets",
                 "Leaves out the certificates that the old cluster obtained, whose key is lost.",
             ),
             TIMEOUT,
         ])
-        .with_body(RequestBody { kinds: &["application/octet-stream"], ..body::<Binary>() })
-        .responds(&[json::<api::Restored>(200, "It is restored.")])
+        .with_body(RequestBody { content_types: &["application/octet-stream"], ..body::<Binary>() })
+        .responds(&[json::<api::Restored>(200, "The backup was restored.")])
         .fails(&[409, 504]),
     post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(http_adapters::snapshot(call)))
         .named("cluster", "takeSnapshots", "Have every node take a snapshot")
         .takes(&[TIMEOUT])
-        .responds(&[json::<api::Snapshots>(200, "By the nodes' names.")])
+        .responds(&[json::<api::Snapshots>(200, "The result for each node.")])
         .grpc(&["Cluster/Snapshot"], |call| Box::pin(grpc_adapters::snapshot(call))),
     put("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::hold(call, true)))
         .named(
@@ -476,8 +489,8 @@ pub static CALLS: &[Call] = &[
         )
         .takes(&[TIMEOUT])
         .responds(&[
-            json::<api::Drain>(200, "It is drained: stop it."),
-            json::<api::Drain>(202, "It drains still: ask again."),
+            json::<api::Drain>(200, "The node is drained and can be stopped."),
+            json::<api::Drain>(202, "The node is still draining. Repeat the call."),
         ])
         .grpc(&["Cluster/Drain"], |call| Box::pin(grpc_adapters::drain(call))),
     get("/v1/events", Some(Read), |call| Box::pin(history::events(call)))
@@ -492,20 +505,20 @@ pub static CALLS: &[Call] = &[
                 "since",
                 "Continue after this index. Without it, or if it is too old, a `snapshot` comes first.",
             ),
-            header("Last-Event-ID", "The same; it takes precedence."),
+            header("Last-Event-ID", "Like `since`, and takes precedence over it."),
             STALE,
             TIMEOUT,
         ])
         .responds(&[content::<api::Event>(
             200,
-            "Server-sent events, until the caller leaves.",
+            "Server-sent events, until the client disconnects.",
             &["text/event-stream"],
         )
-        .with(INDEXED)])
+        .with_headers(INDEX_HEADERS)])
         .grpc(&["Registry/Watch"], |call| Box::pin(grpc_adapters::watch(call))),
 ];
 
-/// The call with this method and path, or why there is none.
+/// Returns the call that matches the method and path, or a 404 or 405 error.
 pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiError> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let mut allow = Vec::new();

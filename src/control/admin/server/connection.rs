@@ -1,10 +1,9 @@
-//! The connections of the admin API: HTTP/1.1, and HTTP/2 with prior knowledge.
+//! Accepts and serves the connections of the admin API, over HTTP/1.1 and HTTP/2.
 //!
-//! Invariants: their number is bounded, and neither idle ones nor bodies that never end keep a probe out. Watchers and
-//! calls share them, and neither keeps the other out: there is room for more connections than the watchers that
-//! `control::watch` admits. A client that takes nothing of what it is sent, signs of life at least, does not stay, nor
-//! one that does not respond to a ping over HTTP/2. A TLS handshake has one deadline for all of its bytes, and so has the
-//! head of a call over HTTP/1.1. Neighbours: `slot` knows what each does, and `super` responds to the calls.
+//! The number of connections is bounded. Idle connections and slow request bodies are evicted, so that they
+//! cannot lock out a health probe. The limit is higher than the number of watchers, so that other calls
+//! remain possible. A client that stops reading, or ignores an HTTP/2 ping, is disconnected. A TLS handshake
+//! and an HTTP/1.1 request head each have one overall deadline.
 
 use std::{
     collections::HashMap,
@@ -40,7 +39,7 @@ use tracing::{debug, warn};
 use super::{
     auth::{Access, Origin},
     handle,
-    slot::{Slot, Tracked, TrackedBody},
+    slot::{CallGuard, Slot, TrackedBody},
 };
 use crate::{
     config::{certificates, document::Limits},
@@ -52,33 +51,34 @@ use crate::{
     proxy::{Descriptors, Framing},
 };
 
-/// What the kernel may hold for a client that does not read, and how long for one that does not acknowledge.
+/// Size of the socket's send buffer, which bounds the kernel memory for a client that does not read.
 const SEND_BUFFER: usize = 128 << 10;
 const USER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes of a call's head.
+/// Maximum size of a request head in bytes.
 const HEAD_MAX: usize = 64 << 10;
 
-/// How long open calls may go on when the server stops.
-const STOP_DEADLINE: Duration = Duration::from_secs(2);
+/// Grace period for calls in flight when the server stops.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// How long a TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Calls of one HTTP/2 connection at once, streams among them.
+/// Maximum number of concurrent streams on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
 
-/// How long to wait when no connection can be accepted, most often for want of descriptors.
+/// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long the caller who has the last descriptor keeps it at the least: for the head of its call.
-const SPARE_GRACE: Duration = Duration::from_millis(250);
+/// Minimum time that the client on the spare file descriptor gets to send its request before a connection is
+/// evicted.
+const SPARE_DESCRIPTOR_GRACE: Duration = Duration::from_millis(250);
 
-/// HTTP/1.1 and HTTP/2. Which of them it is has to be known before: asked to stop, hyper closes a connection of which it
-/// does not know that yet, and a call that is on its way would be lost.
+/// The connection builders for HTTP/1.1 and HTTP/2. hyper's own protocol detection is not used, because a
+/// graceful shutdown during detection closes the connection and loses the incoming request.
 static PROTOCOLS: LazyLock<[auto::Builder<TokioExecutor>; 2]> = LazyLock::new(|| {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    // The slot has the deadlines: hyper's own for a head begins when the connection is idle.
+    // `Slot` enforces the timeouts, because hyper's header timeout would also count idle time.
     builder.http1().header_read_timeout(None).max_buf_size(HEAD_MAX).half_close(false);
     builder
         .http2()
@@ -98,30 +98,30 @@ struct Connections {
     slots: HashMap<task::Id, Arc<Slot>>,
 }
 
-/// What the calls of a connection share.
+/// The state that the requests on one connection share.
 struct Connection {
     access: Arc<Access>,
     start: Starting,
     origin: Origin,
     slot: Arc<Slot>,
-    /// Why what arrived over HTTP/1.1 can be read in two ways.
+    /// The reason why the HTTP/1.1 framing is ambiguous, which could allow request smuggling.
     ambiguous: OnceLock<&'static str>,
     serves: Serves,
-    /// Has a permit once there was a call.
-    called: Notify,
+    /// Notified when a request arrives on the connection.
+    request_received: Notify,
 }
 
-/// Which calls a listener takes.
+/// The APIs that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Serves {
-    /// Those of gogate, and those of Consul.
+    /// The admin API and the Consul-compatible API.
     All,
-    /// Those of Consul.
+    /// Only the Consul-compatible API.
     Consul,
 }
 
-/// Serves until `stop` turns true, then lets open calls finish for a short while. Before there is a context
-/// every call but the probes is refused.
+/// Serves connections until `stop` becomes true, then gives calls in flight a short grace period. Until the
+/// node has started, only the probes and the console's files are served.
 pub async fn serve(
     listener: TcpListener,
     serves: Serves,
@@ -133,13 +133,15 @@ pub async fn serve(
     let mut connections = Connections::default();
     let mut spare = None;
     loop {
-        // For a caller who comes when there is no descriptor left: whoever watches this node is served then, too.
+        // Reserve a file descriptor, so that a health probe can be accepted even if descriptors are
+        // exhausted.
         spare = spare.or_else(|| listener.as_fd().try_clone_to_owned().ok());
         if spare.is_none() && !connections.open.is_empty() && !*stop.borrow() {
-            // One has its place. Only with a spare one can be seen whether another waits.
-            if tokio::time::timeout(SPARE_GRACE, connections.ended()).await.is_err() {
-                let room = connections.make_room_below(connections.open.len());
-                let _ = tokio::time::timeout(ACCEPT_PAUSE, room).await;
+            // A connection is using the spare descriptor. Free a descriptor, because no further client can be
+            // accepted without a spare.
+            if tokio::time::timeout(SPARE_DESCRIPTOR_GRACE, connections.ended()).await.is_err() {
+                let eviction = connections.evict_until_below(connections.open.len());
+                let _ = tokio::time::timeout(ACCEPT_PAUSE, eviction).await;
             }
             continue;
         }
@@ -164,7 +166,7 @@ pub async fn serve(
                 let connection =
                     Connection { serves, ..Connection::new(access.clone(), context.clone(), peer) };
                 let tls = tls.as_ref().map(|tls| TlsAcceptor::from(tls.load_full()));
-                connections.make_room_below(connections_max(&context)).await;
+                connections.evict_until_below(connections_max(&context)).await;
                 connections.serve(connection, stream, tls, stop.clone());
             }
             Err(error) => {
@@ -175,34 +177,36 @@ pub async fn serve(
     }
     drop(listener);
     let all = async { while connections.open.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(STOP_DEADLINE, all).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, all).await;
 }
 
-/// Connections at most: beside those of many watchers there is room for calls.
+/// Returns the connection limit. It grows with the number of watchers, so that capacity for other calls
+/// remains.
 fn connections_max(start: &Starting) -> usize {
     let watchers = start.context.get().map_or(0, |context| context.watches.watchers());
     let admin = Descriptors::get().admin;
     admin.max(watchers + admin / 8)
 }
 
-/// Whether the client begins as HTTP/2 does (RFC 9113, section 3.4): no method of HTTP/1.1 does so.
+/// Peeks at the first bytes to detect the HTTP/2 preface (RFC 9113, section 3.4), with which no HTTP/1.1
+/// request begins.
 async fn is_http2(stream: &TcpStream, slot: &Slot) -> io::Result<bool> {
     const PREFACE: &[u8] = b"PRI ";
     let mut first = [0; PREFACE.len()];
     loop {
         let is_closed = stream.ready(Interest::READABLE).await?.is_read_closed();
-        let looked = stream.try_io(Interest::READABLE, || {
+        let peeked = stream.try_io(Interest::READABLE, || {
             let (_, count) = rustix::net::recv(stream, &mut first, RecvFlags::PEEK)?;
             if (1..PREFACE.len()).contains(&count) && PREFACE.starts_with(&first[..count]) && !is_closed {
                 slot.received(true);
-                // As if nothing had come: more of it wakes this, and nothing else does.
+                // Clear the socket's readiness, so that the task sleeps until more bytes arrive.
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             Ok(first == *PREFACE)
         });
-        match looked {
+        match peeked {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            looked => return looked,
+            peeked => return peeked,
         }
     }
 }
@@ -219,18 +223,18 @@ impl Connection {
             slot: Arc::new(Slot::new()),
             ambiguous: OnceLock::new(),
             serves: Serves::All,
-            called: Notify::new(),
+            request_received: Notify::new(),
         }
     }
 
     async fn serve_tls(mut self, stream: TcpStream, tls: TlsAcceptor, stop: Receiver<bool>) {
         let peer = self.origin.address;
-        let shaken = tokio::select! {
-            shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => shaken,
-            // Who opens connections and says nothing must not keep others out.
-            _ = self.slot.over() => return,
+        let handshake = tokio::select! {
+            handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
+            // Allow eviction during the handshake, so that idle connections cannot lock out other clients.
+            _ = self.slot.wait_for_close() => return,
         };
-        let stream = match shaken {
+        let stream = match handshake {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return debug!(%peer, %error, "TLS handshake of an admin connection failed"),
             Err(_) => return debug!(%peer, "TLS handshake of an admin connection timed out"),
@@ -246,7 +250,7 @@ impl Connection {
     async fn serve_plain(self, stream: TcpStream, stop: Receiver<bool>) {
         let is_http2 = tokio::select! {
             is_http2 = is_http2(&stream, &self.slot) => is_http2,
-            _ = self.slot.over() => return,
+            _ = self.slot.wait_for_close() => return,
         };
         match is_http2 {
             Ok(is_http2) => self.serve(stream, is_http2, stop).await,
@@ -254,7 +258,7 @@ impl Connection {
         }
     }
 
-    /// Serves the connection to its end.
+    /// Serves requests until the connection closes, times out or is evicted.
     async fn serve(
         self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -263,7 +267,8 @@ impl Connection {
     ) {
         let connection = Arc::new(self);
         let (inspected, served) = (connection.clone(), connection.clone());
-        // Behind a proxy of somebody else's, calls of many callers may come on one connection.
+        // Check the framing strictly, because a reverse proxy may send the requests of many callers over one
+        // connection.
         let limits = Limits { header_bytes: HEAD_MAX, uri_bytes: HEAD_MAX, ..Limits::default() };
         let mut framing = Framing::new(Arc::new(limits));
         let stream = InspectReader::new(stream, move |bytes: &[u8]| {
@@ -280,9 +285,10 @@ impl Connection {
             pin!(PROTOCOLS[usize::from(is_http2)].serve_connection(TokioIo::new(stream), service));
         let may_stop = async {
             let _ = stop.wait_for(|stopped| *stopped).await;
-            // Before the first call of HTTP/1.1, hyper would close at once, and its client does not try again.
+            // Wait for the first HTTP/1.1 request. Otherwise hyper would close the connection immediately,
+            // and clients do not retry on a new connection.
             if !is_http2 {
-                connection.called.notified().await;
+                connection.request_received.notified().await;
             }
         };
         let ended = tokio::select! {
@@ -291,16 +297,17 @@ impl Connection {
                 serving.as_mut().graceful_shutdown();
                 serving.await
             }
-            is_needed = connection.slot.over() => {
-                if !is_needed && connection.slot.is_streaming() {
+            is_evicted = connection.slot.wait_for_close() => {
+                if !is_evicted && connection.slot.is_streaming() {
                     debug!(peer = %connection.origin.address, "client does not read its stream: connection closed");
                     if let Some(context) = connection.start.context.get() {
                         context.watches.count_cut();
                     }
                     return;
                 }
-                // A call may have just come: it gets its response, unless somebody else waits for the place.
-                let deadline = if is_needed { Duration::ZERO } else { STOP_DEADLINE };
+                // Let a request that has just arrived finish, unless the connection is being evicted for
+                // another client.
+                let deadline = if is_evicted { Duration::ZERO } else { SHUTDOWN_GRACE };
                 serving.as_mut().graceful_shutdown();
                 tokio::time::timeout(deadline, serving).await.unwrap_or(Ok(()))
             }
@@ -314,8 +321,8 @@ impl Connection {
         self: Arc<Self>,
         request: Request<Incoming>,
     ) -> Result<http::Response<TrackedBody>, Infallible> {
-        self.called.notify_one();
-        let call = Tracked::new(&self.slot, !request.body().is_end_stream());
+        self.request_received.notify_one();
+        let call = CallGuard::new(&self.slot, !request.body().is_end_stream());
         let is_http2 = request.version() == Version::HTTP_2;
         let is_head = request.method() == Method::HEAD;
         let response = match self.ambiguous.get() {
@@ -329,7 +336,7 @@ impl Connection {
             ),
             None => handle(&self.start, &self.access, &self.origin, request).await,
         };
-        // Over HTTP/1.1 hyper leaves the body away by itself.
+        // hyper omits the body of a `HEAD` response by itself only over HTTP/1.1.
         Ok(call.respond(if is_http2 && is_head { response::without_body(response) } else { response }))
     }
 }
@@ -352,22 +359,23 @@ impl Connections {
         self.slots.insert(task.id(), slot);
     }
 
-    /// Returns when one has ended, or there is none.
+    /// Waits until a connection closes. Returns immediately if no connection is open.
     async fn ended(&mut self) {
         if let Some(ended) = self.open.join_next_with_id().await {
             self.slots.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
         }
     }
 
-    /// Returns once there are fewer than `limit`, closing the one that has been idle for longest if need be, or else the
-    /// one whose call has lasted for longest.
-    async fn make_room_below(&mut self, limit: usize) {
+    /// Evicts connections until fewer than `limit` are open. The longest-idle connection is evicted first, or
+    /// else the connection that has been busy longest.
+    async fn evict_until_below(&mut self, limit: usize) {
         while self.open.len() >= limit {
             let evictable = self.slots.values().filter_map(|slot| Some((slot.eviction_order()?, slot)));
             if let Some((_, slot)) = evictable.min_by_key(|(order, _)| *order) {
                 slot.evict();
             }
-            // It may have got a call in this moment: then another one is chosen.
+            // If the chosen connection has just received a request, it stays open, and the next iteration
+            // chooses again.
             let _ = tokio::time::timeout(ACCEPT_PAUSE, self.ended()).await;
         }
     }
@@ -383,12 +391,12 @@ mod tests {
     use super::{
         super::{
             hosts::Hosts,
-            slot::{CALL_PATIENCE, HEAD_TIMEOUT, IDLE_TIMEOUT},
+            slot::{BUSY_EVICTION_DELAY, HEAD_TIMEOUT, IDLE_TIMEOUT},
         },
         *,
     };
 
-    /// A client's end of a connection that is served.
+    /// Starts serving a new connection and returns the client's socket.
     async fn connected(
         connections: &mut Connections,
         tls: Option<TlsAcceptor>,
@@ -413,9 +421,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_call_of_a_connection_gets_its_response_though_the_server_stops_meanwhile() {
+    async fn the_first_request_of_a_connection_is_served_during_shutdown() {
         let (_stop, stopped) = tokio::sync::watch::channel(true);
-        // Which of both is noticed first is left to chance.
+        // Repeat the test, because the server notices the request and the shutdown in random order.
         for _ in 0..20 {
             let mut connections = Connections::default();
             let mut client = connected(&mut connections, None, &stopped).await;
@@ -427,7 +435,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_head_that_arrives_byte_by_byte_has_one_deadline_for_all_of_them() {
+    async fn a_slowly_sent_head_or_handshake_has_one_overall_deadline() {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let call = b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n";
         for (what, tls, call, first, more) in [
@@ -442,12 +450,12 @@ mod tests {
                 client.write_all(call).await.unwrap();
                 assert!(client.read(&mut [0; 1024]).await.unwrap() > 0);
                 let idle = tokio::time::timeout(IDLE_TIMEOUT / 2, connections.ended()).await;
-                assert!(idle.is_err(), "between two calls there is more time");
+                assert!(idle.is_err(), "the head timeout must not apply to an idle connection");
             }
             let began = Instant::now();
             client.write_all(first).await.unwrap();
             while tokio::time::timeout(Duration::from_secs(1), connections.ended()).await.is_err() {
-                assert!(began.elapsed() < 2 * HEAD_TIMEOUT, "{what}: it is still open");
+                assert!(began.elapsed() < 2 * HEAD_TIMEOUT, "{what}: the connection is still open");
                 client.write_all(more).await.unwrap();
             }
             assert!(
@@ -459,16 +467,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_never_shakes_hands_makes_room_for_another() {
+    async fn a_connection_with_a_stalled_tls_handshake_is_evicted() {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let mut connections = Connections::default();
         let _silent = connected(&mut connections, Some(acceptor()), &stopped).await;
-        connections.make_room_below(1).await;
+        connections.evict_until_below(1).await;
         assert!(connections.open.is_empty() && connections.slots.is_empty());
     }
 
     #[tokio::test]
-    async fn connections_over_http2_that_take_no_response_make_room_at_once() {
+    async fn http2_connections_with_unread_responses_are_evicted_immediately() {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let mut connections = Connections::default();
         let mut held = Vec::new();
@@ -481,12 +489,12 @@ mod tests {
             let call = Request::get("http://localhost/livez").body(String::new()).unwrap();
             held.push((caller.send_request(call).await.unwrap(), caller));
         }
-        let room = tokio::time::timeout(Duration::from_secs(10), connections.make_room_below(1)).await;
-        assert!(room.is_ok(), "{} are still open", connections.open.len());
+        let eviction = tokio::time::timeout(Duration::from_secs(10), connections.evict_until_below(1)).await;
+        assert!(eviction.is_ok(), "{} are still open", connections.open.len());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rest_of_a_preface_is_waited_for_and_not_looked_for() {
+    async fn protocol_detection_waits_for_a_partial_preface_without_polling() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let began = Instant::now();
         for (rest, expected) in [("RI * HTTP/2.0", true), ("OST /", false), ("", false)] {
@@ -501,26 +509,29 @@ mod tests {
             client.shutdown().await.unwrap();
             assert_eq!(found.await.unwrap(), expected, "P{rest}");
         }
-        // The clock stands still unless somebody sleeps.
+        // The paused clock advances only if a task sleeps, so no timer was used.
         assert_eq!(began, Instant::now());
     }
 
-    /// As one is whose body never comes to its end.
+    /// Simulates requests whose bodies never end.
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_lasts_makes_room_for_another_connection() {
+    async fn a_connection_with_a_slow_request_body_is_evicted() {
         let (mut connections, mut calls) = (Connections::default(), Vec::new());
         for (has_body, after) in [(false, 0), (true, 1), (true, 1)] {
             tokio::time::advance(Duration::from_secs(after)).await;
             let slot = Arc::new(Slot::new());
-            calls.push(Tracked::new(&slot, has_body));
+            calls.push(CallGuard::new(&slot, has_body));
             let task = slot.clone();
-            let task = connections.open.spawn(async move { assert!(task.over().await) });
+            let task = connections.open.spawn(async move { assert!(task.wait_for_close().await) });
             connections.slots.insert(task.id(), slot);
         }
-        let (began, room) = (Instant::now(), connections.make_room_below(3));
-        tokio::time::timeout(IDLE_TIMEOUT / 2, room).await.expect("there is room");
-        assert!(began.elapsed() < CALL_PATIENCE, "the first call lasted longer than the second");
+        let (began, eviction) = (Instant::now(), connections.evict_until_below(3));
+        tokio::time::timeout(IDLE_TIMEOUT / 2, eviction).await.expect("a connection is evicted");
+        assert!(began.elapsed() < BUSY_EVICTION_DELAY, "the older slow request must be evicted first");
         assert_eq!(connections.open.len(), 2);
-        assert!(connections.slots.values().any(|slot| slot.eviction_order().is_none()), "a wait goes on");
+        assert!(
+            connections.slots.values().any(|slot| slot.eviction_order().is_none()),
+            "the blocking query must not be evicted"
+        );
     }
 }

@@ -67,7 +67,7 @@ pub(super) async fn heartbeat(request: GrpcRequest<'_>) -> Result<Response, ApiE
 
 pub(super) async fn disable(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::DisableRequest { id, for_ms } = request.message()?;
-    let (call, duration) = (request.invocation_on(&id)?, duration("for_ms", for_ms, disabled::FOR_MAX)?);
+    let (call, duration) = (request.invocation_on(&id)?, duration("for_ms", for_ms, disabled::DURATION_MAX)?);
     let index = disabled::disable(call, &id, duration, call.once(&[])?).await?;
     Ok(with_index(reply(&v1::DisableReply { index }), index))
 }
@@ -94,13 +94,13 @@ pub(super) async fn get_document(request: GrpcRequest<'_>) -> Result<Response, A
 pub(super) async fn apply_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ApplyConfigRequest { content, dry_run, if_version } = request.message()?;
     let call = request.invocation().with_if_version(if_version);
-    config::put(call, within(&content, config::BODY_MAX)?, dry_run).await.map(applied)
+    config::put(call, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
 }
 
 pub(super) async fn patch_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::PatchConfigRequest { content, dry_run, if_version } = request.message()?;
     let call = request.invocation().with_if_version(if_version);
-    config::patch(call, within(&content, config::BODY_MAX)?, dry_run).await.map(applied)
+    config::patch(call, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
 }
 
 pub(super) async fn list_parts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -119,13 +119,13 @@ pub(super) async fn apply_part(request: GrpcRequest<'_>) -> Result<Response, Api
     let v1::ApplyPartRequest { part, content, dry_run, if_version } = request.message()?;
     let call = request.invocation_on(&part)?.with_if_version(if_version);
     let part = WritablePart::new(call.caller, &part)?;
-    named_parts::put(call, part, within(&content, config::BODY_MAX)?, dry_run).await.map(applied)
+    named_parts::put(call, part, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
 }
 
 pub(super) async fn remove_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RemovePartRequest { part, dry_run, if_version } = request.message()?;
     let call = request.invocation_on(&part)?.with_if_version(if_version);
-    named_parts::delete(call, &part, dry_run).await.map(applied)
+    named_parts::delete(call, &part, dry_run).await.map(applied_reply)
 }
 
 pub(super) async fn list_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -152,7 +152,7 @@ pub(super) async fn roll_back(request: GrpcRequest<'_>) -> Result<Response, ApiE
     let call = request.invocation().with_if_version(if_version);
     let rollback = api::Rollback { version, part: short(part)? };
     let once = call.once(&fingerprint(&rollback))?;
-    named_parts::rollback(call, rollback, once).await.map(applied)
+    named_parts::rollback(call, rollback, once).await.map(applied_reply)
 }
 
 pub(super) async fn list_budgets(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -224,7 +224,7 @@ fn document(document: &DocumentText) -> Response {
     document.annotate(reply(&v1::Document { content, version: document.version }))
 }
 
-fn applied(applied: api::Applied) -> Response {
+fn applied_reply(applied: api::Applied) -> Response {
     let message = applied.into_proto();
     if message.dry_run { reply(&message) } else { with_version(reply(&message), message.version) }
 }
@@ -242,11 +242,11 @@ fn non_empty(text: String) -> Option<String> {
 
 /// Like [`non_empty`], but applies the size limit of the HTTP body that contains the same field.
 fn short(text: String) -> Result<Option<String>, ApiError> {
-    within(&text, SMALL_BODY_MAX)?;
+    check_size(&text, SMALL_BODY_MAX)?;
     Ok(non_empty(text))
 }
 
-fn within(text: &str, limit: usize) -> Result<&[u8], ApiError> {
+fn check_size(text: &str, limit: usize) -> Result<&[u8], ApiError> {
     if text.len() > limit { Err(ApiError::TooLarge { limit }) } else { Ok(text.as_bytes()) }
 }
 

@@ -16,22 +16,23 @@ use crate::{
         call::{Call, GrpcRequest, Rpc},
         context::Context,
         error::ApiError,
-        grpc::unframed,
+        grpc::strip_length_prefix,
         query::TIMEOUT_MAX,
         response::Response,
     },
     proxy::grpc_timeout,
 };
 
-/// Bytes of a message: a registration's body and what surrounds it.
+/// Maximum size in bytes of a request message for calls below the write role, such as a registration.
 const MESSAGE_MAX: usize = 64 << 10;
 
-/// The same of those who may write a document.
+/// Maximum size in bytes of a request message for calls that require the write or admin role, which may carry
+/// a document.
 const DOCUMENT_MAX: usize = config::TEXT_BYTES_MAX + MESSAGE_MAX;
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// A method, and the call that it stands for.
+/// A gRPC method and its entry in the table of calls.
 #[derive(Clone, Copy)]
 pub(crate) struct GrpcCall {
     call: &'static Call,
@@ -65,14 +66,14 @@ impl GrpcCall {
     ) -> Result<Response, ApiError> {
         let Self { call, rpc } = self;
         let limit = if call.role >= Some(Role::Write) { DOCUMENT_MAX } else { MESSAGE_MAX };
-        let message = unframed(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
+        let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
         let timeout =
             timeout(&head.headers)?.map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));
         (rpc.handler)(GrpcRequest { context, caller, head, call, timeout, message }).await
     }
 }
 
-/// Whether the interface has a service of this name, such as `gogate.v1.Registry`.
+/// Returns whether a gRPC service with this full name exists, such as `gogate.v1.Registry`.
 pub(crate) fn has_service(name: &str) -> bool {
     let own = name.strip_prefix("gogate.v1.");
     own.is_some() && all().any(|call| call.rpc.names.iter().any(|name| name.split('/').next() == own))
@@ -95,12 +96,12 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn refused(result: &Result<impl std::fmt::Debug, ApiError>) {
+    fn assert_malformed(result: &Result<impl std::fmt::Debug, ApiError>) {
         assert!(matches!(result, Err(ApiError::Malformed(_))), "{result:?}");
     }
 
     #[test]
-    fn every_call_is_the_line_that_the_interface_says() {
+    fn every_grpc_method_maps_to_the_http_call_named_in_the_proto_file() {
         let (mut service, mut line, mut found) = ("", "", 0);
         for text in include_str!("../../../../proto/gogate/v1/control.proto").lines().map(str::trim) {
             if let Some(text) = text.strip_prefix("service ") {
@@ -119,13 +120,15 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_are_read_as_grpc_writes_them() {
+    fn grpc_timeout_is_parsed_and_malformed_values_are_rejected() {
         let read = |text: &'static str| {
             timeout(&HeaderMap::from_iter([(TIMEOUT, HeaderValue::from_bytes(text.as_bytes()).unwrap())]))
         };
         assert_eq!(read("250m"), Ok(Some(Duration::from_millis(250))));
         assert_eq!(read("2S"), Ok(Some(Duration::from_secs(2))));
         assert_eq!(read("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3600))));
-        ["", "5", "S", "1x", "-1S", "123456789S", "é"].into_iter().for_each(|bad| refused(&read(bad)));
+        ["", "5", "S", "1x", "-1S", "123456789S", "é"]
+            .into_iter()
+            .for_each(|bad| assert_malformed(&read(bad)));
     }
 }

@@ -1,7 +1,7 @@
-//! The services that gRPC's own tools expect of every server: health checks and reflection.
+//! The standard gRPC services for health checking and reflection.
 //!
-//! Invariants: each stands for a call of the admin API, `/readyz` or `/`, and is for the same callers; a health check says
-//! what `/readyz` says. Neighbours: `super` asks who calls; `grpc_calls` has gogate's own services.
+//! Health checks have the access rules of `/readyz`, and reflection has those of `/`. A health check
+//! evaluates the same local conditions as `/readyz`, but does not compare this node with its peers.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -23,37 +23,37 @@ use crate::{
         body::{Incoming, read_body},
         context::Starting,
         error::ApiError,
-        grpc::{end, framed, reply, unframed, with_kind},
+        grpc::{encode_with_prefix, end, reply, strip_length_prefix, with_grpc_content_type},
         handlers::health,
         query::TIMEOUT_DEFAULT,
         response::{Body, Response},
     },
 };
 
-/// Bytes of a health check, which names a service.
-const CHECK_MAX: usize = 4 << 10;
+/// Maximum size of a health check request in bytes.
+const HEALTH_REQUEST_MAX: usize = 4 << 10;
 
-/// Bytes of all questions of a call of reflection, which name symbols and files.
+/// Maximum total size in bytes of the requests on one reflection stream.
 const REFLECTION_MAX: usize = 64 << 10;
 
 /// How often `Watch` checks whether this node is ready.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Concurrent `Watch` streams. They are bounded, because their callers need no token.
 static WATCHERS: Semaphore = Semaphore::const_new(1000);
 
-/// A call of one of these services.
+/// A call of the gRPC health or reflection service.
 pub(crate) enum StandardCall {
     Check,
     Watch,
-    /// With its head as it came.
+    /// A reflection call, with its original request head.
     Reflect(Box<Parts>),
 }
 
 // === impl StandardCall ===
 
 impl StandardCall {
-    /// The call that `head` names, if it is one of these; `head` becomes that of the call that it stands for.
+    /// Recognizes a health or reflection call, and rewrites `head` to the HTTP call whose access rules apply.
     pub(crate) fn find(head: &mut Parts) -> Option<Self> {
         let (call, line) = match head.uri.path() {
             "/grpc.health.v1.Health/Check" => (Self::Check, "/readyz"),
@@ -69,8 +69,8 @@ impl StandardCall {
         if let Self::Reflect(head) = self {
             return Ok(reflect(Request::from_parts(*head, body)).await);
         }
-        let message = read_body(body, CHECK_MAX, Instant::now() + TIMEOUT_DEFAULT).await?;
-        let request = HealthCheckRequest::decode(unframed(message)?);
+        let message = read_body(body, HEALTH_REQUEST_MAX, Instant::now() + TIMEOUT_DEFAULT).await?;
+        let request = HealthCheckRequest::decode(strip_length_prefix(message)?);
         let service = request.map_err(|error| ApiError::Malformed(error.to_string()))?.service;
         let is_known = service.is_empty() || has_service(&service);
         match self {
@@ -83,7 +83,7 @@ impl StandardCall {
     }
 }
 
-/// Describes the services of this port.
+/// Serves a gRPC reflection request.
 async fn reflect(request: Request<Incoming>) -> Response {
     let request = request.map(|body| Limited::new(body, REFLECTION_MAX));
     let builder = Builder::configure()
@@ -114,28 +114,28 @@ fn health_message(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// Says whether this node is ready, and again whenever that changes, until it stops.
+/// Streams this node's health status, initially and after every change, until the node stops.
 fn watch(start: Starting, is_known: bool) -> Result<Response, ApiError> {
     let Ok(permit) = WATCHERS.try_acquire() else {
         return Err(ApiError::Unavailable(
             "this node's health already has too many watchers: use `Check`".into(),
         ));
     };
-    let changes = stream::unfold((start, permit, None), move |(start, permit, said)| async move {
+    let changes = stream::unfold((start, permit, None), move |(start, permit, last_sent)| async move {
         loop {
             let status = if is_known { status(&start) } else { ServingStatus::ServiceUnknown };
-            if said != Some(status) {
+            if last_sent != Some(status) {
                 let mut message = BytesMut::new();
-                framed(&health_message(status), &mut message);
+                encode_with_prefix(&health_message(status), &mut message);
                 return Some((Frame::data(message.freeze()), (start, permit, Some(status))));
             }
             if start.context.get().is_some_and(|context| context.watches.is_closed()) {
                 return None;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
     let stopping = end(Some(&ApiError::Unavailable("this node is stopping".into())));
     let frames = changes.chain(stream::iter([stopping])).map(Ok::<_, Infallible>);
-    Ok(with_kind(Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()))))
+    Ok(with_grpc_content_type(Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()))))
 }

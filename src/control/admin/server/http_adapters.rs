@@ -59,7 +59,7 @@ pub(super) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError
 pub(super) async fn disable(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, id) = (request.invocation, request.id()?);
     let body = read_body(request.body, disabled::BODY_MAX, call.deadline).await?;
-    let duration = match request.query.duration("for", disabled::FOR_MAX)? {
+    let duration = match request.query.duration("for", disabled::DURATION_MAX)? {
         None => disabled::parse_body(&body)?,
         duration => duration,
     };
@@ -133,9 +133,9 @@ pub(super) async fn roll_back(request: Request<'_>) -> Result<Response, ApiError
     let mut fields = Fields::new(&body, &["version", "part"])?;
     let (version, part) = (fields.number("version"), fields.text("part"));
     if version.is_none() {
-        fields.wrong("version", "must be the number of a version".into(), "");
+        fields.add_problem("version", "must be the number of a version".into(), "");
     }
-    fields.checked()?;
+    fields.into_result()?;
     let rollback = api::Rollback { version: version.unwrap_or_default(), part };
     applied(&named_parts::rollback(call, rollback, once).await?)
 }
@@ -163,8 +163,10 @@ pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, Api
 pub(super) async fn add_member(request: Request<'_>) -> Result<Response, ApiError> {
     let body = read_body(request.body, SMALL_BODY_MAX, request.invocation.deadline).await?;
     let mut fields = Fields::new(&body, &["address", "role"])?;
-    let member =
-        api::NewMember { address: fields.needed("address").unwrap_or_default(), role: fields.text("role") };
+    let member = api::NewMember {
+        address: fields.required_text("address").unwrap_or_default(),
+        role: fields.text("role"),
+    };
     Ok(json(StatusCode::CREATED, &members::add(request.invocation, member, fields).await?))
 }
 

@@ -1,7 +1,7 @@
-//! The admin API described: for programs at `/openapi.json`, for people at `/`.
+//! Generates the OpenAPI document at `/openapi.json` and the plain-text list of calls at `/`.
 //!
-//! Operations are generated from the table of calls, and schemas from the types of `gogate_api`. The test harness
-//! validates every response against the document, and `.ci/openapi` generates requests from it.
+//! Operations are generated from the table of calls, and schemas from the types of `gogate_api`. The test
+//! harness validates every response against the document, and `.ci/openapi` generates requests from it.
 
 use std::sync::OnceLock;
 
@@ -12,7 +12,7 @@ use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
 use crate::control::admin::{
-    call::{Call, Request, RequestBody, Success},
+    call::{Call, Request, RequestBody, SuccessResponse},
     error::ApiError,
     query::Parameter,
     response::{Response, json_bytes, json_text, text},
@@ -23,11 +23,11 @@ const ERRORS: [(u16, &str, &str); 12] = [
     (400, "Malformed", "The request is malformed."),
     (401, "Unauthenticated", "A token or a client certificate is required."),
     (403, "NotAllowed", "The caller's role does not permit it, or a web page of another host made the call."),
-    (404, "NotFound", "There is no such thing."),
-    (409, "Conflict", "A node cannot do it, or it would be unsafe. Nothing was changed."),
-    (412, "Stale", "The document has another version by now."),
+    (404, "NotFound", "The resource does not exist."),
+    (409, "Conflict", "A node cannot apply the change, or the change is unsafe. Nothing was changed."),
+    (412, "Stale", "The document has changed since the expected version."),
     (413, "TooLarge", "The body is too large."),
-    (415, "MediaType", "A web form may have sent it: use `Content-Type: application/json`."),
+    (415, "MediaType", "The content type is not supported: use `Content-Type: application/json`."),
     (422, "Invalid", "The body is invalid: `problems` has everything that is wrong."),
     (429, "TooMany", "Too many changes, or wrong tokens."),
     (503, "Unavailable", "No quorum, or this node cannot take part: try another one. Nothing was written."),
@@ -55,10 +55,10 @@ pub(crate) async fn index(request: Request<'_>, calls: &[Call]) -> Result<Respon
     Ok(text(StatusCode::OK, lines))
 }
 
-/// The OpenAPI document of these calls.
+/// Generates the OpenAPI document for `calls`.
 ///
 /// # Panics
-/// When a schema of the table is no JSON.
+/// Panics if a schema in the table of calls is not valid JSON.
 #[must_use]
 pub fn describe(calls: &[Call], version: &str) -> Value {
     let mut generator = api::schema::generator();
@@ -135,7 +135,7 @@ fn can_fail(call: &Call, status: u16) -> bool {
     }
 }
 
-fn read(json: &str) -> Value {
+fn parse_schema(json: &str) -> Value {
     serde_json::from_str(json).expect("the API's own schemas are JSON")
 }
 
@@ -167,37 +167,38 @@ fn operation(call: &Call, generator: &mut SchemaGenerator) -> Value {
 }
 
 fn parameter(parameter: &Parameter) -> Value {
-    let Parameter { name, place, description, schema, is_required } = parameter;
-    let mut shown = json!({ "name": name, "in": place, "description": description, "schema": read(schema) });
+    let Parameter { name, location, description, schema, is_required } = parameter;
+    let mut object =
+        json!({ "name": name, "in": location, "description": description, "schema": parse_schema(schema) });
     if *is_required {
-        shown["required"] = true.into();
+        object["required"] = true.into();
     }
     if parameter.is_flag() {
-        shown["allowEmptyValue"] = true.into();
+        object["allowEmptyValue"] = true.into();
     }
-    shown
+    object
 }
 
 fn request_body(body: &RequestBody, generator: &mut SchemaGenerator) -> Value {
-    let mut shown = json!({ "required": body.is_required });
-    for kind in body.kinds {
-        shown["content"][kind]["schema"] = (body.schema)(generator).into();
+    let mut object = json!({ "required": body.is_required });
+    for kind in body.content_types {
+        object["content"][kind]["schema"] = (body.schema)(generator).into();
         if let Some(example) = body.example {
-            shown["content"][kind]["example"] = read(example);
+            object["content"][kind]["example"] = parse_schema(example);
         }
     }
-    shown
+    object
 }
 
-fn success(response: &Success, generator: &mut SchemaGenerator) -> Value {
-    let mut shown = json!({ "description": response.description });
-    for kind in response.kinds {
-        shown["content"][kind]["schema"] = (response.schema)(generator).into();
+fn success(response: &SuccessResponse, generator: &mut SchemaGenerator) -> Value {
+    let mut object = json!({ "description": response.description });
+    for kind in response.content_types {
+        object["content"][kind]["schema"] = (response.schema)(generator).into();
     }
     for (name, header) in response.headers {
-        shown["headers"][name] = reference("headers", header);
+        object["headers"][name] = reference("headers", header);
     }
-    shown
+    object
 }
 
 fn reference(kind: &str, name: &str) -> Value {

@@ -1,8 +1,8 @@
-//! How fast a caller may ask for changes of the document and of the cluster.
+//! The per-caller rate limit on changes to the document and the cluster.
 //!
-//! Each of them is read, compiled and agreed on by all nodes, so one caller that asks in a loop would keep everybody
-//! busy. What lives by many small calls is not counted here: registrations, heartbeats, reads. Neighbours: `auth`
-//! has the table of calls, the router asks before a body is read.
+//! Every such change causes work on all nodes, so a caller in a loop could overload the cluster.
+//! Registrations, heartbeats and reads are not limited, because they are frequent by design. The limit is
+//! checked before the body is read.
 
 use std::{
     net::IpAddr,
@@ -11,48 +11,48 @@ use std::{
 
 use crate::proxy::ClientRates;
 
-/// So many seconds' worth may be asked for at once.
+/// The burst size, in seconds of the allowed rate.
 const BURST_SECONDS: u32 = 4;
 
-/// Callers that are remembered.
+/// Maximum number of callers whose rates are tracked.
 const CALLERS_MAX: usize = 4096;
 
-/// Whose changes are counted together.
+/// The key by which changes are counted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Counted {
-    /// Whoever has a token or a certificate of this name.
+pub(crate) enum RateKey {
+    /// The name of the caller's token or certificate.
     Named(String),
-    /// Whoever calls from there, where nobody is asked for a name.
+    /// The caller's address, if authentication is disabled.
     From(IpAddr),
 }
 
-/// Who asked for changes of late.
+/// Limits the rate of changes for each caller.
 #[derive(Debug)]
 pub(crate) struct ChangeRate {
     per_second: u32,
     callers: ClientRates,
 }
 
-/// The caller asks too fast.
+/// The error for a caller that exceeds the change rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TooFast {
-    /// How many changes a second it may ask for.
+pub(crate) struct RateExceeded {
+    /// The allowed number of changes per second.
     pub(crate) per_second: u32,
-    /// Until it may ask for the next one.
+    /// The time until the next change is allowed.
     pub(crate) wait: Duration,
 }
 
 // === impl ChangeRate ===
 
 impl ChangeRate {
-    /// `per_second` is at least 1.
+    /// Creates the limiter. A rate of 0 is treated as 1.
     pub(crate) fn new(per_second: u32) -> Self {
         Self { per_second: per_second.max(1), callers: ClientRates::new(CALLERS_MAX, Instant::now()) }
     }
 
-    /// Counts one more change, unless it is one too many.
-    pub(crate) fn take(&self, caller: &Counted, now: Instant) -> Result<(), TooFast> {
+    /// Counts a change, or returns an error if it would exceed the caller's limit.
+    pub(crate) fn take(&self, caller: &RateKey, now: Instant) -> Result<(), RateExceeded> {
         let taken = self.callers.take(caller, self.per_second, self.per_second * BURST_SECONDS, now);
-        taken.map_err(|wait| TooFast { per_second: self.per_second, wait })
+        taken.map_err(|wait| RateExceeded { per_second: self.per_second, wait })
     }
 }

@@ -1,7 +1,7 @@
-//! What an open connection of the admin API does, and when it has to go.
+//! Tracks the activity of an admin connection, and decides when the connection times out or may be evicted.
 //!
-//! Invariants: the connection of a watcher, or of a call that waits for a change, is never closed for another one; a
-//! client that takes nothing of what it is sent does not stay. Neighbour: `connection` notes what happens, and closes.
+//! A connection with a watch or a blocking query is never evicted for another connection. A client that stops
+//! reading is disconnected.
 
 use std::{
     convert::Infallible,
@@ -16,77 +16,80 @@ use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::control::admin::response::{Body, Response, Watching};
+use crate::control::admin::response::{Body, Response, WatchMarker};
 
-/// From one response to the beginning of the next call's head, which bounds the sending of the response too.
+/// Maximum time from a response to the start of the next request. It also bounds the time for sending the
+/// response.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// From the first byte of a head over HTTP/1.1 to its last, however many come in between.
+/// Maximum time from the first to the last byte of an HTTP/1.1 request head.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a client may take nothing of a stream, in which there is something at least once in a
+/// Maximum time that a client may read nothing from a stream. A watch has data at least once per
 /// [`HEARTBEAT`](crate::control::watch::HEARTBEAT).
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// From when on a call's connection may be closed for another one: whoever can make calls last, by a body that never
-/// ends, must not keep others out.
-pub(crate) const CALL_PATIENCE: Duration = Duration::from_secs(5);
+/// The time after which a busy connection may be evicted, so that endless request bodies cannot lock out
+/// other clients.
+pub(crate) const BUSY_EVICTION_DELAY: Duration = Duration::from_secs(5);
 
-/// Whole responses over HTTP/2 that a client may leave unread, and for how long more of them: each costs some KiB.
+/// Number of unread HTTP/2 responses above which [`UNREAD_TIMEOUT`] replaces the idle timeout, because each
+/// response holds several KiB.
 const UNREAD_MAX: usize = 16;
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of several of them, which end the connection at once: a few documents of the greatest size. A single one may be
-/// of any size.
+/// Total size of unread responses above which the connection is closed immediately. It allows a few documents
+/// of the maximum size. A single response is exempt.
 const UNREAD_BYTES_MAX: usize = 32 << 20;
 
-/// A connection's place among those that are open.
+/// The timeout and eviction state of one open connection.
 pub(crate) struct Slot {
     activity: Mutex<Activity>,
-    /// The connection may have to go sooner than it seemed.
+    /// Notified when the connection may have to close before its current deadline.
     changed: Notify,
 }
 
 struct Activity {
-    /// Calls under way, streams among them.
+    /// The number of calls in flight, including streams.
     calls: usize,
-    /// Those that last because they wait for a change. `control::watch` bounds their number.
+    /// The number of calls that may be waiting for a change. `control::watch` bounds the number of waiters.
     waiting: usize,
-    /// Those whose response is being sent piece by piece.
+    /// The number of calls whose response is being streamed.
     streams: usize,
-    /// Whole responses that the client has not read, and their bytes.
+    /// The number of complete responses that the client has not read yet.
     unread: usize,
     unread_bytes: usize,
-    /// Whether a part of a head has arrived over HTTP/1.1.
+    /// Whether an incomplete HTTP/1.1 request head has arrived.
     has_head: bool,
-    /// Since when the connection has been idle, or reading a head, or had calls.
+    /// The time at which the connection became idle, began to receive a head, or became busy.
     since: Instant,
-    /// When the client last took something of a stream.
-    taken: Instant,
-    /// Its place is needed for another connection.
-    is_needed: bool,
+    /// The time at which the client last read from a stream.
+    last_read: Instant,
+    /// Whether the connection was chosen for eviction.
+    is_eviction_requested: bool,
 }
 
-/// How far a call has come.
+/// The processing stage of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
-    /// Its handler works. Without a body, it lasts only if it waits for a change.
-    Handled { has_body: bool },
-    /// Its response is sent piece by piece.
-    Streamed { is_watch: bool },
-    /// All of its response, of so many bytes, is handed over: a client that does not read it is idle.
+pub(crate) enum CallStage {
+    /// The handler is running. A call without a body takes long only if it waits for a change.
+    Handling { has_body: bool },
+    /// The response is being streamed.
+    Streaming { is_watch: bool },
+    /// The complete response, with this size in bytes, was passed to hyper. The connection counts as idle
+    /// even if the client has not read the response.
     Sent(usize),
 }
 
-/// A call of a connection, to the end of its response.
-pub(crate) struct Tracked {
+/// A guard that counts a call in its connection's [`Slot`] until the response ends.
+pub(crate) struct CallGuard {
     slot: Arc<Slot>,
-    stage: Stage,
+    stage: CallStage,
 }
 
-/// The body of its response.
+/// A response body that reports the client's read progress to the connection's [`Slot`].
 pub(crate) struct TrackedBody {
     body: Body,
-    call: Tracked,
+    call: CallGuard,
 }
 
 // === impl Slot ===
@@ -102,13 +105,14 @@ impl Slot {
             unread_bytes: 0,
             has_head: false,
             since: now,
-            taken: now,
-            is_needed: false,
+            last_read: now,
+            is_eviction_requested: false,
         };
         Self { activity: Mutex::new(activity), changed: Notify::new() }
     }
 
-    /// Notes that bytes arrived. Over HTTP/1.1 they begin the head of the next call unless one is under way.
+    /// Records that bytes arrived. On an idle HTTP/1.1 connection, this starts the timeout for the request
+    /// head.
     pub(crate) fn received(&self, is_http1: bool) {
         let mut activity = self.activity.lock();
         if activity.calls == 0 && activity.has_head != is_http1 {
@@ -116,36 +120,38 @@ impl Slot {
         }
     }
 
-    /// In which order connections make room for others: the one that has been idle for longest, or else the one whose
-    /// calls have lasted for longest. None: it may stay.
+    /// Returns the sort key for eviction, or `None` if the connection must not be evicted. Idle connections
+    /// sort before busy connections, and older before newer.
     pub(crate) fn eviction_order(&self) -> Option<(bool, Instant)> {
         let activity = self.activity.lock();
         activity.is_evictable().then_some((activity.calls > 0, activity.since))
     }
 
-    /// Has the connection end if it may still be closed then.
+    /// Requests eviction. The connection closes only if it is still evictable when its task wakes up.
     pub(crate) fn evict(&self) {
-        self.activity.lock().is_needed = true;
+        self.activity.lock().is_eviction_requested = true;
         self.changed.notify_one();
     }
 
-    /// Whether a stream is being sent, and nothing else happens.
+    /// Returns whether the connection has calls in flight and all of them are streaming responses.
     pub(crate) fn is_streaming(&self) -> bool {
         self.activity.lock().is_streaming()
     }
 
-    /// Returns when the connection has to end; whether because its place is needed.
-    pub(crate) async fn over(&self) -> bool {
+    /// Waits until the connection must close. Returns true for an eviction, and false for a timeout or too
+    /// much unread data.
+    pub(crate) async fn wait_for_close(&self) -> bool {
         loop {
-            // A head that begins from now on does not wake this, and ends no sooner.
+            // Wake up at least once per `HEAD_TIMEOUT`, because the start of a request head does not notify
+            // this task.
             let soon = Instant::now() + HEAD_TIMEOUT;
-            let end = self.activity.lock().end().map_or(soon, |end| end.min(soon));
-            let _ = tokio::time::timeout_at(end, self.changed.notified()).await;
+            let deadline = self.activity.lock().deadline().map_or(soon, |deadline| deadline.min(soon));
+            let _ = tokio::time::timeout_at(deadline, self.changed.notified()).await;
             let mut activity = self.activity.lock();
-            if std::mem::take(&mut activity.is_needed) && activity.is_evictable() {
+            if std::mem::take(&mut activity.is_eviction_requested) && activity.is_evictable() {
                 return true;
             }
-            if activity.end().is_some_and(|end| end <= Instant::now()) {
+            if activity.deadline().is_some_and(|deadline| deadline <= Instant::now()) {
                 return false;
             }
         }
@@ -156,30 +162,30 @@ impl Slot {
 
 impl Activity {
     fn is_evictable(&self) -> bool {
-        self.waiting == 0 && (self.calls == 0 || self.since.elapsed() >= CALL_PATIENCE)
+        self.waiting == 0 && (self.calls == 0 || self.since.elapsed() >= BUSY_EVICTION_DELAY)
     }
 
     fn is_streaming(&self) -> bool {
         self.streams > 0 && self.streams == self.calls
     }
 
-    /// When the connection has to end unless something happens before.
-    fn end(&self) -> Option<Instant> {
+    /// Returns the time at which the connection must close if there is no further activity.
+    fn deadline(&self) -> Option<Instant> {
         match self.calls {
             _ if self.unread > 1 && self.unread_bytes > UNREAD_BYTES_MAX => Some(Instant::now()),
             0 if self.unread > UNREAD_MAX => Some(self.since + UNREAD_TIMEOUT),
             0 if self.has_head => Some(self.since + HEAD_TIMEOUT),
             0 => Some(self.since + IDLE_TIMEOUT),
-            _ => self.is_streaming().then(|| self.taken + STALL_TIMEOUT),
+            _ => self.is_streaming().then(|| self.last_read + STALL_TIMEOUT),
         }
     }
 
-    /// Changes what counts a call at this stage.
-    fn count(&mut self, stage: Stage, change: fn(&mut usize, usize)) {
+    /// Applies `change`, an addition or a subtraction, to the counters for a call in `stage`.
+    fn count(&mut self, stage: CallStage, change: fn(&mut usize, usize)) {
         let (waits, streams) = match stage {
-            Stage::Handled { has_body } => (!has_body, false),
-            Stage::Streamed { is_watch } => (is_watch, true),
-            Stage::Sent(bytes) => {
+            CallStage::Handling { has_body } => (!has_body, false),
+            CallStage::Streaming { is_watch } => (is_watch, true),
+            CallStage::Sent(bytes) => {
                 change(&mut self.unread, 1);
                 return change(&mut self.unread_bytes, bytes);
             }
@@ -192,14 +198,14 @@ impl Activity {
 
 // === impl Tracked ===
 
-impl Tracked {
+impl CallGuard {
     pub(crate) fn new(slot: &Arc<Slot>, has_body: bool) -> Self {
-        let stage = Stage::Handled { has_body };
+        let stage = CallStage::Handling { has_body };
         Self::count(slot, None, Some(stage));
         Self { slot: slot.clone(), stage }
     }
 
-    fn count(slot: &Slot, before: Option<Stage>, after: Option<Stage>) {
+    fn count(slot: &Slot, before: Option<CallStage>, after: Option<CallStage>) {
         let mut activity = slot.activity.lock();
         let was_idle = activity.calls == 0;
         if let Some(stage) = after {
@@ -209,27 +215,28 @@ impl Tracked {
             activity.count(stage, |count, change| *count -= change);
         }
         let now = Instant::now();
-        // Short calls in between make one that lasts no younger.
+        // Reset the timer only between idle and busy, so that short calls cannot protect a long call from
+        // eviction.
         if was_idle != (activity.calls == 0) {
             (activity.since, activity.has_head) = (now, false);
         }
-        if matches!(after, Some(Stage::Streamed { .. })) {
-            activity.taken = now;
+        if matches!(after, Some(CallStage::Streaming { .. })) {
+            activity.last_read = now;
         }
         if activity.unread > UNREAD_MAX || activity.unread_bytes > UNREAD_BYTES_MAX {
             slot.changed.notify_one();
         }
     }
 
-    /// The response to the call, which tells the slot how far it has come.
+    /// Wraps the response body, so that the slot tracks the call until the body is dropped.
     pub(crate) fn respond(mut self, response: Response) -> http::Response<TrackedBody> {
-        let is_watch = response.extensions().get::<Watching>().is_some();
+        let is_watch = response.extensions().get::<WatchMarker>().is_some();
         response.map(|body| {
             let stage = match &body {
-                Body::Whole(body) => {
-                    Stage::Sent(body.size_hint().exact().and_then(|size| size.try_into().ok()).unwrap_or(0))
-                }
-                Body::Stream(_) => Stage::Streamed { is_watch },
+                Body::Whole(body) => CallStage::Sent(
+                    body.size_hint().exact().and_then(|size| size.try_into().ok()).unwrap_or(0),
+                ),
+                Body::Stream(_) => CallStage::Streaming { is_watch },
             };
             Self::count(&self.slot, Some(self.stage), Some(stage));
             self.stage = stage;
@@ -238,7 +245,7 @@ impl Tracked {
     }
 }
 
-impl Drop for Tracked {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         Self::count(&self.slot, Some(self.stage), None);
     }
@@ -256,8 +263,8 @@ impl http_body::Body for TrackedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let Self { body, call } = self.get_mut();
         if matches!(body, Body::Stream(_)) {
-            // More is asked for only when there is room: the client takes what it is sent.
-            call.slot.activity.lock().taken = Instant::now();
+            // hyper polls the body only if it has buffer space, so a poll shows that the client is reading.
+            call.slot.activity.lock().last_read = Instant::now();
         }
         Pin::new(body).poll_frame(context)
     }
@@ -280,69 +287,69 @@ mod tests {
 
     use super::*;
 
-    fn whole(slot: &Arc<Slot>, bytes: usize) -> http::Response<TrackedBody> {
-        Tracked::new(slot, false).respond(Response::new(Full::new(vec![0; bytes].into()).into()))
+    fn buffered_response(slot: &Arc<Slot>, bytes: usize) -> http::Response<TrackedBody> {
+        CallGuard::new(slot, false).respond(Response::new(Full::new(vec![0; bytes].into()).into()))
     }
 
     fn watch(slot: &Arc<Slot>) -> http::Response<TrackedBody> {
         let frames = futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>();
         let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
-        response.extensions_mut().insert(Watching);
-        Tracked::new(slot, true).respond(response)
+        response.extensions_mut().insert(WatchMarker);
+        CallGuard::new(slot, true).respond(response)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_leaves_many_responses_unread_is_soon_gone() {
+    async fn many_unread_responses_shorten_the_idle_timeout() {
         for (unread, limit) in [(UNREAD_MAX, IDLE_TIMEOUT), (UNREAD_MAX + 1, UNREAD_TIMEOUT)] {
             let (slot, began) = (Arc::new(Slot::new()), Instant::now());
-            let mut over = pin!(slot.over());
-            assert!(over.as_mut().now_or_never().is_none());
-            let _unread: Vec<_> = (0..unread).map(|_| whole(&slot, 1)).collect();
-            assert!(!over.await, "nobody needs its place");
+            let mut closing = pin!(slot.wait_for_close());
+            assert!(closing.as_mut().now_or_never().is_none());
+            let _unread: Vec<_> = (0..unread).map(|_| buffered_response(&slot, 1)).collect();
+            assert!(!closing.await, "expected a timeout, not an eviction");
             assert!((limit..limit * 2).contains(&began.elapsed()), "{unread}: {:?}", began.elapsed());
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_leaves_much_unread_is_gone_at_once_though_it_calls_on() {
+    async fn too_many_unread_bytes_close_even_a_busy_connection() {
         let slot = Arc::new(Slot::new());
-        let _call = Tracked::new(&slot, true);
-        let mut over = pin!(slot.over());
-        let _large = whole(&slot, 2 * UNREAD_BYTES_MAX);
-        assert!(over.as_mut().now_or_never().is_none(), "one response may be of any size");
-        let _one_more = whole(&slot, 1);
-        assert_eq!(over.now_or_never(), Some(false));
+        let _call = CallGuard::new(&slot, true);
+        let mut closing = pin!(slot.wait_for_close());
+        let _large = buffered_response(&slot, 2 * UNREAD_BYTES_MAX);
+        assert!(closing.as_mut().now_or_never().is_none(), "one response may be of any size");
+        let _one_more = buffered_response(&slot, 1);
+        assert_eq!(closing.now_or_never(), Some(false));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_is_not_idle_and_ends_when_its_client_takes_nothing() {
+    async fn a_watch_stream_closes_only_when_its_client_stops_reading() {
         let slot = Arc::new(Slot::new());
         let mut response = watch(&slot);
         slot.evict();
-        let mut over = pin!(slot.over());
+        let mut closing = pin!(slot.wait_for_close());
         for _ in 0..10 {
             tokio::time::advance(STALL_TIMEOUT / 2).await;
             let mut context = Context::from_waker(Waker::noop());
             assert!(Pin::new(response.body_mut()).poll_frame(&mut context).is_pending());
-            assert!(over.as_mut().now_or_never().is_none(), "it takes what it is sent");
+            assert!(closing.as_mut().now_or_never().is_none(), "a reading client must stay connected");
         }
         tokio::time::advance(STALL_TIMEOUT + Duration::from_secs(1)).await;
-        assert_eq!(over.as_mut().now_or_never(), Some(false));
+        assert_eq!(closing.as_mut().now_or_never(), Some(false));
         drop(response);
         assert!(slot.eviction_order().is_some_and(|(has_calls, _)| !has_calls));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_calls_make_none_that_lasts_younger_and_take_no_watcher_for_one() {
+    async fn a_watch_prevents_eviction_but_short_calls_do_not() {
         let slot = Arc::new(Slot::new());
-        let endless = Tracked::new(&slot, true);
+        let endless = CallGuard::new(&slot, true);
         for _ in 0..5 {
-            tokio::time::advance(CALL_PATIENCE / 4).await;
-            drop(Tracked::new(&slot, false));
+            tokio::time::advance(BUSY_EVICTION_DELAY / 4).await;
+            drop(CallGuard::new(&slot, false));
         }
         assert!(slot.eviction_order().is_some());
         let watch = watch(&slot);
-        tokio::time::advance(2 * CALL_PATIENCE).await;
+        tokio::time::advance(2 * BUSY_EVICTION_DELAY).await;
         assert!(slot.eviction_order().is_none());
         drop((endless, watch));
         assert!(slot.eviction_order().is_some());

@@ -22,11 +22,11 @@ use crate::{
             call::{Request, TEXT_MAX},
             context::Context,
             error::ApiError,
-            handlers::services::{Owned, is_unspecified, register_as, unexpected},
-            once::Once,
-            query::left,
+            handlers::services::{OwnedInstance, is_unspecified, register_as, unexpected},
+            once::IdempotencyKey,
+            query::time_left,
             response::{Response, text},
-            server::{audit::Subject, auth::Caller},
+            server::{audit::AuditSubject, auth::Caller},
         },
         consul::host_and_port,
         heartbeats::Renewal,
@@ -76,8 +76,8 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
     let keeps_others = !Parameters::of(head).flag("replace-existing-checks")?;
     caller.check_service(&registration.name)?;
     let previous = if caller.is_limited() { write.find(&registration.id).await? } else { None };
-    let previous =
-        previous.map(|previous| Owned { instance: previous.instance, is_checked: previous.is_checked });
+    let previous = previous
+        .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
     let subject = format!("{} of {}", registration.id, registration.name);
     let registrar = match register_as(context, caller, registration.clone(), previous)? {
         Command::RegisterLimited { registrar, .. } => Some(registrar),
@@ -136,7 +136,7 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
 pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
     let check = rest_of_path(write.head, SEGMENTS_BEFORE_ID)?;
-    write.context.cluster.linearizable(left(write.deadline)).await?;
+    write.context.cluster.linearizable(time_left(write.deadline)).await?;
     let owners: Vec<Listed> =
         write.context.cluster.read(|state| state.registry().with_check(&check).take(2).collect());
     let instance = match &*owners {
@@ -200,7 +200,7 @@ impl<'a> WriteRequest<'a> {
     /// Looks up an instance with a linearizable read. Fails if the caller may not change the instance's
     /// service.
     async fn find(&self, id: &str) -> Result<Option<Listed>, ApiError> {
-        self.context.cluster.linearizable(left(self.deadline)).await?;
+        self.context.cluster.linearizable(time_left(self.deadline)).await?;
         let found = self.context.cluster.read(|state| state.registry().listed(id));
         if let Some(found) = &found {
             self.caller.check_service(&found.instance.name)?;
@@ -225,18 +225,19 @@ impl<'a> WriteRequest<'a> {
         payload: &[u8],
         subject: String,
     ) -> Result<Response, ApiError> {
-        let command = Once::command(Once::of(self.head, payload)?, Command::Check(change));
+        let command =
+            IdempotencyKey::command(IdempotencyKey::of(self.head, payload)?, Command::Check(change));
         // A new cluster briefly uses the oldest format. Wait for the upgrade, because Consul clients do not
         // retry.
         while self.context.cluster.read(State::format) < command.format()
-            && left(self.deadline) > PROPOSAL_MIN
+            && time_left(self.deadline) > PROPOSAL_MIN
         {
             tokio::time::sleep(FORMAT_PAUSE).await;
         }
-        match self.context.cluster.propose(command, left(self.deadline)).await? {
+        match self.context.cluster.propose(command, time_left(self.deadline)).await? {
             Outcome::Checked => {
                 let mut response = empty_ok();
-                response.extensions_mut().insert(Subject(subject));
+                response.extensions_mut().insert(AuditSubject(subject));
                 Ok(response)
             }
             outcome => Err(unexpected(outcome)),
@@ -252,7 +253,7 @@ impl<'a> WriteRequest<'a> {
         let mut renewed = None;
         for is_linearizable in [false, true] {
             if is_linearizable {
-                context.cluster.linearizable(left(deadline)).await.map_err(|error| match renewed {
+                context.cluster.linearizable(time_left(deadline)).await.map_err(|error| match renewed {
                     Some(_) => ApiError::Unknown(format!(
                         "the TTL is renewed, the status is not known: {}",
                         error.reason

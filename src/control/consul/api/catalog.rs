@@ -30,10 +30,10 @@ use crate::{
             call::Request,
             context::Context,
             error::ApiError,
-            handlers::instances::rendered,
+            handlers::instances::render_list,
             query::TIMEOUT_DEFAULT,
             response::{Body, Response, json, json_bytes, json_text},
-            work::turn,
+            work::scan_permit,
         },
         consul::{DATACENTER, host_and_port, is_datacenter},
         watch::{Notification, Watcher},
@@ -123,8 +123,8 @@ pub(super) async fn services(request: Request<'_>) -> Result<Response, ApiError>
     if let Some(filter) = &filter {
         filter.check(all.first().map(shapes::catalog_service).as_ref())?;
     }
-    let _turn = turn().await;
-    let tags = rendered(all.len(), move || {
+    let _permit = scan_permit().await;
+    let tags = render_list(all.len(), move || {
         let mut tags: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         for listed in &all {
             if filter.as_ref().is_none_or(|filter| filter.matches(&shapes::catalog_service(listed))) {
@@ -255,7 +255,7 @@ impl<'a> ReadRequest<'a> {
         {
             unchanged = Some(client_index);
         }
-        let _turn = turn().await;
+        let _permit = scan_permit().await;
         let (index, found) = cluster.read(|state| (state.index(), select(state)));
         // The index is at least 1, because clients treat 0 as missing.
         self.index = unchanged.map_or(index, |client_index| client_index.min(index)).max(1);
