@@ -1,39 +1,33 @@
-//! The data plane: moves bytes between clients and endpoints.
+//! The data plane, which forwards traffic between clients and endpoints.
 //!
-//! Job: [`Proxy`] owns the workers and the table they serve by. Invariants: nothing here names the cluster or the
-//! control plane; a request is served from this process's memory, but for budgets too small to divide, for which
-//! another node is asked, 0.1 s at most. Neighbours: `control::publish` is the only caller of [`Proxy::publish`].
+//! [`Proxy`] owns the worker threads and their routing table. It does not depend on the cluster or the
+//! control plane. Requests are decided from local memory, except under a rate limit too small to divide among
+//! nodes, for which a request waits up to 0.1 s for another node. ARCHITECTURE.md lists the layers, and
+//! `tests/it/imports.rs` enforces them.
 //!
-//! The folders are floors: each uses what is listed before it, never what comes after. [`worker`] (one thread's buffers,
-//! deadlines and counts), [`net`] (sockets, TLS streams and relays),
-//! [`framing`] (what is ambiguous on the wire), [`limiter`] (budgets), [`head`] (addresses, paths,
-//! header fields), [`policy`], [`upstream`] (endpoints and the connections to them), [`routing`] (the table), [`exchange`]
-//! (a request and its response), [`downstream`] (clients' connections). `tests/it/imports.rs` holds them to it.
+//! # HTTP requests
 //!
-//! The life of a request:
-//! 1. [`downstream::listener`] accepts under a permit; [`downstream::http1`] serves the connection, and
-//!    [`exchange::reader`] reads the head by the rules of [`framing`], which refuses what is ambiguous.
-//! 2. [`exchange::respond`] responds by the worker's view of the table ([`routing::view`]), the same to the end.
-//! 3. [`exchange::find_route`]: [`head::path`] says what the path may mean, [`routing::route_match`] finds the route,
-//!    or 404, or 405. [`exchange::explain`] tells the same of a request that nobody sent.
-//! 4. [`head::headers`] makes the client's head the endpoint's; the route's policies run, in [`policy`]'s order.
-//! 5. The route sends it to a service, to one of several in turns, or responds itself
-//!    ([`routing::action`]); a copy may go to another service ([`exchange::mirror`]).
-//! 6. [`upstream`] chooses the endpoint, by [`upstream::balance`] and [`upstream::sticky`], among those that
-//!    [`upstream::endpoint`] has nothing against; [`upstream::pool`] lends a connection or opens one;
-//!    [`exchange::forward`] sends, and decides whether to send again, by the rules of [`upstream::retry`].
-//! 7. The response streams back, and its connection returns to the pool.
-//! 8. A failure at any step is one [`worker::error::ProxyError`], and that module alone makes it a response. After a 101
-//!    that was asked for, [`exchange::upgrade`] carries what follows with [`net::relay`].
-//! 9. [`exchange::record`] has the worker's metrics count the request when its body is gone, and the access log take
-//!    its line.
+//! 1. `downstream` accepts the connection and reads the request with `framing`, which rejects ambiguous
+//!    messages.
+//! 2. `exchange::respond` loads the worker's view of the routing table and uses it until the request ends.
+//! 3. `exchange::find_route` normalizes the path and finds the route, or fails with 404 or 405.
+//! 4. `head::headers` rewrites the headers, and `policy` runs the route's policies.
+//! 5. `routing::action` selects a service or responds locally. `exchange::mirror` may copy the request to
+//!    another service.
+//! 6. `upstream` selects an endpoint and a connection. `exchange::forward` sends the request and retries it
+//!    if allowed.
+//! 7. The response is streamed back and the connection returns to its pool. After a 101, `exchange::upgrade`
+//!    relays the tunnel.
+//! 8. `exchange::record` updates the metrics and the access log when the response body is dropped.
 //!
-//! The life of a stream, on a listener that is not for HTTP:
-//! 1. [`downstream::listener`] accepts as above, and reads the PROXY header where there is to be one.
-//! 2. [`downstream::tcp`] finds the service: the listener's, or the one of the name that a TLS client asks for
-//!    ([`framing::client_hello`]).
-//! 3. [`upstream::balance`] chooses the endpoint; another one is tried while nothing was sent.
-//! 4. [`net::relay`] copies both ways until both have ended; a new table changes nothing for it.
+//! A failure at any step is a `ProxyError`, which only `worker::error` converts to a response.
+//!
+//! # TCP streams
+//!
+//! 1. `downstream::listener` accepts the connection and reads the PROXY header, if one is expected.
+//! 2. `downstream::tcp` selects the service by listener or by SNI.
+//! 3. `upstream` selects an endpoint. Another endpoint is tried if connecting fails.
+//! 4. `net::relay` copies data until both directions have closed, regardless of later routing tables.
 
 mod downstream;
 mod exchange;
@@ -64,7 +58,7 @@ use tokio::sync::oneshot;
 
 use self::{
     downstream::{
-        listener::Bound,
+        listener::BoundSockets,
         permit::NodeListener,
         thread::{Command, WorkerHandle},
     },
@@ -113,30 +107,30 @@ pub(crate) use self::{
 };
 
 /// How long a scrape waits for a worker.
-const GATHER_WAIT: Duration = Duration::from_secs(2);
+const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the data plane needs to start.
+/// The startup settings of the data plane.
 #[derive(Debug, Clone)]
 pub struct ProxyConfig {
-    /// Threads; at least 1.
+    /// The number of worker threads. At least one is started.
     pub workers: usize,
-    /// Listener name → the address to open instead of the document's.
+    /// Overrides the addresses in the gateway document, by listener name.
     pub bind: BTreeMap<String, SocketAddr>,
-    /// Listeners that are opened on all addresses where the document has them on loopback.
+    /// Listeners that bind to all interfaces if the document gives them a loopback address.
     pub exposed: Vec<String>,
-    /// How long to go on accepting after the drain began.
+    /// How long connections are still accepted after a drain begins.
     pub drain_wait: Duration,
-    /// How long work may take to finish after that.
+    /// How long in-flight requests may take to finish after `drain_wait`.
     pub drain_deadline: Duration,
-    /// Whether other processes of this user may listen where it does.
+    /// Whether other processes of the same user may listen on the same ports.
     pub shares_ports: bool,
-    /// Whether instances may be on loopback that somebody with few rights registers.
+    /// Whether callers with restricted permissions may register instances on loopback addresses.
     pub allows_loopback: bool,
-    /// Where else this process listens.
+    /// The ports on which this process listens in addition to the proxy's listeners.
     pub own_ports: Vec<u16>,
-    /// Where requests are logged, if they are.
+    /// The access log, if enabled.
     pub access_log: Option<access_log::Handle>,
-    /// Where spans of requests go, if they do.
+    /// The exporter for request spans, if tracing is enabled.
     pub traces: Option<traces::Handle>,
 }
 
@@ -148,26 +142,26 @@ pub struct Proxy {
     workers: Vec<WorkerHandle>,
     prober: Prober,
     open: Mutex<Vec<OpenListener>>,
-    /// One publication at a time; it is held across awaits, `open` is not.
+    /// Serializes table updates. Unlike `open`, this lock is held across awaits.
     publishing: tokio::sync::Mutex<()>,
     next_listener: AtomicUsize,
-    /// Started when a table first has something to keep fresh.
+    /// Started when a table first has files or URLs to reload.
     refresher: Mutex<Option<FileRefresher>>,
     draining: AtomicBool,
-    /// What the process before this one listens on.
+    /// The listening sockets inherited from the previous process.
     taken_over: Mutex<Sockets>,
     ticket_keys: SharedKeys,
 }
 
-/// Why a table was not put into force.
+/// A routing table could not be activated because a listener failed to open.
 #[derive(Debug, thiserror::Error)]
 #[error("listener {listener}: cannot open {address}: {reason}")]
 pub struct PublishError {
     /// The listener's name in the document.
     pub listener: String,
-    /// The address that was asked for.
+    /// The address that could not be opened.
     pub address: SocketAddr,
-    /// What the system said, and what to do.
+    /// The operating system's error, with a remedy if one is known.
     pub reason: String,
 }
 
@@ -180,26 +174,25 @@ struct OpenListener {
     node: Arc<NodeListener>,
 }
 
-/// The ports of a table's new listeners, taken before it is in force, so that nobody has them when it is.
+/// The ports of a table's new listeners, bound in advance so that no other process takes them before
+/// activation.
 #[derive(Debug, Default)]
 pub struct Reserved {
-    ports: HashMap<Port, Bound>,
+    ports: HashMap<ListenerKey, BoundSockets>,
 }
 
-/// What tells listeners apart: the address, and for any port (0) the name too.
-type Port = (SocketAddr, Option<String>);
+/// Identifies a listener across tables by its address and, if the port is 0, also by its name.
+type ListenerKey = (SocketAddr, Option<String>);
 
-/// What it takes to go from the open listeners to a table's.
+/// The changes to the open listeners that a new table requires.
 #[derive(Default)]
-struct Plan {
+struct ListenerChanges {
     next: Vec<OpenListener>,
     renamed: Vec<(u64, Arc<str>)>,
     gone: Vec<u64>,
-    /// With a socket for each worker.
+    /// The listeners to open, each with one socket per worker.
     new: Vec<(OpenListener, Vec<TcpListener>)>,
 }
-
-// === impl Proxy ===
 
 impl Proxy {
     /// Starts the workers with an empty table: no listeners, and 404 everywhere.
@@ -236,33 +229,32 @@ impl Proxy {
         })
     }
 
-    /// Has tables use what another process listens on, until there is another call.
+    /// Sets the sockets inherited from another process, which new listeners reuse. Replaces any earlier set.
     pub fn take_over(&self, sockets: Sockets) {
         *self.taken_over.lock() = sockets;
     }
 
-    /// Whether another process still serves what this one is to take over.
+    /// Returns whether a takeover of another process's sockets is in progress.
     #[must_use]
     pub fn is_taking_over(&self) -> bool {
         !self.taken_over.lock().is_empty()
     }
 
-    /// Copies of all sockets that clients come in by.
+    /// Returns duplicates of all listening sockets.
     pub async fn sockets(&self) -> Vec<TcpListener> {
         let mut sockets = Vec::new();
-        self.ask_workers(Command::Sockets, |own| sockets.extend(own)).await;
+        self.query_workers(Command::Sockets, |own| sockets.extend(own)).await;
         sockets
     }
 
-    /// Takes the ports that `table` needs and that are not open, or says which one cannot be had. What is not
-    /// published is given back when it is dropped.
+    /// Binds the ports that `table` needs and that are not yet open. Dropping the result releases them.
     pub async fn reserve(&self, table: &RoutingTable) -> Result<Reserved, PublishError> {
         let _one_at_a_time = self.publishing.lock().await;
         let mut reserved = Reserved::default();
         if self.is_draining() {
             return Ok(reserved);
         }
-        let open: HashSet<Port> =
+        let open: HashSet<ListenerKey> =
             self.open_listeners().iter().map(|open| port(&open.name, open.requested)).collect();
         for (name, address) in self.listeners(table) {
             let port = port(name, address);
@@ -273,13 +265,13 @@ impl Proxy {
         Ok(reserved)
     }
 
-    /// Puts a table into force: new listeners are opened on every worker or none, then the table is swapped,
-    /// then listeners that it no longer has are closed. A listener that changed only its name stays open.
+    /// Activates a routing table. Binds all new listeners or none, swaps the table, and then closes the
+    /// removed listeners. A renamed listener stays open.
     pub async fn publish(&self, table: RoutingTable) -> Result<(), PublishError> {
         self.publish_reserved(table, Reserved::default()).await
     }
 
-    /// The same, with the ports that were taken for this table.
+    /// Like [`Proxy::publish`], but uses the ports from [`Proxy::reserve`].
     pub async fn publish_reserved(
         &self,
         mut table: RoutingTable,
@@ -288,7 +280,7 @@ impl Proxy {
         let _one_at_a_time = self.publishing.lock().await;
         if self.is_draining() {
             table.serve(self.open_listeners().iter().map(|listener| (listener.id, &*listener.name)));
-            self.put(table);
+            self.activate(table);
             return Ok(());
         }
         let mut plan = self.plan(&table, reserved)?;
@@ -301,7 +293,7 @@ impl Proxy {
         table.open_at(
             plan.next.iter().map(|listener| (Arc::clone(&listener.name), listener.node.address.port())),
         );
-        self.put(table);
+        self.activate(table);
         for (number, worker) in self.workers.iter().enumerate() {
             let new = plan.new.iter_mut().filter_map(|(listener, sockets)| {
                 let socket = sockets.pop()?;
@@ -319,29 +311,29 @@ impl Proxy {
             }
         }
         *self.open_listeners() = plan.next;
-        self.settle().await;
+        self.wait_for_workers().await;
         Ok(())
     }
 
-    /// Changes endpoints of the table in force. Its listeners and routes stay as they are.
+    /// Updates the endpoints of the active table, leaving its listeners and routes unchanged.
     pub async fn publish_endpoints(&self, change: impl FnOnce(RoutingTable) -> RoutingTable) {
         let _one_at_a_time = self.publishing.lock().await;
         self.swap(change(RoutingTable::clone(&self.table())));
-        self.settle().await;
+        self.wait_for_workers().await;
     }
 
-    /// Sessions resume wherever these keys are in use; none: at this node only.
+    /// Sets the cluster's TLS session ticket keys. With `None`, sessions resume only on this node.
     pub fn use_ticket_keys(&self, keys: Option<TicketKeys>) {
         self.ticket_keys.store(keys.map(Arc::new));
     }
 
-    /// Whether a listener speaks TLS.
+    /// Returns whether any listener terminates TLS.
     pub fn has_tls(&self) -> bool {
         self.table().routing.listeners.values().any(|listener| listener.tls.is_some())
     }
 
-    fn put(&self, table: RoutingTable) {
-        self.keep_fresh(&table);
+    fn activate(&self, table: RoutingTable) {
+        self.update_refresher(&table);
         self.swap(table);
     }
 
@@ -352,8 +344,8 @@ impl Proxy {
         self.prober.show(table.upstreams.clone());
     }
 
-    /// Has what the table knows from files and URLs kept fresh, and no longer what other tables did.
-    fn keep_fresh(&self, table: &RoutingTable) {
+    /// Makes the refresher reload the files and URLs of `table` instead of those of the previous table.
+    fn update_refresher(&self, table: &RoutingTable) {
         let kept = table.routing.kept();
         let mut refresher = self.refresher.lock();
         if refresher.is_none() && !kept.is_empty() {
@@ -369,19 +361,19 @@ impl Proxy {
         }
     }
 
-    /// Where endpoints may not lead that somebody with few rights registered.
+    /// Returns the addresses that are forbidden for instances registered with restricted permissions.
     #[must_use]
     pub fn forbidden(&self) -> &Forbidden {
         &self.shared.forbidden
     }
 
-    /// The table in force.
+    /// Returns the active routing table.
     #[must_use]
     pub fn table(&self) -> Arc<RoutingTable> {
         self.shared.table.load_full()
     }
 
-    /// Whether a listener is open on all addresses where the document has it on loopback.
+    /// Returns whether the listener binds to all interfaces instead of a configured loopback address.
     #[must_use]
     pub fn exposes(&self, listener: &str) -> bool {
         self.config.exposed.iter().any(|exposed| exposed == listener)
@@ -396,21 +388,21 @@ impl Proxy {
             .collect()
     }
 
-    /// What the workers counted for what the table has, added up.
+    /// Returns the metrics of the active table, summed over all workers.
     pub async fn traffic(&self) -> Traffic {
         let mut sum = self.dropped();
-        self.ask_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
+        self.query_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
         sum
     }
 
-    /// A few totals of the same, which cost the workers much less.
+    /// Returns a few traffic totals. This is much cheaper than [`Proxy::traffic`].
     pub async fn activity(&self) -> Activity {
         let mut sum = Activity::default();
-        self.ask_workers(Command::Activity, |own| sum.add(own)).await;
+        self.query_workers(Command::Activity, |own| sum.add(own)).await;
         sum
     }
 
-    /// The counts that are no worker's.
+    /// Returns the counts of dropped log lines and spans, which are not kept per worker.
     fn dropped(&self) -> Traffic {
         Traffic {
             access_log_dropped: self.config.access_log.as_ref().map(access_log::Handle::dropped),
@@ -419,35 +411,36 @@ impl Proxy {
         }
     }
 
-    /// The last requests that failed, in no order.
+    /// Returns the most recent failed requests, unsorted.
     pub async fn failures(&self) -> Vec<FailedRequest> {
         let mut failures = Vec::new();
-        self.ask_workers(Command::Failures, |own| failures.extend(own)).await;
+        self.query_workers(Command::Failures, |own| failures.extend(own)).await;
         failures
     }
 
-    /// Asks each worker. One that has ended or hangs is left out rather than holding whoever asks.
-    async fn ask_workers<T>(&self, command: fn(oneshot::Sender<T>) -> Command, mut take: impl FnMut(T)) {
+    /// Sends a command to each worker and passes the replies to `take`. Skips a worker that has exited or
+    /// does not reply in time.
+    async fn query_workers<T>(&self, command: fn(oneshot::Sender<T>) -> Command, mut take: impl FnMut(T)) {
         for worker in &self.workers {
             let (reply, replied) = oneshot::channel();
             let ask = async {
                 worker.commands.send(command(reply)).await.ok()?;
                 replied.await.ok()
             };
-            if let Ok(Some(value)) = tokio::time::timeout(GATHER_WAIT, ask).await {
+            if let Ok(Some(value)) = tokio::time::timeout(WORKER_REPLY_TIMEOUT, ask).await {
                 take(value);
             }
         }
     }
 
-    /// The metrics as Prometheus families, with the counters of what has gone lately.
+    /// Returns the Prometheus metrics, including the counters of recently removed routes and services.
     pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
         let (mut sum, mut gone) = (self.dropped(), Gone::default());
         let add = |(own, own_gone): (Traffic, _)| {
             sum.add(&own);
             gone.add(own_gone);
         };
-        self.ask_workers(Command::Scrape, add).await;
+        self.query_workers(Command::Scrape, add).await;
         gone.show_in(&mut sum, Instant::now());
         let mut families = sum.families();
         let routing = &self.table().routing;
@@ -455,7 +448,7 @@ impl Proxy {
         let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
         families.extend(backends::families(&self.backends(), &routed));
         families.extend(routing.certificates.family());
-        // Who asks is the control plane.
+        // This method runs on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [
             ("proxy", sum.tasks),
@@ -473,20 +466,20 @@ impl Proxy {
         Backends::of(&self.table().upstreams, Instant::now())
     }
 
-    /// The same, to be looked at one by one.
+    /// Returns a handle for each service, so that callers can inspect endpoints one service at a time.
     #[must_use]
     pub fn services(&self) -> Vec<ServiceView> {
         self.table().upstreams.iter().cloned().map(ServiceView).collect()
     }
 
-    /// The endpoints of services with names to which requests or health checks have failed within `time`.
+    /// Returns the endpoints of DNS-resolved services that failed a request or health check within `time`.
     #[must_use]
     pub fn failed_within(&self, time: Duration) -> BTreeSet<SocketAddr> {
         backends::failed(&self.table().upstreams, time)
     }
 
-    /// What would become of a request, whose target is a URL, by a table that was made of `document`. `listener`: where it
-    /// comes to; none: where the URL's port leads.
+    /// Explains how `table`, compiled from `document`, would handle a request for an absolute URL. If
+    /// `listener` is `None`, the URL's port selects the listener.
     pub fn explain(
         &self,
         document: &Document,
@@ -511,13 +504,14 @@ impl Proxy {
         self.draining.load(Ordering::Relaxed)
     }
 
-    /// Stops: accepts for `drain_wait` more, then takes no connection, closes each after its response, and returns
-    /// when all are gone or at the deadline, which cuts the rest. Once is enough; again only waits.
+    /// Shuts down gracefully. Accepts connections for another `drain_wait`, then closes each connection after
+    /// its response, and aborts the rest after `drain_deadline`. A repeated call only waits for the workers
+    /// to exit.
     pub async fn drain(&self) {
         self.drain_after(self.config.drain_wait).await;
     }
 
-    /// The same, with another time to go on accepting.
+    /// Like [`Proxy::drain`], with `wait` instead of the configured `drain_wait`.
     pub async fn drain_after(&self, wait: Duration) {
         if !self.draining.swap(true, Ordering::Relaxed) {
             tokio::time::sleep(wait).await;
@@ -531,29 +525,28 @@ impl Proxy {
         for worker in &self.workers {
             let mut ended = worker.ended.lock().await;
             if !ended.is_terminated() {
-                // An error says that the thread is gone without a word, which is as good.
+                // An error also means that the thread has exited.
                 let _ = (&mut *ended).await;
             }
         }
     }
 
-    /// Waits until every worker has done what it was told.
-    async fn settle(&self) {
+    /// Waits until every worker has executed its queued commands.
+    async fn wait_for_workers(&self) {
         for worker in &self.workers {
             let (reply, settled) = oneshot::channel();
             if worker.commands.send(Command::Settle(reply)).await.is_ok() {
-                // An error says that the worker has ended.
+                // An error means that the worker has exited.
                 let _ = settled.await;
             }
         }
     }
 
     fn open_listeners(&self) -> parking_lot::MutexGuard<'_, Vec<OpenListener>> {
-        // The list is replaced whole, so a panic elsewhere cannot have left it half changed.
         self.open.lock()
     }
 
-    /// A table's listeners by name, and where this node opens them.
+    /// Returns the name and address of each listener, after applying this node's overrides.
     fn listeners<'a>(&'a self, table: &'a RoutingTable) -> impl Iterator<Item = (&'a str, SocketAddr)> {
         table.routing.listeners.iter().map(|(name, listener)| {
             let mut address = listener.address;
@@ -569,19 +562,19 @@ impl Proxy {
         })
     }
 
-    fn bind(&self, listener: &str, address: SocketAddr) -> Result<Bound, PublishError> {
+    fn bind(&self, listener: &str, address: SocketAddr) -> Result<BoundSockets, PublishError> {
         let taken_over = self.taken_over.lock().at(address);
         let (count, shares) = (self.workers.len(), self.config.shares_ports);
-        Bound::new(address, count, taken_over, shares)
+        BoundSockets::new(address, count, taken_over, shares)
             .map_err(|error| PublishError::new(listener, address, &error))
     }
 
     /// Compares the table's listeners with the open ones by address, and opens what is missing.
-    fn plan(&self, table: &RoutingTable, mut reserved: Reserved) -> Result<Plan, PublishError> {
+    fn plan(&self, table: &RoutingTable, mut reserved: Reserved) -> Result<ListenerChanges, PublishError> {
         let open = self.open_listeners().clone();
-        let mut kept: HashMap<Port, OpenListener> =
+        let mut kept: HashMap<ListenerKey, OpenListener> =
             open.into_iter().map(|listener| (port(&listener.name, listener.requested), listener)).collect();
-        let mut plan = Plan::default();
+        let mut plan = ListenerChanges::default();
         for (name, address) in self.listeners(table) {
             let name_shared: Arc<str> = name.into();
             let port = port(name, address);
@@ -609,11 +602,9 @@ impl Proxy {
     }
 }
 
-fn port(name: &str, address: SocketAddr) -> Port {
+fn port(name: &str, address: SocketAddr) -> ListenerKey {
     (address, (address.port() == 0).then(|| name.to_owned()))
 }
-
-// === impl PublishError ===
 
 impl PublishError {
     fn new(listener: &str, address: SocketAddr, error: &io::Error) -> Self {

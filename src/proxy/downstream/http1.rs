@@ -1,9 +1,8 @@
-//! A client's connection over HTTP/1, from first byte to close.
+//! Serves a client's HTTP/1 connection.
 //!
-//! Job: [`serve`] takes one request after another from its [`Reader`], has `exchange` respond to it, and writes the response.
-//! Invariants: a request is read once the response before it is out; without a request a connection holds its socket and
-//! little more, for what an exchange needs is in a box of its own; whoever waits has a deadline, and is given up when its
-//! client is gone. Neighbours: `listener` hands over sockets, `upgrade` carries what follows a 101.
+//! [`serve`] reads the next request only after the previous response has been written. The state of a request
+//! is boxed, so that an idle connection holds little more than its socket. Every wait has a deadline and is
+//! cancelled when the client disconnects.
 
 use std::{
     future::{Future, poll_fn},
@@ -42,32 +41,30 @@ use crate::{
     telemetry::metrics::OTHER,
 };
 
-/// For how long a client may take to read why its head is refused.
-const REFUSAL_WITHIN: Duration = Duration::from_secs(1);
+/// Timeout for writing the error response to a rejected request head.
+const ERROR_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For how long an idle connection stays open after the drain began.
-const LAST_REQUEST: Duration = Duration::from_secs(1);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What follows a request.
-enum Next {
+/// The state of the connection after a response.
+enum AfterResponse {
     Request,
-    /// Nothing: its client was told so, or is gone.
+    /// Close the connection, because keep-alive is off or the client has disconnected.
     Close,
-    /// The same, and the client may still be sending.
+    /// Discard the data that the client is still sending, then close the connection.
     Linger,
     Tunnel(Box<Tunnel>),
 }
 
-/// What a response depends on beside its own head.
-struct Asked {
+/// The properties of a request that determine the framing of its response.
+struct RequestInfo {
     version: Version,
     is_head: bool,
     takes_trailers: bool,
 }
 
-// === a connection ===
-
-/// Serves a client until either side has had enough. The permit goes with the connection.
+/// Serves requests until either side closes the connection, and holds `permit` until then.
 pub(crate) fn serve(
     server: Rc<Server>,
     listener: Rc<ListenerState>,
@@ -76,19 +73,19 @@ pub(crate) fn serve(
     tls: Option<ClientTls>,
     permit: Permit,
 ) -> impl Future<Output = ()> {
-    // Before the future, which would keep room for all arguments for as long as the connection lasts.
+    // Do this outside the future, which would otherwise store all arguments for the life of the connection.
     let limits = Arc::clone(&server.view().table.routing.limits);
     let reader = Rc::new(Reader::new(io, Rc::clone(&server.worker.buffers), Arc::clone(&limits)));
     serve_requests(Client::new(server, listener, ends, tls, &limits), reader, limits, permit)
 }
 
 async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limits>, permit: Permit) {
-    let mut patience = limits.header_timeout;
+    let mut idle_timeout = limits.header_timeout;
     let refusal = loop {
-        let exchange = match next_head(&client, &reader, patience, &limits).await {
+        let exchange = match next_head(&client, &reader, idle_timeout, &limits).await {
             Ok(Some(head)) => pin_large(|| exchange(&client, &reader, head)),
             Ok(None) if reader.speaks_http2() => {
-                // Nobody else has it: there was no request.
+                // This is the only reference to the reader, because no request has been read.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
                     tokio::task::spawn_local(http2::serve(client, limits, io, first, permit));
                 }
@@ -98,11 +95,12 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
             Err(refusal) => break Some(refusal),
         };
         match exchange.await {
-            Next::Request => patience = limits.keep_alive,
-            Next::Close => return,
-            Next::Linger => break None,
-            Next::Tunnel(tunnel) => {
-                // Nobody else has it: what becomes a tunnel has been sent whole.
+            AfterResponse::Request => idle_timeout = limits.keep_alive,
+            AfterResponse::Close => return,
+            AfterResponse::Linger => break None,
+            AfterResponse::Tunnel(tunnel) => {
+                // This is the only reference to the reader, because the upgrade request has been sent
+                // completely.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
                     Box::pin(upgrade::carry(&client, io, first, tunnel)).await;
                 }
@@ -113,19 +111,19 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
     Box::pin(send_error_and_close(&client, &reader.io, refusal)).await;
 }
 
-/// Waits for a request's head: for its first byte as long as `patience` lasts. None: it did not come, or the connection's
-/// place is needed.
+/// Reads the next request head. Returns `None` if the client closes the connection, sends nothing within
+/// `idle_timeout`, or is evicted.
 async fn next_head(
     client: &Client,
     reader: &Reader,
-    patience: Duration,
+    idle_timeout: Duration,
     limits: &Limits,
 ) -> Result<Option<RequestHead>, ProxyError> {
     let deadline = &client.deadline;
     deadline.mark_idle();
-    let (mut wait, mut limit, mut has_begun) = (Wait::default(), patience, false);
+    let (mut wait, mut limit, mut has_begun) = (Wait::default(), idle_timeout, false);
     poll_fn(|cx| {
-        // Even if a request has just come: the place is taken.
+        // Close even if a request has just arrived, because a new connection has already taken this slot.
         if deadline.is_evicted() {
             return Poll::Ready(Ok(None));
         }
@@ -136,9 +134,10 @@ async fn next_head(
         if !has_begun && reader.in_head() {
             (has_begun, limit) = (true, limits.header_timeout);
             wait.restart();
-        } else if !has_begun && limit > LAST_REQUEST && client.worker.is_draining() {
-            // Its next request may be on its way already: it gets a response, which closes the connection.
-            limit = LAST_REQUEST;
+        } else if !has_begun && limit > DRAIN_IDLE_TIMEOUT && client.worker.is_draining() {
+            // A request may already be in transit. Wait briefly, so that it gets a response before the
+            // connection closes.
+            limit = DRAIN_IDLE_TIMEOUT;
             wait.restart();
         }
         if wait.is_over(deadline, cx, limit) {
@@ -149,10 +148,10 @@ async fn next_head(
     .await
 }
 
-/// One request, from its head until its response is out.
-async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHead) -> Next {
+/// Handles one request and writes its response.
+async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHead) -> AfterResponse {
     let RequestHead { parts, keep_alive, .. } = &mut head;
-    let asked = Asked {
+    let request = RequestInfo {
         version: parts.version,
         is_head: parts.method == Method::HEAD,
         takes_trailers: headers::takes_trailers(&parts.headers),
@@ -167,28 +166,28 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         })
         .await
     };
-    let Some((response, tunnel)) = responded else { return Next::Close };
+    let Some((response, tunnel)) = responded else { return AfterResponse::Close };
     let (head, mut body) = response.into_parts();
-    let end = End::of(head.status, &asked, body.size_hint().exact());
+    let end = Delimiter::of(head.status, &request, body.size_hint().exact());
     let closes = head.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
-    let stays = *keep_alive && !closes && end != End::Connection && reader.skip_body();
+    let stays_open = *keep_alive && !closes && end != Delimiter::Connection && reader.skip_body();
     let buffers = &client.worker.buffers;
     let bytes = {
         let mut out = buffers.scratch.borrow_empty();
         out.extend_from_slice(reader.take_unsent_continue());
-        write_head(&mut out, &head, body.lines.take(), &asked, end, stays, &buffers.date);
+        write_head(&mut out, &head, body.lines.take(), &request, end, stays_open, &buffers.date);
         Rc::from(&out[..])
     };
-    let patience = body.patience();
+    let idle_timeout = body.patience();
     let body = match end {
-        End::Head => None,
-        End::Length(_) | End::Connection => Some((body, Framing::Plain)),
-        End::Chunks if asked.takes_trailers => Some((body, Framing::chunks(&head.headers))),
-        End::Chunks => Some((body, Framing::Chunks(Rc::default()))),
+        Delimiter::Head => None,
+        Delimiter::Length(_) | Delimiter::Connection => Some((body, Framing::Plain)),
+        Delimiter::Chunks if request.takes_trailers => Some((body, Framing::chunks(&head.headers))),
+        Delimiter::Chunks => Some((body, Framing::Chunks(Rc::default()))),
     };
     drop(head);
     let (mut sending, mut wait) = (Sending::new(bytes, body), Wait::default());
-    sending.ends_connection = !stays && tunnel.is_none();
+    sending.ends_connection = !stays_open && tunnel.is_none();
     let is_sent = poll_fn(|cx| {
         if let Poll::Ready(sent) = sending.poll(&reader.io, cx, &buffers.scratch) {
             return Poll::Ready(sent.is_ok());
@@ -196,63 +195,61 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         if !sending.is_blocked() || sending.has_progressed() {
             wait.restart();
         }
-        // A client that takes nothing for as long as a body may stand still is given up.
-        if sending.is_blocked() && wait.is_over(&client.deadline, cx, patience) {
+        // Disconnect a client that reads nothing for the idle timeout of the body.
+        if sending.is_blocked() && wait.is_over(&client.deadline, cx, idle_timeout) {
             return Poll::Ready(false);
         }
         if reader.poll_disconnected(cx, &mut watch) { Poll::Ready(false) } else { Poll::Pending }
     })
     .await;
-    if !is_sent && end == End::Connection {
-        // Only a reset says that the response is not whole.
+    if !is_sent && end == Delimiter::Connection {
+        // Without a length or chunks, only a TCP reset shows the client that the response is truncated.
         let _ = reader.io.tcp().set_zero_linger();
-    } else if !stays && tunnel.is_none() {
+    } else if !stays_open && tunnel.is_none() {
         reader.io.say_end();
     }
     match tunnel {
-        _ if !is_sent => Next::Close,
-        Some(tunnel) => Next::Tunnel(tunnel),
-        None if stays => Next::Request,
-        None if reader.has_more() => Next::Linger,
-        None => Next::Close,
+        _ if !is_sent => AfterResponse::Close,
+        Some(tunnel) => AfterResponse::Tunnel(tunnel),
+        None if stays_open => AfterResponse::Request,
+        None if reader.has_more() => AfterResponse::Linger,
+        None => AfterResponse::Close,
     }
 }
 
-// === a response's head ===
-
-/// Where a response ends for its client (RFC 9112, section 6.3).
+/// The way in which the end of a response is delimited (RFC 9112, section 6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    /// With its head, whatever that says of a body.
+enum Delimiter {
+    /// The response has no body, regardless of its headers.
     Head,
     Length(u64),
     Chunks,
     Connection,
 }
 
-impl End {
-    fn of(status: StatusCode, asked: &Asked, length: Option<u64>) -> Self {
+impl Delimiter {
+    fn of(status: StatusCode, request: &RequestInfo, length: Option<u64>) -> Self {
         match length {
-            _ if asked.is_head || status.is_informational() => Self::Head,
+            _ if request.is_head || status.is_informational() => Self::Head,
             _ if matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) => Self::Head,
             Some(length) => Self::Length(length),
-            None if asked.version == Version::HTTP_10 => Self::Connection,
+            None if request.version == Version::HTTP_10 => Self::Connection,
             None => Self::Chunks,
         }
     }
 }
 
-/// Writes a head whose framing is this gateway's own word. `stays`: the client may send another request.
+/// Serializes a response head, replacing the endpoint's framing headers with those for `end`.
 fn write_head(
     out: &mut Vec<u8>,
     head: &response::Parts,
     lines: Option<FieldLines>,
-    asked: &Asked,
-    end: End,
-    stays: bool,
+    request: &RequestInfo,
+    end: Delimiter,
+    stays_open: bool,
     date: &Date,
 ) {
-    let version: &[u8] = if asked.version == Version::HTTP_10 { b"HTTP/1.0 " } else { b"HTTP/1.1 " };
+    let version: &[u8] = if request.version == Version::HTTP_10 { b"HTTP/1.0 " } else { b"HTTP/1.1 " };
     let own = head.extensions.get::<ReasonPhrase>().map(ReasonPhrase::as_bytes);
     let reason = own.unwrap_or_else(|| head.status.canonical_reason().unwrap_or_default().as_bytes());
     for piece in [version, head.status.as_str().as_bytes(), b" ", reason, b"\r\n"] {
@@ -265,12 +262,12 @@ fn write_head(
     }
     let mut field = |name: &str, value: &[u8]| write_field(out, name, value);
     // A response to HEAD has the length that one to GET would have; 1xx and 204 never have one.
-    let may_tell_length =
-        end == End::Head && !head.status.is_informational() && head.status != StatusCode::NO_CONTENT;
+    let keeps_content_length =
+        end == Delimiter::Head && !head.status.is_informational() && head.status != StatusCode::NO_CONTENT;
     let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
     for (name, value) in &head.headers {
         let is_passed_on = match name {
-            name if *name == header::CONTENT_LENGTH => may_tell_length,
+            name if *name == header::CONTENT_LENGTH => keeps_content_length,
             name if *name == header::TRANSFER_ENCODING => false,
             name if *name == header::CONNECTION => switches,
             _ => true,
@@ -281,14 +278,14 @@ fn write_head(
         }
     }
     match end {
-        End::Length(length) => field("content-length", itoa::Buffer::new().format(length).as_bytes()),
-        End::Chunks => field("transfer-encoding", b"chunked"),
-        End::Head | End::Connection => {}
+        Delimiter::Length(length) => field("content-length", itoa::Buffer::new().format(length).as_bytes()),
+        Delimiter::Chunks => field("transfer-encoding", b"chunked"),
+        Delimiter::Head | Delimiter::Connection => {}
     }
     if switches {
-    } else if !stays {
+    } else if !stays_open {
         field("connection", b"close");
-    } else if asked.version == Version::HTTP_10 {
+    } else if request.version == Version::HTTP_10 {
         field("connection", b"keep-alive");
     }
     if !has_date {
@@ -297,9 +294,7 @@ fn write_head(
     out.extend_from_slice(b"\r\n");
 }
 
-// === the end ===
-
-/// Tells the client why it was read no further, and lets what it still sends run out.
+/// Sends the error response, if any, discards the client's remaining input, and closes the connection.
 async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyError>) {
     if let Some(refusal) = &refusal {
         let id = record::refuse(
@@ -318,11 +313,11 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             }
             Poll::Ready(io::Result::Ok(()))
         });
-        if !matches!(tokio::time::timeout(REFUSAL_WITHIN, write).await, Ok(Ok(()))) {
+        if !matches!(tokio::time::timeout(ERROR_WRITE_TIMEOUT, write).await, Ok(Ok(()))) {
             return;
         }
     }
-    // Its place may go to a new client.
+    // Allow the lingering connection to be evicted for a new client.
     client.deadline.mark_idle();
     let linger = if refusal.is_some() { Linger::BRIEF } else { Linger::UPLOAD };
     linger.close(client, io).await;

@@ -1,8 +1,8 @@
-//! A client's connection over HTTP/2, from its preface to the last stream.
+//! Serves a client's HTTP/2 connection.
 //!
-//! Job: [`serve`] works in turns: it reads, moves every stream on, and sends what they have to say in one piece. Invariants: everything
-//! of a connection is one task, and ends with it; what a client may cost without asking for anything is bounded (`limits.streams`,
-//! [`RESETS_MAX`], and the session's bounds on frames). Neighbours: `framing::http2` knows the protocol, `http2_stream` responds.
+//! The connection and all its streams run in one task. Each poll reads from the socket, advances the streams,
+//! and writes their frames in one batch. `limits.streams`, [`RESETS_MAX`] and the frame limits of the session
+//! bound the work that an abusive client can cause.
 
 use std::{
     cell::RefCell,
@@ -22,7 +22,7 @@ use crate::{
     config::document::Limits,
     proxy::{
         downstream::{
-            http2_stream::{Ended, exchange},
+            http2_stream::{StreamOutcome, exchange},
             large::pin_large,
             linger::Linger,
             permit::Permit,
@@ -37,72 +37,72 @@ use crate::{
     },
 };
 
-/// Requests that a client may give up at once within [`RESETS_WINDOW`] beyond those that it let end: a client that goes on costs, and
-/// gets nothing.
+/// Limit on streams that a client resets immediately within [`RESETS_WINDOW`], against rapid reset attacks.
+/// Each completed request offsets one reset.
 const RESETS_MAX: u32 = 200;
 const RESETS_WINDOW: Duration = Duration::from_secs(1);
 
-/// How long a client may take to agree that nothing more comes.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for the client to acknowledge a graceful shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is read at a turn: other connections of the thread have theirs.
-const TURN_BYTES: usize = 32 << 10;
+/// Maximum bytes read in one poll, so that the worker's other connections are not starved.
+const READ_BYTES_PER_POLL: usize = 32 << 10;
 
 /// Maximum number of unsent bytes in the kernel. Every frame waits behind them, so on a slow link a longer queue would delay
 /// window updates and the turns of other streams by minutes.
 const KERNEL_UNSENT_MAX: u32 = 128 << 10;
 
-/// The reasons in `gogate_rejections_total` of a connection that was closed for [`RESETS_MAX`], and of one that sent
-/// frames that ask for nothing.
+/// The `gogate_rejections_total` reasons for connections closed because of rapid resets or a frame flood.
 const RESETS: &str = "http2_resets";
 const FLOOD: &str = "http2_flood";
 
-/// A session and its socket.
+/// An HTTP/2 session together with its socket.
 #[derive(Clone, Copy)]
-struct Wire<'a> {
+struct SessionIo<'a> {
     client: &'a Client,
     io: &'a Io,
     session: &'a RefCell<Session>,
 }
 
-/// The streams of a connection and what it is about to do.
+/// The active streams and the shutdown state of a connection.
 struct Streams<'a, F> {
-    wire: Wire<'a>,
-    /// Boxed: there is always room for one more, which an idle connection does not need.
-    under_way: FuturesUnordered<Pin<Box<F>>>,
-    /// Resets that no request that ended makes up for, and since when they are counted.
+    wire: SessionIo<'a>,
+    /// The futures are boxed because `FuturesUnordered` always allocates one spare node, even when it is
+    /// empty.
+    in_flight: FuturesUnordered<Pin<Box<F>>>,
+    /// The number of resets since `resets_since` that completed requests have not offset.
     resets: u32,
     resets_since: Instant,
-    /// Concurrent streams; the client holds back what is beyond them.
+    /// Maximum number of concurrent streams.
     streams_max: u32,
-    /// For the next request, or for the client's agreement that there is none.
+    /// The timer for the keep-alive timeout or, while closing, the shutdown timeout.
     wait: Wait,
-    /// There was a request at the last turn.
-    is_at_work: bool,
+    /// Whether a request or its response was in flight at the last poll.
+    is_busy: bool,
     is_closing: bool,
 }
 
-/// Serves a client until either side has had enough. `first`: what was read of the connection already.
+/// Serves streams until either side closes the connection. `first` holds the bytes already read from `io`.
 pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first: Bytes, permit: Permit) {
     // Without this option the connection still works, with a longer queue.
     let _ = SockRef::from(io.tcp()).set_tcp_notsent_lowat(KERNEL_UNSENT_MAX.min(memory::waiting_max()));
     let now = client.worker.deadlines.ticked();
     let session = Rc::new(RefCell::new(Session::new(Arc::clone(&limits), now)));
-    let wire = Wire { client: &client, io: &io, session: &session };
+    let wire = SessionIo { client: &client, io: &io, session: &session };
     wire.receive(&first);
     drop(first);
     client.deadline.mark_idle();
-    if client.deadline.within(limits.header_timeout, poll_fn(|cx| wire.poll_greeting(cx))).await.is_none() {
+    if client.deadline.within(limits.header_timeout, poll_fn(|cx| wire.poll_preface(cx))).await.is_none() {
         return;
     }
     let mut streams = Streams {
         wire,
-        under_way: FuturesUnordered::new(),
+        in_flight: FuturesUnordered::new(),
         resets: 0,
         resets_since: now,
         streams_max: limits.streams,
         wait: Wait::default(),
-        is_at_work: false,
+        is_busy: false,
         is_closing: false,
     };
     let begin = |request| exchange(client.exchange(), &session, &permit, request);
@@ -110,23 +110,22 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     if session.borrow().has_failed() {
         let _ = io.end();
     } else {
-        Box::pin(end(&client, &io)).await;
+        Box::pin(flush_and_close(&client, &io)).await;
     }
 }
 
-/// Closes once the client has had everything: a WINDOW_UPDATE that meets a closed socket resets it, with all that was still to be sent.
-/// While descriptors are scarce, it only waits until the client is silent.
-async fn end(client: &Client, io: &Io) {
+/// Closes the socket once all data has been sent, because a WINDOW_UPDATE that arrives at a closed socket
+/// resets the connection and discards unsent data. If file descriptors are scarce, it waits only until the
+/// client is idle.
+async fn flush_and_close(client: &Client, io: &Io) {
     client.deadline.mark_idle();
     client.deadline.within(client.keep_alive, socket::all_sent(io.tcp())).await;
     Linger::DOWNLOAD.close(client, io).await;
 }
 
-// === impl Wire ===
-
-impl Wire<'_> {
-    /// Ready once the client has sent its preface, or never will.
-    fn poll_greeting(self, cx: &mut Context<'_>) -> Poll<()> {
+impl SessionIo<'_> {
+    /// Returns `Ready` once the client has sent its preface or the session has failed.
+    fn poll_preface(self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.session.borrow().is_greeted() {
             self.read(cx);
             let _ = self.poll_send(cx, &mut false);
@@ -135,9 +134,10 @@ impl Wire<'_> {
         if session.is_greeted() || session.has_failed() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Reads what is there, up to a turn's share. True: there may be more, for which the socket will wake nobody.
+    /// Reads up to [`READ_BYTES_PER_POLL`]. Returns `true` if data may remain, in which case no waker is
+    /// registered.
     fn read(self, cx: &mut Context<'_>) -> bool {
-        let mut left = TURN_BYTES;
+        let mut left = READ_BYTES_PER_POLL;
         while left > 0 && self.session.borrow().takes_input() {
             match self.client.worker.buffers.poll_read_with(self.io, cx, left, |bytes| self.receive(bytes)) {
                 Poll::Ready(Ok(read @ 1..)) => left -= read,
@@ -159,7 +159,8 @@ impl Wire<'_> {
         }
     }
 
-    /// Ready when all is sent, or the client is gone. `has_moved` is set if it took anything.
+    /// Writes pending frames until none are left or the client disconnects. Sets `has_moved` if any bytes
+    /// were written.
     fn poll_send(self, cx: &mut Context<'_>, has_moved: &mut bool) -> Poll<()> {
         let mut session = self.session.borrow_mut();
         while let bytes @ [_, ..] = session.unsent() {
@@ -181,15 +182,15 @@ impl Wire<'_> {
     }
 }
 
-// === impl Streams ===
-
-impl<F: Future<Output = Ended>> Streams<'_, F> {
-    /// One turn; ready when the connection is over.
+impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
+    /// Reads frames, advances the streams and writes their output. Returns `Ready` when the connection is
+    /// finished.
     fn poll(&mut self, cx: &mut Context<'_>, begin: &impl Fn(Request) -> F) -> Poll<()> {
-        let Wire { client, session, .. } = self.wire;
+        let SessionIo { client, session, .. } = self.wire;
         let deadline = &client.deadline;
         deadline.belongs_to(cx.waker());
-        // Before another request is begun; the client is told which were, so that it can send the others again.
+        // Check for eviction before accepting streams. GOAWAY names the last accepted stream, so that the
+        // client can retry the others.
         if deadline.is_evicted() {
             session.borrow_mut().fail(Some(Code::NoError));
         }
@@ -202,7 +203,7 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
         // The end of a response may still be on its way to a slow client.
         let is_sending = self.wire.poll_send(cx, &mut has_moved).is_pending();
         if session.borrow().is_over() {
-            // Each request of a connection that has failed says what became of it.
+            // Poll the streams once more, so that the requests of a failed connection record their outcome.
             self.advance(cx);
             return Poll::Ready(());
         }
@@ -210,20 +211,20 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
             cx.waker().wake_by_ref();
         }
         session.borrow_mut().end_turn();
-        if !self.under_way.is_empty() {
+        if !self.in_flight.is_empty() {
             deadline.mark_busy();
-            self.is_at_work = true;
+            self.is_busy = true;
             return Poll::Pending;
         }
-        if has_worked || (self.is_at_work && (has_moved || !is_sending)) {
-            self.is_at_work = is_sending;
+        if has_worked || (self.is_busy && (has_moved || !is_sending)) {
+            self.is_busy = is_sending;
             self.wait.restart();
             if !is_sending {
                 deadline.mark_idle();
             }
         }
-        let patience = if self.is_closing && !is_sending { CLOSE_WITHIN } else { client.keep_alive };
-        if self.wait.is_over(deadline, cx, patience) {
+        let timeout = if self.is_closing && !is_sending { SHUTDOWN_TIMEOUT } else { client.keep_alive };
+        if self.wait.is_over(deadline, cx, timeout) {
             if self.is_closing {
                 return Poll::Ready(());
             }
@@ -233,46 +234,46 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
         Poll::Pending
     }
 
-    /// Begins with the requests that have come; whether there were any.
+    /// Starts handling the newly received requests. Returns whether there were any.
     fn accept(&mut self, begin: &impl Fn(Request) -> F) -> bool {
-        let Wire { client, session, .. } = self.wire;
+        let SessionIo { client, session, .. } = self.wire;
         let early_resets = session.borrow_mut().take_early_resets();
         (0..early_resets).for_each(|_| self.count_reset());
-        let before = self.under_way.len();
+        let before = self.in_flight.len();
         while let Some(request) = session.borrow_mut().next_request() {
-            self.under_way.push(pin_large(|| begin(request)));
-            if self.under_way.len() >= self.streams_max as usize {
+            self.in_flight.push(pin_large(|| begin(request)));
+            if self.in_flight.len() >= self.streams_max as usize {
                 client.listener.filled_connection();
             }
         }
-        self.under_way.len() > before
+        self.in_flight.len() > before
     }
 
-    /// Moves on the streams that can be; whether one has ended.
+    /// Polls the active streams. Returns whether any stream finished.
     fn advance(&mut self, cx: &mut Context<'_>) -> bool {
-        let before = self.under_way.len();
-        while let Poll::Ready(Some(ended)) = Pin::new(&mut self.under_way).poll_next(cx) {
+        let before = self.in_flight.len();
+        while let Poll::Ready(Some(ended)) = Pin::new(&mut self.in_flight).poll_next(cx) {
             self.count(ended);
         }
-        self.under_way.len() < before
+        self.in_flight.len() < before
     }
 
-    fn count(&mut self, ended: Ended) {
+    fn count(&mut self, ended: StreamOutcome) {
         match ended {
-            Ended::Responded => self.resets = self.resets.saturating_sub(1),
-            Ended::Cancelled | Ended::Refused => {}
-            Ended::Reset => self.count_reset(),
+            StreamOutcome::Responded => self.resets = self.resets.saturating_sub(1),
+            StreamOutcome::Cancelled | StreamOutcome::Refused => {}
+            StreamOutcome::Reset => self.count_reset(),
         }
     }
 
     fn count_reset(&mut self) {
-        let Wire { client, session, .. } = self.wire;
+        let SessionIo { client, session, .. } = self.wire;
         let now = client.worker.deadlines.ticked();
         if now.saturating_duration_since(self.resets_since) >= RESETS_WINDOW {
             (self.resets, self.resets_since) = (0, now);
         }
         self.resets += 1;
-        // Whoever leaves gives up all that is under way.
+        // The limit exceeds `streams_max`, because a legitimate client may cancel all its streams at once.
         if self.resets >= RESETS_MAX.max(self.streams_max + 1)
             && session.borrow_mut().fail(Some(Code::EnhanceYourCalm))
         {
@@ -280,7 +281,7 @@ impl<F: Future<Output = Ended>> Streams<'_, F> {
         }
     }
 
-    /// Takes no more requests, and ends with the last that is under way.
+    /// Starts a graceful shutdown, which lets in-flight requests finish.
     fn close(&mut self) {
         if !std::mem::replace(&mut self.is_closing, true) {
             self.wire.session.borrow_mut().close();

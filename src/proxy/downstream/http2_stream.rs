@@ -1,7 +1,7 @@
-//! One request of a client's HTTP/2 connection, from its head until its response is out.
+//! Handles one request of a client's HTTP/2 connection.
 //!
-//! Job: [`exchange`] has the request responded to, with deadlines of its own, and sends the response as fast as the client takes it.
-//! Invariant: the session forgets the stream when this ends. Neighbours: `http2` polls it, `exchange::stream` is the stream.
+//! Each stream has its own deadlines, and sends the response as fast as the client reads it. The stream is
+//! removed from the session when [`exchange`] completes or is dropped.
 
 use std::{
     cell::RefCell,
@@ -36,27 +36,27 @@ use crate::{
     telemetry::metrics::OTHER,
 };
 
-/// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
-    /// With a response, whole or not.
+pub(super) enum StreamOutcome {
+    /// A response was sent, possibly truncated.
     Responded,
-    /// The client gave it up after it had waited for it: a deadline, or a user who left the page.
+    /// The client cancelled the stream after waiting, for example because of a timeout or a closed page.
     Cancelled,
-    /// Its head was refused with a response. A balancer passes on such requests from any visitor, so they are not held against
-    /// the connection.
+    /// The request head was rejected with an error response. This does not count against the connection,
+    /// because a load balancer forwards such requests from any visitor.
     Refused,
-    /// The client gave it up at once, or broke a rule.
+    /// The client reset the stream immediately or violated the protocol.
     Reset,
 }
 
-/// Who waits so long before it cancels can give up no more than ten times `limits.streams` requests a second.
-const WAITED_MIN: Duration = Duration::from_millis(100);
+/// A cancellation after this delay does not count as a rapid reset. A client that waits this long can cancel
+/// at most ten times `limits.streams` requests per second.
+const RAPID_RESET_THRESHOLD: Duration = Duration::from_millis(100);
 
-/// Has a session forget a stream when it is dropped.
-struct Finish<'a>(&'a RefCell<Session>, u32);
+/// Removes a stream from its session on drop.
+struct StreamGuard<'a>(&'a RefCell<Session>, u32);
 
-impl Drop for Finish<'_> {
+impl Drop for StreamGuard<'_> {
     fn drop(&mut self) {
         self.0.borrow_mut().finish(self.1);
     }
@@ -67,29 +67,33 @@ pub(super) async fn exchange(
     session: &Rc<RefCell<Session>>,
     permit: &Permit,
     mut request: Request,
-) -> Ended {
+) -> StreamOutcome {
     let Request { id, is_head, ref mut head } = request;
-    let _open = (OpenStream::new(&client.listener), Finish(session, id));
+    let _open = (OpenStream::new(&client.listener), StreamGuard(session, id));
     let began = client.worker.deadlines.coarse_now();
-    let given_up = || {
-        let has_waited = client.worker.deadlines.ticked() >= began + WAITED_MIN;
-        if has_waited && session.borrow().is_cancelled(id) { Ended::Cancelled } else { Ended::Reset }
+    let cancel_outcome = || {
+        let has_waited = client.worker.deadlines.ticked() >= began + RAPID_RESET_THRESHOLD;
+        if has_waited && session.borrow().is_cancelled(id) {
+            StreamOutcome::Cancelled
+        } else {
+            StreamOutcome::Reset
+        }
     };
     let (length, expects) = head.as_ref().map_or((None, false), |head| (head.length, head.expects_continue));
     let stream = Rc::new(ClientStream::new(Rc::clone(session), id, length, expects));
     let admitted = head.as_mut().map_err(|refusal| refusal.clone()).and_then(|head| {
-        // A tunnel is a connection to everybody but its client.
-        let place = head.opens_websocket.then(|| permit.another(&client.server)).transpose()?;
-        Ok((&mut head.parts, place))
+        // A tunnel counts against the connection limits, because it needs its own upstream connection.
+        let tunnel_permit = head.opens_websocket.then(|| permit.another(&client.server)).transpose()?;
+        Ok((&mut head.parts, tunnel_permit))
     });
-    let (parts, place) = match admitted {
+    let (parts, tunnel_permit) = match admitted {
         Ok(admitted) => admitted,
         Err(refusal) => {
             Box::pin(refuse(&client, &stream, &refusal, is_head)).await;
-            return if session.borrow().is_cancelled(id) { given_up() } else { Ended::Refused };
+            return if session.borrow().is_cancelled(id) { cancel_outcome() } else { StreamOutcome::Refused };
         }
     };
-    let body = if place.is_some() {
+    let body = if tunnel_permit.is_some() {
         upgrade::convert_extended_connect(&mut parts.headers);
         None
     } else {
@@ -98,7 +102,8 @@ pub(super) async fn exchange(
     let responded = {
         let mut respond = pin!(respond(&client, parts, body));
         poll_fn(|cx| {
-            // Before its body is found to end early, which would be logged as a malformed request.
+            // Check for cancellation first, because the truncated body would otherwise be logged as a
+            // malformed request.
             if stream.is_upload_cancelled() {
                 return Poll::Ready(None);
             }
@@ -112,35 +117,36 @@ pub(super) async fn exchange(
         })
         .await
     };
-    let Some((response, tunnel)) = responded else { return given_up() };
+    let Some((response, tunnel)) = responded else { return cancel_outcome() };
     if let Some(tunnel) = tunnel {
-        Box::pin(switch(&client, &stream, response, tunnel)).await;
-        return Ended::Responded;
+        Box::pin(serve_websocket(&client, &stream, response, tunnel)).await;
+        return StreamOutcome::Responded;
     }
-    // The client of a call that has ended well has nothing more to send, and its stream is needed.
+    // After a successful response the client should have little left to send, so free the stream quickly.
     let linger = if response.status().is_success() { Linger::BRIEF } else { Linger::UPLOAD };
     let (mut head, mut body) = response.into_parts();
     let length = body.size_hint().exact();
     let has_no_body = is_head || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    let is_all = has_no_body || length == Some(0);
-    complete(&client, &mut head, length.filter(|_| !has_no_body));
-    if stream.respond(&head, is_all).is_err() {
-        return given_up();
+    let ends_stream = has_no_body || length == Some(0);
+    set_length_and_date(&client, &mut head, length.filter(|_| !has_no_body));
+    if stream.respond(&head, ends_stream).is_err() {
+        return cancel_outcome();
     }
     drop(head);
-    if !is_all && send_body(&client, &stream, &mut body).await.is_none() {
-        // Only a reset says that the response is not whole. Whoever has had a response may also end it: a subscription has no other end.
+    if !ends_stream && send_body(&client, &stream, &mut body).await.is_none() {
+        // Reset the stream to signal a truncated response. The outcome is still `Responded`, because
+        // cancelling is the normal way to end a subscription.
         stream.reset(Code::Internal);
     }
     drop(body);
     if !stream.has_ended() {
-        Box::pin(pass_over(&client, &stream, linger)).await;
+        Box::pin(discard_request_body(&client, &stream, linger)).await;
     }
-    Ended::Responded
+    StreamOutcome::Responded
 }
 
-/// Opens a WebSocket for the client, and carries its bytes to the end.
-async fn switch(
+/// Accepts the client's WebSocket request and relays the tunnel until it closes.
+async fn serve_websocket(
     client: &Client,
     stream: &ClientStream,
     response: Response<Box<ResponseBody>>,
@@ -148,16 +154,16 @@ async fn switch(
 ) {
     let mut head = response.into_parts().0;
     upgrade::grant_on_stream(&mut head);
-    complete(client, &mut head, None);
-    // Who takes no response is gone.
+    set_length_and_date(client, &mut head, None);
+    // Sending the response fails only if the client has closed the stream.
     if stream.respond(&head, false).is_ok() {
         upgrade::carry_on_stream(client, stream, tunnel).await;
     }
 }
 
-/// Lets what the client still sends run out. Resetting the stream at once would say that the response counts all the same,
-/// but some clients drop it then.
-async fn pass_over(client: &Client, stream: &ClientStream, linger: Linger) {
+/// Discards the rest of the request body. HTTP/2 allows an immediate reset instead, but some clients then
+/// drop the response.
+async fn discard_request_body(client: &Client, stream: &ClientStream, linger: Linger) {
     let read = |cx: &mut Context<'_>| {
         stream.poll_frame(cx).map(|frame| Some(frame?.ok()?.data_ref().map_or(0, Bytes::len)))
     };
@@ -171,16 +177,17 @@ async fn refuse(client: &Client, stream: &ClientStream, refusal: &ProxyError, is
     client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
     let (head, content) = refusal.response(&id).into_parts();
     if stream.respond(&head, is_head).is_ok() && !is_head {
-        send_piece(client, stream, content, true, client.keep_alive.into()).await;
+        send_chunk(client, stream, content, true, client.keep_alive.into()).await;
     }
     if !stream.has_ended() {
-        pass_over(client, stream, Linger::UPLOAD).await;
+        discard_request_body(client, stream, Linger::UPLOAD).await;
     } else if matches!(refusal, ProxyError::Malformed(_)) {
         stream.report_malformed();
     }
 }
 
-/// Sends a body piece by piece, each once the client has taken the one before. None: not all of it.
+/// Sends the response body one chunk at a time, with backpressure. Returns `None` if the body was not sent
+/// completely.
 async fn send_body(client: &Client, stream: &ClientStream, body: &mut ResponseBody) -> Option<()> {
     let patience = body.patience();
     loop {
@@ -193,15 +200,15 @@ async fn send_body(client: &Client, stream: &ClientStream, body: &mut ResponseBo
             Some(Err(frame)) => return stream.send_trailers(&frame.into_trailers().unwrap_or_default()).ok(),
             None => (Bytes::new(), true),
         };
-        send_piece(client, stream, data, is_last, patience).await?;
+        send_chunk(client, stream, data, is_last, patience).await?;
         if is_last {
             return Some(());
         }
     }
 }
 
-/// None: the client is gone, or takes nothing for as long as `patience` lasts.
-async fn send_piece(
+/// Sends one chunk. Returns `None` if the client disconnects or reads nothing within the `patience` timeout.
+async fn send_chunk(
     client: &Client,
     stream: &ClientStream,
     data: Bytes,
@@ -217,7 +224,7 @@ async fn send_piece(
         });
         match client.deadline.within(limit, less).await {
             Some(left) => (unsent, limit) = (left?, patience),
-            None => limit = remaining_patience(client, stream, patience)?,
+            None => limit = remaining_timeout(client, stream, patience)?,
         }
     }
     Some(())
@@ -225,7 +232,7 @@ async fn send_piece(
 
 /// Returns how much longer a stream that has timed out may wait for its turn. On a slow connection with many responses a turn
 /// can take minutes, and the client is not idle as long as it reads the other responses.
-fn remaining_patience(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
+fn remaining_timeout(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
     let now = client.worker.deadlines.now();
     let time = patience.time.saturating_sub(now.saturating_duration_since(stream.queue_moved_at()?));
     let is_over =
@@ -233,11 +240,10 @@ fn remaining_patience(client: &Client, stream: &ClientStream, patience: Limit) -
     (!is_over).then_some(Limit { time, ..patience })
 }
 
-/// What HTTP/1 says by framing, said in fields.
-fn complete(client: &Client, head: &mut response::Parts, length: Option<u64>) {
-    let says =
+fn set_length_and_date(client: &Client, head: &mut response::Parts, length: Option<u64>) {
+    let has_length =
         |length| head.headers.get_all(header::CONTENT_LENGTH).iter().eq([itoa::Buffer::new().format(length)]);
-    if let Some(length) = length.filter(|length| !says(*length)) {
+    if let Some(length) = length.filter(|length| !has_length(*length)) {
         head.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
     }
     if !head.headers.contains_key(header::DATE) {

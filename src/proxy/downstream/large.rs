@@ -1,9 +1,10 @@
-//! Futures of several kilobytes, such as a request's.
+//! Boxes futures of several kilobytes without copying them.
 
 use std::pin::Pin;
 
-/// Like `Box::pin`, but the room comes first: what is made on the stack would be copied.
+/// Like `Box::pin`, but allocates first, so that the future can be built in place and not copied from the
+/// stack.
 pub(super) fn pin_large<F>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
-    let room = Box::new_uninit();
-    Box::into_pin(Box::write(room, make()))
+    let allocation = Box::new_uninit();
+    Box::into_pin(Box::write(allocation, make()))
 }

@@ -1,8 +1,7 @@
-//! What a client still sends after its response is read and dropped.
+//! Lingering close: reads and discards the data that a client sends after its response.
 //!
-//! Ending at once would reset the connection or the stream, and clients that first send and then read would lose the
-//! response (RFC 9112, section 9.6). Invariant: it is bounded in time, in silence and in bytes. Neighbours: `http1` and
-//! `http2` call.
+//! Closing immediately would reset the connection or stream, and a client that reads only after sending would
+//! lose the response (RFC 9112, section 9.6). Total time, idle time and bytes are all limited.
 
 use std::{
     future::poll_fn,
@@ -15,25 +14,25 @@ use crate::proxy::{exchange::client::Client, net::io::Io, worker::deadline::Wait
 const BYTES_MAX: usize = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// For how long it is read.
+/// The time limits of a lingering close.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Linger {
     time: Duration,
-    /// The same when the node stops.
+    /// The total time limit while the node is draining.
     drain_time: Duration,
-    silence: Duration,
+    idle_timeout: Duration,
 }
 
 impl Linger {
-    /// For what was on its way already.
-    pub(super) const BRIEF: Self = Self { time: SECOND, drain_time: SECOND, silence: SECOND };
-    /// For an upload that was refused; as long as nginx does. A node that stops does not wait for what nobody needs.
+    /// Lingers just long enough for data that is already in transit.
+    pub(super) const BRIEF: Self = Self { time: SECOND, drain_time: SECOND, idle_timeout: SECOND };
+    /// Lingers after a rejected upload, with nginx's default timeouts. A draining node waits only briefly.
     pub(super) const UPLOAD: Self =
-        Self { time: Duration::from_secs(30), drain_time: SECOND, silence: Duration::from_secs(5) };
-    /// For a client of HTTP/2, which writes as long as it reads the last response.
+        Self { time: Duration::from_secs(30), drain_time: SECOND, idle_timeout: Duration::from_secs(5) };
+    /// Lingers for an HTTP/2 client, which sends window updates while it reads the last response.
     pub(super) const DOWNLOAD: Self = Self { drain_time: Self::UPLOAD.time, ..Self::UPLOAD };
 
-    /// Ends this direction of a connection, and reads the other to its end.
+    /// Shuts down the write half of the connection, and discards input until EOF or a limit.
     pub(super) async fn close(self, client: &Client, io: &Io) {
         let read = |cx: &mut Context<'_>| {
             let read = client.worker.buffers.poll_read_with(io, cx, usize::MAX, |_| {});
@@ -44,7 +43,7 @@ impl Linger {
         }
     }
 
-    /// `read` drops some bytes and says how many; none at the end.
+    /// Calls `read` until EOF or a limit. `read` returns the number of bytes discarded, or `None` at EOF.
     pub(super) async fn run(
         self,
         client: &Client,
@@ -60,12 +59,12 @@ impl Linger {
                 left = rest;
                 wait.restart();
             }
-            let (time, silence) = if client.worker.is_draining() {
+            let (time, idle_timeout) = if client.worker.is_draining() {
                 (self.drain_time, SECOND)
             } else {
-                (self.time, self.silence)
+                (self.time, self.idle_timeout)
             };
-            let is_over = deadline.has_come(began + time, cx) || wait.is_over(deadline, cx, silence);
+            let is_over = deadline.has_come(began + time, cx) || wait.is_over(deadline, cx, idle_timeout);
             if is_over || deadline.is_evicted() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;

@@ -1,10 +1,12 @@
-//! Where clients come in.
+//! Binds listening sockets, accepts connections, and dispatches them by protocol.
 //!
-//! Job: open sockets that all workers share by SO_REUSEPORT, or take over those of the process before this one, accept under the bound on connections, hand over.
-//! Invariants: an address in use by anyone else is refused, not shared; running out of descriptors does not spin, and
-//! new clients are told 503; when there is no more room, the connection that has been idle longest is closed for a new one; a
-//! listener that closes takes in what already queued; a PROXY header is believed from trusted proxies only.
-//! Neighbours: `crate::proxy` opens, `thread` runs [`accept`], `http1` and `tcp` serve.
+//! Workers share each port through SO_REUSEPORT, and sockets can be inherited from the previous process.
+//!
+//! - A port that another process uses is an error, unless sharing is configured.
+//! - When file descriptors run out, new clients get a 503 and the accept loop backs off.
+//! - At the node's connection limit, a new connection evicts the longest idle connection.
+//! - A listener accepts its queued connections before it closes.
+//! - PROXY headers are accepted only from trusted proxies.
 
 use std::{
     io,
@@ -45,45 +47,41 @@ use crate::proxy::{
     worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState, memory},
 };
 
-/// Connections the kernel queues for each worker; more are left to their retransmissions.
+/// The listen backlog of each worker's socket.
 const BACKLOG: i32 = 4096;
-/// Clients of a listener whose rate is remembered.
+/// Maximum number of clients per listener whose connection rate is tracked.
 const CLIENTS_MAX: usize = 32_768;
 /// How long accepting pauses when the process has run out of descriptors.
-const OUT_OF_DESCRIPTORS_REST: Duration = Duration::from_millis(100);
-/// Clients that are told so each time, before the others get their turn.
-const REFUSED_AT_ONCE: usize = 256;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum number of queued connections rejected in one batch when file descriptors run out.
+const REJECT_BATCH_SIZE: usize = 256;
 
-/// A connection that was accepted, and by which table.
-struct Accepted {
+/// An accepted connection, with the routing table that was active at that time.
+struct NewConnection {
     server: Rc<Server>,
     listener: Listener,
     view: Rc<View>,
     settings: Arc<CompiledListener>,
     tcp: TcpStream,
     client: SocketAddr,
-    /// Where the client's connection was opened to, if a PROXY header says so.
+    /// The original destination address from the PROXY header, if any.
     destination: Option<SocketAddr>,
     permit: Permit,
 }
 
-// === opening ===
-
-/// Sockets of one address that are bound, one for each worker, and do not listen yet: clients are refused, and
-/// nobody else gets the port.
+/// One socket per worker, bound to the same address but not yet listening. This reserves the port without
+/// accepting clients.
 #[derive(Debug)]
-pub(crate) struct Bound {
-    /// Where they are really bound to.
+pub(crate) struct BoundSockets {
+    /// The bound address, with the actual port if port 0 was requested.
     pub(crate) address: SocketAddr,
     sockets: Vec<Socket>,
     _guard: Option<Socket>,
 }
 
-// === impl Bound ===
-
-impl Bound {
-    /// Binds `count` sockets to one address. `taken_over`: those that another process had there, and still may have;
-    /// `shares`: with others that do.
+impl BoundSockets {
+    /// Binds `count` sockets to `address`, reusing the sockets `taken_over` from the previous process. If
+    /// `shares` is set, other processes may listen on the same port.
     pub(crate) fn new(
         address: SocketAddr,
         count: usize,
@@ -93,24 +91,23 @@ impl Bound {
         if !taken_over.is_empty() || (shares && address.port() != 0) {
             let mut sockets: Vec<_> = taken_over.into_iter().map(Socket::from).take(count).collect();
             while sockets.len() < count {
-                sockets.push(shared(address)?);
+                sockets.push(bind_reuse_port(address)?);
             }
             return Ok(Self { address, sockets, _guard: None });
         }
-        // With SO_REUSEPORT another process of the same user could share the port unseen; a socket without it
-        // cannot be bound beside anyone.
+        // Probe without SO_REUSEPORT to detect a port in use. With that option, the bind would silently share
+        // the port with another process of the same user.
         let probe = socket(address)?;
         probe.bind(&address.into())?;
         let address = probe.local_addr()?.as_socket().unwrap_or(address);
         drop(probe);
-        let sockets = (0..count).map(|_| shared(address)).collect::<io::Result<_>>()?;
+        let sockets = (0..count).map(|_| bind_reuse_port(address)).collect::<io::Result<_>>()?;
         Ok(Self { address, sockets, _guard: guard(address) })
     }
 
-    /// Lets clients connect.
     pub(crate) fn listen(self) -> io::Result<Vec<StdListener>> {
         for socket in &self.sockets {
-            // The connections that it accepts inherit these.
+            // Accepted connections inherit these socket options.
             socket.set_tcp_keepalive(&KEEPALIVE)?;
             socket.set_tcp_notsent_lowat(memory::waiting_max())?;
             socket.listen(BACKLOG)?;
@@ -126,18 +123,18 @@ fn socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// One of several that are bound to an address.
-fn shared(address: SocketAddr) -> io::Result<Socket> {
+fn bind_reuse_port(address: SocketAddr) -> io::Result<Socket> {
     let socket = socket(address)?;
     socket.set_reuse_port(true)?;
-    // The connections that it accepts inherit this.
+    // Accepted connections inherit TCP_NODELAY.
     socket.set_tcp_nodelay(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
 }
 
-/// Keeps another node's probe from passing until this one listens: Linux lets sockets share a port when all of them have
-/// SO_REUSEADDR and none listens. It cannot be had while connections of somebody else's server linger there.
+/// Binds a socket without SO_REUSEADDR, so that another node's probe of the port fails. Otherwise Linux would
+/// let both nodes bind it until one listens. Returns `None` if the bind fails, as it does while connections
+/// of an earlier server linger on the port.
 fn guard(address: SocketAddr) -> Option<Socket> {
     let guard = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).ok()?;
     guard.set_reuse_port(true).ok()?;
@@ -145,9 +142,7 @@ fn guard(address: SocketAddr) -> Option<Socket> {
     Some(guard)
 }
 
-// === accepting ===
-
-/// Accepts until `stop` is sent or dropped, and then what has queued already.
+/// Accepts connections until `stop` fires or is dropped, then accepts those still in the backlog.
 pub(super) async fn accept(
     server: Rc<Server>,
     listener: Listener,
@@ -155,7 +150,7 @@ pub(super) async fn accept(
     stop: oneshot::Receiver<()>,
 ) {
     let mut stop = pin!(stop);
-    let (mut spare, mut is_told) = (None, false);
+    let (mut spare, mut is_logged) = (None, false);
     loop {
         spare = spare.or_else(|| socket.as_fd().try_clone_to_owned().ok());
         let accepted = tokio::select! {
@@ -165,65 +160,69 @@ pub(super) async fn accept(
         };
         match accepted {
             Ok((tcp, peer)) => {
-                is_told = false;
-                hand_over(&server, &listener, tcp, peer);
+                is_logged = false;
+                admit_connection(&server, &listener, tcp, peer);
                 if server.worker.is_evicting.take() {
                     // The evicted connection closes before the next one comes.
                     tokio::task::yield_now().await;
                 }
             }
-            // The client gave up while it queued.
+            // The client disconnected while it was in the backlog.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(listener = %listener.state.name.borrow(), %error, "cannot accept a connection");
                 }
-                // Other errors are one client's (accept(2)).
+                // Errors other than resource exhaustion affect only a single connection (see accept(2)).
                 if Descriptors::are_lacking(&error) {
                     refuse_waiting(&server, &listener.state, &socket, &mut spare);
                 }
-                // A worker that is told to stop may end within the pause, and who has queued would be reset.
-                if tokio::time::timeout(OUT_OF_DESCRIPTORS_REST, &mut stop).await.is_ok() {
+                // Watch `stop` during the backoff. Otherwise the worker could exit first, which would reset
+                // the queued connections.
+                if tokio::time::timeout(ACCEPT_BACKOFF, &mut stop).await.is_ok() {
                     break;
                 }
             }
         }
     }
-    // No more than can have waited: where another process goes on with the socket, clients keep coming.
+    // Accept at most one backlog, because connections keep arriving if another process has taken over the
+    // socket.
     for (tcp, peer) in (0..=BACKLOG).map_while(|_| try_accept(&socket)) {
-        hand_over(&server, &listener, tcp, peer);
+        admit_connection(&server, &listener, tcp, peer);
     }
 }
 
-/// The next connection if one waits, whether or not the runtime has heard of it.
+/// Accepts a queued connection without blocking, even if tokio has not yet seen the socket become ready.
 fn try_accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     let (tcp, peer) = acceptfrom_with(socket, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC).ok()?;
     Some((TcpStream::from_std(tcp.into()).ok()?, peer?.try_into().ok()?))
 }
 
-/// Tells the clients that wait that there is no descriptor for them: each has the place of `spare` for a moment.
+/// Rejects queued connections when file descriptors have run out. Closing `spare` frees one descriptor to
+/// accept them with.
 fn refuse_waiting(server: &Server, state: &ListenerState, socket: &TcpListener, spare: &mut Option<OwnedFd>) {
     drop(spare.take());
-    for _ in 0..REFUSED_AT_ONCE {
+    for _ in 0..REJECT_BATCH_SIZE {
         let Some((tcp, peer)) = try_accept(socket) else { break };
         let view = server.view();
         let Some(settings) = view.table.listener(state.id) else { break };
-        turn_away(&server.worker, state, settings, &tcp, peer, &ProxyError::TooManyConnections);
+        reject_connection(&server.worker, state, settings, &tcp, peer, &ProxyError::TooManyConnections);
     }
     *spare = socket.as_fd().try_clone_to_owned().ok();
 }
 
-fn hand_over(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, client: SocketAddr) {
+fn admit_connection(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, client: SocketAddr) {
     let (state, view) = (&listener.state, server.view());
     let routing = &view.table.routing;
-    // A table without this listener is about to close it: nobody knows what to speak.
+    // Drop the connection if the listener was just removed from the table, because its protocol is then
+    // unknown.
     let Some(settings) = view.table.listener(state.id).map(Arc::clone) else { return };
     let permit = match Permit::new(server, listener, routing.limits.connections, settings.connections_max) {
         Ok(permit) => permit,
-        Err(error) => return turn_away(&server.worker, state, &settings, &tcp, client, &error),
+        Err(error) => return reject_connection(&server.worker, state, &settings, &tcp, client, &error),
     };
-    let announced = settings.proxy_protocol && view.table.trusts(client.ip());
-    let accepted = Accepted {
+    let expects_proxy_header = settings.proxy_protocol && view.table.trusts(client.ip());
+    let accepted = NewConnection {
         server: Rc::clone(server),
         listener: listener.clone(),
         view: Rc::clone(&view),
@@ -233,16 +232,16 @@ fn hand_over(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, client: S
         destination: None,
         permit,
     };
-    if announced {
-        tokio::task::spawn_local(accepted.read_header());
+    if expects_proxy_header {
+        tokio::task::spawn_local(accepted.read_proxy_header());
     } else {
-        accepted.begin();
+        accepted.dispatch();
     }
 }
 
-impl Accepted {
-    /// Hands over to what the listener's clients speak.
-    fn begin(self) {
+impl NewConnection {
+    /// Applies the connection rate limits and spawns the task for the listener's protocol.
+    fn dispatch(self) {
         let Self { server, listener, view, settings, tcp, client, destination, permit } = self;
         let Listener { state, node } = listener;
         let worker = &server.worker;
@@ -250,17 +249,24 @@ impl Accepted {
             let now = Instant::now();
             let rates = node.rates.get_or_init(|| ClientRates::new(CLIENTS_MAX, now));
             if rates.take(subscriber(client.ip()), rate.rate, rate.burst, now).is_err() {
-                return turn_away(worker, &state, &settings, &tcp, client, &ProxyError::ConnectionRate);
+                return reject_connection(
+                    worker,
+                    &state,
+                    &settings,
+                    &tcp,
+                    client,
+                    &ProxyError::ConnectionRate,
+                );
             }
         }
         if let Some(budget) = &settings.budget
             && !budget.connect(client.ip(), Instant::now(), &worker.metrics)
         {
-            return turn_away(worker, &state, &settings, &tcp, client, &ProxyError::ConnectionRate);
+            return reject_connection(worker, &state, &settings, &tcp, client, &ProxyError::ConnectionRate);
         }
-        // Asking the system costs a call, which is in vain where no service wants to know.
-        let asked = || view.table.routing.announces.then(|| tcp.local_addr().ok()).flatten();
-        let destination = destination.or_else(asked).unwrap_or(node.address);
+        // Skip the `getsockname` call unless some service needs the address for a PROXY header.
+        let local_address = || view.table.routing.announces.then(|| tcp.local_addr().ok()).flatten();
+        let destination = destination.or_else(local_address).unwrap_or(node.address);
         let ends = Addresses { source: client, destination };
         match (&settings.destination, &settings.tls) {
             (_, Some(tls)) => {
@@ -278,20 +284,20 @@ impl Accepted {
         }
     }
 
-    /// Begins as the client that the PROXY header names. Without a good one the connection is closed: what it
-    /// carries cannot be told from a header.
-    async fn read_header(mut self) {
+    /// Reads the PROXY header and serves the connection with the addresses in it. Closes the connection if
+    /// the header is missing or invalid, because payload cannot safely be distinguished from a header.
+    async fn read_proxy_header(mut self) {
         let deadline = self.server.worker.deadlines.add();
         deadline.mark_idle();
         let limit = self.view.table.routing.limits.header_timeout;
-        match deadline.within(limit, read_header(&mut self.tcp)).await {
+        match deadline.within(limit, read_proxy_header(&mut self.tcp)).await {
             Some(Ok(addresses)) => {
                 if let Some(Addresses { source, destination }) = addresses {
                     (self.client, self.destination) = (source, Some(destination));
                 }
-                self.begin();
+                self.dispatch();
             }
-            // Somebody looked whether the port is open.
+            // The peer closed without sending anything, as TCP health checks do.
             Some(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {}
             None if deadline.is_evicted() => {}
             Some(Err(_)) | None => self.server.worker.metrics.reject(ProxyError::ProxyHeader.row().reason),
@@ -299,8 +305,9 @@ impl Accepted {
     }
 }
 
-/// Shakes hands, and then serves as without TLS, in a task of its own: an idle connection has room for its protocol only.
-#[expect(clippy::too_many_arguments, reason = "what a connection is served with")]
+/// Performs the TLS handshake, then serves the connection in a new task, so that an idle connection holds
+/// memory only for its own protocol.
+#[expect(clippy::too_many_arguments, reason = "the task owns all state of the connection")]
 async fn serve_tls(
     server: Rc<Server>,
     listener: Rc<ListenerState>,
@@ -328,8 +335,8 @@ async fn serve_tls(
     }
 }
 
-/// Takes a PROXY header from a connection and nothing of what follows.
-async fn read_header(tcp: &mut TcpStream) -> io::Result<Option<Addresses>> {
+/// Reads a PROXY header without consuming any bytes after it.
+async fn read_proxy_header(tcp: &mut TcpStream) -> io::Result<Option<Addresses>> {
     let mut bytes = vec![0; proxy_protocol::BYTES_MAX];
     let mut taken = 0;
     while taken < bytes.len() {
@@ -352,8 +359,9 @@ async fn read_header(tcp: &mut TcpStream) -> io::Result<Option<Addresses>> {
     Err(io::ErrorKind::InvalidData.into())
 }
 
-/// Says no without reading anything: the least that a client in excess may cost.
-fn turn_away(
+/// Rejects a connection as cheaply as possible, without reading from it. Only plain HTTP clients get a
+/// response.
+fn reject_connection(
     worker: &Worker,
     state: &ListenerState,
     settings: &CompiledListener,
@@ -366,8 +374,8 @@ fn turn_away(
     }
     let client = client.ip().to_canonical().to_string();
     let id = record::refuse(worker, state, client.as_bytes(), Version::HTTP_11, error);
-    // Past the runtime, which has not heard yet that one may write. A client whose socket takes not even this is closed
-    // all the same.
+    // Write directly, because tokio has not yet seen the socket become writable. The connection is closed
+    // even if the write fails.
     let _ = SockRef::from(tcp).send(&error.raw_response(&id));
 }
 
@@ -376,13 +384,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_was_taken_is_nobody_elses_before_it_listens() {
-        let taken = Bound::new("127.0.0.1:0".parse().unwrap(), 1, Vec::new(), false).unwrap();
+    fn a_bound_port_is_reserved_before_it_listens() {
+        let taken = BoundSockets::new("127.0.0.1:0".parse().unwrap(), 1, Vec::new(), false).unwrap();
         let address = taken.address;
-        assert_eq!(Bound::new(address, 1, Vec::new(), false).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(
+            BoundSockets::new(address, 1, Vec::new(), false).unwrap_err().kind(),
+            io::ErrorKind::AddrInUse
+        );
         let listening = taken.listen().unwrap();
-        assert_eq!(Bound::new(address, 1, Vec::new(), false).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(
+            BoundSockets::new(address, 1, Vec::new(), false).unwrap_err().kind(),
+            io::ErrorKind::AddrInUse
+        );
         drop(listening);
-        Bound::new(address, 1, Vec::new(), false).unwrap();
+        BoundSockets::new(address, 1, Vec::new(), false).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Clients: where they connect, and the protocols that they speak.
+//! The client side of the proxy: worker threads, listeners, and the servers for each protocol.
 
 pub(super) mod http1;
 pub(super) mod http2;

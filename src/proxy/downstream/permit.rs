@@ -1,9 +1,8 @@
-//! How many connections clients may have.
+//! Limits the number of client connections.
 //!
-//! Job: a [`Permit`] is the right to one of them, counted for the node and for its listener. Invariants: nobody is
-//! beyond the bounds of the document and of the process's descriptors and memory; when there is no more room, a client that waits
-//! for a request is evicted for a new one. Neighbours: `listener` asks, `http1` and `tcp` hold it to the connection's
-//! end, `http2_stream` asks for one more for each tunnel.
+//! Each connection and each HTTP/2 tunnel holds a [`Permit`], which counts against the limits of its listener
+//! and of the node. At the node's limit, or when file descriptors or memory are scarce, a new connection
+//! evicts an idle connection.
 
 use std::{
     net::SocketAddr,
@@ -25,30 +24,30 @@ use crate::proxy::{
     },
 };
 
-/// What a client's connection takes, with little to do.
+/// Estimated memory use of a mostly idle client connection.
 const CLIENT_BYTES: usize = 4 << 10;
 
 /// The reason in `gogate_rejections_total` of a connection that was closed for a new one.
 const EVICTED: &str = "gave_way";
 
-/// A listener as all workers share it.
+/// The state of a listener that all workers share.
 #[derive(Debug)]
 pub(crate) struct NodeListener {
-    /// Where it is really bound to.
+    /// The bound address, with the actual port if port 0 was requested.
     pub(crate) address: SocketAddr,
     open: AtomicUsize,
-    /// Made for the first connection under a rate.
+    /// Per-client connection rates, allocated when a rate limit first applies.
     pub(crate) rates: OnceLock<ClientRates>,
 }
 
-/// A listener on one worker: its own part, and the one that all workers share.
+/// A worker's handle to the local and the shared state of a listener.
 #[derive(Debug, Clone)]
 pub(crate) struct Listener {
     pub(crate) state: Rc<ListenerState>,
     pub(crate) node: Arc<NodeListener>,
 }
 
-/// The right to one of the node's client connections.
+/// A slot under the connection limits, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     listener: Rc<ListenerState>,
@@ -58,15 +57,11 @@ pub(crate) struct Permit {
     _memory: UsedMemory,
 }
 
-// === impl NodeListener ===
-
 impl NodeListener {
     pub(crate) fn new(address: SocketAddr) -> Self {
         Self { address, open: AtomicUsize::new(0), rates: OnceLock::new() }
     }
 }
-
-// === impl Permit ===
 
 impl Permit {
     pub(crate) fn new(
@@ -102,7 +97,7 @@ impl Permit {
         Ok(permit)
     }
 
-    /// The right to one more, for a tunnel on a connection that carries several.
+    /// Acquires an additional permit for a tunnel on a multiplexed connection.
     pub(crate) fn another(&self, server: &Server) -> Result<Self, ProxyError> {
         let view = server.view();
         let listener = Listener { state: Rc::clone(&self.listener), node: Arc::clone(&self.node) };

@@ -1,8 +1,7 @@
-//! How PostgreSQL speaks TLS: the client asks for it in clear text, and begins once the server agrees.
+//! PostgreSQL's TLS negotiation, in which the client sends a plaintext SSLRequest before the handshake.
 //!
-//! Job: [`agree_on_tls`] responds to clients in the server's place, and [`ask_for_tls`] asks an endpoint in the client's, so that a
-//! ClientHello with its server name comes before an endpoint has to be chosen. Invariant: nothing that follows a request is
-//! taken. Neighbours: `tcp` and `tls` call it for connections that begin with [`FIRST`].
+//! The gateway answers the SSLRequest itself, so that it can read the SNI before choosing an endpoint, and
+//! then repeats the request to that endpoint. No bytes after the request are consumed.
 
 use std::{
     future::poll_fn,
@@ -17,39 +16,40 @@ use crate::proxy::{
     worker::{buffers::ByteSource, error::ProxyError},
 };
 
-/// The first byte of every request; neither TLS nor HTTP begins with it.
+/// The first byte of a PostgreSQL connection. Neither TLS nor HTTP begins with it.
 pub(super) const FIRST: u8 = 0;
 
-/// Length and code, 1234 and 5679, of a request for TLS.
-const TLS: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-/// The same for encryption by GSSAPI, which clients with a Kerberos ticket ask for first.
-const GSSAPI: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
+/// The SSLRequest message: its length, followed by the codes 1234 and 5679.
+const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+/// The GSSENCRequest message, which clients with a Kerberos ticket send before the SSLRequest.
+const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 
-/// What is in the place of the code where a client begins without TLS: the major version of the protocol.
+/// The major protocol version, which identifies the StartupMessage of a client that does not use TLS.
 const VERSION: [u8; 2] = [0, 3];
-/// Bytes of such a beginning; servers take no longer one.
-const BEGINNING_MAX: usize = 10_000;
+/// The longest StartupMessage that PostgreSQL accepts.
+const STARTUP_BYTES_MAX: usize = 10_000;
 
 const YES: &[u8] = b"S";
 const NO: &[u8] = b"N";
-/// An error's fields: severity, code and message.
+/// The severity, code and message of the ErrorResponse for clients without TLS.
 const NEEDS_TLS: &[u8] = b"SFATAL\0C28000\0Mthis port needs TLS: connect with sslmode=require\0\0";
 
-/// Has a client go on by TLS. It fails with [`ErrorKind::Unsupported`] where this is not PostgreSQL.
+/// Accepts the client's SSLRequest. Fails with [`ErrorKind::Unsupported`] if the protocol is not PostgreSQL.
 pub(super) async fn agree_on_tls(client: &TcpStream) -> io::Result<()> {
     loop {
-        let request = read(client, TLS.len()).await?;
+        let request = read_exact(client, SSL_REQUEST.len()).await?;
         if request[4..].starts_with(&VERSION) {
             let length = usize::from(request[2]) << 8 | usize::from(request[3]);
-            // What is left unread would reset the connection, and the reset overtake the error.
-            read(client, length.min(BEGINNING_MAX).saturating_sub(TLS.len())).await?;
+            // Read the whole message, because closing with unread data sends a reset, and the client could
+            // lose the error.
+            read_exact(client, length.min(STARTUP_BYTES_MAX).saturating_sub(SSL_REQUEST.len())).await?;
             let length = u32::try_from(NEEDS_TLS.len() + 4).unwrap_or_default();
             let error = [&b"E"[..], &length.to_be_bytes(), NEEDS_TLS].concat();
             poll_fn(|cx| socket::poll_write(client, cx, &error)).await?;
             return Err(ErrorKind::PermissionDenied.into());
         }
-        let agrees = request == TLS;
-        if !agrees && request != GSSAPI {
+        let agrees = request == SSL_REQUEST;
+        if !agrees && request != GSSENC_REQUEST {
             return Err(ErrorKind::Unsupported.into());
         }
         poll_fn(|cx| socket::poll_write(client, cx, if agrees { YES } else { NO })).await?;
@@ -59,8 +59,7 @@ pub(super) async fn agree_on_tls(client: &TcpStream) -> io::Result<()> {
     }
 }
 
-/// So many bytes, and nothing of what follows.
-async fn read(client: &TcpStream, count: usize) -> io::Result<Vec<u8>> {
+async fn read_exact(client: &TcpStream, count: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(count);
     while bytes.len() < count {
         let missing = count - bytes.len();
@@ -72,15 +71,15 @@ async fn read(client: &TcpStream, count: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Has an endpoint expect a ClientHello.
+/// Sends an SSLRequest to the endpoint and waits until it is accepted.
 pub(super) async fn ask_for_tls(endpoint: &Io) -> Result<(), ProxyError> {
     let mut response = Vec::with_capacity(1);
-    let asked = async {
-        // A new connection has room for so little.
-        poll_fn(|cx| endpoint.poll_write(cx, &TLS)).await?;
+    let negotiation = async {
+        // One write suffices, because the send buffer of a new connection is empty.
+        poll_fn(|cx| endpoint.poll_write(cx, &SSL_REQUEST)).await?;
         poll_fn(|cx| endpoint.poll_read(cx, &mut (&mut response).limit(1))).await
     };
-    match asked.await {
+    match negotiation.await {
         Ok(1) if response == YES => Ok(()),
         Ok(1) => Err(ProxyError::TlsFailed),
         Ok(_) | Err(_) => Err(ProxyError::ConnectFailed),

@@ -1,10 +1,8 @@
-//! One stream: a connection of a client that goes to an endpoint as it is.
+//! Proxies a TCP or TLS passthrough connection to an endpoint.
 //!
-//! Job: find the service, open a connection to one of its endpoints, and let `relay` copy. Invariants: nothing of
-//! the client's bytes is lost or sent before an endpoint has taken the connection, so another endpoint can be
-//! tried until then; a stream needs nothing of the table once it runs, so a new table leaves it alone.
-//! Neighbours: `listener` hands over sockets, `client_hello` reads the name that a TLS client requests, `upstream`
-//! chooses.
+//! No client data is sent or dropped until an endpoint has accepted the connection, so a failed attempt can
+//! be retried on another endpoint. An established stream does not use the routing table and is unaffected by
+//! reloads.
 
 use std::{future::poll_fn, net::IpAddr, rc::Rc, sync::Arc, time::Instant};
 
@@ -31,26 +29,26 @@ use crate::{
     },
 };
 
-/// Endpoints that are tried for one stream.
+/// Maximum number of endpoints tried for one connection.
 const TRIES_MAX: usize = 3;
-/// What is read of a ClientHello at first.
+/// Initial buffer size for reading a ClientHello.
 const HELLO_BYTES: usize = 2 << 10;
 
-/// A stream that was just accepted.
+/// A client connection that has no endpoint yet.
 struct Stream {
     server: Rc<Server>,
     worker: Rc<Worker>,
     listener: Rc<ListenerState>,
     deadline: Rc<Deadline>,
     client: Io,
-    /// Whose it is: the peer's, or what its PROXY header says.
+    /// The client's IP address, from the socket or the PROXY header.
     address: IpAddr,
     ends: Addresses,
-    /// None: there is no access log.
+    /// The access log record, or `None` if the access log is disabled.
     record: Option<Rc<StreamRecord>>,
 }
 
-/// Carries a client's connection to its end. The permit goes with it.
+/// Relays a client connection until it closes, and holds `permit` until then.
 pub(crate) async fn serve(
     server: Rc<Server>,
     listener: Rc<ListenerState>,
@@ -75,9 +73,9 @@ pub(crate) async fn serve(
         record: record.clone(),
     };
     let carried = match stream.begin(view, settings).await {
-        Ok(Some((relay, place))) => {
+        Ok(Some((relay, slot))) => {
             let ended = relay.run().await;
-            drop(place);
+            drop(slot);
             ended
         }
         Ok(None) => Ok(()),
@@ -92,27 +90,28 @@ pub(crate) async fn serve(
     drop(permit);
 }
 
-/// What a stream holds of its endpoint to its end.
-struct Line {
-    _place: StreamPlace,
+/// Counts a stream against its endpoint's connection limit and load until it is dropped.
+struct EndpointGuard {
+    _slot: StreamPlace,
     _picked: SelectedEndpoint,
 }
 
 impl Stream {
-    /// Finds an endpoint for it; none if the client has gone.
+    /// Selects the service and connects to an endpoint. Returns `None` if the client disconnected or was
+    /// evicted.
     async fn begin(
         self,
         view: Rc<View>,
         settings: Arc<CompiledListener>,
-    ) -> Result<Option<(Relay, Line)>, ProxyError> {
+    ) -> Result<Option<(Relay, EndpointGuard)>, ProxyError> {
         let (mut first, mut is_postgres) = (Vec::new(), false);
         let service = match &settings.destination {
             Destination::Names(names) => {
                 let limit = view.table.routing.limits.header_timeout;
                 self.deadline.mark_idle();
                 let name = async {
-                    is_postgres = agree_with_postgres(&self.client).await?;
-                    read_name(&self.client, &mut first).await
+                    is_postgres = negotiate_postgres_tls(&self.client).await?;
+                    read_sni(&self.client, &mut first).await
                 };
                 let name = self.deadline.within(limit, name).await;
                 if self.deadline.is_evicted() {
@@ -130,19 +129,23 @@ impl Stream {
             Destination::Routes => return Ok(None),
         };
         let upstream = &view.upstreams[service];
-        let (endpoint, place) = self.open(upstream, is_postgres).await?;
+        let (endpoint, slot) = self.open(upstream, is_postgres).await?;
         let idle = settings.idle.unwrap_or(upstream.plan.service.timeouts.stream);
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
         relay.send_first(first);
         if let Some(record) = self.record {
             relay.count_in(Rc::clone(&record.carried));
         }
-        Ok(Some((relay, place)))
+        Ok(Some((relay, slot)))
     }
 
-    /// Opens a connection to an endpoint, another one if the first does not take it. `is_postgres`: the endpoint waits to be
-    /// asked for TLS.
-    async fn open(&self, upstream: &Rc<LocalUpstream>, is_postgres: bool) -> Result<(Io, Line), ProxyError> {
+    /// Connects to an endpoint, trying others on failure. If `is_postgres` is set, it also sends PostgreSQL's
+    /// SSLRequest.
+    async fn open(
+        &self,
+        upstream: &Rc<LocalUpstream>,
+        is_postgres: bool,
+    ) -> Result<(Io, EndpointGuard), ProxyError> {
         let plan = &upstream.plan;
         let service = &*plan.service;
         if let Some(record) = &self.record {
@@ -162,7 +165,7 @@ impl Stream {
                 now: Instant::now(),
             }) {
                 Ok(selected) => selected,
-                // What went wrong first says more than that nobody is left.
+                // Prefer the previous connection error, which is more informative than "no endpoint".
                 Err(error) => return Err(failure.unwrap_or(error)),
             };
             if failure.is_some() {
@@ -170,7 +173,7 @@ impl Stream {
             }
             tried.push(selected.id());
             let pool = selected.pool();
-            let Some(place) = pool.stream(&service.pool) else {
+            let Some(slot) = pool.stream(&service.pool) else {
                 failure = Some(ProxyError::PoolOverload);
                 continue;
             };
@@ -196,10 +199,10 @@ impl Stream {
                 }
                 Some(Ok(endpoint)) => {
                     selected.succeeded(self.worker.deadlines.ticked());
-                    return Ok((endpoint, Line { _place: place, _picked: selected }));
+                    return Ok((endpoint, EndpointGuard { _slot: slot, _picked: selected }));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),
-                // Another endpoint is another address, to which there may be a port.
+                // Local ports are exhausted per destination, so another endpoint may still be reachable.
                 Some(Err(error @ ProxyError::NoLocalPort)) => {
                     failure = Some(error);
                     continue;
@@ -214,10 +217,10 @@ impl Stream {
     }
 }
 
-/// Whether the client speaks PostgreSQL. Then it was told to go on by TLS.
-async fn agree_with_postgres(client: &Io) -> Result<bool, ProxyError> {
+/// Accepts a PostgreSQL client's SSLRequest. Returns `false` if the client uses another protocol.
+async fn negotiate_postgres_tls(client: &Io) -> Result<bool, ProxyError> {
     let mut first = [0];
-    // Whoever is gone already is noticed by the next one who reads.
+    // Ignore EOF and errors here, because the next read reports them.
     let is_postgres = matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::FIRST];
     if is_postgres {
         postgres::agree_on_tls(client.tcp()).await.map_err(|_| ProxyError::NotTls)?;
@@ -225,15 +228,17 @@ async fn agree_with_postgres(client: &Io) -> Result<bool, ProxyError> {
     Ok(is_postgres)
 }
 
-/// The name that a TLS client requests, and the bytes that it took to find out. None: the client has gone.
-async fn read_name(client: &Io, bytes: &mut Vec<u8>) -> Result<Option<Option<String>>, ProxyError> {
+/// Reads the ClientHello into `bytes` and returns its SNI, if any. The outer `None` means that the client
+/// disconnected without sending anything.
+async fn read_sni(client: &Io, bytes: &mut Vec<u8>) -> Result<Option<Option<String>>, ProxyError> {
     let mut wanted = 1;
     loop {
         let before = bytes.len();
         if before + wanted > client_hello::BYTES_MAX {
             return Err(ProxyError::NotTls);
         }
-        // In one piece nearly always; what comes piece by piece is looked at when enough is there.
+        // A ClientHello usually arrives in one read. Otherwise it is parsed again only when enough bytes have
+        // arrived.
         bytes.reserve(HELLO_BYTES.max(wanted));
         let mut room = (&mut *bytes).limit(client_hello::BYTES_MAX - before);
         match poll_fn(|cx| client.poll_read(cx, &mut room)).await {

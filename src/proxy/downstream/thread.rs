@@ -1,8 +1,7 @@
-//! One thread of the data plane: its runtime, its listeners, its clock.
+//! A worker thread of the data plane, with its own runtime, listeners and timers.
 //!
-//! Job: run everything that belongs to one core. The thread hears from the rest of the process by [`Command`]s only.
-//! Invariant: it ends when it was told to drain and its connections are gone or out of time, or when
-//! [`Proxy`](crate::proxy::Proxy) is dropped. Neighbours: `crate::proxy` commands, `listener` accepts for it.
+//! The thread is controlled only through [`Command`]s. It exits when a drain completes or times out, or when
+//! the [`Proxy`](crate::proxy::Proxy) is dropped.
 
 use std::{
     cell::RefCell,
@@ -36,64 +35,60 @@ use crate::{
     telemetry::{access_log, failures::FailedRequest, traces, traffic::Traffic},
 };
 
-/// Commands that may wait for a worker; the control plane waits when there are more.
+/// Capacity of a worker's command channel. The control plane waits while it is full.
 const COMMANDS_MAX: usize = 16;
-/// How often idle connections to services are looked at.
+/// Interval between checks for expired idle upstream connections.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 
-/// What a thread has beside its [`Server`].
 struct Thread {
     server: Rc<Server>,
-    listeners: RefCell<BTreeMap<u64, Accepting>>,
+    listeners: RefCell<BTreeMap<u64, ListenerEntry>>,
 }
 
-/// A listener at work.
-struct Accepting {
+struct ListenerEntry {
     state: Rc<ListenerState>,
-    /// None: it has stopped accepting, but connections may be open.
-    open: Option<Open>,
+    /// `None` once the listener has stopped accepting. Its connections may still be open.
+    open: Option<AcceptHandle>,
 }
 
-/// Dropped, the listener stops accepting.
-struct Open {
+/// A running accept loop, which stops when this handle is dropped.
+struct AcceptHandle {
     _stop: oneshot::Sender<()>,
     socket: Rc<TcpListener>,
 }
 
-/// What a worker is told. Listeners are numbered, for their names may change.
+/// A message to a worker. Listeners are identified by id, because their names can change.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// Accept on these.
+    /// Start accepting on these sockets.
     Open(Vec<(u64, Arc<str>, Arc<NodeListener>, StdListener)>),
-    /// These have other names now.
+    /// Rename these listeners.
     Rename(Vec<(u64, Arc<str>)>),
-    /// Stop accepting on these.
+    /// Stop accepting on these listeners.
     Close(Vec<u64>),
-    /// Copy the metrics.
+    /// Return a snapshot of the metrics.
     Gather(oneshot::Sender<Traffic>),
-    /// The same, with the counters of what is gone.
+    /// Return a snapshot of the metrics, including the counters of recently removed routes and services.
     Scrape(oneshot::Sender<(Traffic, Gone<Traffic>)>),
-    /// Copy a few totals of them.
+    /// Return a few totals, which is cheaper than a snapshot of all metrics.
     Activity(oneshot::Sender<Activity>),
-    /// Copy the last requests that failed.
+    /// Return the most recent failed requests.
     Failures(oneshot::Sender<Vec<FailedRequest>>),
-    /// Copy the sockets that are accepted on.
+    /// Return duplicates of the listening sockets.
     Sockets(oneshot::Sender<Vec<StdListener>>),
-    /// Stop accepting, finish what is under way until then, end.
+    /// Stop accepting, and exit when all connections have closed or the deadline passes.
     Drain(Instant),
-    /// Say when all commands before this one are done.
+    /// Reply once all earlier commands have been executed.
     Settle(oneshot::Sender<()>),
 }
 
-/// A worker as the rest of the process holds it.
+/// A handle for sending commands to a worker thread and awaiting its exit.
 #[derive(Debug)]
 pub(crate) struct WorkerHandle {
     pub(crate) commands: mpsc::Sender<Command>,
     /// Resolves when the thread has ended.
     pub(crate) ended: tokio::sync::Mutex<oneshot::Receiver<()>>,
 }
-
-// === impl WorkerHandle ===
 
 impl WorkerHandle {
     /// Starts a worker's thread.
@@ -116,7 +111,7 @@ impl WorkerHandle {
             let new = || Worker::new(number, access_log.as_ref(), traces.as_ref());
             run(&runtime, new, shared, receiver);
             drop(runtime);
-            // Nobody may be waiting.
+            // The receiver may have been dropped.
             let _ = ended_sender.send(());
         })?;
         ready.recv().map_err(io::Error::other)??;
@@ -148,10 +143,11 @@ fn run(
                     }
                     Some(command) => {
                         if matches!(command, Command::Settle(_)) {
-                            // Listeners that were closed before it give their ports back in their turn.
+                            // Yield, so that the accept tasks of closed listeners release their ports before
+                            // the reply.
                             tokio::task::yield_now().await;
                         }
-                        thread.obey(command);
+                        thread.execute(command);
                     }
                     None => break,
                 },
@@ -181,10 +177,8 @@ fn run(
     });
 }
 
-// === impl Thread ===
-
 impl Thread {
-    fn obey(&self, command: Command) {
+    fn execute(&self, command: Command) {
         match command {
             Command::Open(sockets) => {
                 for (id, name, node, socket) in sockets {
@@ -205,7 +199,7 @@ impl Thread {
                     }
                 }
             }
-            // Whoever asked may have gone.
+            // Send errors are ignored, because the requester may have timed out.
             Command::Gather(reply) => {
                 let _ = reply.send(self.gather());
             }
@@ -232,7 +226,7 @@ impl Thread {
     fn open(&self, id: u64, name: Arc<str>, node: Arc<NodeListener>, socket: StdListener) {
         let socket = match TcpListener::from_std(socket) {
             Ok(socket) => Rc::new(socket),
-            // The other workers' sockets share the port.
+            // This is not fatal, because the other workers still accept on the port.
             Err(error) => {
                 return tracing::error!(listener = %name, %error, "a worker cannot accept connections");
             }
@@ -241,14 +235,14 @@ impl Thread {
         let (stop, stopped) = oneshot::channel();
         let accept = listener::accept(Rc::clone(&self.server), listener.clone(), Rc::clone(&socket), stopped);
         tokio::task::spawn_local(accept);
-        let open = Some(Open { _stop: stop, socket });
-        self.listeners.borrow_mut().insert(id, Accepting { state: listener.state, open });
+        let open = Some(AcceptHandle { _stop: stop, socket });
+        self.listeners.borrow_mut().insert(id, ListenerEntry { state: listener.state, open });
     }
 
     fn sockets(&self) -> Vec<StdListener> {
         let listeners = self.listeners.borrow();
         let open = listeners.values().filter_map(|listener| listener.open.as_ref());
-        // Without a descriptor left, a successor opens a socket of its own.
+        // Skip a socket that cannot be duplicated, because the new process can bind its own.
         open.filter_map(|open| open.socket.as_fd().try_clone_to_owned().ok()).map(StdListener::from).collect()
     }
 
@@ -263,7 +257,7 @@ impl Thread {
         self.listeners.borrow().values().all(|listener| listener.state.counts().1 == 0)
     }
 
-    /// Closes what has been idle too long, and forgets listeners that are closed and empty.
+    /// Closes expired idle upstream connections, and removes closed listeners that have no connections left.
     fn sweep(&self) {
         let now = Instant::now();
         let is_short = self.server.worker.is_short.take();
@@ -292,7 +286,8 @@ impl Thread {
     }
 
     fn gather(&self) -> Traffic {
-        // First: a new table moves counters to those of what is gone.
+        // Refresh the view before copying, because a new table moves the counters of removed routes to the
+        // retained metrics.
         let view = self.server.view();
         let mut traffic =
             Traffic { tasks: Handle::current().metrics().num_alive_tasks(), ..Traffic::default() };
@@ -301,16 +296,17 @@ impl Thread {
         for metrics in &view.metrics {
             metrics.copy_to(&mut traffic);
         }
-        // By the plans, so that all workers show the same endpoints.
+        // Number the endpoints by the shared table, so that `SERIES_MAX` selects the same endpoints on all
+        // workers.
         let mut first = 0;
         for upstream in &view.upstreams {
             let name = &upstream.plan.name;
             upstream.metrics.copy_to(name, &mut traffic);
             let sum = traffic.upstream_connections.entry(Arc::clone(name)).or_default();
-            for (place, endpoint) in (first..).zip(&*upstream.endpoints()) {
+            for (index, endpoint) in (first..).zip(&*upstream.endpoints()) {
                 let Some(own) = endpoint.traffic() else { continue };
                 sum.add(own.connections);
-                if place < SERIES_MAX {
+                if index < SERIES_MAX {
                     let address = Arc::clone(&endpoint.address);
                     traffic.endpoints.insert((Arc::clone(name), address), own);
                 }

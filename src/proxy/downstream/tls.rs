@@ -1,9 +1,7 @@
-//! TLS from clients: from the first byte to a connection that carries something.
+//! Performs TLS handshakes with clients.
 //!
-//! Job: [`accept`] shakes hands with a client. Invariants: a handshake has as long as a request's head, is evicted like a
-//! connection without a request, and there are at most [`HANDSHAKES_MAX`] on a worker; what they compute is done by one
-//! at a time, so that requests under way have their turn. Neighbours: `listener` accepts, `listener_tls` has the
-//! certificates, `net::tls` carries the bytes.
+//! A handshake has the same timeout as a request head, and can be evicted like an idle connection. A worker
+//! runs the cryptography of one handshake at a time, so that in-flight requests are not starved.
 
 use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
@@ -24,33 +22,35 @@ use crate::proxy::{
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
 
-/// Handshakes under way on one worker; a client beyond them is turned away.
+/// Maximum number of concurrent handshakes per worker. Further connections are closed.
 const HANDSHAKES_MAX: usize = 4096;
 
 /// The first byte of a ClientHello's record.
 const HANDSHAKE: u8 = 0x16;
-/// For how long a client may still send that was refused.
+/// How long input is discarded before a rejected connection is closed.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// A CA's ClientHello is no larger; what it lacks is looked for so often, this far apart.
+/// Limits on peeking at the ClientHello of an ACME validation: its size, the number of attempts, and their
+/// interval.
 const HELLO_BYTES_MAX: usize = 8 << 10;
-const HELLO_LOOKS: usize = 50;
+const HELLO_PEEKS_MAX: usize = 50;
 const HELLO_PAUSE: Duration = Duration::from_millis(20);
 
-/// How a handshake ended, as metrics name it.
+/// Metric label values for the result of a handshake.
 const OK: &str = "ok";
 const FAILED: &str = "failed";
 const TIMEOUT: &str = "timeout";
 const OVERLOAD: &str = "overload";
 
-/// A connection that carries something, and whether that is HTTP/2.
+/// A client connection whose TLS handshake has completed.
 pub(crate) struct Accepted {
     pub(crate) io: Io,
     pub(crate) tls: ClientTls,
     pub(crate) is_http2: bool,
 }
 
-/// Shakes hands within `limits.header_timeout`. None: it came to nothing, which is counted.
+/// Performs the handshake within `time` and counts its result. Returns `None` if it failed or only served an
+/// ACME challenge.
 pub(crate) async fn accept(
     worker: &Rc<Worker>,
     listener: &ListenerState,
@@ -66,33 +66,34 @@ pub(crate) async fn accept(
     }
     let deadline = worker.deadlines.add();
     deadline.mark_idle();
-    let mut proof = None;
+    let mut challenge_config = None;
     if let Some(answers) = tls.answers() {
-        let Some(found) = deadline.within(time, Box::pin(proof_for_ca(&tcp, &answers))).await else {
+        let Some(found) = deadline.within(time, Box::pin(acme_challenge_config(&tcp, &answers))).await else {
             listener.shook_hands("", TIMEOUT);
             return None;
         };
-        proof = found;
+        challenge_config = found;
     }
-    let is_ca = proof.is_some();
-    let session = ServerConnection::new(proof.unwrap_or_else(|| tls.config())).ok()?;
+    let is_ca = challenge_config.is_some();
+    let session = ServerConnection::new(challenge_config.unwrap_or_else(|| tls.config())).ok()?;
     let stream = TlsStream::new(tcp, Connection::Server(session));
-    let shaken = deadline.within(time, begin(&stream, &worker.handshakes.turns)).await;
-    let result = match &shaken {
+    let outcome = deadline.within(time, detect_and_handshake(&stream, &worker.handshakes.turns)).await;
+    let result = match &outcome {
         Some(Ok(())) => OK,
         Some(Err(_)) => FAILED,
         None => TIMEOUT,
     };
     listener.shook_hands(stream.version(), result);
-    if let Some(Err(error)) = &shaken {
-        // Whoever shows a certificate wants to be let in, and somebody will ask why it was not.
-        if is_of_certificate(error) {
+    if let Some(Err(error)) = &outcome {
+        // Log rejected client certificates as warnings, because an operator will need to know why access was
+        // denied.
+        if is_certificate_error(error) {
             tracing::warn!(listener = %listener.name.borrow(), %client, %error, "a client's certificate is refused");
         } else {
             tracing::debug!(listener = %listener.name.borrow(), %client, %error, "a TLS handshake failed");
         }
         if error.kind() == io::ErrorKind::Unsupported {
-            // In its own language it understands why.
+            // The client did not send TLS, so explain the error in plain HTTP.
             let id = record::refuse(
                 worker,
                 listener,
@@ -102,13 +103,14 @@ pub(crate) async fn accept(
             );
             let _ = stream.tcp.try_write(&ProxyError::ClearText.raw_response(&id));
         }
-        let _ = tokio::time::timeout(LINGER, let_go(&stream.tcp)).await;
+        let _ = tokio::time::timeout(LINGER, linger_close(&stream.tcp)).await;
     }
-    shaken?.ok()?;
+    outcome?.ok()?;
     if is_ca {
-        // The handshake was the answer, and no client certificate was asked for: nothing more is served.
+        // The handshake itself completed the ACME challenge. Serve no requests, because it skipped client
+        // authentication.
         stream.say_end();
-        let _ = tokio::time::timeout(LINGER, let_go(&stream.tcp)).await;
+        let _ = tokio::time::timeout(LINGER, linger_close(&stream.tcp)).await;
         return None;
     }
     let (certificate, is_http2) = stream.with_session(|session| {
@@ -124,9 +126,10 @@ pub(crate) async fn accept(
     Some(Accepted { io: Io::Tls(Box::new(stream)), tls, is_http2 })
 }
 
-/// The settings that answer the challenge tls-alpn-01, if that is what the client has come for. Nothing is read.
-async fn proof_for_ca(tcp: &TcpStream, answers: &ChallengeResponses) -> Option<Arc<ServerConfig>> {
-    for _ in 0..HELLO_LOOKS {
+/// Peeks at the ClientHello and, if it validates a pending tls-alpn-01 challenge, returns the TLS
+/// configuration for that challenge.
+async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) -> Option<Arc<ServerConfig>> {
+    for _ in 0..HELLO_PEEKS_MAX {
         tcp.peek(&mut [0]).await.ok()?;
         let mut bytes = vec![0; HELLO_BYTES_MAX];
         let length = tcp.peek(&mut bytes).await.ok()?;
@@ -143,19 +146,20 @@ async fn proof_for_ca(tcp: &TcpStream, answers: &ChallengeResponses) -> Option<A
         if length == HELLO_BYTES_MAX {
             return None;
         }
-        // The socket stays readable, so it does not tell when more has come.
+        // Sleep, because peeked data keeps the socket readable, so readiness cannot signal new data.
         tokio::time::sleep(HELLO_PAUSE).await;
     }
     None
 }
 
-fn is_of_certificate(error: &io::Error) -> bool {
+fn is_certificate_error(error: &io::Error) -> bool {
     let error = error.get_ref().and_then(|error| error.downcast_ref());
     matches!(error, Some(rustls::Error::InvalidCertificate(_)))
 }
 
-/// Shakes hands with whoever speaks TLS; another one's first word is left unread.
-async fn begin(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
+/// Performs the TLS handshake, after PostgreSQL's negotiation if needed. Fails with `Unsupported` for other
+/// protocols.
+async fn detect_and_handshake(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
     let mut first = [0];
     match (stream.tcp.peek(&mut first).await?, first) {
         (1, [postgres::FIRST]) => postgres::agree_on_tls(&stream.tcp).await?,
@@ -165,8 +169,9 @@ async fn begin(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
     stream.handshake(turns).await
 }
 
-/// Reads what still comes. Closing at once would reset the connection, and the reset overtakes why it ends.
-async fn let_go(tcp: &TcpStream) -> io::Result<()> {
+/// Discards input until EOF. Closing immediately would reset the connection, and the client could lose the
+/// error.
+async fn linger_close(tcp: &TcpStream) -> io::Result<()> {
     shutdown(tcp, Shutdown::Write)?;
     let mut buffer = vec![0; 4 << 10];
     loop {
