@@ -1,9 +1,6 @@
-//! Whose request it is.
+//! Determines the client's IP address for policies, hashing and the access log.
 //!
-//! Job: the one answer to "which address does the client have", for policies, hashing and the access log, and to
-//! which addresses are one client. Invariant: only the word of trusted proxies counts, so nobody can choose an
-//! address for themselves. Neighbours: `record` keeps the result for a request, `connection_rate` and
-//! `policy::rate_limit` count clients.
+//! Forwarding headers are accepted only from trusted proxies, so that clients cannot spoof their address.
 
 use std::{
     cmp::Reverse,
@@ -20,12 +17,13 @@ use crate::{
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 
-/// Proxies whose word counts. The families are apart: who trusts all of IPv6 trusts nobody's IPv4.
+/// The proxies whose forwarding headers are trusted. IPv4 and IPv6 are separate, so that `::/0` matches no
+/// IPv4 peer.
 #[derive(Debug, Default)]
 pub(crate) struct TrustedProxies {
     ipv4: Networks,
     ipv6: Networks,
-    /// Empty unless some entry says what its proxies set. Then all entries, the narrowest first.
+    /// All configured entries, longest prefix first. Empty if no entry has a `sets` list.
     entries: Vec<(Networks, TrustedProxy)>,
 }
 
@@ -41,7 +39,8 @@ impl TrustedProxies {
         Self { ipv4: Networks::new(ipv4), ipv6: Networks::new(ipv6), entries }
     }
 
-    /// The fields that the proxy at this address sets. None: it is not trusted, or believed in all.
+    /// Returns the headers that the proxy at `address` sets, or `None` if it is untrusted or trusted for all
+    /// headers.
     pub(crate) fn sets(&self, address: IpAddr) -> Option<&[HeaderName]> {
         let (_, proxy) = self.entries.iter().find(|(network, proxy)| {
             proxy.address.address.is_ipv4() == address.to_canonical().is_ipv4() && network.contain(address)
@@ -57,17 +56,20 @@ impl TrustedProxies {
     }
 }
 
-/// The client's address: the peer's, or, as far as trusted proxies vouch for it, what X-Forwarded-For says, or else Forwarded:
-/// the last address in it that is not a trusted proxy's. The same before and after the peer is added to it.
+/// Returns the client's address. If `peer` is a trusted proxy, this is the last untrusted address in
+/// `X-Forwarded-For` or, without that header, in `Forwarded`. Appending the peer to the header does not
+/// change the result.
 pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &TrustedProxies) -> IpAddr {
     let mut address = peer;
     if !trusted.contain(peer) {
         return address;
     }
-    let has_own = headers.contains_key(X_FORWARDED_FOR);
-    let mut hops = items(headers, if has_own { X_FORWARDED_FOR } else { FORWARDED });
-    // What a trusted proxy says that is no address says nothing of whom it heard it from.
-    while let Some(hop) = hops.next().and_then(|item| if has_own { parse(item) } else { hop_of(item) }) {
+    let has_x_forwarded_for = headers.contains_key(X_FORWARDED_FOR);
+    let mut hops = items(headers, if has_x_forwarded_for { X_FORWARDED_FOR } else { FORWARDED });
+    // Stop at an item that is not an address, because the items before it come from an unknown source.
+    while let Some(hop) =
+        hops.next().and_then(|item| if has_x_forwarded_for { parse(item) } else { parse_for_parameter(item) })
+    {
         address = hop;
         if !trusted.contain(address) {
             return address;
@@ -76,32 +78,32 @@ pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &Truste
     address
 }
 
-/// Field lines and the items in each are one list; each proxy adds at its end, which comes first here.
+/// Iterates over the comma-separated items of a header in reverse, starting with the nearest proxy's item.
 fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     let lines = headers.get_all(name).iter().rev();
     lines.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
 
-/// What a proxy said of this client in Forwarded (RFC 7239).
+/// Returns the element of the `Forwarded` header (RFC 7239) that describes `client`.
 pub(crate) fn forwarded_for(headers: &HeaderMap, client: IpAddr) -> Option<&[u8]> {
-    items(headers, FORWARDED).find(|item| hop_of(item) == Some(client))
+    items(headers, FORWARDED).find(|item| parse_for_parameter(item) == Some(client))
 }
 
-fn hop_of(item: &[u8]) -> Option<IpAddr> {
+fn parse_for_parameter(item: &[u8]) -> Option<IpAddr> {
     parse(parameter(item, b"for")?)
 }
 
 /// A parameter of an item of Forwarded, without its quotes.
 pub(crate) fn parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     item.split(|byte| *byte == b';').find_map(|pair| {
-        let (known, value) = pair.trim_ascii().split_at_checked(name.len())?;
-        let value = value.strip_prefix(b"=").filter(|_| known.eq_ignore_ascii_case(name))?;
+        let (key, value) = pair.trim_ascii().split_at_checked(name.len())?;
+        let value = value.strip_prefix(b"=").filter(|_| key.eq_ignore_ascii_case(name))?;
         Some(value.strip_prefix(b"\"").and_then(|value| value.strip_suffix(b"\"")).unwrap_or(value))
     })
 }
 
-/// Who counts as one client: an IPv4 address, or the /64 of one subscriber, who can choose among the addresses in
-/// there. Never 0.
+/// Returns a nonzero key that identifies a client: its IPv4 address, or its IPv6 /64 prefix, because a
+/// subscriber can use any address in that prefix.
 pub(crate) fn subscriber(address: IpAddr) -> u128 {
     match address.to_canonical() {
         address @ IpAddr::V4(_) => number(address),
@@ -109,7 +111,7 @@ pub(crate) fn subscriber(address: IpAddr) -> u128 {
     }
 }
 
-/// An address, with or without a port: some proxies add it.
+/// Parses an IP address, ignoring the port that some proxies append.
 fn parse(item: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(item).ok()?;
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn forwarded_counts_where_there_is_no_other_field() {
+    fn forwarded_is_used_only_without_x_forwarded_for() {
         let trusted = trusting(&["10.0.0.0/8"]);
         let client = |fields: &[(&'static str, &'static str)]| {
             let fields =
@@ -155,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_address_that_is_not_a_trusted_proxys_is_the_clients() {
+    fn the_client_is_the_last_untrusted_address() {
         check("192.0.2.1", &["198.51.100.7"], "192.0.2.1");
         check("10.0.0.1", &[], "10.0.0.1");
         check("10.0.0.1", &["198.51.100.7"], "198.51.100.7");

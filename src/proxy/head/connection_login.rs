@@ -1,24 +1,25 @@
-//! Logins that belong to a connection and not to a request: NTLM, and Negotiate as Windows takes it (RFC 4559, section 4.1).
+//! Detects connection-based authentication, such as NTLM and Negotiate (RFC 4559, section 4.1).
 //!
-//! Invariant: whatever comes on such a connection later is taken for the same user's, so nobody else may have it.
-//! Neighbours: `upstream` connections ask, `exchange` keeps one for the client that logged in on it.
+//! A service attributes all later requests on such a connection to the same user, so the connection must
+//! never be reused for another client.
 
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
 const SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"kerberos"];
 
-/// Whether a request with these fields logs in its connection.
+/// Returns whether the request uses a connection-based authentication scheme.
 pub(crate) fn is_sent(request: &HeaderMap) -> bool {
-    names_scheme(request, &header::AUTHORIZATION)
+    has_connection_scheme(request, &header::AUTHORIZATION)
 }
 
-/// Whether a response asks for such a login.
+/// Returns whether the response is a challenge for connection-based authentication.
 pub(crate) fn is_wanted(status: StatusCode, response: &HeaderMap) -> bool {
-    status == StatusCode::UNAUTHORIZED && names_scheme(response, &header::WWW_AUTHENTICATE)
+    status == StatusCode::UNAUTHORIZED && has_connection_scheme(response, &header::WWW_AUTHENTICATE)
 }
 
-/// Several challenges may stand in one field (RFC 9110, section 11.6.1).
-fn names_scheme(headers: &HeaderMap, field: &HeaderName) -> bool {
+/// Checks every comma-separated item, because one header may contain several challenges (RFC 9110, section
+/// 11.6.1).
+fn has_connection_scheme(headers: &HeaderMap, field: &HeaderName) -> bool {
     let values = headers.get_all(field).iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).any(|challenge| {
         let scheme = challenge.trim_ascii_start().split(|byte| *byte == b' ').next().unwrap_or_default();
@@ -33,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_of_a_connection_is_known_by_its_scheme() {
+    fn connection_based_authentication_is_detected_by_scheme() {
         for (value, expected) in [
             ("NTLM", true),
             ("ntlm TlRMTVNTUAABAAAA", true),

@@ -1,6 +1,4 @@
-//! Cookies that clients sent (RFC 6265, section 4.2).
-//!
-//! Neighbours: `balance` hashes one, `sticky` recognises its own, `jwt` finds a token in one.
+//! Reads and removes request cookies (RFC 6265, section 4.2).
 
 use http::{HeaderMap, HeaderValue, header::COOKIE};
 
@@ -9,22 +7,22 @@ pub(crate) fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> 
     pairs(headers).find_map(|pair| value_of(pair, name))
 }
 
-/// Takes away the cookies that some service could take for the one of this name, but those with the value `kept`. The
-/// others stay as they are.
+/// Removes every cookie whose name a service could parse as `name`, except an exact match with the value
+/// `kept`.
 pub(crate) fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {
     remove_if(headers, |pair| may_be_named(pair, name) && (kept.is_none() || value_of(pair, name) != kept));
 }
 
-/// Takes away all cookies but those with the value `kept`.
+/// Removes all cookies except those with the value `kept`.
 pub(crate) fn remove_all(headers: &mut HeaderMap, kept: Option<&[u8]>) {
     remove_if(headers, |pair| kept.is_none() || pair.splitn(2, |byte| *byte == b'=').nth(1) != kept);
 }
 
-fn remove_if(headers: &mut HeaderMap, goes: impl Fn(&[u8]) -> bool) {
-    if !pairs(headers).any(&goes) {
+fn remove_if(headers: &mut HeaderMap, should_remove: impl Fn(&[u8]) -> bool) {
+    if !pairs(headers).any(&should_remove) {
         return;
     }
-    let left: Vec<&[u8]> = pairs(headers).filter(|pair| !pair.is_empty() && !goes(pair)).collect();
+    let left: Vec<&[u8]> = pairs(headers).filter(|pair| !pair.is_empty() && !should_remove(pair)).collect();
     match HeaderValue::try_from(left.join(&b"; "[..])) {
         Ok(left) if !left.is_empty() => headers.insert(COOKIE, left),
         _ => headers.remove(COOKIE),
@@ -40,11 +38,11 @@ fn value_of<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
     pair.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
 }
 
-/// Libraries allow spaces before the `=`, ignore upper and lower case, begin a new cookie after a comma or a space, and
-/// read `.` as `_` (PHP).
+/// Returns whether a lenient parser could find a cookie called `name` in `pair`. Some libraries allow spaces
+/// before `=`, ignore case, split at commas or spaces, or read `.` as `_` (PHP).
 fn may_be_named(pair: &[u8], name: &str) -> bool {
     let plain = |byte: &u8| if *byte == b'.' { b'_' } else { byte.to_ascii_lowercase() };
-    // What follows the last `=` is a value.
+    // Skip the text after the last `=`, which cannot be a name.
     pair.split(|byte| *byte == b'=').rev().skip(1).any(|before| {
         let word = before.trim_ascii_end().rsplit(|byte| b", \t".contains(byte)).next().unwrap_or_default();
         word.iter().map(plain).eq(name.as_bytes().iter().map(plain))

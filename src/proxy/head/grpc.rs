@@ -1,6 +1,4 @@
-//! What of gRPC a gateway has to know: who speaks it, and how long a call may take.
-//!
-//! Neighbours: `exchange` asks, `worker::error` tells failures in gRPC's words.
+//! Detects gRPC calls and handles their timeouts and status codes.
 
 use std::time::{Duration, Instant};
 
@@ -22,23 +20,21 @@ const UNITS: [(u8, Duration); 6] = [
     (b'M', Duration::from_secs(60)),
     (b'H', Duration::from_secs(3600)),
 ];
-/// The status of a call that its client gave up.
 pub(crate) const CANCELLED: u8 = 1;
-/// The status of a service that does not work.
 pub(crate) const UNAVAILABLE: u8 = 14;
 
-/// Statuses that say more of the service than of the call: DEADLINE_EXCEEDED, for one, and not NOT_FOUND.
+/// Returns whether a status indicates a failure of the service, such as DEADLINE_EXCEEDED, and not of the
+/// caller, such as NOT_FOUND.
 pub(crate) fn is_server_error(status: u8) -> bool {
     matches!(status, 2 | 4 | 12..=15)
 }
 
-/// No value has more digits.
+/// Maximum number of digits in a `grpc-timeout` value.
 const DIGITS_MAX: usize = 8;
 
 /// How early a service may end a call: gRPC's libraries round deadlines to milliseconds, and count from a cached time.
 const SERVICE_CLOCK_ERROR: Duration = Duration::from_millis(5);
 
-/// Whether it is a gRPC call.
 pub(crate) fn is_call(parts: &Parts) -> bool {
     Capabilities::of(parts.version).carries_grpc
         && parts.method == Method::POST
@@ -48,7 +44,7 @@ pub(crate) fn is_call(parts: &Parts) -> bool {
         })
 }
 
-/// How long the client waits for the end of the call.
+/// Parses the `grpc-timeout` header.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let (unit, digits) = headers.get(GRPC_TIMEOUT)?.as_bytes().split_last()?;
     let (_, unit) = UNITS.iter().find(|(name, _)| name == unit)?;
@@ -57,7 +53,7 @@ pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     unit.checked_mul(number)
 }
 
-/// Tells the endpoint how much of that is left.
+/// Sets `grpc-timeout` to the remaining time, in the finest unit that fits.
 pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
     let fits = |unit: &Duration| left.as_nanos() / unit.as_nanos() < 10_u128.pow(DIGITS_MAX as u32);
     let Some((name, unit)) = UNITS.iter().find(|(_, unit)| fits(unit)) else { return };
@@ -67,8 +63,8 @@ pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
     }
 }
 
-/// Whether the time of a call is over, as its service may see it. A service resets the stream then, which is often here before the
-/// gateway's own deadline is looked at.
+/// Returns whether the deadline may have passed by the service's clock. The service's stream reset often
+/// arrives before the gateway's own timer fires.
 pub(crate) fn is_over(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() + SERVICE_CLOCK_ERROR >= until)
 }
@@ -93,10 +89,10 @@ pub(crate) fn no_status() -> HeaderMap {
     ])
 }
 
-/// The status that a response's head or trailers have, as a label.
+/// Parses `grpc-status` from response headers or trailers.
 pub(crate) fn status(fields: &HeaderMap) -> Option<u8> {
     let status = fields.get(GRPC_STATUS)?.to_str().ok()?.parse().ok()?;
-    // Others are not defined.
+    // gRPC defines only the status codes 0 to 16.
     (status <= 16).then_some(status)
 }
 
@@ -105,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_read_and_passed_on_in_the_finest_unit_that_has_room() {
+    fn a_timeout_is_forwarded_in_the_finest_unit_that_fits() {
         for (text, expected) in [
             ("100m", Some("100000u")),
             ("1H", Some("3600000m")),

@@ -1,8 +1,8 @@
-//! What happens to header fields on their way through.
+//! Rewrites the headers of proxied requests and responses.
 //!
-//! Job: take away what concerns one hop only (RFC 9110, section 7.6.1), tell the endpoint who asked
-//! (X-Forwarded-*, X-Real-IP), and give every request an id and a trace. Invariant: what an untrusted peer
-//! says about itself is dropped before anything is added. Neighbours: `exchange` calls it in both directions.
+//! Hop-by-hop headers are removed (RFC 9110, section 7.6.1). Requests get `X-Forwarded-*`, `X-Real-IP`, a
+//! request id and, if tracing is enabled, a trace context. Forwarding headers from an untrusted peer are
+//! removed before any are added.
 
 use std::{net::IpAddr, rc::Rc, time::Duration};
 
@@ -15,22 +15,21 @@ use crate::proxy::head::{
     trace_context::{self, TRACEPARENT, TraceContext},
 };
 
-/// Named once; a lookup by constant costs no parse.
 pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// How the names of all fields begin in which a proxy describes its client.
+/// The common prefix of the headers in which a proxy describes its client.
 const X_FORWARDED: &str = "x-forwarded-";
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(super) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
-/// Envoy's field, as services know it.
+/// Describes the client certificate in Envoy's format.
 const X_FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
-/// By the version in which a response came.
+/// `Via` values for each HTTP version of an upstream response.
 const VIA_1_0: HeaderValue = HeaderValue::from_static("1.0 gogate");
 const VIA_1_1: HeaderValue = HeaderValue::from_static("1.1 gogate");
 const VIA_2: HeaderValue = HeaderValue::from_static("2 gogate");
@@ -42,45 +41,42 @@ const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 const TE: HeaderValue = HeaderValue::from_static("TE");
 
-/// More than the gateway adds to a request.
+/// Upper bound on the number of headers that the gateway adds to a request.
 const FIELDS_ADDED: usize = 11;
-/// Longest request id that is kept.
+/// Maximum length of a client-supplied request id.
 const REQUEST_ID_MAX: usize = 128;
 
-/// Who asked, as the endpoint is told.
+/// The peer of a client connection, formatted for forwarding headers.
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
-    /// The client's address.
     pub(crate) ip: HeaderValue,
-    /// None: it speaks in clear text.
+    /// `None` for a plaintext connection.
     pub(crate) tls: Option<Rc<ClientTls>>,
 }
 
-/// What a client's TLS handshake has told.
+/// Information from a client's TLS handshake.
 #[derive(Debug)]
 pub(crate) struct ClientTls {
-    /// The certificate that it showed, as endpoints are told.
+    /// The client certificate as an `X-Forwarded-Client-Cert` value.
     pub(crate) certificate: Option<HeaderValue>,
 }
 
-/// A request's id and, where the client sent no valid trace, the trace that begins with it.
+/// A request id, and a generated `traceparent` if the client's header is missing or must be replaced.
 #[derive(Debug)]
 pub(crate) struct RequestId {
     pub(crate) id: HeaderValue,
     traceparent: Option<HeaderValue>,
-    /// The client's trace is one of a later version, and `traceparent` says the same in this one.
+    /// Whether `traceparent` is the client's trace context, converted from a later version to version 00.
     is_translated: bool,
 }
 
-/// What an endpoint is told of a client that no proxy speaks for, and of its request.
+/// The data from which the forwarding headers and `X-Request-Id` are generated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientFields<'a> {
     pub(crate) peer: &'a Peer,
     pub(crate) request_id: &'a RequestId,
     pub(crate) host: Option<&'a HeaderValue>,
 }
-
-// === impl ClientFields ===
 
 impl ClientFields<'_> {
     pub(crate) fn each(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
@@ -90,11 +86,11 @@ impl ClientFields<'_> {
         put(X_FORWARDED_PROTO, &peer.scheme());
         put(X_FORWARDED_PORT, &client_port(host, &peer.scheme()));
         host.inspect(|host| put(X_FORWARDED_HOST, host));
-        self.each_own(put);
+        self.each_gateway_header(put);
     }
 
-    /// Those of them that no proxy can speak for.
-    fn each_own(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
+    /// Emits the client certificate and request id headers, which are added even behind a trusted proxy.
+    fn each_gateway_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
         if let Some(certificate) = self.peer.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
             put(X_FORWARDED_CLIENT_CERT, certificate);
         }
@@ -106,12 +102,10 @@ impl ClientFields<'_> {
     }
 }
 
-// === impl Peer ===
-
 impl Peer {
     pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
         let ip = match address {
-            // Without `Display`, whose formatting would run for every connection.
+            // Avoid `Display`, because it is slow and this runs for every connection.
             IpAddr::V4(address) => {
                 let mut text = Vec::with_capacity(16);
                 for number in address.octets() {
@@ -130,21 +124,19 @@ impl Peer {
     }
 }
 
-// === impl RequestId ===
-
 impl RequestId {
-    /// The client's id if it is well-formed, else one of `random`'s 192 bits. `samples`: whether a trace that begins here is
-    /// recorded, by the last half of its id.
+    /// Keeps the client's request id and trace context if they are well-formed, and generates them otherwise.
+    /// `samples` decides from the low 64 bits of a new trace id whether the trace is recorded.
     pub(crate) fn of(
         headers: &HeaderMap,
         mut random: impl FnMut() -> u64,
         samples: impl FnOnce(u64) -> bool,
     ) -> Self {
-        let kept = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes()));
+        let client_id = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes()));
         let mut traces = headers.get_all(TRACEPARENT).iter();
         let is_one = traces.next().is_some_and(|trace| trace_context::is_well_formed(trace.as_bytes()));
         let traced = is_one && traces.next().is_none();
-        if let (Some(id), true) = (kept, traced) {
+        if let (Some(id), true) = (client_id, traced) {
             return Self { id: id.clone(), traceparent: None, is_translated: false };
         }
         let later = if traced || headers.get_all(TRACEPARENT).iter().count() > 1 {
@@ -152,7 +144,7 @@ impl RequestId {
         } else {
             TraceContext::of(headers)
         };
-        // One allocation holds both: the request's id is the trace's.
+        // A generated request id equals the trace id, so both headers share one allocation.
         let mut text = BytesMut::with_capacity(trace_context::LENGTH);
         text.put_slice(b"00-");
         text.put_slice(&hex(random()));
@@ -164,28 +156,29 @@ impl RequestId {
         let text = text.freeze();
         let made = |bytes: Bytes| HeaderValue::from_maybe_shared(bytes).unwrap_or(HTTP);
         Self {
-            id: kept.cloned().unwrap_or_else(|| made(text.slice(3..35))),
+            id: client_id.cloned().unwrap_or_else(|| made(text.slice(3..35))),
             traceparent: (!traced).then(|| later.map_or_else(|| made(text), |later| later.value())),
             is_translated: later.is_some(),
         }
     }
 
-    /// The same where nothing is traced: no trace begins, and what the client says of one goes on as it came.
+    /// Keeps or generates a request id when tracing is disabled. The client's trace headers are forwarded
+    /// unchanged.
     pub(crate) fn without_trace(headers: &HeaderMap, mut random: impl FnMut() -> u64) -> Self {
-        let kept = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes())).cloned();
+        let client_id = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes())).cloned();
         let made = || {
             let id = [hex(random()), hex(random())];
             HeaderValue::from_bytes(id.as_flattened()).unwrap_or(HTTP)
         };
-        Self { id: kept.unwrap_or_else(made), traceparent: None, is_translated: false }
+        Self { id: client_id.unwrap_or_else(made), traceparent: None, is_translated: false }
     }
 
-    /// The trace that begins here, if one does.
+    /// Returns the trace context if the gateway started a new trace for this request.
     pub(crate) fn begun_trace(&self) -> Option<TraceContext> {
         TraceContext::parse(self.traceparent.as_ref().filter(|_| !self.is_translated)?)
     }
 
-    /// The trace's id: of the one that begins here, or of the client's.
+    /// Returns the id of the generated trace, or else of the client's trace.
     pub(crate) fn trace_id(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let theirs = || headers.get(TRACEPARENT).filter(|trace| TraceContext::parse(trace).is_some());
         let trace = self.traceparent.as_ref().or_else(theirs)?;
@@ -193,7 +186,7 @@ impl RequestId {
     }
 }
 
-/// Two digits at a time: three of them are made for most requests.
+/// Formats `value` as hex with a table of digit pairs, because this runs up to three times per request.
 fn hex(value: u64) -> [u8; 16] {
     static PAIRS: [[u8; 2]; 256] = {
         let (digits, mut pairs, mut byte) = (b"0123456789abcdef", [[0; 2]; 256], 0);
@@ -210,7 +203,6 @@ fn hex(value: u64) -> [u8; 16] {
     text
 }
 
-/// Whether an id that came with a request can be kept.
 pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
     let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:+/=@|;~".contains(byte);
     (1..=REQUEST_ID_MAX).contains(&id.len()) && id.iter().all(allowed)
@@ -218,11 +210,12 @@ pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
 
 // === requests ===
 
-/// Takes away what a trusted proxy has only passed on from its client, before anything reads it.
+/// Removes the forwarding headers that a trusted proxy does not set itself, because its client could have
+/// forged them. Call this before anything reads the headers.
 pub(crate) fn remove_unvouched(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
     let Some(sets) = trusted.sets(peer) else { return };
     let is_set = |name: &str| sets.iter().any(|set| set == name);
-    // A proxy that names its client in Forwarded may leave the other field to that client.
+    // A proxy that sets `Forwarded` may pass on the client's `X-Forwarded-For` unchecked.
     let names_client = |name: &str| X_FORWARDED_FOR == name && !sets.contains(&FORWARDED);
     remove_if(headers, |name| {
         (name.starts_with(X_FORWARDED) || FORWARDED == name) && !is_set(name) && !names_client(name)
@@ -242,23 +235,24 @@ pub(crate) fn without_port(host: &str) -> &str {
     }
 }
 
-/// Whether the client speaks HTTPS, as the endpoint is told. For what [`prepare_request`] has made.
+/// Returns whether the client used HTTPS. The headers must have passed through [`prepare_request`].
 pub(crate) fn is_https(headers: &HeaderMap) -> bool {
     headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")
 }
 
-/// Makes a client's head the endpoint's. `vouched`: the peer is a proxy whose word is believed, and the client's
-/// address is this as far as trusted proxies vouch for it.
+/// Rewrites request headers for the endpoint. `vouched` is the resolved client address if the peer is a
+/// trusted proxy.
 pub(crate) fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouched: Option<IpAddr>) {
-    // Once, not by doubling again and again.
+    // Reserve once to avoid repeated reallocation.
     headers.reserve(FIELDS_ADDED);
     clean_request(headers, fields.request_id, vouched.is_some());
     let Some(client) = vouched else { return fields.add_to(headers) };
     forward_as_trusted(headers, fields.peer, client, fields.host);
-    fields.each_own(|name, value| _ = headers.append(name, value.clone()));
+    fields.each_gateway_header(|name, value| _ = headers.append(name, value.clone()));
 }
 
-/// The same, but for the [`ClientFields`]: there is none of them afterwards, unless a trusted proxy has written it.
+/// Like [`prepare_request`], but does not add the [`ClientFields`]. Forwarding headers remain only if
+/// `is_trusted` is set.
 pub(crate) fn clean_request(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
     let chunked = headers.contains_key(header::TRANSFER_ENCODING);
     let takes_trailers = takes_trailers(headers);
@@ -268,10 +262,11 @@ pub(crate) fn clean_request(headers: &mut HeaderMap, request_id: &RequestId, is_
     }
     if takes_trailers {
         headers.insert(header::TE, TRAILERS);
-        // RFC 9110, section 10.1.4.
+        // A sender of `TE` must also list it in `Connection` (RFC 9110, section 10.1.4).
         headers.insert(header::CONNECTION, TE);
     }
-    // Endpoints believe more of them than what is written anew here, `X-Forwarded-User` for one.
+    // Remove all `X-Forwarded-*` headers, because endpoints also trust some that the gateway does not set,
+    // such as `X-Forwarded-User`.
     let is_of_proxy = |name: &str| {
         name.starts_with(X_FORWARDED) || name == FORWARDED.as_str() || name == X_REAL_IP.as_str()
     };
@@ -284,8 +279,8 @@ pub(crate) fn clean_request(headers: &mut HeaderMap, request_id: &RequestId, is_
     }
 }
 
-/// The port that a client used: that of the host that it named, or else its scheme's. The listener's own may be another one, behind a
-/// balancer or a container's published port.
+/// Returns the port in `host`, or the scheme's default port. The listener's port is not used, because it may
+/// differ behind a load balancer or a container's port mapping.
 fn client_port(host: Option<&HeaderValue>, scheme: &HeaderValue) -> HeaderValue {
     let named = host.and_then(|host| {
         let colon = memchr::memrchr(b':', host.as_bytes())?;
@@ -296,19 +291,19 @@ fn client_port(host: Option<&HeaderValue>, scheme: &HeaderValue) -> HeaderValue 
     named.unwrap_or(if scheme == "https" { PORT_HTTPS } else { PORT_HTTP })
 }
 
-/// Whether whoever sent this request reads trailers (RFC 9110, section 10.1.4).
+/// Returns whether the client accepts trailers (RFC 9110, section 10.1.4).
 pub(crate) fn takes_trailers(headers: &HeaderMap) -> bool {
     headers.get(header::TE).is_some_and(|te| has_token(te.as_bytes(), b"trailers"))
 }
 
-/// A trusted proxy's account is kept and continued.
+/// Keeps a trusted proxy's forwarding headers, appends this hop, and adds any missing headers.
 fn forward_as_trusted(headers: &mut HeaderMap, peer: &Peer, client: IpAddr, host: Option<&HeaderValue>) {
     if !headers.contains_key(X_FORWARDED_FOR) && headers.contains_key(FORWARDED) {
         translate_forwarded(headers, client);
     }
     headers.append(X_FORWARDED_FOR, peer.ip.clone());
-    // Never the list's first address: whoever is not trusted may have begun the list. Nor what the field said: many proxies add to
-    // X-Forwarded-For alone, and pass on whatever their client wrote here.
+    // Always overwrite `X-Real-IP` with the resolved address. Many proxies pass that header on from their
+    // client, and the first address in `X-Forwarded-For` can be forged too.
     headers.insert(X_REAL_IP, HeaderValue::try_from(client.to_string()).unwrap_or_else(|_| peer.ip.clone()));
     let scheme = headers.entry(X_FORWARDED_PROTO).or_insert_with(|| peer.scheme()).clone();
     if let Some(host) = host {
@@ -320,11 +315,11 @@ fn forward_as_trusted(headers: &mut HeaderMap, peer: &Peer, client: IpAddr, host
     }
 }
 
-/// Says what a proxy has said in the standard's words alone in those that services read.
+/// Derives the `X-Forwarded-*` headers, which most services read, from a `Forwarded` header.
 fn translate_forwarded(headers: &mut HeaderMap, client: IpAddr) {
     let Some(item) = forwarded_for(headers, client) else { return };
-    let said = |name| HeaderValue::from_bytes(parameter(item, name)?).ok();
-    let (proto, host) = (said(b"proto"), said(b"host"));
+    let forwarded = |name| HeaderValue::from_bytes(parameter(item, name)?).ok();
+    let (proto, host) = (forwarded(b"proto"), forwarded(b"host"));
     for (name, value) in [(X_FORWARDED_PROTO, proto), (X_FORWARDED_HOST, host)] {
         if let Some(value) = value {
             headers.entry(name).or_insert(value);
@@ -335,10 +330,10 @@ fn translate_forwarded(headers: &mut HeaderMap, client: IpAddr) {
     }
 }
 
-/// Says once more who asked, in the standard's words (RFC 7239), after what trusted proxies said.
+/// Appends this hop to the `Forwarded` header (RFC 7239).
 pub(crate) fn add_forwarded(headers: &mut HeaderMap, peer: &Peer, host: Option<&HeaderValue>) {
     let mut text = Vec::with_capacity(96);
-    // IPv6 has colons, which only a quoted value may.
+    // An IPv6 address must be quoted because it contains colons.
     let ip = peer.ip.as_bytes();
     let (open, close): (&[u8], &[u8]) = if ip.contains(&b':') { (b"\"[", b"]\"") } else { (b"", b"") };
     for piece in [b"for=", open, ip, close] {
@@ -356,27 +351,27 @@ pub(crate) fn add_forwarded(headers: &mut HeaderMap, peer: &Peer, host: Option<&
     }
 }
 
-/// Takes away fields that an endpoint which reads `_` as `-` (CGI and what follows its rules) would take for
-/// ones that the gateway or its policies speak for: `X_Forwarded_For` for `X-Forwarded-For`.
+/// Removes headers such as `X_Forwarded_For`, which a CGI-style endpoint would confuse with a protected
+/// header or another header of the request, because it treats `_` as `-`.
 pub(crate) fn remove_shadows(headers: &mut HeaderMap) {
     let underscored = headers.keys().filter(|name| name.as_str().contains('_'));
-    let shadows = underscored.filter(|name| {
+    let aliases = underscored.filter(|name| {
         let name = name.as_str().replace('_', "-");
-        is_spoken_for(&name) || headers.contains_key(&*name)
+        is_protected(&name) || headers.contains_key(&*name)
     });
-    let shadows: Vec<HeaderName> = shadows.cloned().collect();
-    for name in shadows {
+    let aliases: Vec<HeaderName> = aliases.cloned().collect();
+    for name in aliases {
         headers.remove(name);
     }
 }
 
-/// Whether a name stands for one that the gateway speaks for.
-fn is_shadow(name: &str) -> bool {
-    name.contains('_') && is_spoken_for(&name.replace('_', "-"))
+/// Returns whether `name` is a protected header spelled with underscores.
+fn is_underscore_alias(name: &str) -> bool {
+    name.contains('_') && is_protected(&name.replace('_', "-"))
 }
 
-fn is_spoken_for(name: &str) -> bool {
-    name.starts_with(X_FORWARDED) || SPOKEN_FOR.iter().any(|known| known.as_str() == name)
+fn is_protected(name: &str) -> bool {
+    name.starts_with(X_FORWARDED) || PROTECTED_HEADERS.iter().any(|known| known.as_str() == name)
 }
 
 fn remove_if(headers: &mut HeaderMap, is_one: impl Fn(&str) -> bool) {
@@ -386,8 +381,8 @@ fn remove_if(headers: &mut HeaderMap, is_one: impl Fn(&str) -> bool) {
     }
 }
 
-/// What no client's field with another spelling stands for, beside [`X_FORWARDED`].
-static SPOKEN_FOR: [HeaderName; 20] = [
+/// Headers that clients must not spoof with underscores or trailers, in addition to `X-Forwarded-*`.
+static PROTECTED_HEADERS: [HeaderName; 20] = [
     X_REAL_IP,
     X_REQUEST_ID,
     FORWARDED,
@@ -412,8 +407,9 @@ static SPOKEN_FOR: [HeaderName; 20] = [
 
 // === trailers ===
 
-/// Beside [`SPOKEN_FOR`]: what says how a message is to be read or kept.
-static ONLY_IN_HEADS: [HeaderName; 5] = [
+/// Headers that control decoding, caching or forwarding. Like [`PROTECTED_HEADERS`], they are removed from
+/// trailers.
+static FORBIDDEN_TRAILERS: [HeaderName; 5] = [
     header::CACHE_CONTROL,
     header::CONTENT_ENCODING,
     header::CONTENT_RANGE,
@@ -421,16 +417,16 @@ static ONLY_IN_HEADS: [HeaderName; 5] = [
     header::SET_COOKIE,
 ];
 
-/// Takes out of trailers what belongs into a head: whoever merges them would believe it (RFC 9110, section
-/// 6.5.1). Of what remains, only fields that the head announced are sent.
+/// Removes trailers that are only valid as headers, because a recipient that merges the two would trust them
+/// (RFC 9110, section 6.5.1).
 pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
-    let is_known = |name: &str| ONLY_IN_HEADS.iter().any(|known| known.as_str() == name);
-    remove_if(trailers, |name| is_known(name) || is_spoken_for(name) || is_shadow(name));
+    let is_known = |name: &str| FORBIDDEN_TRAILERS.iter().any(|known| known.as_str() == name);
+    remove_if(trailers, |name| is_known(name) || is_protected(name) || is_underscore_alias(name));
 }
 
 // === responses ===
 
-/// Makes an endpoint's head the client's.
+/// Removes hop-by-hop headers from an endpoint's response and adds `Via`.
 pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
     remove_hop_by_hop(headers);
     let via = match version {
@@ -441,13 +437,14 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
     headers.append(header::VIA, via);
 }
 
-/// The same for one of HTTP/1.1 whose other fields have stayed lines.
+/// Like [`prepare_response`], for an HTTP/1.1 response whose other headers are stored as raw lines.
 pub(crate) fn prepare_response_in_lines(headers: &mut HeaderMap, lines: &mut FieldLines) {
     remove_hop_by_hop(headers);
     lines.add(header::VIA.as_str(), VIA_1_1.as_bytes());
 }
 
-/// Whether the gateway acts on a field of a successful response where the route has no policy.
+/// Returns whether the gateway needs to parse this header of a successful response on a route without
+/// policies.
 pub(crate) fn is_read_in_response(name: &[u8], value: &[u8]) -> bool {
     is_hop_by_hop(name) || name == b"trailer" || (name == b"content-type" && is_event_stream(value))
 }
@@ -457,13 +454,11 @@ pub(crate) fn is_event_stream(kind: &[u8]) -> bool {
     kind.starts_with(b"text/event-stream")
 }
 
-// === both ===
-
-/// Fields that Connection may not name away: they address the message and frame it.
+/// Headers that remain even if `Connection` lists them, because routing and framing depend on them.
 static END_TO_END: [HeaderName; 2] = [header::HOST, header::CONTENT_LENGTH];
 
-/// What concerns one hop only, beside Connection and what it names. Expect is handled by the gateway itself. No honest client sends Proxy:
-/// CGI makes `HTTP_PROXY` of it, by which programs choose their own proxy (CVE-2016-5385).
+/// Returns whether a header is never forwarded, even if `Connection` does not list it. The gateway handles
+/// `Expect` itself. `Proxy` is included because CGI turns it into `HTTP_PROXY` (CVE-2016-5385).
 fn is_hop_by_hop(name: &[u8]) -> bool {
     matches!(
         name,
@@ -492,7 +487,7 @@ fn remove_named_in_connection(headers: &mut HeaderMap) {
     let mut named: Vec<HeaderName> = Vec::new();
     for value in values {
         for token in value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
-            // What nearly every Connection says names no field.
+            // Skip the two most common tokens to avoid parsing them as header names.
             if token.eq_ignore_ascii_case(b"keep-alive") || token.eq_ignore_ascii_case(b"close") {
                 continue;
             }
@@ -504,7 +499,7 @@ fn remove_named_in_connection(headers: &mut HeaderMap) {
     }
 }
 
-/// How long the other side keeps the connection when it is idle, if it says so.
+/// Parses the `timeout` parameter of the `Keep-Alive` header.
 pub(crate) fn keep_alive_timeout(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
     let seconds = value.split(',').find_map(|item| {
@@ -543,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn what_connection_names_goes_with_it() {
+    fn headers_listed_in_connection_are_removed() {
         let headers = prepared(
             &[
                 ("host", "a"),
@@ -565,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn an_untrusted_peer_does_not_speak_for_others() {
+    fn forwarding_headers_from_an_untrusted_peer_are_replaced() {
         let headers = prepared(
             &[
                 ("host", "a"),
@@ -591,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trusted_proxy_is_continued() {
+    fn forwarding_headers_from_a_trusted_proxy_are_extended() {
         let headers = prepared(
             &[
                 ("host", "a"),
@@ -608,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connections_time_is_read_from_keep_alive() {
+    fn the_idle_timeout_is_parsed_from_keep_alive() {
         for (value, expected) in
             [("timeout=5", Some(5)), ("max=100, Timeout = 2", Some(2)), ("timeout=x", None), ("max=5", None)]
         {
@@ -618,9 +613,9 @@ mod tests {
     }
 
     #[test]
-    fn what_a_trusted_proxy_says_in_forwarded_alone_counts() {
-        let said = "for=10.0.0.1;proto=https;host=\"shop.example:8443\"";
-        let headers = prepared(&[("host", "a"), ("forwarded", said)], Some([10, 0, 0, 1]));
+    fn forwarded_from_a_trusted_proxy_is_translated_to_x_forwarded() {
+        let forwarded = "for=10.0.0.1;proto=https;host=\"shop.example:8443\"";
+        let headers = prepared(&[("host", "a"), ("forwarded", forwarded)], Some([10, 0, 0, 1]));
         for (name, expected) in
             [("for", "10.0.0.1"), ("proto", "https"), ("host", "shop.example:8443"), ("port", "8443")]
         {
@@ -629,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn the_port_is_the_one_that_the_client_used() {
+    fn x_forwarded_port_is_the_port_that_the_client_used() {
         for (fields, vouched, expected) in [
             (&[("host", "a")][..], None, "80"),
             (&[("host", "a:8443")], None, "8443"),
@@ -643,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn forwarded_quotes_what_is_no_token() {
+    fn forwarded_quotes_hosts_and_ipv6_addresses() {
         for (ip, expected) in [
             ("192.0.2.7", "for=192.0.2.7;host=\"a:80\";proto=http"),
             ("2001:db8::1", "for=\"[2001:db8::1]\";host=\"a:80\";proto=http"),
@@ -656,7 +651,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_underscores_does_not_stand_for_another() {
+    fn underscore_aliases_of_other_headers_are_removed() {
         let mut headers = HeaderMap::new();
         for name in ["x_forwarded_for", "x-forwarded_user", "content_length", "x-user", "x_user", "api_key"] {
             headers.append(name, HeaderValue::from_static("1"));
@@ -668,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_traces_are_kept_if_well_formed_and_made_otherwise() {
+    fn ids_and_traces_are_kept_if_well_formed_and_generated_otherwise() {
         const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
         let headers = prepared(&[("x-request-id", "order-7"), ("traceparent", TRACE)], None);
         assert_eq!(all(&headers, "x-request-id"), ["order-7"]);

@@ -1,6 +1,5 @@
-//! What a request's head says, and what it must not: addresses, paths, queries, cookies, the fields that proxies write.
-//!
-//! Rules about requests are here, whatever protocol carried them.
+//! Protocol-independent parsing and sanitizing of request heads: client addresses, paths, queries, cookies
+//! and forwarding headers.
 
 pub(super) mod client_address;
 pub(super) mod connection_login;

@@ -1,17 +1,12 @@
-//! Sets of addresses.
-//!
-//! Job: tell whether an address lies in one of many networks. Invariant: a look costs no more than the logarithm of
-//! their number. Neighbours: `policy::ip_filter` and `client_address` look.
+//! A set of IP networks with lookup in logarithmic time.
 
 use std::net::IpAddr;
 
 use crate::config::document::IpNetwork;
 
-/// Networks as ranges, in order and apart. IPv4 lies where IPv6 maps it to.
+/// Sorted, disjoint address ranges. IPv4 is stored as IPv4-mapped IPv6.
 #[derive(Debug, Default)]
 pub(crate) struct Networks(Box<[(u128, u128)]>);
-
-// === impl Networks ===
 
 impl Networks {
     pub(crate) fn new<'a>(networks: impl IntoIterator<Item = &'a IpNetwork>) -> Self {
@@ -41,7 +36,7 @@ fn range(network: &IpNetwork) -> (u128, u128) {
     (first, first | 1u128.checked_shl(free).map_or(u128::MAX, |size| size - 1))
 }
 
-/// An address as a number; IPv4 lies where IPv6 maps it to.
+/// Converts an address to an integer, mapping IPv4 into IPv6.
 pub(crate) fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
@@ -49,7 +44,7 @@ pub(crate) fn number(address: IpAddr) -> u128 {
     }
 }
 
-/// Tests' short form of networks.
+/// Parses networks in CIDR notation for tests.
 #[cfg(test)]
 pub(crate) fn networks(texts: &[&str]) -> Vec<IpNetwork> {
     let network = |text: &&str| {
@@ -64,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_in_networks_if_it_is_in_one_of_them() {
+    fn the_set_contains_exactly_the_addresses_of_its_networks() {
         let several = Networks::new(&networks(&[
             "10.1.0.0/16",
             "10.0.0.0/8",
@@ -72,7 +67,7 @@ mod tests {
             "10.255.255.255/32",
             "2001:db8::/64",
         ]));
-        assert_eq!(several.0.len(), 3, "overlapping ranges are one");
+        assert_eq!(several.0.len(), 3, "overlapping ranges are merged");
         for (address, contained) in [
             ("10.0.0.0", true),
             ("10.255.255.255", true),

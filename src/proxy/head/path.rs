@@ -1,8 +1,7 @@
-//! What a path means: the one form that routes are matched with, and what else services could read in it.
+//! Normalizes request paths for routing, and lists the other ways in which services could interpret them.
 //!
-//! Job: [`normalize`] and [`readings`]. Invariants: a normal path normalises to itself, and `%252F` stays what it is. Two
-//! spellings of a path that a service could take for one have a reading in common, or are refused. Neighbours: `exchange`
-//! calls them before `route_match`; `config::address` holds routes to the same form.
+//! Normalization is idempotent and leaves `%252F` unchanged. Two paths that a service could treat as equal
+//! either share an interpretation or are rejected. The paths of routes use the same normal form.
 
 use std::borrow::Cow;
 
@@ -13,32 +12,31 @@ use crate::config::{
     url_path::{is_normal, normalize_escapes, remove_dot_segments},
 };
 
-/// A path in its one form.
+/// The result of [`normalize`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NormalPath<'a> {
     /// Begins with `/`, except for the `*` of OPTIONS, which never comes here.
     pub(crate) text: Cow<'a, str>,
-    /// It has a `%2F`, which only a route with `allow_encoded_slash` takes.
+    /// Whether the path contains `%2F`, which requires a route with `allow_encoded_slash`.
     pub(crate) encoded_slash: bool,
 }
 
-/// What services could read in a path, each in the form that routes' paths have, the normal one first. Empty: the path has that
-/// form, and only one meaning.
+/// The ways in which services could interpret a path, starting with the normalized path. Empty if the path is
+/// already normalized and unambiguous.
 #[derive(Debug, Default)]
 pub(crate) struct Readings {
     all: Vec<String>,
-    /// It had a `..`, or hid letters: services get the first reading.
+    /// Whether the path contained `..` or percent-encoded letters or digits. If so, services receive the
+    /// normalized path.
     pub(crate) is_resolved: bool,
 }
 
-/// Why a path is refused.
+/// The error for a malformed or dangerously ambiguous path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BadPath;
 
-// === impl NormalPath ===
-
 impl NormalPath<'_> {
-    /// What a request asks for with this path and a query.
+    /// Builds a request target from this path and `query`.
     pub(crate) fn target(self, query: Option<&str>) -> Result<Uri, InvalidUri> {
         let target = match query {
             Some(query) => format!("{}?{query}", self.text),
@@ -48,11 +46,11 @@ impl NormalPath<'_> {
     }
 }
 
-/// The one form: no dot segments, no doubled slashes, unreserved characters (RFC 3986, section 2.3) not
-/// percent-encoded, all that has no place in a path percent-encoded, in capitals. A NUL and a broken
-/// percent-encoding are refused, and so are dot segments that only some endpoints see: beside an encoded slash or
-/// backslash, before a parameter (`..;`), which servlets cut off, or encoded more than once. Borrowed if it is in that
-/// form already.
+/// Removes dot segments and repeated slashes, decodes unreserved characters (RFC 3986, section 2.3), and
+/// percent-encodes disallowed characters in upper case. A path that is already normalized is borrowed.
+///
+/// Rejects NUL, invalid percent-encoding, and dot segments that only some endpoints would see: those next to
+/// an encoded slash or backslash, before a servlet parameter (`..;`), or encoded more than once.
 pub(crate) fn normalize(path: &str) -> Result<NormalPath<'_>, BadPath> {
     if is_normal(path.as_bytes()) {
         return Ok(NormalPath { text: path.into(), encoded_slash: false });
@@ -64,25 +62,24 @@ pub(crate) fn normalize(path: &str) -> Result<NormalPath<'_>, BadPath> {
     Ok(NormalPath { text: remove_dot_segments(&decoded).into(), encoded_slash })
 }
 
-// === impl Readings ===
-
 impl Readings {
-    /// Whether something holds for all readings of `path`, which these are of.
+    /// Returns whether the predicate holds for every interpretation. `path` must be the original path.
     pub(crate) fn all(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
         if self.all.is_empty() { holds(path) } else { self.all.iter().all(|reading| holds(reading)) }
     }
 
-    /// The normal form of `path`, which these are the readings of.
+    /// Returns the normalized path. `path` must be the original path.
     pub(crate) fn normal<'a>(&'a self, path: &'a str) -> &'a str {
         self.all.first().map_or(path, String::as_str)
     }
 }
 
-/// What has more readings is no path that anybody needs.
-const READINGS_MAX: usize = 32;
+/// A path with more interpretations than this is rejected.
+const INTERPRETATIONS_MAX: usize = 32;
 
-/// What servers and frameworks make of a path before they look at it, in the order in which several would come. None: nothing.
-const HABITS: [fn(&str) -> Option<String>; 7] = [
+/// Transformations that servers and frameworks apply to paths, in the order in which they would be combined.
+/// Each returns `None` if it does not apply.
+const TRANSFORMS: [fn(&str) -> Option<String>; 7] = [
     decoded_again,
     |path| path.contains("%2F").then(|| path.replace("%2F", "/")),
     |path| path.contains("%5C").then(|| path.replace("%5C", "/")),
@@ -91,29 +88,30 @@ const HABITS: [fn(&str) -> Option<String>; 7] = [
     without_authority,
     |path| path.contains("//").then(|| merge_slashes(path)),
 ];
-/// The first of them that have nothing to do with encoded slashes.
-const BESIDE_ENCODED_SLASHES: usize = 2;
+/// The number of leading [`TRANSFORMS`] that can decode an encoded slash.
+const SLASH_DECODING_TRANSFORMS: usize = 2;
 
-/// All that services could read in a path. `encoded_slashes`: whether some may take an encoded slash for one.
+/// Returns every way in which a service could interpret `path`. If `encoded_slashes` is set, this includes
+/// decoding `%2F` to a slash.
 pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<Readings, BadPath> {
     let normal = match normalize(path)?.text {
         Cow::Borrowed(_) => return Ok(Readings::default()),
         Cow::Owned(normal) => normal,
     };
     let (literal, _) = normalize_escapes(path).map_err(|_| BadPath)?;
-    let is_resolved = literal.split('/').any(|segment| segment == "..") || hides_letters(path);
+    let is_resolved = literal.split('/').any(|segment| segment == "..") || has_encoded_alphanumerics(path);
     let mut all = vec![normal];
     if !is_resolved && literal != all[0] {
         all.push(literal);
     }
-    for habit in &HABITS[if encoded_slashes { 0 } else { BESIDE_ENCODED_SLASHES }..] {
-        let mut place = 0;
-        while let Some(reading) = all.get(place) {
-            if let Some(other) = habit(reading).filter(|other| !all.contains(other)) {
+    for transform in &TRANSFORMS[if encoded_slashes { 0 } else { SLASH_DECODING_TRANSFORMS }..] {
+        let mut index = 0;
+        while let Some(reading) = all.get(index) {
+            if let Some(other) = transform(reading).filter(|other| !all.contains(other)) {
                 all.push(other);
             }
-            place += 1;
-            if all.len() > READINGS_MAX {
+            index += 1;
+            if all.len() > INTERPRETATIONS_MAX {
                 return Err(BadPath);
             }
         }
@@ -121,18 +119,18 @@ pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<Readings, Ba
     Ok(Readings { all, is_resolved })
 }
 
-/// Nobody encodes them but to hide a word from a filter.
-fn hides_letters(path: &str) -> bool {
+/// Detects percent-encoded letters and digits, whose only use is to evade filters.
+fn has_encoded_alphanumerics(path: &str) -> bool {
     escapes(path).flatten().any(|byte| byte.is_ascii_alphanumeric())
 }
 
 fn decoded_again(path: &str) -> Option<String> {
     let (mut once, mut rest) = (String::with_capacity(path.len()), path);
-    while let Some(place) = rest.find("%25") {
-        let after = &rest[place + 3..];
+    while let Some(index) = rest.find("%25") {
+        let after = &rest[index + 3..];
         let is_encoding =
             after.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        once.push_str(&rest[..place]);
+        once.push_str(&rest[..index]);
         once.push_str(if is_encoding { "%" } else { "%25" });
         rest = after;
     }
@@ -140,7 +138,7 @@ fn decoded_again(path: &str) -> Option<String> {
     if once == path { None } else { normalize_escapes(&once).ok().map(|(path, _)| path) }
 }
 
-/// As servlets read it: without what follows a semicolon in each segment.
+/// Strips `;` parameters from each segment, as servlet containers do.
 fn without_parameters(path: &str) -> Option<String> {
     let name = |segment: &'_ str| {
         let end = [segment.find(';'), segment.find("%3B")].into_iter().flatten().min();
@@ -162,7 +160,7 @@ fn without_dots(path: &str) -> Option<String> {
     Some(segments.join("/"))
 }
 
-/// What follows the host, if the path is read as a URL without a scheme.
+/// Interprets `//host/path` as a scheme-relative URL and returns its path.
 fn without_authority(path: &str) -> Option<String> {
     let rest = path.strip_prefix("//")?.trim_start_matches('/');
     Some(rest.find('/').map_or("/", |end| &rest[end..]).to_owned())
@@ -179,9 +177,9 @@ fn merge_slashes(path: &str) -> String {
 }
 
 fn hides_a_dot_segment(segment: &str) -> bool {
-    // Only a segment with one of these can hide one, and most have none.
+    // Fast path: a segment without any of these sequences cannot hide a dot segment.
     const ENDS: [&str; 5] = [";", "%25", "%2F", "%3B", "%5C"];
-    // One that is a dot segment as it stands hides nothing: it is resolved.
+    // A literal `.` or `..` is not hidden, because normalization resolves it.
     if matches!(segment, "." | "..") || !ENDS.iter().any(|end| segment.contains(end)) {
         return false;
     }
@@ -195,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_has_one_form() {
+    fn paths_are_normalized_or_rejected() {
         for (path, expected) in [
             ("/", Some("/")),
             ("/a/b", Some("/a/b")),
@@ -240,13 +238,17 @@ mod tests {
             assert_eq!(normal.as_ref().ok().map(|normal| &*normal.text), expected, "{path}");
             if let Ok(normal) = normal {
                 assert!(!normal.encoded_slash, "{path}");
-                assert_eq!(normalize(&normal.text), Ok(normal.clone()), "{path}: its form has another form");
+                assert_eq!(
+                    normalize(&normal.text),
+                    Ok(normal.clone()),
+                    "{path}: normalization is not idempotent"
+                );
             }
         }
     }
 
     #[test]
-    fn an_encoded_slash_is_kept_and_told_but_not_beside_a_dot_segment() {
+    fn an_encoded_slash_is_flagged_and_rejected_next_to_a_dot_segment() {
         for (path, expected) in [
             ("/a%2fb/%2F", Some("/a%2Fb/%2F")),
             ("/a%2fb/../c", Some("/c")),
@@ -264,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_has_the_readings_that_services_could_have() {
+    fn ambiguous_paths_list_every_interpretation() {
         for (path, expected) in [
             ("/a/b.c", &[][..]),
             ("/%7Ea%20b", &["/~a%20b"]),
@@ -294,7 +296,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_form(path: &str) {
+    fn check_normalization(path: &str) {
         let Ok(normal) = normalize(path) else { return };
         let text = &*normal.text;
         assert!(text.starts_with('/') && !text.contains("//"), "{path:?}: {text:?}");
@@ -302,28 +304,28 @@ mod tests {
             !text.contains("%00") && text.bytes().all(|byte| byte.is_ascii_graphic()),
             "{path:?}: {text:?}"
         );
-        // Nor is there one for an endpoint that decodes slashes, or decodes more than once.
+        // No dot segment may appear even if an endpoint decodes slashes or decodes repeatedly.
         let decoded = decoded_fully(text);
         let mut parts = decoded.split(|byte| b"/\\".contains(byte));
         let climbs = parts.any(|part| matches!(part.split(|byte| *byte == b';').next(), Some(b"." | b"..")));
         assert!(!climbs && !text.contains("%2e") && !text.contains("%2E"), "{path:?}: {text:?}");
         assert!(normal.encoded_slash || !text.contains("%2F"), "{path:?}: {text:?}");
         let again = normalize(text).map(|again| again.text.into_owned());
-        assert_eq!(again.as_deref(), Ok(text), "{path:?}: its form has another form");
+        assert_eq!(again.as_deref(), Ok(text), "{path:?}: normalization is not idempotent");
     }
 
     #[test]
-    fn whatever_a_path_is_it_has_one_form_or_none() {
+    fn normalization_is_safe_and_idempotent() {
         const PIECES: [&str; 24] = [
             "/", "/", "//", ".", "..", "/.", "/..", "%2e", "%2E", "%2f", "%2F", "%5c", "\\", "%", "%25",
             "2e", "2f", "a", "%61", "%00", ";", "~", "%7e", "ä",
         ];
         bolero::check!().with_iterations(5000).for_each(|bytes: &[u8]| {
             if let Ok(path) = std::str::from_utf8(bytes) {
-                check_form(path);
+                check_normalization(path);
             }
             let choices = bytes.iter().take(24).map(|byte| PIECES[usize::from(*byte) % PIECES.len()]);
-            check_form(&choices.collect::<String>());
+            check_normalization(&choices.collect::<String>());
         });
     }
 }

@@ -1,8 +1,7 @@
-//! The parameters of a query, as those who read forms take them apart.
+//! Parses query strings as `application/x-www-form-urlencoded`.
 //!
-//! Job: one reading for routing and for keys, so that no spelling of a name is a parameter to one and not to the
-//! other. A target is never written anew from what is decoded here. Neighbours: `route_match`, `policy::api_key`,
-//! `policy::credentials`.
+//! Routing and authentication share this parser, so that they agree on every spelling of a parameter. A
+//! request target is never rebuilt from decoded values.
 
 use std::borrow::Cow;
 
@@ -10,13 +9,13 @@ use http::{Uri, uri::PathAndQuery};
 
 use crate::config::percent::split_escape;
 
-/// Names and values as they were sent.
+/// Iterates over the names and values of a query without decoding them.
 pub(crate) fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
-/// Decoded once, as forms are encoded: `+` is a space, and a `%` without two digits stands for itself.
+/// Decodes form encoding once. `+` becomes a space, and a `%` without two hex digits is left unchanged.
 pub(crate) fn decoded(text: &str) -> impl Iterator<Item = u8> {
     let mut rest = text.as_bytes();
     std::iter::from_fn(move || {
@@ -30,7 +29,7 @@ pub(crate) fn decoded(text: &str) -> impl Iterator<Item = u8> {
     })
 }
 
-/// The same in one piece.
+/// Like [`decoded`], but returns a slice, which is borrowed if nothing needs decoding.
 pub(crate) fn whole(text: &str) -> Cow<'_, [u8]> {
     if text.bytes().any(|byte| matches!(byte, b'+' | b'%')) {
         decoded(text).collect::<Vec<u8>>().into()
@@ -39,16 +38,16 @@ pub(crate) fn whole(text: &str) -> Cow<'_, [u8]> {
     }
 }
 
-/// Takes parameters out of a target: those that `goes` says, each as it was sent. The others stay as they are.
-pub(crate) fn leave_out(uri: &mut Uri, goes: impl Fn(&str) -> bool) {
+/// Removes the query parameters whose raw `name=value` text satisfies `should_remove`.
+pub(crate) fn leave_out(uri: &mut Uri, should_remove: impl Fn(&str) -> bool) {
     let Some(query) = uri.query() else { return };
-    if !query.split('&').any(&goes) {
+    if !query.split('&').any(&should_remove) {
         return;
     }
-    let kept: Vec<&str> = query.split('&').filter(|pair| !goes(pair)).collect();
+    let kept: Vec<&str> = query.split('&').filter(|pair| !should_remove(pair)).collect();
     let (path, kept) = (uri.path(), kept.join("&"));
     let target = if kept.is_empty() { path.to_owned() } else { format!("{path}?{kept}") };
-    // What is left of a valid target is one.
+    // This cannot fail, because a valid target stays valid when parameters are removed.
     if let Ok(target) = PathAndQuery::try_from(target) {
         let mut parts = std::mem::take(uri).into_parts();
         parts.path_and_query = Some(target);
@@ -61,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encoded_is_decoded_once_and_what_is_broken_is_left() {
+    fn escapes_are_decoded_once_and_invalid_escapes_are_preserved() {
         for (text, expected) in
             [("a", "a"), ("%41%2b+b", "A+ b"), ("%2541", "%41"), ("%4", "%4"), ("%zz%41", "%zzA"), ("%", "%")]
         {

@@ -1,33 +1,30 @@
-//! W3C Trace Context: the field by which a request says to which trace it belongs.
+//! Parses and formats the W3C Trace Context header `traceparent`.
 //!
-//! Invariant: what is not exactly the standard's form is no trace; of a later version, only what this one knows counts.
-//! Neighbours: `headers` begins one where there is none, `exchange::trace` goes on with it.
+//! Malformed values are ignored. From a later version, only the fields of version 00 are read.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// Of the field's value: `00-<32 hex>-<16 hex>-<2 hex>`.
+/// The length of a `traceparent` value: `00-<32 hex>-<16 hex>-<2 hex>`.
 pub(crate) const LENGTH: usize = 55;
 
-/// To which trace a request belongs, and whose span it comes from.
+/// The trace id, parent span id and flags of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TraceContext {
     pub(crate) trace: u128,
     pub(crate) span: u64,
-    /// The lowest bit says that its spans are recorded; the others are not this gateway's business.
+    /// The lowest bit is the sampled flag. The gateway does not interpret the other bits.
     pub(crate) flags: u8,
 }
 
-// === impl TraceContext ===
-
 impl TraceContext {
-    /// None: the request has none that is well-formed.
+    /// Returns `None` if `traceparent` is missing or malformed.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
         Self::parse(headers.get(TRACEPARENT)?)
     }
 
     pub(crate) fn parse(value: &HeaderValue) -> Option<Self> {
-        let text = value.to_str().ok().filter(|text| is_known(text.as_bytes()))?;
+        let text = value.to_str().ok().filter(|text| is_valid_in_any_version(text.as_bytes()))?;
         Some(Self {
             trace: u128::from_str_radix(&text[3..35], 16).ok()?,
             span: u64::from_str_radix(&text[36..52], 16).ok()?,
@@ -35,18 +32,17 @@ impl TraceContext {
         })
     }
 
-    /// Whether its spans are recorded.
     pub(crate) fn is_sampled(&self) -> bool {
         self.flags & 1 == 1
     }
 
-    /// Of its id, the half that the standard has be random.
+    /// Returns the low 64 bits of the trace id, where the standard places its randomness.
     pub(crate) fn last_half(&self) -> u64 {
         let [.., a, b, c, d, e, f, g, h] = self.trace.to_be_bytes();
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 
-    /// As the next one is told.
+    /// Formats the context as a `traceparent` value.
     pub(crate) fn value(&self) -> HeaderValue {
         let Self { trace, span, flags } = self;
         let text = format!("00-{trace:032x}-{span:016x}-{flags:02x}");
@@ -54,13 +50,14 @@ impl TraceContext {
     }
 }
 
-/// Whether it has the form that this gateway writes.
+/// Returns whether `trace` is a valid `traceparent` of version 00.
 pub(crate) fn is_well_formed(trace: &[u8]) -> bool {
-    trace.len() == LENGTH && trace.starts_with(b"00-") && is_known(trace)
+    trace.len() == LENGTH && trace.starts_with(b"00-") && is_valid_in_any_version(trace)
 }
 
-/// A later version begins as this one does, and may go on behind it (section 3.2.4). Neither id is all zeros.
-fn is_known(trace: &[u8]) -> bool {
+/// Validates a `traceparent` of any version. Later versions may append fields (section 3.2.4). Neither id may
+/// be zero.
+fn is_valid_in_any_version(trace: &[u8]) -> bool {
     let ends = match trace.get(LENGTH) {
         None => trace.len() == LENGTH,
         Some(next) => *next == b'-' && !trace.starts_with(b"00"),
@@ -80,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_is_passed_on_as_it_came() {
+    fn traceparent_round_trips_and_malformed_values_are_rejected() {
         const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03";
         let context = TraceContext::parse(&HeaderValue::from_static(TRACE)).unwrap();
         assert_eq!((context.span, context.is_sampled()), (0xb7ad_6b71_6920_3331, true));

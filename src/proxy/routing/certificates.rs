@@ -1,8 +1,7 @@
-//! The certificates of a document, and which of them a client is shown.
+//! Loads the certificates of a document and selects one by SNI.
 //!
-//! Invariants: what did not change goes on with the next document; a certificate that is replaced is shown from the next
-//! handshake on, and closes no connection; a self-signed one is shown only where no other is for the host. Neighbours:
-//! `config::certificates` reads and judges them, `managed` has those that are ordered, `listener_tls` asks.
+//! Unchanged certificates are reused across documents. A replacement applies from the next handshake and
+//! closes no connections. A self-signed placeholder is served only if no other certificate covers the host.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -32,35 +31,34 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Certificates {
     all: BTreeMap<String, (Certificate, Source)>,
-    /// The same from one document to the next.
+    /// The responses to pending ACME challenges, shared across documents.
     pub(crate) answers: Arc<ArcSwap<ChallengeResponses>>,
-    /// By host: the listener to which its requests in clear text are redirected.
+    /// Maps a host to the TLS listener to which its plain HTTP requests are redirected.
     redirected: HashMap<String, String>,
-    /// By host: the certificates that each of its listeners names.
+    /// Maps a host to the explicitly configured certificates of each listener that serves it.
     others: HashMap<String, Vec<Arc<[Source]>>>,
 }
 
 /// Where a certificate comes from.
 #[derive(Debug, Clone)]
 pub(crate) enum Source {
-    /// From files or the document.
+    /// A certificate loaded from files or given inline in the document.
     Given(Arc<Watched<Certified>>),
     Managed(Arc<Managed>),
 }
 
-/// The certificates of a listener.
+/// Selects among the certificates of one listener by SNI.
 #[derive(Debug, PartialEq)]
-pub(super) struct Shown {
-    /// Those that it names, the default first.
+pub(super) struct CertificateResolver {
+    /// The explicitly configured certificates, starting with the default.
     named: Vec<Source>,
-    /// Those of its routes' hosts; a wildcard's has no `*` before its dot.
+    /// The automatic certificates of route hosts. The key for `*.example.com` is `.example.com`.
     hosts: BTreeMap<String, Source>,
 }
 
-// === impl Certificates ===
-
 impl Certificates {
-    /// Reads files; what equals `previous`'s is carried over and reads none. The error names the certificate.
+    /// Loads the certificates, reusing those that are unchanged from `previous`. An error holds the
+    /// certificate's name and the reason.
     pub(super) fn compile(document: &Document, previous: &Self) -> Result<Self, (String, String)> {
         let mut compiled = Self { answers: Arc::clone(&previous.answers), ..Self::default() };
         for (name, certificate) in &document.certificates {
@@ -89,14 +87,15 @@ impl Certificates {
         self.all.get(name).map(|(_, source)| source)
     }
 
-    /// Whether it is for a route's host, for which each listener has another certificate: nobody needs it.
+    /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener
+    /// has a configured certificate for that host.
     pub(crate) fn is_superseded(&self, name: &str) -> bool {
         let has_other = |named: &Arc<[Source]>| named.iter().any(|source| source.is_for(name));
         matches!(self.all.get(name), Some((Certificate::Acme { is_of_route: true, .. }, _)))
             && self.others.get(name).is_some_and(|listeners| listeners.iter().all(has_other))
     }
 
-    /// Those that the cluster is to order and renew.
+    /// Returns the ACME certificates that the cluster must order and renew.
     pub(crate) fn managed(&self) -> impl Iterator<Item = (&str, &Arc<Managed>)> {
         self.needed().filter_map(|(name, source)| match source {
             Source::Managed(managed) => Some((name, managed)),
@@ -114,19 +113,19 @@ impl Certificates {
         !self.redirected.is_empty()
     }
 
-    /// The listener that serves `host`, in lower case, by a certificate that is ordered for it.
+    /// Returns the listener that serves `host` with an automatic certificate. `host` must be in lower case.
     pub(crate) fn listener_of(&self, host: &str) -> Option<&str> {
-        // As routes have it: a wildcard stands for any number of labels.
+        // As in route matching, a wildcard matches any number of labels.
         let wildcard = || host.match_indices('.').find_map(|(dot, _)| self.redirected.get(&host[dot..]));
         self.redirected.get(host).or_else(wildcard).map(String::as_str)
     }
 
-    /// What is wrong with each that can be used all the same.
+    /// Returns the non-fatal problems of the certificates, by name.
     pub(crate) fn warnings(&self) -> BTreeMap<String, String> {
         self.needed().filter_map(|(name, source)| Some((name.to_owned(), source.warning()?))).collect()
     }
 
-    /// What must be kept fresh for them.
+    /// Returns the certificates that the file refresher must watch.
     pub(super) fn kept(&self) -> impl Iterator<Item = Arc<dyn Kept>> {
         self.all.values().filter_map(|(_, source)| match source {
             Source::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Kept>),
@@ -134,7 +133,7 @@ impl Certificates {
         })
     }
 
-    /// How long each is still good, for a scrape; none: there are none.
+    /// Returns the gauge of seconds until each certificate expires, or `None` if there are no certificates.
     pub(crate) fn family(&self) -> Option<MetricFamily> {
         let samples = self.needed().filter_map(|(name, source)| {
             Some((vec![("certificate", name)], source.certified()?.seconds_left() as f64))
@@ -144,10 +143,9 @@ impl Certificates {
         (!family.get_metric().is_empty()).then_some(family)
     }
 
-    /// Those of a listener.
-    pub(super) fn shown(&self, tls: &ListenerTls) -> Shown {
+    pub(super) fn resolver(&self, tls: &ListenerTls) -> CertificateResolver {
         let host = |host: &String| Some((key_of(host).to_owned(), self.get(host)?.clone()));
-        Shown { named: self.named(tls), hosts: tls.hosts().iter().filter_map(host).collect() }
+        CertificateResolver { named: self.named(tls), hosts: tls.hosts().iter().filter_map(host).collect() }
     }
 
     fn named(&self, tls: &ListenerTls) -> Vec<Source> {
@@ -155,12 +153,10 @@ impl Certificates {
     }
 }
 
-/// So that a wildcard is found by the end of a host's name, without making a text.
+/// Strips the `*` of a wildcard, so that it can be looked up by a host's suffix without allocating.
 fn key_of(host: &str) -> &str {
     host.trim_start_matches('*')
 }
-
-// === impl Source ===
 
 impl Source {
     fn open(certificate: &Certificate) -> Result<Self, String> {
@@ -177,7 +173,7 @@ impl Source {
         }
     }
 
-    /// None: the CA has not issued it yet.
+    /// Returns the certificate, or `None` if the CA has not issued it yet.
     pub(crate) fn certified(&self) -> Option<Arc<Certified>> {
         match self {
             Self::Given(kept) => Some(Arc::clone(&kept.value())),
@@ -185,7 +181,7 @@ impl Source {
         }
     }
 
-    /// Why its files cannot be used as they are now.
+    /// Returns the error from the latest reload of the certificate's files, if it failed.
     pub(crate) fn problem(&self) -> Option<String> {
         match self {
             Self::Given(kept) => kept.problem().map(|problem| (*problem).clone()),
@@ -193,7 +189,7 @@ impl Source {
         }
     }
 
-    /// What is wrong with it though it can be used.
+    /// Returns a problem that does not prevent serving the certificate.
     pub(crate) fn warning(&self) -> Option<String> {
         match self {
             Self::Given(kept) => kept.value().warning(),
@@ -201,7 +197,7 @@ impl Source {
         }
     }
 
-    /// Of the cluster's record that it shows; 0: it has none.
+    /// Returns the revision of the certificate's record in the cluster, or 0 if there is no record.
     pub(crate) fn revision(&self) -> u64 {
         match self {
             Self::Given(_) => 0,
@@ -209,7 +205,7 @@ impl Source {
         }
     }
 
-    /// Whether it is for `host`, or will be.
+    /// Returns whether the certificate covers `host`, or will cover it once issued.
     fn is_for(&self, host: &str) -> bool {
         match self {
             Self::Given(kept) => kept.value().covers(host),
@@ -237,11 +233,10 @@ impl PartialEq for Source {
     }
 }
 
-// === impl Shown ===
-
-impl Shown {
-    /// The first that is for `host`; else a self-signed one in the place of one that is ordered for it.
-    fn of_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+impl CertificateResolver {
+    /// Returns the first certificate that covers `host`, or else the self-signed placeholder of a pending
+    /// ACME certificate.
+    fn find_for_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let wildcard = host.find('.').and_then(|dot| self.hosts.get(&host[dot..]));
         let mut all = self.named.iter().chain(self.hosts.get(host)).chain(wildcard);
         if let Some(certified) = all.clone().filter_map(Source::certified).find(|one| one.covers(host)) {
@@ -254,9 +249,9 @@ impl Shown {
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let own = hello.server_name().and_then(|name| self.of_host(&name.to_ascii_lowercase()));
+        let own = hello.server_name().and_then(|name| self.find_for_host(&name.to_ascii_lowercase()));
         own.or_else(|| self.named.iter().chain(self.hosts.values()).next().map(Source::key))
     }
 }

@@ -1,7 +1,6 @@
-//! The routes of one listener, with the policies that they have there.
+//! The routes of one listener and their policies on that listener.
 //!
-//! Invariant: whoever finds a route finds its policies in the same place, so that no listener serves a route with another
-//! one's. Neighbours: `table` compiles one for each listener, `find_route` asks.
+//! Both are stored together, so that a route is never served with the policies of another listener.
 
 use std::sync::Arc;
 
@@ -19,16 +18,16 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ListenerRoutes {
     pub(crate) index: Arc<RouteIndex>,
-    /// By the route's place in the document. None costs a request nothing.
+    /// The policies by route index. A route without policies has `None`, so that its requests skip the
+    /// pipeline.
     policies: Box<[Option<Arc<RoutePolicies>>]>,
-    /// Whether a preflight may be handled by another route than the one that its request takes.
+    /// Whether a CORS preflight may match a different route than the actual request.
     pub(crate) has_uncertain_preflights: bool,
 }
 
-// === impl ListenerRoutes ===
-
 impl ListenerRoutes {
-    /// `index` has those of `routes` that are on the listener, which has this name and the policies `inherited`.
+    /// Compiles the policies of the routes on `listener`, including those `inherited` from it. `index` must
+    /// contain the same routes.
     pub(crate) fn new<'a>(
         listener: &str,
         inherited: &'a [String],
@@ -44,53 +43,57 @@ impl ListenerRoutes {
         Self { index, policies, has_uncertain_preflights }
     }
 
-    /// Those of the route at this place in the document.
-    pub(crate) fn policies(&self, place: usize) -> Option<&Arc<RoutePolicies>> {
-        self.policies[place].as_ref()
+    /// Returns the policies of the route at this position in the document.
+    pub(crate) fn policies(&self, position: usize) -> Option<&Arc<RoutePolicies>> {
+        self.policies[position].as_ref()
     }
 
-    /// Whether a route takes the preflights of its requests, whatever methods it is for.
-    pub(crate) fn handles_preflights(&self, place: usize) -> bool {
-        self.policies(place).is_some_and(|policies| policies.handles_preflights())
+    /// Returns whether the route answers CORS preflights, even if it does not match `OPTIONS`.
+    pub(crate) fn handles_preflights(&self, position: usize) -> bool {
+        self.policies(position).is_some_and(|policies| policies.handles_preflights())
     }
 
-    fn allows(&self, place: usize, origin: &HeaderValue) -> bool {
-        self.policies(place).is_some_and(|policies| policies.allows_origin(origin))
+    fn allows(&self, position: usize, origin: &HeaderValue) -> bool {
+        self.policies(position).is_some_and(|policies| policies.allows_origin(origin))
     }
 
-    /// The route that responds to a preflight: the one that takes the request which it asks about. It names that request's
-    /// fields and not their values, so of the routes that match by these, it is the first that allows the origin.
-    pub(crate) fn of_preflight(&self, asked: &Asked<'_>, origin: &HeaderValue) -> Option<usize> {
+    /// Returns the route that answers a CORS preflight, which is the route of the actual request. A preflight
+    /// lists header names without values, so among the routes that match on those headers, the first that
+    /// allows the origin wins.
+    pub(crate) fn of_preflight(&self, request: &Asked<'_>, origin: &HeaderValue) -> Option<usize> {
         let names =
-            if self.has_uncertain_preflights { announced_by_preflight(asked.headers) } else { Vec::new() };
-        let may_take = |place| self.allows(place, origin);
-        let (place, _) = self.index.find_by_names(asked, Announced { names: &names, may_take: &may_take })?;
-        self.handles_preflights(place).then_some(place)
+            if self.has_uncertain_preflights { announced_by_preflight(request.headers) } else { Vec::new() };
+        let may_take = |position| self.allows(position, origin);
+        let (position, _) =
+            self.index.find_by_names(request, Announced { names: &names, may_take: &may_take })?;
+        self.handles_preflights(position).then_some(position)
     }
 
-    /// Whether the request that a preflight asks about would, without the fields that it names, take a route that does not
-    /// allow its origin. A browser that keeps the response would send that request without asking again.
-    pub(crate) fn depends_on_names(&self, asked: &Asked<'_>, origin: &HeaderValue) -> bool {
-        matches!(self.index.find(asked), Found::Route(other) if !self.allows(other, origin))
+    /// Returns whether the actual request, without the headers listed in the preflight, would match a route
+    /// that does not allow the origin. A browser that caches the preflight could send such a request
+    /// unchecked.
+    pub(crate) fn depends_on_names(&self, request: &Asked<'_>, origin: &HeaderValue) -> bool {
+        matches!(self.index.find(request), Found::Route(other) if !self.allows(other, origin))
     }
 
-    /// Whether the route at `place` does not allow the origin of a request, and another route may have told the browser
-    /// that it does.
+    /// Returns whether the route at `position` disallows the origin although another route may have approved the
+    /// preflight.
     pub(crate) fn was_promised_in_error(
         &self,
-        place: usize,
-        asked: &Asked<'_>,
+        position: usize,
+        request: &Asked<'_>,
         origin: &HeaderValue,
     ) -> bool {
-        if self.allows(place, origin) {
+        if self.allows(position, origin) {
             return false;
         }
-        let may_take = |place| self.handles_preflights(place);
-        let found = self
-            .index
-            .find_by_names(asked, Announced { names: &announced_before(asked.headers), may_take: &may_take });
+        let may_take = |position| self.handles_preflights(position);
+        let found = self.index.find_by_names(
+            request,
+            Announced { names: &announced_before(request.headers), may_take: &may_take },
+        );
         found.is_some_and(|(other, is_by_name)| {
-            self.handles_preflights(other) && (is_by_name || other != place)
+            self.handles_preflights(other) && (is_by_name || other != position)
         })
     }
 }

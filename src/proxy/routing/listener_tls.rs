@@ -1,7 +1,6 @@
-//! How a listener speaks TLS.
+//! The compiled TLS configuration of a listener.
 //!
-//! Invariant: what did not change goes on with the next document, sessions included. Neighbours: `certificates` chooses
-//! what a client is shown, `downstream::tls` shakes hands.
+//! An unchanged configuration is reused across documents, so that its sessions remain resumable.
 
 use std::sync::Arc;
 
@@ -13,79 +12,76 @@ use crate::{
     proxy::{
         policy::refresher::{Kept, Watched},
         routing::{
-            certificates::{Certificates, Shown},
+            certificates::{CertificateResolver, Certificates},
             managed::ChallengeResponses,
-            tickets::{Opened, SharedKeys, Tickets},
+            tickets::{SharedKeys, TicketScope, Tickets},
         },
     },
     tls,
 };
 
-/// How a listener speaks TLS.
 #[derive(Debug)]
 pub(crate) struct ListenerTls {
     settings: document::ListenerTls,
     is_http: bool,
-    shown: Arc<Shown>,
+    resolver: Arc<CertificateResolver>,
     config: Arc<Watched<Arc<ServerConfig>>>,
-    opened: Opened,
+    ticket_scope: TicketScope,
     answers: Arc<ArcSwap<ChallengeResponses>>,
 }
 
-// === impl ListenerTls ===
-
 impl ListenerTls {
-    /// None: the listener speaks clear text. What equals `previous` is carried over.
+    /// Returns `None` for a plaintext listener, and reuses `previous` if nothing has changed.
     pub(super) fn compile(
         listener: &Listener,
         certificates: &Certificates,
         previous: Option<&Arc<Self>>,
     ) -> Result<Option<Arc<Self>>, String> {
         let Some(settings) = &listener.tls else { return Ok(None) };
-        let shown = Arc::new(certificates.shown(settings));
+        let resolver = Arc::new(certificates.resolver(settings));
         let is_same = |previous: &&Arc<Self>| {
             previous.settings == *settings
                 && previous.is_http == listener.is_http()
-                && previous.shown == shown
+                && previous.resolver == resolver
         };
         if let Some(previous) = previous.filter(is_same) {
             return Ok(Some(Arc::clone(previous)));
         }
-        // The document has the file exactly if clients show a certificate.
+        // Validation ensures that `client_ca_file` is set exactly when client authentication is enabled.
         let files = settings.client_ca_file.iter().cloned().collect();
         let protocols: &[&str] = if listener.is_http() { &["h2", "http/1.1"] } else { &[] };
         let is_required = settings.client_auth == ClientAuth::Required;
         let is_1_3_only = settings.min_version == TlsVersion::V1_3;
-        let resolver = Arc::clone(&shown);
-        let opened = Opened::default();
-        let of_tickets = Arc::clone(&opened);
+        let shared_resolver = Arc::clone(&resolver);
+        let ticket_scope = TicketScope::default();
+        let shared_scope = Arc::clone(&ticket_scope);
         let config = Watched::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
-            tls::listener(resolver.clone(), clients, is_1_3_only, protocols)
-                .map(|config| Tickets::add(config, &of_tickets, clients))
+            tls::listener(shared_resolver.clone(), clients, is_1_3_only, protocols)
+                .map(|config| Tickets::add(config, &shared_scope, clients))
         })?;
         Ok(Some(Arc::new(Self {
             settings: settings.clone(),
             is_http: listener.is_http(),
-            shown,
+            resolver,
             config,
-            opened,
+            ticket_scope,
             answers: Arc::clone(&certificates.answers),
         })))
     }
 
-    /// From now on its sessions resume at the listener of this name on every node with these keys.
+    /// Lets TLS sessions resume at the listener called `name` on every node that has these ticket keys.
     pub(crate) fn share_sessions(&self, name: &Arc<str>, keys: &SharedKeys) {
-        self.opened.get_or_init(|| (Arc::clone(name), Arc::clone(keys)));
+        self.ticket_scope.get_or_init(|| (Arc::clone(name), Arc::clone(keys)));
     }
 
-    /// None: no CA is expected to check a domain by a handshake.
+    /// Returns the ACME challenge responses, or `None` if no tls-alpn-01 challenge is pending.
     pub(crate) fn answers(&self) -> Option<Arc<ChallengeResponses>> {
         let answers = self.answers.load();
         answers.has_tls().then(|| Arc::clone(&answers))
     }
 
-    /// For the next handshake.
+    /// Returns the current rustls configuration.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config.value())
     }
@@ -95,7 +91,7 @@ impl ListenerTls {
     }
 }
 
-/// What must be kept fresh for listeners and their certificates.
+/// Returns the certificates and client CA bundles that the file refresher must watch.
 pub(super) fn kept<'a>(
     certificates: &Certificates,
     listeners: impl Iterator<Item = &'a Arc<ListenerTls>>,

@@ -1,8 +1,7 @@
-//! Certificates that the cluster orders by itself, and the answers to a CA's challenges, as listeners use them.
+//! ACME certificates and challenge responses, which the control plane supplies and listeners serve.
 //!
-//! Invariants: there is always something to show, self-signed at first; what is replaced applies from the next handshake
-//! or request on. Neighbours: `control::certificates` fills them, `listener_tls` chooses among certificates,
-//! `exchange::automatic_https` and `downstream::tls` answer challenges.
+//! A self-signed placeholder is served until a certificate is issued. Updates apply from the next handshake
+//! or request.
 
 use std::{
     collections::HashMap,
@@ -24,29 +23,27 @@ use crate::{
     tls::{self, self_signed},
 };
 
-/// What a CA asks for by ALPN when it checks a domain (RFC 8737).
+/// The ALPN protocol of the tls-alpn-01 challenge (RFC 8737).
 pub(crate) const ACME_TLS: &str = "acme-tls/1";
 
-/// A certificate with `acme`.
+/// A certificate that the cluster orders and renews through ACME.
 #[derive(Debug)]
 pub struct Managed {
-    /// How it is ordered.
+    /// The ACME settings from the document.
     pub acme: Acme,
     pub(super) placeholder: Arc<CertifiedKey>,
     issued: ArcSwapOption<Certified>,
     revision: AtomicU64,
 }
 
-/// What a CA is told that checks a domain.
+/// The responses to pending ACME challenges.
 #[derive(Debug, Default)]
 pub struct ChallengeResponses {
     /// Key authorizations by token.
     http: HashMap<String, Bytes>,
-    /// By domain.
+    /// The TLS configurations for tls-alpn-01, by domain.
     tls: HashMap<String, Arc<ServerConfig>>,
 }
-
-// === impl Managed ===
 
 impl Managed {
     pub(super) fn new(acme: &Acme) -> Result<Self, String> {
@@ -58,25 +55,25 @@ impl Managed {
         })
     }
 
-    /// What clients are shown; none: a self-signed certificate.
+    /// Returns the issued certificate, or `None` while the self-signed placeholder is served.
     #[must_use]
     pub fn issued(&self) -> Option<Arc<Certified>> {
         self.issued.load_full()
     }
 
-    /// Shows what the cluster has at this revision.
+    /// Installs the certificate that the cluster stores at `revision`.
     pub fn show(&self, issued: Option<Arc<Certified>>, revision: u64) {
         self.issued.store(issued);
         self.revision.store(revision, Ordering::Release);
     }
 
-    /// Of what it shows.
+    /// Returns the revision of the installed certificate.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// Why clients refuse what it shows.
+    /// Returns a warning if the certificate has expired or has not been issued yet.
     pub(super) fn warning(&self) -> Option<String> {
         match self.issued() {
             None => Some("a self-signed certificate is shown until the CA has issued one".into()),
@@ -86,18 +83,16 @@ impl Managed {
     }
 }
 
-// === impl ChallengeResponses ===
-
 impl ChallengeResponses {
     /// Adds the response to the challenge http-01.
     pub fn add_http(&mut self, token: &str, key_authorization: &str) {
         self.http.insert(token.to_owned(), Bytes::copy_from_slice(key_authorization.as_bytes()));
     }
 
-    /// Adds the response to the challenge tls-alpn-01.
+    /// Adds the response to a tls-alpn-01 challenge.
     ///
     /// # Errors
-    /// That no certificate can be made for it.
+    /// Fails if the challenge certificate cannot be generated.
     pub fn add_tls(&mut self, domain: &str, key_authorization: &str) -> Result<(), String> {
         let proof = SingleCertAndKey::from(self_signed::challenge(domain, key_authorization)?);
         let config = tls::listener(Arc::new(proof), None, false, &[ACME_TLS]);

@@ -1,4 +1,5 @@
-//! The gateway document and the registry, compiled for requests: which route takes one, and what it does with it.
+//! Compiles the gateway document and the registered instances into a routing table, and matches requests
+//! against it.
 
 pub(super) mod action;
 pub(super) mod certificates;

@@ -1,9 +1,8 @@
-//! Why routes do not take a request.
+//! Explains why the closest routes did not match a request.
 //!
-//! Job: [`rejected`] names the routes that come nearest to taking a request and do not, each with its reason.
-//! Invariants: no rule of matching stands here: each thing that a route asks for is put to [`RouteIndex`] alone, as if
-//! the route asked for nothing else; values of headers and parameters are not told, for they may be secrets; the list is
-//! bounded, and the cost grows with the number of routes and with nothing else. Neighbour: `explain` calls.
+//! Each condition is tested alone in a [`RouteIndex`], so that no matching rule is duplicated here. Header
+//! and parameter values are never reported, because they may be secrets. The list is bounded, and the cost
+//! depends only on the number of routes.
 
 use std::cmp::Reverse;
 
@@ -17,25 +16,25 @@ use crate::{
     proxy::routing::route_match::{Asked, Found, RouteIndex},
 };
 
-/// Routes that are listed.
+/// Maximum number of routes in an explanation.
 const LISTED_MAX: usize = 10;
 
-/// Those of them that would take the request if another route did not.
-const NEXT_MAX: usize = 3;
+/// Maximum number of listed routes that match but lose by precedence.
+const RUNNERS_UP_MAX: usize = 3;
 
-/// Routes with `path_regex` that are looked at: each expression is built for it.
+/// Maximum number of `path_regex` routes examined, because each expression must be compiled.
 const EXPRESSIONS_MAX: usize = 100;
 
-/// A route that does not take a request.
+/// A route that was not selected for a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Rejected {
-    /// Its name.
+    /// The route's name.
     pub route: String,
-    /// Why it does not.
+    /// The reason why the route was not selected.
     pub because: String,
 }
 
-/// One thing that a route asks for.
+/// A single match condition of a route.
 #[derive(Debug, Clone, Copy)]
 enum Condition<'a> {
     Listeners(&'a Route),
@@ -46,62 +45,63 @@ enum Condition<'a> {
     Methods(&'a [String]),
 }
 
-/// The routes beside `taken_by` that come nearest to taking the request: first those that would take it too, the next
-/// best one first, then those that miss least.
+/// Returns the closest routes other than `taken_by`. Routes that also match come first, by precedence,
+/// followed by the nearest misses.
 pub(crate) fn rejected(
     routes: &[Route],
     listener: &str,
-    asked: &Asked<'_>,
+    request: &Asked<'_>,
     taken_by: Option<usize>,
 ) -> Vec<Rejected> {
     let (mut next, mut others) = (Vec::new(), Vec::new());
     let mut expressions = 0;
-    for (place, route) in routes.iter().enumerate().filter(|(place, _)| Some(*place) != taken_by) {
+    for (position, route) in routes.iter().enumerate().filter(|(position, _)| Some(*position) != taken_by) {
         if let PathPattern::Regex(_) = route.matches.path {
             expressions += 1;
             if expressions > EXPRESSIONS_MAX {
                 continue;
             }
         }
-        let unmet = unmet(route, listener, asked);
-        if unmet.is_empty() { next.push(place) } else { others.push((unmet, place)) }
+        let unmet = unmet(route, listener, request);
+        if unmet.is_empty() { next.push(position) } else { others.push((unmet, position)) }
     }
     let mut listed = Vec::new();
-    let winner = taken_by.and_then(|place| routes.get(place));
-    while let Some(winner) = winner.filter(|_| listed.len() < NEXT_MAX) {
-        let index = RouteIndex::of(next.iter().map(|place| (*place, &routes[*place].matches)));
-        let Ok(Found::Route(best)) = index.map(|index| index.find(asked)) else { break };
-        next.retain(|place| *place != best);
-        let reason = precedence(&winner.matches, &routes[best].matches, asked);
+    let winner = taken_by.and_then(|position| routes.get(position));
+    while let Some(winner) = winner.filter(|_| listed.len() < RUNNERS_UP_MAX) {
+        let index = RouteIndex::of(next.iter().map(|position| (*position, &routes[*position].matches)));
+        let Ok(Found::Route(best)) = index.map(|index| index.find(request)) else { break };
+        next.retain(|position| *position != best);
+        let reason = precedence(&winner.matches, &routes[best].matches, request);
         let because = format!("{} takes precedence: {reason}", winner.name);
         listed.push(Rejected { route: routes[best].name.clone(), because });
     }
-    others.sort_by_cached_key(|(unmet, place)| {
+    others.sort_by_cached_key(|(unmet, position)| {
         let distances: Vec<u8> = unmet.iter().map(Condition::distance).collect();
-        (distances, Reverse(likeness(&routes[*place].matches, asked)), *place)
+        (distances, Reverse(similarity(&routes[*position].matches, request)), *position)
     });
-    let nearest = others.iter().take(LISTED_MAX - listed.len()).map(|(unmet, place)| {
-        let reasons: Vec<String> = unmet.iter().map(|condition| condition.reason(listener, asked)).collect();
-        Rejected { route: routes[*place].name.clone(), because: reasons.join("; ") }
+    let nearest = others.iter().take(LISTED_MAX - listed.len()).map(|(unmet, position)| {
+        let reasons: Vec<String> =
+            unmet.iter().map(|condition| condition.reason(listener, request)).collect();
+        Rejected { route: routes[*position].name.clone(), because: reasons.join("; ") }
     });
     listed.extend(nearest);
     listed
 }
 
-/// What a route asks for and the request does not have, the greatest distance first.
-fn unmet<'a>(route: &'a Route, listener: &str, asked: &Asked<'_>) -> Vec<Condition<'a>> {
+/// Returns the route's conditions that the request fails, the most significant first.
+fn unmet<'a>(route: &'a Route, listener: &str, request: &Asked<'_>) -> Vec<Condition<'a>> {
     let Match { host, one_level, path, methods, headers, query } = &route.matches;
     let mut conditions =
         vec![Condition::Listeners(route), Condition::Host(host, *one_level), Condition::Path(path)];
     conditions.extend(headers.iter().map(Condition::Header));
     conditions.extend(query.iter().map(Condition::Query));
     conditions.push(Condition::Methods(methods));
-    conditions.retain(|condition| !condition.is_met(listener, asked));
+    conditions.retain(|condition| !condition.is_met(listener, request));
     conditions
 }
 
-/// What decides that `first` takes the request and not `second`, which would take it, too.
-fn precedence(first: &Match, second: &Match, asked: &Asked<'_>) -> &'static str {
+/// Returns the reason why `first` takes precedence over `second` when both match.
+fn precedence(first: &Match, second: &Match, request: &Asked<'_>) -> &'static str {
     type Add = fn(&mut Match, &Match);
     let steps: [(Add, &str); 5] = [
         (
@@ -117,17 +117,17 @@ fn precedence(first: &Match, second: &Match, asked: &Asked<'_>) -> &'static str 
     for (add, reason) in steps {
         add(&mut one, first);
         add(&mut other, second);
-        // The other one is written first here: where both are alike, it wins.
+        // Insert `other` first, so that it wins a tie.
         let index = RouteIndex::of([(1, &other), (0, &one)]);
-        if index.is_ok_and(|index| index.find(asked) == Found::Route(0)) {
+        if index.is_ok_and(|index| index.find(request) == Found::Route(0)) {
             return reason;
         }
     }
     "it comes first in the document"
 }
 
-/// How much of the path's beginning and of the host's end is as the route has it. It only orders what is told.
-fn likeness(matches: &Match, asked: &Asked<'_>) -> usize {
+/// Returns the length of the common path prefix plus the common host suffix, for ordering the explanation.
+fn similarity(matches: &Match, request: &Asked<'_>) -> usize {
     let path = match &matches.path {
         PathPattern::Any => "",
         PathPattern::Exact(path) | PathPattern::Prefix(path) | PathPattern::Regex(path) => path,
@@ -136,22 +136,20 @@ fn likeness(matches: &Match, asked: &Asked<'_>) -> usize {
         HostPattern::Any => "",
         HostPattern::Exact(host) | HostPattern::Wildcard(host) => host,
     };
-    let path = path.bytes().zip(asked.path.bytes()).take_while(|(own, asked)| own == asked);
-    let host = host.bytes().rev().zip(asked.host.bytes().rev());
-    path.count() + host.take_while(|(own, asked)| own.eq_ignore_ascii_case(asked)).count()
+    let path = path.bytes().zip(request.path.bytes()).take_while(|(own, request)| own == request);
+    let host = host.bytes().rev().zip(request.host.bytes().rev());
+    path.count() + host.take_while(|(own, request)| own.eq_ignore_ascii_case(request)).count()
 }
 
-/// What a route requires of a header or parameter: never the value, which may be a secret.
+/// Describes a failed header or parameter condition without its value, which may be a secret.
 fn required(kind: &str, name: &str, is_there: bool) -> String {
     let what = if is_there { "another value of the" } else { "the" };
     format!("it requires {what} {kind} {}", shown(name))
 }
 
-// === impl Condition ===
-
 impl Condition<'_> {
-    /// Whether a route that asked for nothing else would take the request.
-    fn is_met(&self, listener: &str, asked: &Asked<'_>) -> bool {
+    /// Returns whether a route with only this condition would match the request.
+    fn is_met(&self, listener: &str, request: &Asked<'_>) -> bool {
         let mut alone = Match::default();
         match self {
             Self::Listeners(route) => return route.is_on(listener),
@@ -162,10 +160,10 @@ impl Condition<'_> {
             Self::Methods(methods) => alone.methods.extend_from_slice(methods),
         }
         alone == Match::default()
-            || RouteIndex::of([(0, &alone)]).is_ok_and(|index| index.find(asked) == Found::Route(0))
+            || RouteIndex::of([(0, &alone)]).is_ok_and(|index| index.find(request) == Found::Route(0))
     }
 
-    /// How far off a request is that misses it: a wrong method is a smaller mistake than a wrong host.
+    /// Ranks the significance of failing this condition. A wrong method is a nearer miss than a wrong host.
     fn distance(&self) -> u8 {
         match self {
             Self::Methods(_) => 0,
@@ -177,10 +175,10 @@ impl Condition<'_> {
         }
     }
 
-    fn reason(&self, listener: &str, asked: &Asked<'_>) -> String {
-        let (host, path) = (shown(asked.host), shown(asked.path));
-        // Whether it is there at all, the matcher says as well.
-        let is_there = |one: Condition<'_>| one.is_met(listener, asked);
+    fn reason(&self, listener: &str, request: &Asked<'_>) -> String {
+        let (host, path) = (shown(request.host), shown(request.path));
+        // Use the matcher also to distinguish a missing header or parameter from a wrong value.
+        let is_there = |one: Condition<'_>| one.is_met(listener, request);
         match self {
             Self::Listeners(route) => {
                 format!("it is on {}, not on {}", shown(&route.listeners.join(", ")), shown(listener))
@@ -208,7 +206,7 @@ impl Condition<'_> {
                 required("query parameter", name, is_there(Condition::Query(&present)))
             }
             Self::Methods(methods) => {
-                format!("it takes {}, not {}", shown(&methods.join(", ")), shown(asked.method.as_str()))
+                format!("it takes {}, not {}", shown(&methods.join(", ")), shown(request.method.as_str()))
             }
             Self::Host(HostPattern::Any, _) | Self::Path(PathPattern::Any) => "it takes every request".into(),
         }
@@ -224,23 +222,23 @@ mod tests {
     use super::*;
     use crate::config::check;
 
-    /// What is said of each rejected route, for `GET a.example/v1/x`.
-    fn told(routes: &str, taken_by: Option<usize>) -> Vec<(String, String)> {
+    /// Returns the name and reason of each route rejected for `GET a.example/v1/x`.
+    fn rejections(routes: &str, taken_by: Option<usize>) -> Vec<(String, String)> {
         let text = format!(
             "listeners: {{ web: {{ address: '127.0.0.1:1' }}, side: {{ address: '127.0.0.1:2' }} }}\nservices: {{ s: {{}} }}\nroutes:\n{routes}"
         );
         let (document, _) = check::stored_document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
         let user = (HeaderName::from_static("x-user"), HeaderValue::from_static("ann"));
         let (method, headers) = (Method::GET, HeaderMap::from_iter([user]));
-        let asked =
+        let request =
             Asked { host: "a.example", path: "/v1/x", query: None, method: &method, headers: &headers };
-        let rejected = rejected(&document.routes, "web", &asked, taken_by);
+        let rejected = rejected(&document.routes, "web", &request, taken_by);
         rejected.into_iter().map(|one| (one.route, one.because)).collect()
     }
 
     #[test]
-    fn the_smallest_mistake_is_told_first_and_no_value_is() {
-        let told = told(
+    fn the_nearest_miss_is_listed_first_and_values_are_omitted() {
+        let rejections = rejections(
             "- { name: far, match: { host: b.example, path: /v1/x }, service: s }
 - { name: side, listeners: [side], match: { path: /v1/x }, service: s }
 - { name: old, match: { path: /v2 }, service: s }
@@ -259,11 +257,11 @@ mod tests {
             ("far", "its host is b.example, not a.example"),
             ("side", "it is on side, not on web"),
         ];
-        assert_eq!(told, expected.map(|(route, because)| (route.to_owned(), because.to_owned())));
+        assert_eq!(rejections, expected.map(|(route, because)| (route.to_owned(), because.to_owned())));
     }
 
     #[test]
-    fn the_next_best_routes_hear_what_decided() {
+    fn matching_routes_report_the_precedence_rule_that_they_lost_by() {
         let all = "- { name: all, service: s }
 - { name: regex, match: { path_regex: '/v1/.*' }, service: s }
 - { name: path, match: { path_prefix: /v1 }, service: s }
@@ -275,24 +273,27 @@ mod tests {
             ("path", because("host", "its host is more specific")),
             ("regex", because("host", "its host is more specific")),
         ];
-        assert_eq!(told(all, Some(4)), expected.map(|(route, because)| (route.to_owned(), because)));
+        assert_eq!(rejections(all, Some(4)), expected.map(|(route, because)| (route.to_owned(), because)));
         let without_host = all.rsplit_once('\n').unwrap().0;
         let expected = [
             ("path", because("get", "it asks for a method")),
             ("regex", because("get", "its path is more specific")),
             ("all", because("get", "its path is more specific")),
         ];
-        assert_eq!(told(without_host, Some(3)), expected.map(|(route, because)| (route.to_owned(), because)));
+        assert_eq!(
+            rejections(without_host, Some(3)),
+            expected.map(|(route, because)| (route.to_owned(), because))
+        );
     }
 
     #[test]
-    fn of_ten_thousand_routes_ten_are_told() {
+    fn at_most_ten_rejected_routes_are_listed() {
         let mut routes = String::new();
         for number in 0..10_000 {
             let path = if number % 50 == 0 { "path_regex" } else { "path" };
             writeln!(routes, "- {{ name: r{number}, match: {{ {path}: /v2/{number} }}, service: s }}")
                 .unwrap();
         }
-        assert_eq!(told(&routes, None).len(), LISTED_MAX);
+        assert_eq!(rejections(&routes, None).len(), LISTED_MAX);
     }
 }

@@ -1,15 +1,18 @@
-//! Which route a request takes: precedence, and its index.
+//! The index that finds the route for a request.
 //!
-//! Precedence (docs/configuration.md): an exact host comes before a wildcard (the longest first, and of two equal ones that for one level), and that before no
-//! host; then an exact path, then the longest prefix, then regular expressions in order, then no path at all; then
-//! routes that ask for a method, then more conditions on header fields, then more on the query; then the document's
-//! order. A route whose method, fields or query do not fit is skipped for the next one, of a less specific host too.
-//! Invariant: the cost of a match depends on the length of what is matched, never on the number of routes (but for
-//! [`RouteIndex::find_by_names`], which tries those of one path in turn): hosts and
-//! each segment of a path are looked up by hash, a host's expressions are one automaton, and where one path has many
-//! routes, their first conditions are looked up by hash as well. Keys are the operator's and the hashes are seeded, so
-//! that no client can make them collide. Neighbours: `table` builds the index, `find_route` asks, `path` gives paths
-//! their form, `rejected` says why a route does not take a request.
+//! Precedence is decided in this order (see docs/configuration.md):
+//!
+//! 1. Host: exact, then the longest wildcard (`one_level` wins a tie), then no host.
+//! 2. Path: exact, then the longest prefix, then regular expressions in order, then no path.
+//! 3. A method condition, then more header conditions, then more query conditions.
+//! 4. The order in the document.
+//!
+//! If a route's method, headers or query do not match, the search continues, also with less specific hosts.
+//!
+//! The cost of a lookup depends on the length of the request and not on the number of routes. Hosts and path
+//! segments are hashed, the expressions of a host form one automaton, and many routes on one path are hashed
+//! by one of their conditions. Only [`RouteIndex::find_by_names`] scans the routes of a path. Keys come from
+//! the operator and hashes are seeded, so clients cannot cause collisions.
 
 use std::{borrow::Cow, cmp::Reverse, hash::BuildHasher, sync::Arc};
 
@@ -24,45 +27,44 @@ use crate::{
     proxy::head::query::{decoded, parameters, whole},
 };
 
-/// Routes of one listener, ready to be asked.
+/// The routes of one listener, indexed by host and path.
 #[derive(Debug, Default)]
 pub(crate) struct RouteIndex {
     exact_hosts: HashMap<Box<str>, PathIndex>,
-    /// Keyed by what follows `*.`.
+    /// Wildcard hosts, keyed by the suffix after `*.`.
     wildcard_hosts: HashMap<Box<str>, PathIndex>,
-    /// The same for those with `one_level`.
+    /// Wildcard hosts with `one_level`, keyed by the suffix after `*.`.
     one_level_hosts: HashMap<Box<str>, PathIndex>,
     any_host: PathIndex,
 }
 
-/// What is matched of a request.
+/// The parts of a request that routes match on.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Asked<'a> {
-    /// Without its port.
+    /// The host without its port.
     pub(crate) host: &'a str,
-    /// In its normal form.
+    /// The normalized path.
     pub(crate) path: &'a str,
     pub(crate) query: Option<&'a str>,
     pub(crate) method: &'a Method,
     pub(crate) headers: &'a HeaderMap,
 }
 
-/// Fields of which a preflight tells the names alone.
+/// The headers that a CORS preflight lists by name, without values.
 #[derive(Clone, Copy)]
 pub(crate) struct Announced<'a> {
     pub(crate) names: &'a [HeaderName],
-    /// Whether the route at this place, which matches by one of them, is taken to match.
+    /// Decides, given a route's index, whether its conditions on these headers count as met.
     pub(crate) may_take: &'a dyn Fn(usize) -> bool,
 }
 
-/// What a match found.
+/// The result of a route lookup.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// The route's place in the document.
+    /// The index of the matching route in the document.
     Route(usize),
-    /// Routes take the request in every respect but its method; these are theirs.
+    /// Some routes match except for the method. Holds the methods that they allow.
     OtherMethods(Vec<Method>),
-    /// No route.
     Nothing,
 }
 
@@ -70,18 +72,19 @@ pub(crate) enum Found {
 #[derive(Debug, Default)]
 struct PathIndex {
     tree: Tree,
-    /// None: no route has an expression.
+    /// `None` if no route of this host has a `path_regex`.
     expressions: Option<Box<Expressions>>,
     /// Routes without a path.
     rest: Candidates,
 }
 
-/// Exact paths and prefixes, segment by segment. One table for all edges: a step is one lookup.
+/// A trie of path segments for exact paths and prefixes. All edges share one hash table, so each segment
+/// costs one lookup.
 #[derive(Debug)]
 struct Tree {
     edges: HashTable<Edge>,
     hasher: DefaultHashBuilder,
-    /// The first is the root.
+    /// The nodes of the trie, with the root at index 0.
     nodes: Vec<Node>,
 }
 
@@ -102,44 +105,44 @@ struct Node {
 /// A host's regular expressions.
 #[derive(Debug, Default)]
 struct Expressions {
-    /// In the order of the document, each once.
+    /// The distinct expressions in document order.
     texts: Vec<Box<str>>,
-    places: HashMap<Box<str>, usize>,
-    /// By expression.
+    positions: HashMap<Box<str>, usize>,
+    /// The routes of each expression, parallel to `texts`.
     candidates: Vec<Candidates>,
-    /// None until all are there.
+    /// Built by `finish` after all expressions have been added.
     automaton: Option<Arc<Automaton>>,
 }
 
-/// The routes of one host and path, the one that wins first.
+/// The routes that share a host and path, in order of precedence.
 #[derive(Debug, Default)]
 struct Candidates {
     list: Vec<Candidate>,
-    /// Only where there are many.
-    by_condition: Option<Box<ByCondition>>,
+    /// Built only if there are more than [`LINEAR_SCAN_MAX`] routes.
+    by_condition: Option<Box<ConditionIndex>>,
 }
 
 #[derive(Debug)]
 struct Candidate {
     route: usize,
-    /// None: it takes every request.
+    /// `None` if the route has no method, header or query conditions.
     conditions: Option<Box<Conditions>>,
 }
 
 #[derive(Debug)]
 struct Conditions {
-    /// Empty: any.
+    /// An empty list allows every method.
     methods: Box<[Method]>,
     headers: Box<[(HeaderName, Wanted)]>,
     query: Box<[(Box<str>, Wanted)]>,
 }
 
-/// Candidates by one of their conditions.
+/// Indexes candidate routes by one header or query condition each.
 #[derive(Debug, Default)]
-struct ByCondition {
+struct ConditionIndex {
     table: HashTable<Condition>,
     hasher: DefaultHashBuilder,
-    /// Places of those without a condition on fields or query.
+    /// The positions of the candidates without header or query conditions.
     rest: Vec<usize>,
 }
 
@@ -148,8 +151,8 @@ struct Condition {
     kind: Kind,
     name: Box<str>,
     wanted: Wanted,
-    /// In order.
-    places: Vec<usize>,
+    /// The positions of the candidates with this condition, in ascending order.
+    positions: Vec<usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -158,34 +161,32 @@ enum Kind {
     Query,
 }
 
-/// One search, and what was seen on the way.
+/// The state of one route lookup.
 struct Search<'a> {
-    asked: &'a Asked<'a>,
+    request: &'a Asked<'a>,
     other_methods: Vec<Method>,
     announced: Option<Announced<'a>>,
-    /// Whether the route that was found matches by an announced field.
+    /// Whether the matching route depends on a header whose value the preflight does not reveal.
     is_by_name: bool,
 }
 
-/// Candidates of one path that are tried one by one; more are looked up.
-const TRIED_IN_TURN_MAX: usize = 8;
+/// Maximum number of routes on one path that are scanned linearly. Longer lists get a hash index.
+const LINEAR_SCAN_MAX: usize = 8;
 const ROOT: usize = 0;
 
-// === impl RouteIndex ===
-
 impl RouteIndex {
-    /// Indexes those of the document's routes that `serves` lets through.
+    /// Indexes the routes for which `serves` returns `true`.
     pub(crate) fn new(routes: &[Route], serves: impl Fn(&Route) -> bool) -> Result<RouteIndex, BuildError> {
         let served = routes.iter().enumerate().filter(|(_, route)| serves(route));
-        Self::of(served.map(|(place, route)| (place, &route.matches)))
+        Self::of(served.map(|(position, route)| (position, &route.matches)))
     }
 
-    /// Indexes what routes ask for, each by its place in the document.
+    /// Builds an index from pairs of a route's position in the document and its match conditions.
     pub(crate) fn of<'a>(
         routes: impl IntoIterator<Item = (usize, &'a Match)>,
     ) -> Result<RouteIndex, BuildError> {
         let mut index = RouteIndex::default();
-        for (place, matches) in routes {
+        for (position, matches) in routes {
             let paths = match &matches.host {
                 HostPattern::Any => &mut index.any_host,
                 HostPattern::Exact(host) => index.exact_hosts.entry_ref(host.as_str()).or_default(),
@@ -200,7 +201,7 @@ impl RouteIndex {
                 PathPattern::Prefix(prefix) => paths.tree.prefix(prefix),
                 PathPattern::Regex(text) => paths.expressions.get_or_insert_default().of(text),
             };
-            candidates.list.push(Candidate { route: place, conditions: Conditions::of(matches) });
+            candidates.list.push(Candidate { route: position, conditions: Conditions::of(matches) });
         }
         let hosts = [&mut index.exact_hosts, &mut index.one_level_hosts, &mut index.wildcard_hosts];
         let hosts = hosts.into_iter().flat_map(HashMap::values_mut);
@@ -208,9 +209,8 @@ impl RouteIndex {
         Ok(index)
     }
 
-    /// The route for a request.
-    pub(crate) fn find(&self, asked: &Asked<'_>) -> Found {
-        let mut search = Search { asked, other_methods: Vec::new(), announced: None, is_by_name: false };
+    pub(crate) fn find(&self, request: &Asked<'_>) -> Found {
+        let mut search = Search { request, other_methods: Vec::new(), announced: None, is_by_name: false };
         match self.find_by_host(&mut search) {
             Some(route) => Found::Route(route),
             None if search.other_methods.is_empty() => Found::Nothing,
@@ -221,20 +221,25 @@ impl RouteIndex {
         }
     }
 
-    /// The route for a request with fields whose values are not known, and whether it matches by one of these.
-    pub(crate) fn find_by_names(&self, asked: &Asked<'_>, announced: Announced<'_>) -> Option<(usize, bool)> {
+    /// Finds the route for a request when only the names of some headers are known. Also returns whether the
+    /// match depends on such a header.
+    pub(crate) fn find_by_names(
+        &self,
+        request: &Asked<'_>,
+        announced: Announced<'_>,
+    ) -> Option<(usize, bool)> {
         let announced = Some(announced).filter(|announced| !announced.names.is_empty());
-        let mut search = Search { asked, other_methods: Vec::new(), announced, is_by_name: false };
+        let mut search = Search { request, other_methods: Vec::new(), announced, is_by_name: false };
         self.find_by_host(&mut search).map(|route| (route, search.is_by_name))
     }
 
-    /// Whether some of its routes are for this host alone.
+    /// Returns whether any route has exactly this host, ignoring wildcards.
     pub(crate) fn has_host(&self, host: &str) -> bool {
         self.exact_hosts.contains_key(&*host.to_ascii_lowercase())
     }
 
     fn find_by_host(&self, search: &mut Search<'_>) -> Option<usize> {
-        let host = search.asked.host;
+        let host = search.request.host;
         let host: Cow<'_, str> = if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
             host.to_ascii_lowercase().into()
         } else {
@@ -264,8 +269,6 @@ impl RouteIndex {
         self.any_host.find(search)
     }
 }
-
-// === impl PathIndex, Tree ===
 
 impl PathIndex {
     fn finish(&mut self) -> Result<(), BuildError> {
@@ -298,21 +301,23 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// The candidates of one path. What follows its last slash is a segment, though it be empty.
+    /// Returns the candidates for an exact path, inserting nodes as needed. A trailing slash adds an empty
+    /// segment.
     fn exact(&mut self, path: &str) -> &mut Candidates {
         let segments = path.strip_prefix('/').unwrap_or(path).split('/');
-        let node = segments.fold(ROOT, |node, segment| self.grow(node, segment));
+        let node = segments.fold(ROOT, |node, segment| self.get_or_insert_child(node, segment));
         &mut self.nodes[node].exact
     }
 
-    /// The candidates of a prefix; a slash at its end says nothing, as in the Gateway API.
+    /// Returns the candidates for a prefix, inserting nodes as needed. A trailing slash is ignored, as in the
+    /// Gateway API.
     fn prefix(&mut self, prefix: &str) -> &mut Candidates {
         let segments = prefix.split('/').filter(|segment| !segment.is_empty());
-        let node = segments.fold(ROOT, |node, segment| self.grow(node, segment));
+        let node = segments.fold(ROOT, |node, segment| self.get_or_insert_child(node, segment));
         &mut self.nodes[node].prefix
     }
 
-    fn grow(&mut self, from: usize, segment: &str) -> usize {
+    fn get_or_insert_child(&mut self, from: usize, segment: &str) -> usize {
         if let Some(to) = self.step(from, segment) {
             return to;
         }
@@ -331,11 +336,12 @@ impl Tree {
         Some(edge.to)
     }
 
-    /// The exact path first, then the longest prefix. Goes no deeper than the longest path written.
+    /// Tries the exact path, then the prefixes from longest to shortest. The longest configured path bounds
+    /// the depth.
     fn find(&self, search: &mut Search<'_>) -> Option<usize> {
         let mut node = ROOT;
         if !self.edges.is_empty()
-            && let Some(mut rest) = search.asked.path.strip_prefix('/')
+            && let Some(mut rest) = search.request.path.strip_prefix('/')
         {
             loop {
                 let (segment, after) = match rest.split_once('/') {
@@ -365,18 +371,17 @@ impl Tree {
     }
 }
 
-// === impl Expressions ===
-
 impl Expressions {
-    /// The candidates of an expression. One that several routes share stands where it is first written.
+    /// Returns the candidates for an expression. A repeated expression has the precedence of its first
+    /// occurrence.
     fn of(&mut self, text: &str) -> &mut Candidates {
-        let Self { texts, places, candidates, .. } = self;
-        let place = *places.entry_ref(text).or_insert_with(|| {
+        let Self { texts, positions, candidates, .. } = self;
+        let position = *positions.entry_ref(text).or_insert_with(|| {
             texts.push(text.into());
             candidates.push(Candidates::default());
             texts.len() - 1
         });
-        &mut candidates[place]
+        &mut candidates[position]
     }
 
     fn finish(&mut self) -> Result<(), BuildError> {
@@ -387,33 +392,32 @@ impl Expressions {
 
     fn find(&self, search: &mut Search<'_>) -> Option<usize> {
         let automaton = self.automaton.as_ref()?;
-        let first = automaton.first(search.asked.path)?;
+        let first = automaton.first(search.request.path)?;
         if let Some(route) = search.choose(&self.candidates[first]) {
             return Some(route);
         }
         if first + 1 == self.candidates.len() {
             return None;
         }
-        let every = automaton.every(search.asked.path);
-        let mut after_first = every.iter().map(|place| place.as_usize()).filter(|place| *place > first);
-        after_first.find_map(|place| search.choose(&self.candidates[place]))
+        let every = automaton.every(search.request.path);
+        let mut after_first =
+            every.iter().map(|position| position.as_usize()).filter(|position| *position > first);
+        after_first.find_map(|position| search.choose(&self.candidates[position]))
     }
 }
 
-// === impl Candidates, Conditions, ByCondition ===
-
 impl Candidates {
     fn finish(&mut self) {
-        // Stable: the document's order stays the last rule.
+        // The sort is stable, so that document order breaks ties.
         self.list.sort_by_key(|candidate| Reverse(candidate.rank()));
-        if self.list.len() > TRIED_IN_TURN_MAX {
-            self.by_condition = Some(Box::new(ByCondition::of(&self.list)));
+        if self.list.len() > LINEAR_SCAN_MAX {
+            self.by_condition = Some(Box::new(ConditionIndex::of(&self.list)));
         }
     }
 }
 
 impl Candidate {
-    /// How much is asked for: more comes first.
+    /// Returns the specificity of the route's conditions. A higher rank takes precedence.
     fn rank(&self) -> (bool, usize, usize) {
         self.conditions.as_ref().map_or((false, 0, 0), |conditions| {
             (!conditions.methods.is_empty(), conditions.headers.len(), conditions.query.len())
@@ -422,7 +426,8 @@ impl Candidate {
 }
 
 impl Conditions {
-    /// A method or a field's name that is none was refused when the document was checked.
+    /// Compiles the conditions, if there are any. Validation has already rejected invalid methods and header
+    /// names.
     fn of(matches: &Match) -> Option<Box<Conditions>> {
         if matches.methods.is_empty() && matches.headers.is_empty() && matches.query.is_empty() {
             return None;
@@ -441,28 +446,28 @@ impl Conditions {
         }))
     }
 
-    /// The condition that tells this route from most others: one for a value, if there is one.
-    fn distinctive(&self) -> Option<(Kind, &str, &Wanted)> {
+    /// Returns the most selective condition, preferring a value match to a presence check.
+    fn most_selective(&self) -> Option<(Kind, &str, &Wanted)> {
         let headers = self.headers.iter().map(|(name, wanted)| (Kind::Header, name.as_str(), wanted));
         let query = self.query.iter().map(|(name, wanted)| (Kind::Query, &**name, wanted));
         headers.chain(query).min_by_key(|(_, _, wanted)| **wanted == Wanted::Present)
     }
 }
 
-impl ByCondition {
+impl ConditionIndex {
     fn of(candidates: &[Candidate]) -> Self {
         let mut index = Self::default();
-        for (place, candidate) in candidates.iter().enumerate() {
+        for (position, candidate) in candidates.iter().enumerate() {
             let conditions = candidate.conditions.as_deref();
-            match conditions.and_then(Conditions::distinctive) {
-                Some((kind, name, wanted)) => index.add(kind, name, wanted, place),
-                None => index.rest.push(place),
+            match conditions.and_then(Conditions::most_selective) {
+                Some((kind, name, wanted)) => index.add(kind, name, wanted, position),
+                None => index.rest.push(position),
             }
         }
         index
     }
 
-    fn add(&mut self, kind: Kind, name: &str, wanted: &Wanted, place: usize) {
+    fn add(&mut self, kind: Kind, name: &str, wanted: &Wanted, position: usize) {
         let Self { table, hasher, .. } = self;
         let hash = |kind: Kind, name: &str, wanted: &Wanted| {
             hasher.hash_one((kind, name.as_bytes(), bytes_of(wanted)))
@@ -472,18 +477,18 @@ impl ByCondition {
             |known| known.kind == kind && *known.name == *name && known.wanted == *wanted,
             |known| hash(known.kind, &known.name, &known.wanted),
         );
-        let new = || Condition { kind, name: name.into(), wanted: wanted.clone(), places: Vec::new() };
-        entry.or_insert_with(new).get_mut().places.push(place);
+        let new = || Condition { kind, name: name.into(), wanted: wanted.clone(), positions: Vec::new() };
+        entry.or_insert_with(new).get_mut().positions.push(position);
     }
 
-    /// The candidates that this field or parameter may satisfy: by its value, then by its presence.
-    fn places<'a>(&'a self, kind: Kind, name: &[u8], value: &[u8]) -> impl Iterator<Item = &'a [usize]> {
+    /// Returns the candidates indexed under this header or parameter, first by value and then by presence.
+    fn positions<'a>(&'a self, kind: Kind, name: &[u8], value: &[u8]) -> impl Iterator<Item = &'a [usize]> {
         [Some(value), None].into_iter().filter_map(move |value| {
             let same = |known: &Condition| {
                 known.kind == kind && known.name.as_bytes() == name && bytes_of(&known.wanted) == value
             };
             let found = self.table.find(self.hasher.hash_one((kind, name, value)), same)?;
-            Some(&*found.places)
+            Some(&*found.positions)
         })
     }
 }
@@ -495,8 +500,6 @@ fn bytes_of(wanted: &Wanted) -> Option<&[u8]> {
     }
 }
 
-// === impl Search ===
-
 impl Search<'_> {
     fn choose(&mut self, candidates: &Candidates) -> Option<usize> {
         if let Some(by_condition) = &candidates.by_condition
@@ -504,36 +507,37 @@ impl Search<'_> {
         {
             return self.look_up(&candidates.list, by_condition);
         }
-        candidates.list.iter().find(|candidate| self.takes(candidate)).map(|candidate| candidate.route)
+        candidates.list.iter().find(|candidate| self.is_match(candidate)).map(|candidate| candidate.route)
     }
 
-    /// The first candidate that takes the request, asking only those that a field or parameter points at.
-    fn look_up(&mut self, list: &[Candidate], index: &ByCondition) -> Option<usize> {
-        let asked = self.asked;
+    /// Returns the best matching route, skipping candidates whose indexed condition the request does not
+    /// meet.
+    fn look_up(&mut self, list: &[Candidate], index: &ConditionIndex) -> Option<usize> {
+        let request = self.request;
         let mut best = list.len();
-        let mut ask = |places: &[usize]| {
-            let better = places.iter().copied().take_while(|place| *place < best);
-            if let Some(place) = { better }.find(|place| self.takes(&list[*place])) {
-                best = place;
+        let mut try_candidates = |positions: &[usize]| {
+            let better = positions.iter().copied().take_while(|position| *position < best);
+            if let Some(position) = { better }.find(|position| self.is_match(&list[*position])) {
+                best = position;
             }
         };
         if !index.table.is_empty() {
-            for (name, value) in asked.headers {
+            for (name, value) in request.headers {
                 let name = name.as_str().as_bytes();
-                index.places(Kind::Header, name, value.as_bytes()).for_each(&mut ask);
+                index.positions(Kind::Header, name, value.as_bytes()).for_each(&mut try_candidates);
             }
-            for (name, value) in parameters(asked.query.unwrap_or_default()) {
+            for (name, value) in parameters(request.query.unwrap_or_default()) {
                 let (name, value) = (whole(name), whole(value));
-                index.places(Kind::Query, &name, &value).for_each(&mut ask);
+                index.positions(Kind::Query, &name, &value).for_each(&mut try_candidates);
             }
         }
-        ask(&index.rest);
+        try_candidates(&index.rest);
         list.get(best).map(|candidate| candidate.route)
     }
 
-    fn takes(&mut self, candidate: &Candidate) -> bool {
+    fn is_match(&mut self, candidate: &Candidate) -> bool {
         let Some(conditions) = &candidate.conditions else { return true };
-        let asked = self.asked;
+        let request = self.request;
         let announced = self.announced;
         let mut is_by_name = false;
         let mut is_met = |name: &HeaderName, wanted: &Wanted| match announced {
@@ -541,14 +545,14 @@ impl Search<'_> {
                 is_by_name = true;
                 may_take(candidate.route)
             }
-            _ => has_field(asked.headers, name, wanted),
+            _ => has_header(request.headers, name, wanted),
         };
         if !conditions.headers.iter().all(|(name, wanted)| is_met(name, wanted))
-            || !conditions.query.iter().all(|(name, wanted)| has_parameter(asked.query, name, wanted))
+            || !conditions.query.iter().all(|(name, wanted)| has_parameter(request.query, name, wanted))
         {
             return false;
         }
-        if conditions.methods.is_empty() || conditions.methods.contains(asked.method) {
+        if conditions.methods.is_empty() || conditions.methods.contains(request.method) {
             self.is_by_name = is_by_name;
             return true;
         }
@@ -561,15 +565,15 @@ impl Search<'_> {
     }
 }
 
-/// Whether one of the fields of this name is as wanted.
-fn has_field(headers: &HeaderMap, name: &HeaderName, wanted: &Wanted) -> bool {
+/// Returns whether any header called `name` satisfies the condition.
+fn has_header(headers: &HeaderMap, name: &HeaderName, wanted: &Wanted) -> bool {
     match wanted {
         Wanted::Present => headers.contains_key(name),
         Wanted::Value(value) => headers.get_all(name).iter().any(|field| field == value),
     }
 }
 
-/// Whether one of the parameters of this name is as wanted.
+/// Returns whether any query parameter called `name` satisfies the condition.
 fn has_parameter(query: Option<&str>, name: &str, wanted: &Wanted) -> bool {
     parameters(query.unwrap_or_default()).any(|(known, value)| {
         decoded(known).eq(name.bytes())

@@ -1,9 +1,8 @@
-//! The routing table: a gateway document and the registry, compiled for requests.
+//! The routing table, compiled from a gateway document and the registered instances.
 //!
-//! Job: everything a request needs to know, immutable, shared by all workers and swapped by pointer.
-//! Invariants: a table is complete: every route's upstream is in it. A part that did not change keeps its
-//! `Arc` in the next table, which is how workers know that its pools and counters go on.
-//! Neighbours: `control::compile` asks for it, `route_match` is its index, `upstream` lives what it describes.
+//! A table is immutable, shared by all workers, and replaced atomically. It contains an upstream for every
+//! service that a route uses. Unchanged components keep their `Arc` in the next table, so that workers can
+//! keep the corresponding pools and counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -36,57 +35,57 @@ use crate::{
     },
 };
 
-/// Where every request goes.
+/// An immutable snapshot of the listeners, routes and endpoints.
 #[derive(Debug, Clone, Default)]
 pub struct RoutingTable {
     version: u64,
-    /// What only a document changes.
     pub(crate) routing: Arc<Routing>,
-    /// Indexed by [`Branch::upstream`](crate::proxy::routing::action::Branch::upstream).
+    /// The services, which routes and listeners refer to by index.
     pub(crate) upstreams: Vec<Arc<Upstream>>,
-    /// By the number of the open listener: a listener takes its new name in the same swap as its routes.
+    /// The routes of each open listener. The key is the listener's id, so that a rename takes effect
+    /// atomically with the routes.
     indexes: Arc<HashMap<u64, Arc<ListenerRoutes>>>,
-    /// By the number of the open listener, too.
+    /// The settings of each open listener, by id.
     served: Arc<HashMap<u64, Arc<CompiledListener>>>,
     names: Arc<Names>,
-    /// Where this node has the listeners, by name.
+    /// The bound port of each listener on this node, by name.
     ports: Arc<HashMap<Arc<str>, u16>>,
-    /// When it came into force.
+    /// The time at which the table was activated.
     pub(crate) since: Option<Instant>,
 }
 
-/// The part of a table that only a document changes.
+/// The part of a routing table that depends only on the document, and not on registered instances.
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     pub(crate) listeners: BTreeMap<String, Listener>,
-    /// By listener name; those for HTTP.
+    /// The routes of each HTTP listener, by listener name.
     indexes: HashMap<Box<str>, Arc<ListenerRoutes>>,
-    /// By listener name.
+    /// The compiled settings of each listener, by name.
     compiled: HashMap<Box<str>, Arc<CompiledListener>>,
     pub(crate) routes: Vec<CompiledRoute>,
-    /// What requests are counted by: a route's name and a service's, empty where there is none.
+    /// The route and service labels of the request metrics. The service is empty for requests that have none.
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
-    /// What decisions about rate limits are counted by.
+    /// The budget names, which label the rate limit metrics.
     pub(crate) budgets: BTreeSet<Arc<str>>,
-    /// The services that `forward_auth` of a route or a listener asks.
+    /// The services that `forward_auth` policies call.
     pub(crate) asked: BTreeSet<String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) forwarded: bool,
     pub(crate) limits: Arc<Limits>,
-    /// What the next document's policies go on with.
-    memory: PolicyCounters,
+    /// The policy counters that are carried over to the next document.
+    policy_counters: PolicyCounters,
     /// Whether some service's connections begin with a PROXY header.
     pub(crate) announces: bool,
-    /// Service name → its place in the table's upstreams.
+    /// Maps a service name to its index in the table's upstreams.
     services: HashMap<Arc<str>, usize>,
-    /// The state of policies that ask who it is.
+    /// The resources that policies load, such as authentication keys.
     pub(crate) auths: PolicyResources,
     pub(crate) credentials: Credentials,
     pub(crate) certificates: Certificates,
     service_tls: ServiceTls,
 }
 
-/// A listener as its new connections use it.
+/// The settings that a listener applies to new connections.
 #[derive(Debug)]
 pub(crate) struct CompiledListener {
     pub(crate) destination: Destination,
@@ -94,27 +93,27 @@ pub(crate) struct CompiledListener {
     pub(crate) connections_max: usize,
     pub(crate) rate: Option<ConnectionRate>,
     pub(crate) budget: Option<RateLimit>,
-    /// None: what the service says.
+    /// The idle timeout of TCP streams. If `None`, the service's timeout applies.
     pub(crate) idle: Option<Duration>,
-    /// None: it speaks clear text.
+    /// `None` if the listener does not terminate TLS.
     pub(crate) tls: Option<Arc<ListenerTls>>,
 }
 
-/// Where a listener's connections go; numbers are places in the table's upstreams.
+/// The destination of a listener's connections. Services are given as indexes into the table's upstreams.
 #[derive(Debug)]
 pub(crate) enum Destination {
-    /// Where the routes say.
+    /// Each HTTP request is matched against the routes.
     Routes,
     Service(usize),
-    /// By the name that a TLS client asks for.
+    /// The service is selected by SNI.
     Names(ServerNames),
 }
 
-/// Names that TLS clients ask for.
+/// Maps SNI names to upstream indexes.
 #[derive(Debug, Default)]
 pub(crate) struct ServerNames {
     exact: HashMap<Box<str>, usize>,
-    /// Without their `*.`.
+    /// Wildcard names, keyed by the suffix after `*.`.
     wildcards: HashMap<Box<str>, usize>,
     fallback: Option<usize>,
 }
@@ -122,7 +121,7 @@ pub(crate) struct ServerNames {
 /// Why a document cannot be compiled.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CompileError {
-    /// An endpoint's address cannot be read.
+    /// An endpoint's address cannot be parsed.
     #[error("service {service}: endpoint {address:?} is not host:port")]
     Endpoint {
         /// The service's name.
@@ -138,31 +137,31 @@ pub enum CompileError {
         /// The listener as written.
         listener: String,
     },
-    /// A host's regular expressions cannot be put together.
+    /// A host's regular expressions cannot be compiled into one automaton.
     #[error("the path_regex expressions of a host: {0}")]
     Expressions(String),
     /// A certificate cannot be used on this node.
     #[error("certificate {certificate}: {reason}")]
     Certificate {
-        /// Its name.
+        /// The certificate's name.
         certificate: String,
-        /// What is wrong, naming the file.
+        /// The error message, including the file name.
         reason: String,
     },
-    /// The CAs of a listener's clients cannot be used on this node.
+    /// A listener's client CA bundle cannot be loaded on this node.
     #[error("listener {listener}: {reason}")]
     ListenerTls {
-        /// Its name.
+        /// The listener's name.
         listener: String,
-        /// What is wrong, naming the file.
+        /// The error message, including the file name.
         reason: String,
     },
-    /// What verifies a service's endpoints cannot be used on this node.
+    /// A service's TLS configuration cannot be loaded on this node.
     #[error("service {service}: {reason}")]
     ServiceTls {
-        /// Its name.
+        /// The service's name.
         service: String,
-        /// What is wrong, naming the file.
+        /// The error message, including the file name.
         reason: String,
     },
     /// A policy's file cannot be used on this node.
@@ -170,14 +169,14 @@ pub enum CompileError {
     Policy {
         /// The policy's name.
         policy: String,
-        /// Its error pages that are at fault, if it is they.
+        /// The error page files that failed to load, if any.
         pages: Vec<PathBuf>,
-        /// What is wrong, naming the file.
+        /// The error message, including the file name.
         reason: String,
     },
 }
 
-fn asked_services(document: &Document) -> BTreeSet<String> {
+fn forward_auth_services(document: &Document) -> BTreeSet<String> {
     let of_listeners = document.listeners.values().flat_map(|listener| &listener.policies);
     let mut asked = BTreeSet::new();
     for name in document.routes.iter().flat_map(|route| &route.policies).chain(of_listeners) {
@@ -192,11 +191,10 @@ fn asked_services(document: &Document) -> BTreeSet<String> {
     asked
 }
 
-// === impl RoutingTable ===
-
 impl RoutingTable {
-    /// Compiles a document with the registered instances by service name. Upstreams that equal `previous`'s
-    /// are carried over; one that `previous` [keeps](RoutingTable::keeps) and `registered` does not name, with its instances.
+    /// Compiles a document with the instances `registered` for each service, reusing unchanged upstreams of
+    /// `previous`. A service that `previous` [keeps](RoutingTable::keeps) may be omitted from `registered`,
+    /// and then retains its instances.
     pub fn compile(
         version: u64,
         document: &Document,
@@ -255,16 +253,15 @@ impl RoutingTable {
     /// The budgets that this node shares with the others.
     #[must_use]
     pub fn cluster_budgets(&self) -> &Arc<ClusterBudgets> {
-        &self.routing.memory.cluster_budgets
+        &self.routing.policy_counters.cluster_budgets
     }
 
-    /// The same table with other registered instances for one service; a service that no route uses
-    /// changes nothing.
+    /// Replaces the registered instances of a service. Does nothing if the service is not in the table.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "callers have made the list for this call")]
     pub fn with_endpoints(mut self, service: &str, registered: Vec<Endpoint>) -> RoutingTable {
-        if let Some(place) = self.routing.services.get(service)
-            && let Some(upstream) = self.upstreams.get_mut(*place)
+        if let Some(upstream_index) = self.routing.services.get(service)
+            && let Some(upstream) = self.upstreams.get_mut(*upstream_index)
         {
             let changed = Upstream::new(
                 &upstream.name,
@@ -281,7 +278,7 @@ impl RoutingTable {
         self
     }
 
-    /// Whether `document` leaves a service as it is here, so that its instances need not be read again.
+    /// Returns whether `document` leaves the service unchanged, so that its instances need not be read again.
     #[must_use]
     pub fn keeps(&self, document: &Document, service: &str) -> bool {
         self.upstream(service).is_some_and(|upstream| match document.services.get(service) {
@@ -290,7 +287,7 @@ impl RoutingTable {
         })
     }
 
-    /// Whether a service of this table cannot go on as `previous` has it.
+    /// Returns whether the upstream of `service` in `previous` cannot be reused for this table.
     #[must_use]
     pub fn differs_from(&self, previous: &RoutingTable, service: &str) -> bool {
         let both = self.upstream(service).zip(previous.upstream(service));
@@ -298,8 +295,8 @@ impl RoutingTable {
             .is_some_and(|(own, before)| before.stays_with(&own.service) && before.transport == own.transport)
     }
 
-    /// The same table as if it had been compiled upon `previous`. `registered` has the instances of each service that
-    /// [differs](RoutingTable::differs_from); the others go on as they are.
+    /// Rebases this table's upstreams on `previous`. `registered` must hold the instances of each service
+    /// that [differs](RoutingTable::differs_from). The other upstreams are reused.
     #[must_use]
     pub fn following(
         mut self,
@@ -327,34 +324,34 @@ impl RoutingTable {
         self
     }
 
-    /// An instance was registered again with the address and weight that it had; false if that takes
-    /// [`RoutingTable::with_endpoints`].
+    /// Records that an instance registered again with the same address and weight. Returns `false` if the
+    /// caller must use [`RoutingTable::with_endpoints`] instead.
     #[must_use]
     pub fn note_registration(&self, service: &str, address: &str, epoch: u64, is_checked: bool) -> bool {
         self.upstream(service).is_some_and(|upstream| upstream.note_registration(address, epoch, is_checked))
     }
 
-    /// The same table, whose endpoints are found by these names from the next [`RoutingTable::compile`] or
-    /// [`RoutingTable::with_endpoints`] on.
+    /// Sets the DNS results that later calls of [`RoutingTable::compile`] and
+    /// [`RoutingTable::with_endpoints`] use.
     #[must_use]
     pub fn with_names(mut self, names: Arc<Names>) -> RoutingTable {
         self.names = names;
         self
     }
 
-    /// Whether its endpoints are found by these names.
+    /// Returns whether the table already uses these DNS results.
     #[must_use]
     pub fn has_names(&self, names: &Arc<Names>) -> bool {
         Arc::ptr_eq(&self.names, names)
     }
 
-    /// What DNS is asked for the sake of a service.
+    /// Returns the DNS names that must be resolved for a service.
     #[must_use]
     pub fn names_of(&self, service: &str) -> &[DnsName] {
         self.upstream(service).map_or(&[], |upstream| &upstream.names)
     }
 
-    /// What DNS is asked for, and for which services.
+    /// Returns all DNS names to resolve, each with the services that use it.
     #[must_use]
     pub fn names(&self) -> BTreeMap<DnsName, BTreeSet<String>> {
         let mut all: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -366,7 +363,7 @@ impl RoutingTable {
         all
     }
 
-    /// Which of the registered instances are endpoints of a service; none: all.
+    /// Returns the service's filter on registered instances, or `None` if it uses all instances.
     #[must_use]
     pub fn subset_of(&self, service: &str) -> Option<&Subset> {
         self.upstream(service)?.service.subset.as_ref()
@@ -384,7 +381,7 @@ impl RoutingTable {
         self.version
     }
 
-    /// Says which open listeners, by number and name, the table serves.
+    /// Associates the ids of the open listeners with their routes and settings.
     pub(crate) fn serve<'a>(&mut self, listeners: impl Iterator<Item = (u64, &'a str)>) {
         let (mut indexes, mut served) = (HashMap::new(), HashMap::new());
         for (id, name) in listeners {
@@ -394,12 +391,12 @@ impl RoutingTable {
         (self.indexes, self.served) = (Arc::new(indexes), Arc::new(served));
     }
 
-    /// Says at which ports this node has the listeners.
+    /// Records the ports to which this node's listeners are bound.
     pub(crate) fn open_at(&mut self, ports: impl Iterator<Item = (Arc<str>, u16)>) {
         self.ports = Arc::new(ports.collect());
     }
 
-    /// A listener's port on this node, if it is open, and else in the document.
+    /// Returns the listener's bound port, or its configured port if it is not open.
     pub(crate) fn port_of(&self, listener: &str) -> Option<u16> {
         self.ports
             .get(listener)
@@ -407,7 +404,7 @@ impl RoutingTable {
             .or_else(|| Some(self.routing.listeners.get(listener)?.address.port()))
     }
 
-    /// What an open listener does with new connections; none: the table no longer has it.
+    /// Returns the settings of an open listener, or `None` if it was removed from the table.
     pub(crate) fn listener(&self, listener: u64) -> Option<&Arc<CompiledListener>> {
         self.served.get(&listener)
     }
@@ -417,7 +414,7 @@ impl RoutingTable {
         self.indexes.get(&listener).map(|index| &**index)
     }
 
-    /// Whether what `peer` says about its client is believed.
+    /// Returns whether `peer` is a trusted proxy.
     pub(crate) fn trusts(&self, peer: IpAddr) -> bool {
         self.routing.trusted_proxies.contain(peer)
     }
@@ -434,8 +431,6 @@ impl RoutingTable {
     }
 }
 
-// === impl Routing ===
-
 impl Routing {
     fn new(
         document: &Document,
@@ -447,7 +442,7 @@ impl Routing {
         let mut routes = Vec::with_capacity(document.routes.len());
         let mut compiler =
             RouteCompiler { services: &services, previous: previous.turns(), counted: Vec::new() };
-        let mut policies = Compiler::new(document, &auths, &services, &previous.memory);
+        let mut policies = Compiler::new(document, &auths, &services, &previous.policy_counters);
         for route in &document.routes {
             if let Some(listener) =
                 route.listeners.iter().find(|name| !document.listeners.contains_key(*name))
@@ -469,19 +464,19 @@ impl Routing {
             compiled.insert(name.as_str().into(), Arc::new(listener));
         }
         let indexes = Self::indexes(document, &mut policies)?;
-        let (counted, memory) = (compiler.counted, policies.into_memory());
+        let (counted, policy_counters) = (compiler.counted, policies.into_memory());
         Ok(Routing {
             listeners: document.listeners.clone(),
             indexes,
             compiled,
             routes,
             counted,
-            asked: asked_services(document),
+            asked: forward_auth_services(document),
             budgets: document.budgets.keys().map(|name| name.as_str().into()).collect(),
             trusted_proxies: TrustedProxies::new(&document.trusted_proxies),
             forwarded: document.forwarded,
             limits: Arc::new(document.limits.clone()),
-            memory,
+            policy_counters,
             announces: document.services.values().any(|service| service.send_proxy_protocol.is_some()),
             services,
             auths,
@@ -491,12 +486,12 @@ impl Routing {
         })
     }
 
-    /// Whether another listener has routes for this host, and the one with these routes has none.
+    /// Returns whether `host` has routes on another listener but none in `own`.
     pub(crate) fn is_elsewhere(&self, own: &RouteIndex, host: &str) -> bool {
         !own.has_host(host) && self.indexes.values().any(|routes| routes.index.has_host(host))
     }
 
-    /// What must be kept fresh for as long as this is in force.
+    /// Returns the resources that the refresher must reload while this table is active.
     pub(crate) fn kept(&self) -> Vec<Arc<dyn Kept>> {
         let listeners = self.compiled.values().filter_map(|listener| listener.tls.as_ref());
         let mut kept = listener_tls::kept(&self.certificates, listeners);
@@ -531,7 +526,7 @@ impl Routing {
         Ok(indexes)
     }
 
-    /// The turns of each split and mirror by its route's name, to be carried over.
+    /// Returns the round-robin state of splits and mirrors by route name, for reuse in the next table.
     fn turns(&self) -> HashMap<&str, PreviousTurns<'_>> {
         let mut turns = HashMap::new();
         for route in &self.routes {
@@ -548,8 +543,6 @@ impl Routing {
     }
 }
 
-// === impl CompiledListener, ServerNames ===
-
 impl CompiledListener {
     fn new(
         listener: &Listener,
@@ -557,23 +550,22 @@ impl CompiledListener {
         tls: Option<Arc<ListenerTls>>,
         services: &HashMap<Arc<str>, usize>,
     ) -> Self {
-        let place = |service: &str| {
-            *services.get(service).expect("compile gave every service that a listener names an upstream")
-        };
+        let upstream_index =
+            |service: &str| *services.get(service).expect("every service of a listener has an upstream");
         let destination = match &listener.protocol {
             Protocol::Http => Destination::Routes,
-            Protocol::Tcp { service } => Destination::Service(place(service)),
+            Protocol::Tcp { service } => Destination::Service(upstream_index(service)),
             Protocol::TlsPassthrough { sni, service } => {
-                let fallback = service.as_deref().map(place);
+                let fallback = service.as_deref().map(upstream_index);
                 let mut names = ServerNames { fallback, ..ServerNames::default() };
                 for (pattern, service) in sni {
                     match pattern {
-                        HostPattern::Any => names.fallback = Some(place(service)),
+                        HostPattern::Any => names.fallback = Some(upstream_index(service)),
                         HostPattern::Exact(name) => {
-                            names.exact.insert(name.as_str().into(), place(service));
+                            names.exact.insert(name.as_str().into(), upstream_index(service));
                         }
                         HostPattern::Wildcard(name) => {
-                            names.wildcards.insert(name.as_str().into(), place(service));
+                            names.wildcards.insert(name.as_str().into(), upstream_index(service));
                         }
                     }
                 }
@@ -593,11 +585,12 @@ impl CompiledListener {
 }
 
 impl ServerNames {
-    /// Where a client that asks for `name` goes: the exact name first, then the longest wildcard.
+    /// Returns the upstream for an SNI name, trying the exact name, the longest wildcard, and then the
+    /// fallback.
     pub(crate) fn find(&self, name: Option<&str>) -> Option<usize> {
         let Some(name) = name else { return self.fallback };
-        if let Some(place) = self.exact.get(name) {
-            return Some(*place);
+        if let Some(upstream_index) = self.exact.get(name) {
+            return Some(*upstream_index);
         }
         let parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
         let wildcard = parents.filter_map(|parent| self.wildcards.get(parent)).next();

@@ -1,10 +1,9 @@
-//! Session tickets that every node of the cluster accepts.
+//! TLS session tickets that every node of the cluster accepts.
 //!
-//! Job: [`Tickets`] encrypts a listener's sessions with keys derived from the cluster's. Invariants: a ticket opens only at a
-//! listener of the same name that demands the same of its clients, and only for [`LIFETIME`]; without keys of the cluster,
-//! sessions resume at this node. Neighbours: `control::tickets` makes the keys.
+//! A ticket is valid for [`LIFETIME`], and only at a listener with the same name and client authentication
+//! settings. Without cluster keys, sessions resume only on the issuing node.
 //!
-//! A ticket: the id of the key, a random salt; then, encrypted, when it was issued and the session.
+//! A ticket consists of the key id and a random salt, followed by the encrypted issue time and session.
 
 use std::{
     fmt,
@@ -23,38 +22,36 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::clock::wall_clock;
 
-/// For how long a ticket resumes a session.
+/// How long a TLS session ticket is valid.
 pub const LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
 const ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 16;
 
-/// The cluster's keys.
+/// The cluster-wide keys for TLS session tickets.
 pub struct TicketKeys(
-    /// The one that encrypts is the first.
+    /// The keys with their ids. The first key encrypts new tickets.
     Vec<([u8; ID_BYTES], hmac::Key)>,
 );
 
-/// Where a node has them.
+/// The node's current ticket keys, shared by its listeners.
 pub(crate) type SharedKeys = Arc<ArcSwapOption<TicketKeys>>;
 
-/// A listener's name and its node's keys, from when the listener is opened.
-pub(super) type Opened = Arc<OnceLock<(Arc<str>, SharedKeys)>>;
+/// The listener's name and the node's ticket keys, which are set when the listener opens.
+pub(super) type TicketScope = Arc<OnceLock<(Arc<str>, SharedKeys)>>;
 
-/// The tickets of one listener, for as long as its CAs are the same.
+/// Encrypts and decrypts the tickets of one listener. It is recreated when the client CAs change.
 #[derive(Debug)]
 pub(super) struct Tickets {
-    opened: Opened,
-    /// Of what the listener demands.
-    demands: Digest,
+    scope: TicketScope,
+    /// A hash of the client CAs and of whether a certificate is required.
+    client_auth: Digest,
     asks_for_certificates: bool,
     local: Arc<dyn ProducesTickets>,
 }
 
-// === impl TicketKeys ===
-
 impl TicketKeys {
-    /// `current` encrypts; all decrypt.
+    /// Creates a key set that encrypts with `current`, and decrypts with `current` or any of `others`.
     #[must_use]
     pub fn new(current: &[u8; 32], others: &[[u8; 32]]) -> Self {
         let with_id = |secret: &[u8; 32]| {
@@ -72,28 +69,28 @@ impl fmt::Debug for TicketKeys {
     }
 }
 
-// === impl Tickets ===
-
 impl Tickets {
-    /// `config` with such tickets. `clients`: the CAs of clients' certificates, and whether a certificate is required.
+    /// Installs the cluster-wide ticketer in `config`. `clients` holds the client CAs and whether a
+    /// certificate is required.
     pub(super) fn add(
         config: Arc<ServerConfig>,
-        opened: &Opened,
+        scope: &TicketScope,
         clients: Option<(&str, bool)>,
     ) -> Arc<ServerConfig> {
-        let demands = clients.map_or_else(String::new, |(cas, is_required)| format!("{is_required} {cas}"));
-        let demands = digest::digest(&SHA256, demands.as_bytes());
+        let client_auth =
+            clients.map_or_else(String::new, |(cas, is_required)| format!("{is_required} {cas}"));
+        let client_auth = digest::digest(&SHA256, client_auth.as_bytes());
         let mut config = Arc::unwrap_or_clone(config);
         config.ticketer = Arc::new(Self {
-            opened: Arc::clone(opened),
-            demands,
+            scope: Arc::clone(scope),
+            client_auth,
             asks_for_certificates: clients.is_some(),
             local: config.ticketer,
         });
         Arc::new(config)
     }
 
-    /// Each ticket has a key of its own, so that no number of tickets wears one out.
+    /// Derives a separate key for each ticket, so that AES-GCM's usage limit per key is never reached.
     fn cipher(
         &self,
         key: &hmac::Key,
@@ -101,7 +98,7 @@ impl Tickets {
         listener: &str,
     ) -> Option<(LessSafeKey, Nonce)> {
         let mut derived = hmac::Context::with_key(key);
-        for part in [salt, self.demands.as_ref(), listener.as_bytes()] {
+        for part in [salt, self.client_auth.as_ref(), listener.as_bytes()] {
             derived.update(part);
         }
         let key = UnboundKey::new(&AES_256_GCM, derived.sign().as_ref()).ok()?;
@@ -109,7 +106,7 @@ impl Tickets {
     }
 
     fn seal(&self, session: &[u8], now_s: u64) -> Option<Vec<u8>> {
-        let (listener, keys) = self.opened.get()?;
+        let (listener, keys) = self.scope.get()?;
         let keys = keys.load();
         let (id, key) = keys.as_ref()?.0.first()?;
         let salt: [u8; SALT_BYTES] = rand::random();
@@ -126,7 +123,7 @@ impl Tickets {
     }
 
     fn open(&self, ticket: &[u8], now_s: u64) -> Option<Vec<u8>> {
-        let (listener, keys) = self.opened.get()?;
+        let (listener, keys) = self.scope.get()?;
         let (id, rest) = ticket.split_first_chunk::<ID_BYTES>()?;
         let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
         let keys = keys.load();
@@ -135,7 +132,7 @@ impl Tickets {
         let mut bytes = sealed.to_vec();
         let (issued_s, session) =
             cipher.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.split_first_chunk()?;
-        // The clock of the node that issued it may be ahead.
+        // Use the absolute difference, because the issuing node's clock may be ahead.
         (now_s.abs_diff(u64::from_be_bytes(*issued_s)) <= LIFETIME.as_secs()).then(|| session.to_vec())
     }
 }
@@ -159,10 +156,11 @@ impl ProducesTickets for Tickets {
     }
 }
 
-/// Each resumption brings a new ticket and verifies nothing, so a client could outlast its certificate for ever. rustls keeps
-/// the layout of a session to itself; the client's own certificate is the first one in it.
+/// Returns whether the session's client certificate has expired. Resumption issues a new ticket without
+/// verification, so a client could otherwise outlast its certificate indefinitely. The session format is
+/// private to rustls, so this scans for the first certificate, which is the client's.
 fn has_expired_certificate(session: &[u8]) -> bool {
-    /// Begins every certificate.
+    /// The first byte of every DER certificate.
     const DER_SEQUENCE: u8 = 0x30;
     let mut starts = memchr::memchr_iter(DER_SEQUENCE, session);
     let first = starts.find_map(|start| X509Certificate::from_der(&session[start..]).ok());
@@ -182,17 +180,17 @@ mod tests {
     fn tickets(current: u8, others: &[u8]) -> Tickets {
         let others: Vec<_> = others.iter().map(|other| [*other; 32]).collect();
         let keys = ArcSwapOption::from_pointee(TicketKeys::new(&[current; 32], &others));
-        let opened = Arc::new(OnceLock::from(("web".into(), Arc::new(keys))));
+        let scope = Arc::new(OnceLock::from(("web".into(), Arc::new(keys))));
         Tickets {
-            opened,
-            demands: digest::digest(&SHA256, b""),
+            scope,
+            client_auth: digest::digest(&SHA256, b""),
             asks_for_certificates: false,
             local: Ticketer::new().unwrap(),
         }
     }
 
     #[test]
-    fn a_ticket_opens_while_its_key_is_known_and_its_time_lasts() {
+    fn a_ticket_decrypts_until_it_expires_or_its_key_is_removed() {
         let (issued, last) = (1_000_000, 1_000_000 + LIFETIME.as_secs());
         let ticket = tickets(1, &[]).seal(b"session", issued).unwrap();
         assert_eq!(tickets(2, &[3, 1]).open(&ticket, last).unwrap(), b"session");
@@ -201,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_that_was_changed_or_cut_opens_nothing() {
+    fn a_modified_or_truncated_ticket_is_rejected() {
         let tickets = tickets(1, &[]);
         let ticket = tickets.encrypt(b"session").unwrap();
         assert!(tickets.decrypt(&ticket).is_some());

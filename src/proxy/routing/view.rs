@@ -1,9 +1,7 @@
-//! A table as one worker sees it.
+//! Combines the shared routing table with a worker's own pools and counters.
 //!
-//! Job: [`View`] is a table and the worker's part in it: what requests of this worker need beside it. Invariant: it is
-//! made when the table changes, never per request; what did not change keeps its pools and counters, and what is gone
-//! is told so, whoever still holds it. Neighbours:
-//! `server` refreshes it, `exchange` responds to a request by one from its beginning to its end.
+//! A [`View`] is rebuilt when the table changes, never per request. Unchanged routes and services keep their
+//! state. Removed services are retired immediately, even if requests still refer to them.
 
 use std::{collections::HashMap, rc::Rc, sync::Arc, time::Instant};
 
@@ -13,27 +11,25 @@ use crate::proxy::{
     worker::{Worker, metrics::RouteMetrics},
 };
 
-/// A table, and this worker's part in it. Requests keep theirs to the end.
+/// A routing table with one worker's state for it. A request uses the same view until it ends.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) table: Arc<RoutingTable>,
-    /// By what the table counts requests by.
+    /// The request metrics, parallel to the table's route and service labels.
     pub(crate) metrics: Vec<Rc<RouteMetrics>>,
-    /// By the table's upstreams.
+    /// The worker's state for each service, parallel to the table's upstreams.
     pub(crate) upstreams: Vec<Rc<LocalUpstream>>,
 }
 
-// === impl View ===
-
 impl View {
-    /// The view of `table`, keeping what it shares with the view before.
+    /// Creates the view of `table`, reusing unchanged state from `previous`.
     pub(crate) fn new(table: Arc<RoutingTable>, previous: Option<&View>, worker: &Worker) -> Self {
         let since = table.since.unwrap_or_else(Instant::now);
         let upstream = |plan: &_, before: Option<&Rc<LocalUpstream>>| match before {
             Some(before) if Arc::ptr_eq(&before.plan, plan) => Rc::clone(before),
             before => Rc::new(LocalUpstream::new(Arc::clone(plan), before.map(Rc::as_ref), worker, since)),
         };
-        // Within one document services keep their places.
+        // If the document is unchanged, the services have the same indexes.
         if let Some(view) = previous.filter(|view| Arc::ptr_eq(&view.table.routing, &table.routing)) {
             let upstreams = table.upstreams.iter().zip(&view.upstreams);
             let upstreams = upstreams.map(|(plan, before)| upstream(plan, Some(before))).collect();
@@ -67,8 +63,8 @@ mod tests {
     use crate::proxy::upstream::EndpointQuery;
 
     #[test]
-    #[ignore = "prints a figure, of an optimised build"]
-    fn prints_what_a_choice_costs() {
+    #[ignore = "microbenchmark; run it in a release build"]
+    fn prints_what_endpoint_selection_costs() {
         for balance in [
             "round_robin",
             "weighted_round_robin",

@@ -1,9 +1,8 @@
-//! Guards that another route goes round.
+//! Warns about protected routes that can be bypassed through another route.
 //!
-//! Job: [`ways_round`] asks the index where requests go that a guarded route leaves out: another method, the path below it, a
-//! host with routes of its own. Where that is an open route to the same service, for a wider path, the operator is told.
-//! Invariants: only a warning, for it may be meant; the number of requests is bounded. Neighbours: `route_match` decides,
-//! `gogate check` and `gogate config apply` print.
+//! The check looks up a bounded number of requests that narrowly miss a protected route, for example by
+//! method, subpath or host. It reports those that reach the same service through an unprotected route with a
+//! wider path. These are only warnings, because the configuration may be intentional.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,25 +14,26 @@ use crate::config::{
     document::{Document, HostPattern, PathPattern, PolicyKind, Route},
 };
 
-/// Requests that are tried, for one document.
-const TRIED_MAX: usize = 100_000;
-/// Hosts that are tried for one route.
+/// Maximum number of probe requests per document.
+const PROBES_MAX: usize = 100_000;
+/// Maximum number of hosts probed per route.
 const HOSTS_MAX: usize = 100;
 
 const METHODS: [Method; 5] = [Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
 
-/// A request that a guarded route might be meant for and does not take.
-struct Left {
+/// A request that narrowly misses a protected route, with advice on how to cover it.
+struct Probe {
     host: String,
     path: String,
     method: Method,
     remedy: String,
 }
 
-/// A warning for each guard that requests go round, and for a route that alone of its host has no login.
+/// Returns a warning for each protected route that can be bypassed, and for a route that is the only one of
+/// its host without authentication.
 #[must_use]
 pub fn ways_round(document: &Document) -> Vec<Problem> {
-    if !document.policies.values().flat_map(|policy| &policy.kinds).any(keeps_out) {
+    if !document.policies.values().flat_map(|policy| &policy.kinds).any(restricts_access) {
         return Vec::new();
     }
     let hosts: BTreeSet<&String> = document
@@ -45,23 +45,26 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
         })
         .collect();
     let mut warnings = BTreeMap::new();
-    let mut left = TRIED_MAX;
+    let mut left = PROBES_MAX;
     for (listener, settings) in document.listeners.iter().filter(|(_, listener)| listener.is_http()) {
         let inherited = &settings.policies;
-        let guarded: Vec<bool> =
-            document.routes.iter().map(|route| has_policy(document, route, inherited, keeps_out)).collect();
+        let guarded: Vec<bool> = document
+            .routes
+            .iter()
+            .map(|route| has_policy(document, route, inherited, restricts_access))
+            .collect();
         if !guarded.contains(&true) {
             continue;
         }
-        warnings.extend(without_login(document, listener, inherited));
+        warnings.extend(find_lone_unauthenticated_routes(document, listener, inherited));
         let Ok(index) = RouteIndex::new(&document.routes, |route| route.is_on(listener)) else { continue };
-        for (place, guard) in document.routes.iter().enumerate() {
-            if !guarded[place] || !guard.is_on(listener) || warnings.contains_key(&place) {
+        for (position, guard) in document.routes.iter().enumerate() {
+            if !guarded[position] || !guard.is_on(listener) || warnings.contains_key(&position) {
                 continue;
             }
-            for request in left_out(guard, &hosts).into_iter().take(left) {
+            for request in near_miss_probes(guard, &hosts).into_iter().take(left) {
                 left -= 1;
-                let Left { host, path, method, remedy } = &request;
+                let Probe { host, path, method, remedy } = &request;
                 let headers = HeaderMap::new();
                 let asked = Asked { host, path, query: None, method, headers: &headers };
                 let Found::Route(other) = index.find(&asked) else { continue };
@@ -73,7 +76,7 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
                 let policies: Vec<&str> = guard.policies_with(inherited).map(String::as_str).collect();
                 let (name, policies) = (&open.name, policies.join(", "));
                 let problem = format!("{method} {host}{path} goes to route `{name}`, without {policies}");
-                warnings.insert(place, warning(place, problem, remedy.clone()));
+                warnings.insert(position, warning(position, problem, remedy.clone()));
                 break;
             }
         }
@@ -81,21 +84,21 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
     warnings.into_values().collect()
 }
 
-fn warning(place: usize, problem: String, suggestion: String) -> Problem {
-    Problem { path: format!("routes[{place}]"), ..Problem::general(problem, Some(suggestion)) }
+fn warning(position: usize, problem: String, suggestion: String) -> Problem {
+    Problem { path: format!("routes[{position}]"), ..Problem::general(problem, Some(suggestion)) }
 }
 
 fn has_policy(
     document: &Document,
     route: &Route,
     inherited: &[String],
-    is_one: fn(&PolicyKind) -> bool,
+    predicate: fn(&PolicyKind) -> bool,
 ) -> bool {
     let policies = route.policies_with(inherited).filter_map(|name| document.policies.get(name));
-    policies.flat_map(|policy| &policy.kinds).any(is_one)
+    policies.flat_map(|policy| &policy.kinds).any(predicate)
 }
 
-fn asks_for_login(kind: &PolicyKind) -> bool {
+fn requires_authentication(kind: &PolicyKind) -> bool {
     match kind {
         PolicyKind::Jwt(jwt) => !jwt.optional,
         PolicyKind::ApiKey(_)
@@ -106,38 +109,46 @@ fn asks_for_login(kind: &PolicyKind) -> bool {
     }
 }
 
-fn keeps_out(kind: &PolicyKind) -> bool {
-    asks_for_login(kind) || matches!(kind, PolicyKind::IpAllow(_) | PolicyKind::IpDeny(_))
+fn restricts_access(kind: &PolicyKind) -> bool {
+    requires_authentication(kind) || matches!(kind, PolicyKind::IpAllow(_) | PolicyKind::IpDeny(_))
 }
 
-/// The one route of a host that sends requests to a service without a login, where two or more have one; unless it says so itself.
-fn without_login(document: &Document, listener: &str, inherited: &[String]) -> BTreeMap<usize, Problem> {
+/// Warns if exactly one route of a host forwards requests without authentication while at least two require
+/// it. A route with `without` or an IP filter is exempt.
+fn find_lone_unauthenticated_routes(
+    document: &Document,
+    listener: &str,
+    inherited: &[String],
+) -> BTreeMap<usize, Problem> {
     let mut hosts: HashMap<&HostPattern, (Vec<usize>, usize)> = HashMap::new();
-    for (place, route) in document.routes.iter().enumerate().filter(|(_, route)| route.is_on(listener)) {
+    for (position, route) in document.routes.iter().enumerate().filter(|(_, route)| route.is_on(listener)) {
         let (open, logins) = hosts.entry(&route.matches.host).or_default();
-        match has_policy(document, route, inherited, asks_for_login) {
+        match has_policy(document, route, inherited, requires_authentication) {
             true => *logins += 1,
-            false if route.services().next().is_some() => open.push(place),
+            false if route.services().next().is_some() => open.push(position),
             false => {}
         }
     }
     let alone = |(open, logins): (Vec<usize>, usize)| match open[..] {
-        [place]
+        [position]
             if logins > 1
-                && document.routes[place].without.is_empty()
-                && !has_policy(document, &document.routes[place], inherited, keeps_out) =>
+                && document.routes[position].without.is_empty()
+                && !has_policy(document, &document.routes[position], inherited, restricts_access) =>
         {
             let problem =
                 format!("the {logins} other routes of its host have a login, and this one has none");
-            Some((place, warning(place, problem, "add it to `policies` unless everybody may come".into())))
+            Some((
+                position,
+                warning(position, problem, "add it to `policies` unless everybody may come".into()),
+            ))
         }
         _ => None,
     };
     hosts.into_values().filter_map(alone).collect()
 }
 
-/// Requests at the edges of what a guard takes.
-fn left_out(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Left> {
+/// Generates requests that narrowly miss the protected route `guard`.
+fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Probe> {
     let matches = &guard.matches;
     let (path, is_exact) = match &matches.path {
         PathPattern::Exact(path) => (path, true),
@@ -153,7 +164,7 @@ fn left_out(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Left> {
         matches.methods.is_empty() || matches.methods.iter().any(|known| known == method.as_str())
     });
     let method = method.unwrap_or(Method::GET);
-    let left = |host: &str, path: &str, method: &Method, remedy: String| Left {
+    let left = |host: &str, path: &str, method: &Method, remedy: String| Probe {
         host: host.to_owned(),
         path: path.to_owned(),
         method: method.clone(),
@@ -200,7 +211,7 @@ fn left_out(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Left> {
     all
 }
 
-/// Whether it is for all of the other's paths, and for more.
+/// Returns whether `path` matches a strict superset of the paths that `other` matches.
 fn is_wider(path: &PathPattern, other: &PathPattern) -> bool {
     let (PathPattern::Exact(inner) | PathPattern::Prefix(inner)) = other else { return false };
     match path {
@@ -228,12 +239,12 @@ routes:
         );
         let document =
             crate::config::check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
-        let said: Vec<String> = ways_round(&document).iter().map(Problem::message).collect();
-        assert_eq!(said, expected, "{routes}");
+        let reported: Vec<String> = ways_round(&document).iter().map(Problem::message).collect();
+        assert_eq!(reported, expected, "{routes}");
     }
 
     #[test]
-    fn a_guard_for_another_depth_of_hosts_than_the_open_route_is_named() {
+    fn a_bypass_through_a_different_wildcard_depth_is_reported() {
         let routes = |guard, open| {
             format!(
                 "  - {{ name: admin, match: {{ host: '*.a.com', one_level: {guard}, path_prefix: /admin }}, service: shop, policies: [office] }}
@@ -249,7 +260,7 @@ routes:
     }
 
     #[test]
-    fn a_guard_that_another_route_goes_round_is_named() {
+    fn a_bypass_by_path_method_header_or_host_is_reported() {
         let open = "  - { name: shop, service: shop }\n";
         for (guard, expected) in [
             (
@@ -284,7 +295,7 @@ routes:
                 "routes[0]: GET a.com/admin goes to route `shop`, without office (a route with a host comes first: add the same route with `host: a.com`)",
             ],
         );
-        // Another service's /admin is its own affair, and so is a guard that the other route has, too.
+        // There is no bypass if the other route leads to a different service or is also protected.
         check(&format!("{guard}  - {{ name: blog, match: {{ host: a.com }}, service: blog }}\n"), &[]);
         check(
             &format!(
@@ -295,7 +306,7 @@ routes:
     }
 
     #[test]
-    fn a_listeners_guard_counts_for_the_routes_that_do_not_leave_it_out() {
+    fn listener_policies_protect_routes_unless_they_opt_out() {
         let routes = |keys: &str| {
             format!(
                 "  - {{ name: admin, match: {{ path: /admin }}, service: shop }}
@@ -304,20 +315,20 @@ listeners: {{ web: {{ address: '0.0.0.0:80', policies: [office] }} }}"
             )
         };
         check(&routes(""), &[]);
-        let said = "routes[0]: GET /admin/ goes to route `shop`, without office (write path_prefix: /admin to guard what is below, too)";
-        check(&routes("without: [office]"), &[said]);
+        let reported = "routes[0]: GET /admin/ goes to route `shop`, without office (write path_prefix: /admin to guard what is below, too)";
+        check(&routes("without: [office]"), &[reported]);
     }
 
     #[test]
-    fn a_route_whose_neighbours_all_have_a_login_is_named() {
+    fn the_only_unauthenticated_route_of_a_host_is_reported() {
         let login = |name: &str| {
             format!(
                 "  - {{ name: {name}, match: {{ path_prefix: /{name} }}, service: shop, policies: [login] }}\n"
             )
         };
         let open = "  - { name: c, match: { path_prefix: /c }, service: shop }\n";
-        let said = "routes[2]: the 2 other routes of its host have a login, and this one has none (add it to `policies` unless everybody may come)";
-        check(&format!("{}{}{open}", login("a"), login("b")), &[said]);
+        let reported = "routes[2]: the 2 other routes of its host have a login, and this one has none (add it to `policies` unless everybody may come)";
+        check(&format!("{}{}{open}", login("a"), login("b")), &[reported]);
         check(&format!("{}{open}", login("a")), &[]);
         check(
             &format!(

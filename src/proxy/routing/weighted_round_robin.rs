@@ -1,93 +1,90 @@
-//! Turns by weight: which service of a split a request goes to, and whether it is mirrored.
+//! Weighted round robin for traffic splits and mirrors.
 //!
-//! Job: [`Turns`] is a cycle made once from the weights and one counter for all workers of the node. Invariants:
-//! in any window as long as the cycle each share comes exactly as often as its weight, reduced, says; so with
-//! weights that add up to 100, or to a part of 100, any 100 requests are split exactly. Shares are spread evenly,
-//! never at random. A reload that does not change the shares goes on where the count stood; one that does
-//! goes on with what each share is owed, or a small one would get nothing while its weight keeps changing.
-//! Neighbours: `action` makes and carries over, `exchange` takes turns.
+//! The cycle is computed once from the weights, and all workers of a node share one counter. Selections are
+//! spread evenly, and any window of the cycle's length is split exactly. For example, any 100 consecutive
+//! requests are split exactly if the sum of the weights divides 100.
+//!
+//! A reload with unchanged weights keeps the counter. Changed weights carry over each share's deficit,
+//! because frequent changes would otherwise starve a small share.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
 
-/// Whose turn it is.
 #[derive(Debug)]
 pub(crate) struct Turns {
-    /// What they were made of.
+    /// The name and weight of each share.
     shares: Vec<(Arc<str>, u32)>,
-    /// Places of shares.
+    /// One full cycle of selections, as indexes into `shares`.
     cycle: Box<[u16]>,
     taken: AtomicU64,
-    /// By share: the turns that it is owed beyond what the place in the cycle says.
+    /// Each share's deficit from earlier weights that the position in the cycle does not account for.
     carried: Vec<f64>,
 }
 
-// === impl Turns ===
-
 impl Turns {
-    /// `previous` if its shares are the same, so that it goes on. Some weight is not 0, and `config` bounds how
-    /// long the cycle gets.
+    /// Builds the cycle, or returns `previous` if the shares are unchanged. Validation ensures a nonzero
+    /// weight and bounds the cycle's length.
     pub(crate) fn new(shares: Vec<(Arc<str>, u32)>, previous: Option<&Arc<Turns>>) -> Arc<Turns> {
         if let Some(previous) = previous.filter(|previous| previous.shares == shares) {
             return Arc::clone(previous);
         }
         let weights: Vec<u32> = shares.iter().map(|(_, weight)| *weight).collect();
         let cycle = cycle(&weights);
-        let owed = previous.map_or_else(|| vec![0.0; shares.len()], |previous| previous.owed_to(&shares));
-        // It begins where the cycle itself owes most nearly the same.
+        let owed = previous.map_or_else(|| vec![0.0; shares.len()], |previous| previous.deficits(&shares));
+        // Start at the position in the new cycle whose deficits are closest to those carried over.
         let (mut start, mut carried, mut least) = (0, owed.clone(), f64::INFINITY);
-        walk(&weights, &cycle, |place, there| {
+        walk(&weights, &cycle, |index, there| {
             let rest = owed.iter().zip(there).map(|(owed, there)| owed - there);
             let distance = rest.clone().map(|rest| rest * rest).sum();
             if distance < least {
-                (start, carried, least) = (place as u64, rest.collect(), distance);
+                (start, carried, least) = (index as u64, rest.collect(), distance);
             }
         });
         Arc::new(Turns { shares, cycle, taken: AtomicU64::new(start), carried })
     }
 
-    /// How many turns each of these shares has had fewer here than its weight says. They add up to nothing.
-    fn owed_to(&self, shares: &[(Arc<str>, u32)]) -> Vec<f64> {
+    /// Returns how many selections each of `shares` is behind its weight, adjusted to sum to zero.
+    fn deficits(&self, shares: &[(Arc<str>, u32)]) -> Vec<f64> {
         let weights: Vec<u32> = self.shares.iter().map(|(_, weight)| *weight).collect();
         let now = self.taken.load(Ordering::Relaxed).checked_rem(self.cycle.len() as u64).unwrap_or_default();
         let mut own = self.carried.clone();
-        walk(&weights, &self.cycle, |place, there| {
-            if place as u64 == now {
+        walk(&weights, &self.cycle, |index, there| {
+            if index as u64 == now {
                 own.iter_mut().zip(there).for_each(|(own, there)| *own += there);
             }
         });
         let owed = shares.iter().map(|(name, weight)| {
-            let place = self.shares.iter().position(|(known, _)| known == name && *weight > 0);
-            place.map_or(0.0, |place| own[place])
+            let index = self.shares.iter().position(|(known, _)| known == name && *weight > 0);
+            index.map_or(0.0, |index| own[index])
         });
         let sum: f64 = owed.clone().sum();
         let total = f64::from(shares.iter().map(|(_, weight)| weight).sum::<u32>().max(1));
         owed.zip(shares).map(|(owed, (_, weight))| owed - sum * f64::from(*weight) / total).collect()
     }
 
-    /// The place of the share whose turn it is.
+    /// Advances the cycle and returns the index of the selected share.
     pub(crate) fn take(&self) -> usize {
-        // Which request gets which turn does not matter, only that each turn is taken once.
+        // Relaxed ordering suffices, because each request only needs a unique counter value.
         let taken = self.taken.fetch_add(1, Ordering::Relaxed);
-        let place = taken.checked_rem(self.cycle.len() as u64).unwrap_or_default();
-        self.cycle.get(place as usize).map_or(0, |share| usize::from(*share))
+        let index = taken.checked_rem(self.cycle.len() as u64).unwrap_or_default();
+        self.cycle.get(index as usize).map_or(0, |share| usize::from(*share))
     }
 }
 
-/// Shows each place of a cycle, with the turns that each share is owed there.
-fn walk(weights: &[u32], cycle: &[u16], mut show: impl FnMut(usize, &[f64])) {
+/// Calls `visit` with each position of the cycle and the deficit of each share at that position.
+fn walk(weights: &[u32], cycle: &[u16], mut visit: impl FnMut(usize, &[f64])) {
     let total = f64::from(weights.iter().sum::<u32>());
     let mut owed = vec![0.0; weights.len()];
-    for (place, share) in cycle.iter().enumerate() {
-        show(place, &owed);
+    for (index, share) in cycle.iter().enumerate() {
+        visit(index, &owed);
         owed.iter_mut().zip(weights).for_each(|(owed, weight)| *owed += f64::from(*weight) / total);
         owed[usize::from(*share)] -= 1.0;
     }
 }
 
-/// Smooth weighted round robin, as nginx does it, once around: after `sum of weights` steps it repeats.
+/// Computes one cycle of nginx's smooth weighted round robin.
 fn cycle(weights: &[u32]) -> Box<[u16]> {
     let divisor = weights.iter().copied().fold(0, common_divisor).max(1);
     let weights: Vec<i64> = weights.iter().map(|weight| i64::from(weight / divisor)).collect();
@@ -95,10 +92,10 @@ fn cycle(weights: &[u32]) -> Box<[u16]> {
     let mut current = vec![0; weights.len()];
     let step = |_| {
         let mut best = 0;
-        for (place, weight) in weights.iter().enumerate() {
-            current[place] += weight;
-            if current[place] > current[best] {
-                best = place;
+        for (index, weight) in weights.iter().enumerate() {
+            current[index] += weight;
+            if current[index] > current[best] {
+                best = index;
             }
         }
         current[best] -= sum;
@@ -107,7 +104,7 @@ fn cycle(weights: &[u32]) -> Box<[u16]> {
     (0..sum).map(step).collect()
 }
 
-/// Euclid's; 0 divides by everything.
+/// Returns the greatest common divisor, by Euclid's algorithm.
 pub(crate) fn common_divisor(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { common_divisor(b, a % b) }
 }
@@ -121,11 +118,11 @@ mod tests {
     }
 
     fn shares(weights: &[u32]) -> Vec<(Arc<str>, u32)> {
-        weights.iter().enumerate().map(|(place, weight)| (place.to_string().into(), *weight)).collect()
+        weights.iter().enumerate().map(|(index, weight)| (index.to_string().into(), *weight)).collect()
     }
 
     #[test]
-    fn any_hundred_turns_are_split_exactly() {
+    fn any_hundred_consecutive_requests_are_split_exactly() {
         for weights in
             [&[95, 5][..], &[1, 99], &[50, 50], &[20, 30, 50], &[1, 1, 2], &[10, 0], &[0, 7], &[190, 10]]
         {
@@ -133,8 +130,8 @@ mod tests {
             let turns = turns(weights);
             let taken: Vec<usize> = (0..500).map(|_| turns.take()).collect();
             for window in taken.windows(100) {
-                for (place, weight) in weights.iter().enumerate() {
-                    let count = window.iter().filter(|share| **share == place).count();
+                for (index, weight) in weights.iter().enumerate() {
+                    let count = window.iter().filter(|share| **share == index).count();
                     assert_eq!(count, (weight * 100 / sum) as usize, "{weights:?}");
                 }
             }
@@ -161,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_share_gets_its_turns_however_often_the_weights_change() {
+    fn frequent_weight_changes_do_not_starve_a_small_share() {
         for requests in [1, 6, 10, 50, 77] {
             let (mut turns, mut taken, mut due) = (turns(&[100, 0]), 0, 0);
             for weights in [&[99, 1][..], &[98, 2], &[90, 1, 9]].into_iter().cycle().take(900) {
@@ -174,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_count_goes_on_when_the_shares_stay() {
+    fn the_counter_is_kept_when_the_weights_are_unchanged() {
         let before = turns(&[1, 1]);
         assert_eq!(before.take(), 0);
         let same = Turns::new(shares(&[1, 1]), Some(&before));

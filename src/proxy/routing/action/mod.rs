@@ -19,21 +19,19 @@ use crate::{
     proxy::routing::weighted_round_robin::Turns,
 };
 
-/// A route as requests use it.
 #[derive(Debug)]
 pub(crate) struct CompiledRoute {
     pub(crate) name: Arc<str>,
     pub(crate) action: Action,
     pub(crate) mirror: Option<Mirror>,
-    /// The place in [`Routing::counted`](crate::proxy::routing::table::Routing::counted) of requests whose service is
-    /// not chosen yet.
+    /// The index of the metrics for requests on this route that have no service selected yet.
     pub(crate) counted: usize,
-    /// It is not simply on all of them.
+    /// Whether the route is restricted to specific listeners.
     pub(crate) names_listeners: bool,
     pub(crate) allow_encoded_slash: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) retries: Option<Retries>,
-    /// Fields in which its services are told who it is, by whichever route.
+    /// The headers in which any route passes the authenticated identity to this route's services.
     pub(crate) reserved_fields: Arc<[HeaderName]>,
 }
 
@@ -45,32 +43,29 @@ pub(crate) enum Action {
     Local(Box<dyn LocalAction>),
 }
 
-/// Copies of some requests.
+/// Sends a copy of a percentage of requests to another service.
 #[derive(Debug)]
 pub(crate) struct Mirror {
-    /// Share 0 is copied.
+    /// A request is mirrored when this selects index 0.
     pub(crate) turns: Arc<Turns>,
     pub(crate) upstream: usize,
-    /// Whether copies have the client's credentials.
+    /// Whether mirrored requests keep the client's credentials.
     pub(crate) credentials: bool,
 }
 
-/// The turns of a route in the table before.
+/// A route's round-robin state in the previous table.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PreviousTurns<'a> {
     pub(crate) split: Option<&'a Arc<Turns>>,
     pub(crate) mirror: Option<&'a Arc<Turns>>,
 }
 
-/// Compiles routes one after the other.
 pub(crate) struct RouteCompiler<'a> {
     pub(crate) services: &'a HashMap<Arc<str>, usize>,
-    /// By route.
+    /// The previous table's round-robin state, by route name.
     pub(crate) previous: HashMap<&'a str, PreviousTurns<'a>>,
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
 }
-
-// === impl RouteCompiler ===
 
 impl RouteCompiler<'_> {
     pub(crate) fn compile(&mut self, route: &Route) -> CompiledRoute {

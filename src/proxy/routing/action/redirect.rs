@@ -18,17 +18,16 @@ use crate::{
     },
 };
 
-/// Where in a redirect's place a placeholder stands, by the operator's text before it.
+/// The URL component that a placeholder is in, determined by the template text before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Position {
     BeforeQuery,
     Name,
-    /// Of a parameter: whoever reads it decodes it once, and ends it at the next `&`.
+    /// The value of a query parameter. Substitutions are percent-encoded here, because the recipient splits
+    /// at `&` and decodes once.
     Value,
     Fragment,
 }
-
-// === impl Position ===
 
 impl Position {
     fn after(self, byte: u8) -> Self {
@@ -47,7 +46,7 @@ impl LocalAction for Redirect {
         *response.status_mut() =
             StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let headers = response.headers_mut();
-        headers.insert(header::LOCATION, place(&self.to, request)?);
+        headers.insert(header::LOCATION, location(&self.to, request)?);
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         Ok(response)
     }
@@ -57,20 +56,20 @@ impl LocalAction for Redirect {
     }
 }
 
-fn place(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyError> {
+fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyError> {
     // `OPTIONS *` has no path.
     let path = if request.uri.path().starts_with('/') { request.uri.path() } else { "/" };
     let (host, query) = (host_name(request.headers), request.uri.query().unwrap_or(""));
-    let mut place = String::with_capacity(64 + path.len() + query.len());
+    let mut location = String::with_capacity(64 + path.len() + query.len());
     let mut position = Position::BeforeQuery;
-    // The `?` before an empty query is gone, and a parameter follows it.
+    // Set when the `?` before an empty query was removed, so that a following `&` must become `?`.
     let mut lacks_mark = false;
     for part in to {
-        let repeated = match part {
+        let substitution = match part {
             Part::Text(text) => {
                 match text.strip_prefix('&').filter(|_| lacks_mark) {
-                    Some(rest) => place.extend(["?", rest]),
-                    None => place.push_str(text),
+                    Some(rest) => location.extend(["?", rest]),
+                    None => location.push_str(text),
                 }
                 (position, lacks_mark) = (text.bytes().fold(position, Position::after), false);
                 continue;
@@ -81,8 +80,8 @@ fn place(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyE
             }
             Part::Host => [host, "", ""],
             Part::Query if query.is_empty() => {
-                if place.ends_with(['?', '&']) {
-                    lacks_mark = place.pop() == Some('?') && position != Position::Value;
+                if location.ends_with(['?', '&']) {
+                    lacks_mark = location.pop() == Some('?') && position != Position::Value;
                 }
                 continue;
             }
@@ -91,19 +90,22 @@ fn place(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyE
             Part::Path | Part::Uri => [path, "", ""],
         };
         if position == Position::Value {
-            repeated.iter().flat_map(|text| text.bytes()).for_each(|byte| push_encoded(&mut place, byte));
+            substitution
+                .iter()
+                .flat_map(|text| text.bytes())
+                .for_each(|byte| push_encoded(&mut location, byte));
         } else {
-            place.extend(repeated);
+            location.extend(substitution);
         }
     }
-    place.try_into().map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
+    location.try_into().map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
 }
 
-fn push_encoded(place: &mut String, byte: u8) {
+fn push_encoded(location: &mut String, byte: u8) {
     if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
-        place.push(char::from(byte));
+        location.push(char::from(byte));
     } else {
-        write!(place, "%{byte:02X}").expect("writing to a String cannot fail");
+        write!(location, "%{byte:02X}").expect("writing to a String cannot fail");
     }
 }
 
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_put_together_from_what_was_asked() {
+    fn the_location_is_built_from_the_template_and_the_request() {
         let text = |text: &str| Part::Text(text.into());
         for (to, uri, expected) in [
             (vec![text("https://"), Part::Host, Part::Uri], "/a/b?c=d", "https://h.example/a/b?c=d"),
@@ -136,10 +138,10 @@ mod tests {
             let uri = uri.parse().unwrap();
             let headers = [(header::HOST, HeaderValue::from_static("h.example"))].into_iter().collect();
             let request = ActionRequest { headers: &headers, uri: &uri, scheme: "http" };
-            assert_eq!(place(&to, &request).unwrap(), expected);
+            assert_eq!(location(&to, &request).unwrap(), expected);
         }
         let uri = "/a".parse().unwrap();
         let request = ActionRequest { headers: &http::HeaderMap::new(), uri: &uri, scheme: "http" };
-        assert!(place(&[text("https://"), Part::Host], &request).is_err());
+        assert!(location(&[text("https://"), Part::Host], &request).is_err());
     }
 }

@@ -19,7 +19,7 @@ impl FixedResponse {
     pub(super) fn new(respond: &Respond) -> Self {
         let mut headers = HeaderMap::new();
         for (name, value) in &respond.headers {
-            // Both were checked with the document.
+            // Document validation has already checked the name and the value.
             if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
                 headers.insert(name, value);
             }
@@ -30,7 +30,8 @@ impl FixedResponse {
         {
             headers.insert(header::CONTENT_TYPE, content_type);
         }
-        // RFC 9110, section 8.6: none with 204; with 304 it would speak of another response's body.
+        // `Content-Length` is forbidden with 204, and with 304 it would describe the cached body (RFC 9110,
+        // section 8.6).
         if !matches!(respond.status, 204 | 304) {
             headers.insert(header::CONTENT_LENGTH, HeaderValue::from(body.len()));
         }

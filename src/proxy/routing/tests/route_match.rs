@@ -1,4 +1,4 @@
-//! Precedence by tables; then the index against a matcher that knows no index.
+//! Tests route precedence by example, and compares the index with a naive matcher.
 
 use std::sync::LazyLock;
 
@@ -8,21 +8,20 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::document::Action;
 
-/// A route as tests write it.
+/// A compact description of a route.
 #[derive(Debug, Clone, Default)]
-struct Written {
+struct RouteSpec {
     host: &'static str,
-    /// `/a` exact, `/a*` a prefix, `~/a.+` an expression.
+    /// `/a` is an exact path, `/a*` a prefix, and `~/a.+` a regular expression.
     path: &'static str,
     methods: &'static [&'static str],
-    /// A value `*` asks for presence.
+    /// The value `*` requires only that the header is present.
     headers: &'static [(&'static str, &'static str)],
     query: &'static [(&'static str, &'static str)],
 }
 
-/// A request as tests write it.
 #[derive(Debug, Clone)]
-struct Sent {
+struct TestRequest {
     method: &'static str,
     host: &'static str,
     path: String,
@@ -30,7 +29,7 @@ struct Sent {
     headers: Vec<(&'static str, &'static str)>,
 }
 
-fn route(written: &Written) -> Route {
+fn route(written: &RouteSpec) -> Route {
     let host = match written.host {
         "" => HostPattern::Any,
         host => host.strip_prefix("*.").or(host.strip_prefix("?.")).map_or_else(
@@ -74,12 +73,12 @@ fn route(written: &Written) -> Route {
     }
 }
 
-fn routes(written: &[Written]) -> Vec<Route> {
+fn routes(written: &[RouteSpec]) -> Vec<Route> {
     written.iter().map(route).collect()
 }
 
-/// A request from its line: `GET host/path?query`, then `name: value` a line.
-fn sent(text: &'static str) -> Sent {
+/// Parses `GET host/path?query`, followed by one `name: value` header per line.
+fn test_request(text: &'static str) -> TestRequest {
     let mut lines = text.lines();
     let (method, target) = lines.next().unwrap().split_once(' ').unwrap();
     let (target, query) = match target.split_once('?') {
@@ -88,37 +87,47 @@ fn sent(text: &'static str) -> Sent {
     };
     let (host, path) = target.split_at(target.find('/').unwrap());
     let headers = lines.map(|line| line.trim().split_once(": ").unwrap()).collect();
-    Sent { method, host, path: path.to_owned(), query, headers }
+    TestRequest { method, host, path: path.to_owned(), query, headers }
 }
 
-fn ask(index: &RouteIndex, sent: &Sent) -> Found {
-    let method = Method::from_bytes(sent.method.as_bytes()).unwrap();
+fn find_route(index: &RouteIndex, test_request: &TestRequest) -> Found {
+    let method = Method::from_bytes(test_request.method.as_bytes()).unwrap();
     let mut headers = HeaderMap::new();
-    for (name, value) in &sent.headers {
+    for (name, value) in &test_request.headers {
         headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
-    let query = sent.query.as_deref();
-    index.find(&Asked { host: sent.host, path: &sent.path, query, method: &method, headers: &headers })
+    let query = test_request.query.as_deref();
+    index.find(&Asked {
+        host: test_request.host,
+        path: &test_request.path,
+        query,
+        method: &method,
+        headers: &headers,
+    })
 }
 
-/// Which route each request takes, by place; none is no route.
+/// Asserts that each request matches the route with the expected index, or no route for `None`.
 #[track_caller]
-fn check(written: &[Written], expected: &[(&'static str, Option<usize>)]) {
+fn check(written: &[RouteSpec], expected: &[(&'static str, Option<usize>)]) {
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
     for (request, route) in expected {
         let route = route.map_or(Found::Nothing, Found::Route);
-        assert_eq!(ask(&index, &sent(request)), route, "{request}");
+        assert_eq!(find_route(&index, &test_request(request)), route, "{request}");
     }
 }
 
-fn at(host: &'static str, path: &'static str) -> Written {
-    Written { host, path, ..Written::default() }
+fn route_at(host: &'static str, path: &'static str) -> RouteSpec {
+    RouteSpec { host, path, ..RouteSpec::default() }
 }
 
 #[test]
 fn an_exact_host_beats_a_wildcard_beats_none() {
-    let written =
-        &[at("", "/a"), at("*.example.com", "/a"), at("*.b.example.com", ""), at("a.example.com", "")];
+    let written = &[
+        route_at("", "/a"),
+        route_at("*.example.com", "/a"),
+        route_at("*.b.example.com", ""),
+        route_at("a.example.com", ""),
+    ];
     check(
         written,
         &[
@@ -133,8 +142,8 @@ fn an_exact_host_beats_a_wildcard_beats_none() {
 }
 
 #[test]
-fn a_wildcard_for_one_level_takes_no_deeper_name_and_beats_one_that_does() {
-    let written = &[at("*.example.com", "/a"), at("?.example.com", "")];
+fn a_one_level_wildcard_takes_precedence_but_matches_no_deeper_host() {
+    let written = &[route_at("*.example.com", "/a"), route_at("?.example.com", "")];
     check(
         written,
         &[
@@ -148,8 +157,13 @@ fn a_wildcard_for_one_level_takes_no_deeper_name_and_beats_one_that_does() {
 
 #[test]
 fn an_exact_path_beats_the_longest_prefix() {
-    let written =
-        &[at("", "/*"), at("", "/v1*"), at("", "/v1/users*"), at("", "/v1/users"), at("", "/v1/teams/")];
+    let written = &[
+        route_at("", "/*"),
+        route_at("", "/v1*"),
+        route_at("", "/v1/users*"),
+        route_at("", "/v1/users"),
+        route_at("", "/v1/teams/"),
+    ];
     check(
         written,
         &[
@@ -169,12 +183,12 @@ fn an_exact_path_beats_the_longest_prefix() {
 #[test]
 fn expressions_match_whole_paths_in_order_after_prefixes_and_before_no_path() {
     let written = &[
-        at("", "~/users/[0-9]+"),
-        at("", "~/users/.*"),
-        at("", "~/(a|ab)"),
-        at("", "/users/9*"),
-        at("", ""),
-        at("h", "~/.+x"),
+        route_at("", "~/users/[0-9]+"),
+        route_at("", "~/users/.*"),
+        route_at("", "~/(a|ab)"),
+        route_at("", "/users/9*"),
+        route_at("", ""),
+        route_at("h", "~/.+x"),
     ];
     check(
         written,
@@ -191,11 +205,16 @@ fn expressions_match_whole_paths_in_order_after_prefixes_and_before_no_path() {
 }
 
 #[test]
-fn an_expression_whose_route_does_not_fit_is_skipped() {
-    let post = Written { methods: &["POST"], ..at("", "~/a.*") };
-    let beta = Written { headers: &[("x-beta", "1")], ..at("", "~/a.*") };
-    let written =
-        &[at("", "~/ab.*"), post, beta, at("", "~/a[0-9]*"), Written { methods: &["PUT"], ..at("", "~/.*") }];
+fn a_regex_route_is_skipped_if_its_other_conditions_fail() {
+    let post = RouteSpec { methods: &["POST"], ..route_at("", "~/a.*") };
+    let beta = RouteSpec { headers: &[("x-beta", "1")], ..route_at("", "~/a.*") };
+    let written = &[
+        route_at("", "~/ab.*"),
+        post,
+        beta,
+        route_at("", "~/a[0-9]*"),
+        RouteSpec { methods: &["PUT"], ..route_at("", "~/.*") },
+    ];
     check(
         written,
         &[
@@ -208,19 +227,22 @@ fn an_expression_whose_route_does_not_fit_is_skipped() {
         ],
     );
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
-    assert_eq!(ask(&index, &sent("GET h/ax")), Found::OtherMethods(vec![Method::POST, Method::PUT]));
+    assert_eq!(
+        find_route(&index, &test_request("GET h/ax")),
+        Found::OtherMethods(vec![Method::POST, Method::PUT])
+    );
 }
 
 #[test]
-fn more_conditions_come_first_and_what_does_not_fit_is_skipped() {
+fn the_matching_route_with_the_most_conditions_wins() {
     let written = &[
-        at("", "/a*"),
-        Written { query: &[("v", "2")], ..at("", "/a*") },
-        Written { query: &[("v", "2"), ("w", "*")], ..at("", "/a*") },
-        Written { headers: &[("x-beta", "1")], ..at("", "/a*") },
-        Written { headers: &[("x-beta", "1"), ("x-team", "*")], ..at("", "/a*") },
-        Written { methods: &["POST"], ..at("", "/a*") },
-        Written { methods: &["POST"], headers: &[("x-team", "a b")], ..at("", "/a*") },
+        route_at("", "/a*"),
+        RouteSpec { query: &[("v", "2")], ..route_at("", "/a*") },
+        RouteSpec { query: &[("v", "2"), ("w", "*")], ..route_at("", "/a*") },
+        RouteSpec { headers: &[("x-beta", "1")], ..route_at("", "/a*") },
+        RouteSpec { headers: &[("x-beta", "1"), ("x-team", "*")], ..route_at("", "/a*") },
+        RouteSpec { methods: &["POST"], ..route_at("", "/a*") },
+        RouteSpec { methods: &["POST"], headers: &[("x-team", "a b")], ..route_at("", "/a*") },
     ];
     check(
         written,
@@ -241,7 +263,7 @@ fn more_conditions_come_first_and_what_does_not_fit_is_skipped() {
 
 #[test]
 fn names_and_values_of_the_query_are_decoded_once() {
-    let written = &[Written { query: &[("a b", "c/d"), ("e", "")], ..at("", "/x") }];
+    let written = &[RouteSpec { query: &[("a b", "c/d"), ("e", "")], ..route_at("", "/x") }];
     check(
         written,
         &[
@@ -257,27 +279,27 @@ fn names_and_values_of_the_query_are_decoded_once() {
 }
 
 #[test]
-fn a_refusal_lists_the_methods_of_routes_that_fit_otherwise() {
+fn a_method_mismatch_lists_the_allowed_methods() {
     let written = &[
-        Written { methods: &["PUT", "GET"], ..at("", "/b") },
-        Written { methods: &["GET", "PATCH"], ..at("", "/b*") },
-        Written { methods: &["DELETE"], headers: &[("x-admin", "1")], ..at("", "/b") },
-        Written { methods: &["DELETE"], query: &[("force", "*")], ..at("", "/b") },
+        RouteSpec { methods: &["PUT", "GET"], ..route_at("", "/b") },
+        RouteSpec { methods: &["GET", "PATCH"], ..route_at("", "/b*") },
+        RouteSpec { methods: &["DELETE"], headers: &[("x-admin", "1")], ..route_at("", "/b") },
+        RouteSpec { methods: &["DELETE"], query: &[("force", "*")], ..route_at("", "/b") },
     ];
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
     let others = vec![Method::GET, Method::PATCH, Method::PUT];
-    assert_eq!(ask(&index, &sent("DELETE h/b")), Found::OtherMethods(others));
-    assert_eq!(ask(&index, &sent("DELETE h/b?force")), Found::Route(3));
-    assert_eq!(ask(&index, &sent("DELETE h/c")), Found::Nothing);
+    assert_eq!(find_route(&index, &test_request("DELETE h/b")), Found::OtherMethods(others));
+    assert_eq!(find_route(&index, &test_request("DELETE h/b?force")), Found::Route(3));
+    assert_eq!(find_route(&index, &test_request("DELETE h/c")), Found::Nothing);
 }
 
 #[test]
-fn a_less_specific_host_takes_what_the_routes_of_a_host_do_not() {
+fn matching_falls_back_to_less_specific_hosts() {
     let written = &[
-        Written { methods: &["POST"], ..at("a.b.c", "/x") },
-        at("*.b.c", "/y"),
-        at("*.c", "/z"),
-        at("", "/x"),
+        RouteSpec { methods: &["POST"], ..route_at("a.b.c", "/x") },
+        route_at("*.b.c", "/y"),
+        route_at("*.c", "/z"),
+        route_at("", "/x"),
     ];
     check(
         written,
@@ -291,29 +313,29 @@ fn a_less_specific_host_takes_what_the_routes_of_a_host_do_not() {
 }
 
 #[test]
-fn what_is_not_a_path_takes_routes_without_one() {
-    let index = RouteIndex::new(&routes(&[at("", "/**"), at("", "")]), |_| true).unwrap();
-    let options = Sent { method: "OPTIONS", host: "h", path: "*".into(), query: None, headers: Vec::new() };
-    assert_eq!(ask(&index, &options), Found::Route(1));
+fn an_asterisk_target_matches_a_route_without_a_path() {
+    let index = RouteIndex::new(&routes(&[route_at("", "/**"), route_at("", "")]), |_| true).unwrap();
+    let options =
+        TestRequest { method: "OPTIONS", host: "h", path: "*".into(), query: None, headers: Vec::new() };
+    assert_eq!(find_route(&index, &options), Found::Route(1));
 }
 
 #[test]
 fn a_path_of_any_depth_is_matched_without_recursion() {
     let deep = "/a".repeat(30_000);
-    let mut route = route(&at("", ""));
+    let mut route = route(&route_at("", ""));
     route.matches.path = PathPattern::Prefix(deep.clone());
     let index = RouteIndex::new(&[route], |_| true).unwrap();
-    let request = |path| Sent { method: "GET", host: "h", path, query: None, headers: Vec::new() };
-    assert_eq!(ask(&index, &request(format!("{deep}/b"))), Found::Route(0));
-    assert_eq!(ask(&index, &request(deep[2..].to_owned())), Found::Nothing);
+    let request = |path| TestRequest { method: "GET", host: "h", path, query: None, headers: Vec::new() };
+    assert_eq!(find_route(&index, &request(format!("{deep}/b"))), Found::Route(0));
+    assert_eq!(find_route(&index, &request(deep[2..].to_owned())), Found::Nothing);
 }
 
-/// What decides among ten thousand routes is looked up, whatever it is that tells them apart.
 #[test]
-fn many_routes_that_differ_in_one_condition_are_not_tried_in_turn() {
+fn many_routes_on_one_path_are_indexed_by_condition() {
     let mut many: Vec<Route> = (0..10_000)
         .map(|number| {
-            let mut route = route(&at("", "/a"));
+            let mut route = route(&route_at("", "/a"));
             let value = Wanted::Value(number.to_string());
             match number % 2 {
                 0 => route.matches.headers.push(("x-tenant".into(), value)),
@@ -322,43 +344,47 @@ fn many_routes_that_differ_in_one_condition_are_not_tried_in_turn() {
             route
         })
         .collect();
-    many.push(route(&Written { methods: &["POST"], ..at("", "/a") }));
+    many.push(route(&RouteSpec { methods: &["POST"], ..route_at("", "/a") }));
     let index = RouteIndex::new(&many, |_| true).unwrap();
     let by_condition = |index: &RouteIndex| {
         let paths = &index.any_host;
         let exact = &paths.tree.nodes[paths.tree.step(ROOT, "a").unwrap()].exact;
         let by_condition = exact.by_condition.as_ref().unwrap();
-        (by_condition.rest.len(), by_condition.table.iter().map(|known| known.places.len()).max())
+        (by_condition.rest.len(), by_condition.table.iter().map(|known| known.positions.len()).max())
     };
     assert_eq!(by_condition(&index), (1, Some(1)));
-    assert_eq!(ask(&index, &sent("GET h/a\n x-tenant: 8000")), Found::Route(8000));
-    assert_eq!(ask(&index, &sent("GET h/a?tenant=8001&tenant=7")), Found::Route(7));
-    assert_eq!(ask(&index, &sent("GET h/a?tenant=8001\n x-tenant: 9998")), Found::Route(9998));
-    assert_eq!(ask(&index, &sent("GET h/a?tenant=8000")), Found::OtherMethods(vec![Method::POST]));
+    assert_eq!(find_route(&index, &test_request("GET h/a\n x-tenant: 8000")), Found::Route(8000));
+    assert_eq!(find_route(&index, &test_request("GET h/a?tenant=8001&tenant=7")), Found::Route(7));
+    assert_eq!(find_route(&index, &test_request("GET h/a?tenant=8001\n x-tenant: 9998")), Found::Route(9998));
+    assert_eq!(
+        find_route(&index, &test_request("GET h/a?tenant=8000")),
+        Found::OtherMethods(vec![Method::POST])
+    );
 }
 
-// === the index against a matcher without one ===
-
-/// How well a route fits, by the rules as they are written; more is better.
+/// A sort key that encodes the documented precedence rules. The highest rank wins.
 type Rank = ((u8, usize), (u8, usize, Reverse<usize>), bool, usize, usize, Reverse<usize>);
 
-/// Tries every route.
-fn naive(routes: &[Route], sent: &Sent) -> Found {
+/// The reference matcher, which ranks every route without an index.
+fn naive(routes: &[Route], test_request: &TestRequest) -> Found {
     let mut best: Option<(Rank, usize)> = None;
     let mut methods: Vec<Method> = Vec::new();
-    for (place, route) in routes.iter().enumerate() {
-        let Some((host, path)) = naive_host(&route.matches, sent).zip(naive_path(routes, route, sent)) else {
+    for (position, route) in routes.iter().enumerate() {
+        let Some((host, path)) =
+            naive_host(&route.matches, test_request).zip(naive_path(routes, route, test_request))
+        else {
             continue;
         };
         let matches = &route.matches;
         let header = |name: &str, wanted: &Wanted| {
-            sent.headers.iter().any(|(known, value)| {
+            test_request.headers.iter().any(|(known, value)| {
                 *known == name
                     && (*wanted == Wanted::Present || *wanted == Wanted::Value((*value).to_owned()))
             })
         };
         let parameter = |name: &str, wanted: &Wanted| {
-            let pairs = sent.query.as_deref().unwrap_or("").split('&').filter(|pair| !pair.is_empty());
+            let pairs =
+                test_request.query.as_deref().unwrap_or("").split('&').filter(|pair| !pair.is_empty());
             pairs.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).any(|(known, value)| {
                 let (known, value) = (known.replace("%61", "a"), value.replace("%61", "a"));
                 known == name && (*wanted == Wanted::Present || *wanted == Wanted::Value(value))
@@ -369,27 +395,28 @@ fn naive(routes: &[Route], sent: &Sent) -> Found {
         {
             continue;
         }
-        if !matches.methods.is_empty() && !matches.methods.iter().any(|method| method == sent.method) {
+        if !matches.methods.is_empty() && !matches.methods.iter().any(|method| method == test_request.method)
+        {
             methods.extend(matches.methods.iter().map(|name| Method::from_bytes(name.as_bytes()).unwrap()));
             continue;
         }
         let (headers, query) = (matches.headers.len(), matches.query.len());
-        let rank = (host, path, !matches.methods.is_empty(), headers, query, Reverse(place));
+        let rank = (host, path, !matches.methods.is_empty(), headers, query, Reverse(position));
         if best.is_none_or(|(known, _)| rank > known) {
-            best = Some((rank, place));
+            best = Some((rank, position));
         }
     }
     methods.sort_by(|a, b| a.as_str().cmp(b.as_str()));
     methods.dedup();
     match best {
-        Some((_, place)) => Found::Route(place),
+        Some((_, position)) => Found::Route(position),
         None if methods.is_empty() => Found::Nothing,
         None => Found::OtherMethods(methods),
     }
 }
 
-fn naive_host(matches: &Match, sent: &Sent) -> Option<(u8, usize)> {
-    let host = sent.host.to_lowercase();
+fn naive_host(matches: &Match, test_request: &TestRequest) -> Option<(u8, usize)> {
+    let host = test_request.host.to_lowercase();
     match &matches.host {
         HostPattern::Any => Some((0, 0)),
         HostPattern::Wildcard(suffix) => {
@@ -403,7 +430,11 @@ fn naive_host(matches: &Match, sent: &Sent) -> Option<(u8, usize)> {
     }
 }
 
-fn naive_path(routes: &[Route], route: &Route, sent: &Sent) -> Option<(u8, usize, Reverse<usize>)> {
+fn naive_path(
+    routes: &[Route],
+    route: &Route,
+    test_request: &TestRequest,
+) -> Option<(u8, usize, Reverse<usize>)> {
     let first = Reverse(0);
     match &route.matches.path {
         PathPattern::Any => Some((0, 0, first)),
@@ -411,20 +442,20 @@ fn naive_path(routes: &[Route], route: &Route, sent: &Sent) -> Option<(u8, usize
             let written = routes.iter().position(|other| {
                 other.matches.hosts() == route.matches.hosts() && other.matches.path == route.matches.path
             });
-            let whole = &WHOLE.iter().find(|(known, _)| known == text).unwrap().1;
-            whole.is_match(&sent.path).then_some((1, 0, Reverse(written.unwrap())))
+            let whole = &ANCHORED_REGEXES.iter().find(|(known, _)| known == text).unwrap().1;
+            whole.is_match(&test_request.path).then_some((1, 0, Reverse(written.unwrap())))
         }
         PathPattern::Prefix(prefix) => {
             let prefix = prefix.trim_end_matches('/');
-            let rest = sent.path.strip_prefix(prefix)?;
+            let rest = test_request.path.strip_prefix(prefix)?;
             (rest.is_empty() || rest.starts_with('/')).then_some((2, prefix.len(), first))
         }
-        PathPattern::Exact(path) => (*path == sent.path).then_some((3, 0, first)),
+        PathPattern::Exact(path) => (*path == test_request.path).then_some((3, 0, first)),
     }
 }
 
 fn any_of<T: Clone + std::fmt::Debug>(values: &'static [T]) -> impl Strategy<Value = T> {
-    (0..values.len()).prop_map(move |place| values[place].clone())
+    (0..values.len()).prop_map(move |position| values[position].clone())
 }
 
 type Pairs = &'static [(&'static str, &'static str)];
@@ -433,7 +464,7 @@ const PATHS: &[&str] = &[
     "", "/*", "/a", "/a/", "/a*", "/a/b", "/a/b*", "/a/b/c*", "/b*", "/", "~/a.*", "~/[ab]", "~/a/.+",
     "~/.*c", "~/a|/b",
 ];
-static WHOLE: LazyLock<Vec<(String, regex::Regex)>> = LazyLock::new(|| {
+static ANCHORED_REGEXES: LazyLock<Vec<(String, regex::Regex)>> = LazyLock::new(|| {
     let texts = PATHS.iter().filter_map(|path| path.strip_prefix('~'));
     texts.map(|text| (text.to_owned(), regex::Regex::new(&format!("^(?:{text})$")).unwrap())).collect()
 });
@@ -456,8 +487,8 @@ prop_compose! {
         methods in any_of(METHODS),
         headers in any_of(HEADERS),
         query in any_of(QUERIES),
-    ) -> Written {
-        Written { host, path, methods, headers, query }
+    ) -> RouteSpec {
+        RouteSpec { host, path, methods, headers, query }
     }
 }
 
@@ -469,37 +500,37 @@ prop_compose! {
         query in proptest::option::of("((a|b|%61)(=(1|2|a|%61)?)?&?){0,3}"),
         headers in proptest::collection::vec(
             any_of(&[("h", "1"), ("h", "2"), ("g", "1"), ("g", "2"), ("i", "1")]), 0..4),
-    ) -> Sent {
-        Sent { method, host, path, query, headers }
+    ) -> TestRequest {
+        TestRequest { method, host, path, query, headers }
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// From few routes to so many of one path that their conditions are looked up.
+    /// `one_path` puts all routes on the same path, to exercise the condition index.
     #[test]
-    fn the_index_agrees_with_trying_every_route(
+    fn the_index_agrees_with_the_naive_matcher(
         written in proptest::collection::vec(any_route(), 0..60),
         one_path in any::<bool>(),
         requests in proptest::collection::vec(any_request(), 1..40),
     ) {
-        let written: Vec<Written> =
-            written.into_iter().map(|route| if one_path { Written { path: "/a*", ..route } } else { route }).collect();
+        let written: Vec<RouteSpec> =
+            written.into_iter().map(|route| if one_path { RouteSpec { path: "/a*", ..route } } else { route }).collect();
         let routes = routes(&written);
         let index = RouteIndex::new(&routes, |_| true).unwrap();
-        for sent in &requests {
-            prop_assert_eq!(ask(&index, sent), naive(&routes, sent), "{:?}", sent);
+        for test_request in &requests {
+            prop_assert_eq!(find_route(&index, test_request), naive(&routes, test_request), "{:?}", test_request);
         }
     }
 }
 
-/// The same, chosen by bytes: what a fuzzer can follow.
+/// Compares the index with the naive matcher on inputs derived from fuzzer bytes.
 #[test]
-fn the_index_agrees_whatever_is_asked() {
+fn fuzzed_lookups_agree_with_the_naive_matcher() {
     const HOSTS: [&str; 7] = ["", "a.b.c", "x.b.c", "*.b.c", "*.c", "*.x.b.c", "?.b.c"];
-    const ASKED: [&str; 8] = ["", "a.b.c", "A.B.C", "x.b.c", "y.x.b.c", "b.c", "c", "z"];
-    const SENT: [&str; 12] =
+    const REQUEST_HOSTS: [&str; 8] = ["", "a.b.c", "A.B.C", "x.b.c", "y.x.b.c", "b.c", "c", "z"];
+    const REQUEST_PATHS: [&str; 12] =
         ["/", "/a", "/a/", "/a/b", "/a/b/", "/a/b/c", "/a/bc", "/ab", "/b", "/b/a", "/a/c/b", "/c/c"];
     const ARGUMENTS: [Option<&str>; 6] =
         [None, Some(""), Some("a=1"), Some("a=%61&b"), Some("b=&a=1"), Some("%61=1")];
@@ -510,7 +541,7 @@ fn the_index_agrees_whatever_is_asked() {
     }
     bolero::check!().with_iterations(300).with_type::<(Vec<[u8; 5]>, Vec<[u8; 5]>)>().for_each(
         |(routes, requests)| {
-            let written = routes.iter().take(40).map(|&[host, path, methods, headers, query]| Written {
+            let written = routes.iter().take(40).map(|&[host, path, methods, headers, query]| RouteSpec {
                 host: of(&HOSTS, host),
                 path: of(PATHS, path),
                 methods: of(METHODS, methods),
@@ -520,14 +551,18 @@ fn the_index_agrees_whatever_is_asked() {
             let routes = self::routes(&written.collect::<Vec<_>>());
             let index = RouteIndex::new(&routes, |_| true).unwrap();
             for &[method, host, path, query, fields] in requests {
-                let sent = Sent {
+                let test_request = TestRequest {
                     method: of(&["GET", "POST", "PUT"], method),
-                    host: of(&ASKED, host),
-                    path: of(&SENT, path).to_owned(),
+                    host: of(&REQUEST_HOSTS, host),
+                    path: of(&REQUEST_PATHS, path).to_owned(),
                     query: of(&ARGUMENTS, query).map(str::to_owned),
                     headers: of(&FIELDS, fields).to_vec(),
                 };
-                assert_eq!(ask(&index, &sent), naive(&routes, &sent), "{sent:?}");
+                assert_eq!(
+                    find_route(&index, &test_request),
+                    naive(&routes, &test_request),
+                    "{test_request:?}"
+                );
             }
         },
     );
