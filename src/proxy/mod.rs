@@ -84,15 +84,17 @@ use crate::{
     },
 };
 
+#[expect(deprecated, reason = "released name")]
+pub use self::routing::auth_bypass::ways_round;
 pub use self::{
     exchange::explain::Explanation,
     framing::Framing,
     limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion},
     routing::{
+        auth_bypass::find_auth_bypasses,
         managed::ChallengeResponses,
         table::{CompileError, RoutingTable},
         tickets::{LIFETIME as TICKET_LIFETIME, TicketKeys},
-        way_round::ways_round,
     },
     upstream::{
         backends::{Backend, Backends, ServiceView},
@@ -290,7 +292,7 @@ impl Proxy {
                 tls.share_sessions(&listener.name, &self.ticket_keys);
             }
         }
-        table.open_at(
+        table.set_bound_ports(
             plan.next.iter().map(|listener| (Arc::clone(&listener.name), listener.node.address.port())),
         );
         self.activate(table);

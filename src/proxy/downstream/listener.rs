@@ -265,7 +265,8 @@ impl NewConnection {
             return reject_connection(worker, &state, &settings, &tcp, client, &ProxyError::ConnectionRate);
         }
         // Skip the `getsockname` call unless some service needs the address for a PROXY header.
-        let local_address = || view.table.routing.announces.then(|| tcp.local_addr().ok()).flatten();
+        let local_address =
+            || view.table.routing.sends_proxy_protocol.then(|| tcp.local_addr().ok()).flatten();
         let destination = destination.or_else(local_address).unwrap_or(node.address);
         let ends = Addresses { source: client, destination };
         match (&settings.destination, &settings.tls) {

@@ -35,7 +35,7 @@ const NO: &[u8] = b"N";
 const NEEDS_TLS: &[u8] = b"SFATAL\0C28000\0Mthis port needs TLS: connect with sslmode=require\0\0";
 
 /// Accepts the client's SSLRequest. Fails with [`ErrorKind::Unsupported`] if the protocol is not PostgreSQL.
-pub(super) async fn agree_on_tls(client: &TcpStream) -> io::Result<()> {
+pub(super) async fn accept_ssl_request(client: &TcpStream) -> io::Result<()> {
     loop {
         let request = read_exact(client, SSL_REQUEST.len()).await?;
         if request[4..].starts_with(&VERSION) {
@@ -72,7 +72,7 @@ async fn read_exact(client: &TcpStream, count: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Sends an SSLRequest to the endpoint and waits until it is accepted.
-pub(super) async fn ask_for_tls(endpoint: &Io) -> Result<(), ProxyError> {
+pub(super) async fn send_ssl_request(endpoint: &Io) -> Result<(), ProxyError> {
     let mut response = Vec::with_capacity(1);
     let negotiation = async {
         // One write suffices, because the send buffer of a new connection is empty.

@@ -185,7 +185,7 @@ impl Stream {
                 let endpoint =
                     pool.dial(header.as_deref(), &self.worker, &self.server.node.forbidden).await?;
                 if is_postgres {
-                    postgres::ask_for_tls(&endpoint).await?;
+                    postgres::send_ssl_request(&endpoint).await?;
                 }
                 Ok(endpoint)
             };
@@ -223,7 +223,7 @@ async fn negotiate_postgres_tls(client: &Io) -> Result<bool, ProxyError> {
     // Ignore EOF and errors here, because the next read reports them.
     let is_postgres = matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::FIRST];
     if is_postgres {
-        postgres::agree_on_tls(client.tcp()).await.map_err(|_| ProxyError::NotTls)?;
+        postgres::accept_ssl_request(client.tcp()).await.map_err(|_| ProxyError::NotTls)?;
     }
     Ok(is_postgres)
 }

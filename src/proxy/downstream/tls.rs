@@ -162,7 +162,7 @@ fn is_certificate_error(error: &io::Error) -> bool {
 async fn detect_and_handshake(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
     let mut first = [0];
     match (stream.tcp.peek(&mut first).await?, first) {
-        (1, [postgres::FIRST]) => postgres::agree_on_tls(&stream.tcp).await?,
+        (1, [postgres::FIRST]) => postgres::accept_ssl_request(&stream.tcp).await?,
         (1, [first]) if first != HANDSHAKE => return Err(io::ErrorKind::Unsupported.into()),
         _ => {}
     }

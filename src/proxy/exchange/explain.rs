@@ -172,7 +172,7 @@ impl Explanation {
             self.response = Some(OwnResponse { location, ..OwnResponse::new(&response, detail) });
             return Ok(());
         }
-        headers::remove_shadows(&mut parts.headers);
+        headers::remove_underscore_aliases(&mut parts.headers);
         let host = host_of(&parts);
         let target = Target::of(&parts, host.as_ref())?;
         let routes = table.routes(LISTENER).ok_or(ProxyError::NoRoute)?;

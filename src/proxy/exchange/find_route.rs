@@ -10,13 +10,13 @@ use http::{HeaderValue, Method, Uri, header, request::Parts};
 use crate::proxy::{
     head::{
         headers::without_port,
-        path::{self, Readings},
+        path::{self, PathInterpretations},
     },
     policy,
     routing::{
         action::Action,
         listener_routes::ListenerRoutes,
-        route_match::{Asked, Found},
+        route_match::{LookupResult, MatchRequest},
         table::Routing,
     },
     worker::error::ProxyError,
@@ -42,7 +42,7 @@ pub(super) struct RouteMatch {
     /// The target that the service receives, unless a policy rewrites it.
     pub(super) uri: Uri,
     /// The ways in which a service might interpret the path of `uri`.
-    pub(super) readings: Readings,
+    pub(super) readings: PathInterpretations,
     pub(super) ambiguity: Option<PreflightAmbiguity>,
 }
 
@@ -72,12 +72,12 @@ impl<'a> Target<'a> {
     }
 
     /// Builds the query for the route index, with the given method.
-    pub(super) fn asked<'b>(&'b self, method: &'b Method) -> Asked<'b> {
+    pub(super) fn asked<'b>(&'b self, method: &'b Method) -> MatchRequest<'b> {
         self.query_for_path(self.uri.path(), method)
     }
 
-    fn query_for_path<'b>(&'b self, path: &'b str, method: &'b Method) -> Asked<'b> {
-        Asked { host: self.host, path, query: self.uri.query(), method, headers: &self.parts.headers }
+    fn query_for_path<'b>(&'b self, path: &'b str, method: &'b Method) -> MatchRequest<'b> {
+        MatchRequest { host: self.host, path, query: self.uri.query(), method, headers: &self.parts.headers }
     }
 
     /// Finds the matching route among the listener's `routes`. Rejects a path that is ambiguous.
@@ -85,7 +85,12 @@ impl<'a> Target<'a> {
         let found = self.route_of(self.uri.path(), routing, routes);
         let ambiguity = found.as_ref().ok().and_then(|index| self.ambiguity(*index, routes));
         if self.is_normalized {
-            return Ok(RouteMatch { index: found?, uri: self.uri, readings: Readings::default(), ambiguity });
+            return Ok(RouteMatch {
+                index: found?,
+                uri: self.uri,
+                readings: PathInterpretations::default(),
+                ambiguity,
+            });
         }
         let route = found.as_ref().ok().map(|index| &routing.routes[*index]);
         let splits_names = !route.is_some_and(|route| route.allow_encoded_slash);
@@ -133,10 +138,12 @@ impl<'a> Target<'a> {
             return Ok(index);
         }
         match routes.index.find(&self.query_for_path(path, &self.parts.method)) {
-            Found::Route(index) => Ok(index),
-            Found::OtherMethods(methods) => Err(ProxyError::MethodNotAllowed(methods)),
-            Found::Nothing if routing.is_elsewhere(&routes.index, self.host) => Err(ProxyError::Misdirected),
-            Found::Nothing => Err(ProxyError::NoRoute),
+            LookupResult::Route(index) => Ok(index),
+            LookupResult::OtherMethods(methods) => Err(ProxyError::MethodNotAllowed(methods)),
+            LookupResult::Nothing if routing.is_misdirected(&routes.index, self.host) => {
+                Err(ProxyError::Misdirected)
+            }
+            LookupResult::Nothing => Err(ProxyError::NoRoute),
         }
     }
 
@@ -150,7 +157,7 @@ impl<'a> Target<'a> {
                 .depends_on_names(&self.asked(&method), origin)
                 .then_some(PreflightAmbiguity::Uncacheable),
             None => routes
-                .was_promised_in_error(index, &self.asked(&self.parts.method), origin)
+                .may_have_wrong_preflight(index, &self.asked(&self.parts.method), origin)
                 .then_some(PreflightAmbiguity::RequiresSameOrigin),
         }
     }

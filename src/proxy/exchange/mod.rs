@@ -84,7 +84,11 @@ pub(crate) async fn respond(
     body: Option<ClientBody>,
 ) -> ClientResponse {
     let view = client.server.view();
-    headers::remove_unvouched(&mut parts.headers, client.address, &view.table.routing.trusted_proxies);
+    headers::remove_untrusted_forwarding(
+        &mut parts.headers,
+        client.address,
+        &view.table.routing.trusted_proxies,
+    );
     let mut context = RequestContext::new(client, &view, parts);
     let opens_websocket = upgrade::is_on_stream(parts);
     let mut outcome = {
@@ -266,7 +270,7 @@ fn begin_mirror(
 ) {
     // Upgrades are not mirrored, because the second tunnel would never carry data.
     let Some(mirror) = request.route.mirror.as_ref().filter(|_| request.upgrade.is_none()) else { return };
-    if mirror.turns.take() != 0 {
+    if mirror.round_robin.take() != 0 {
         return;
     }
     let hidden = (!mirror.credentials).then_some(&view.table.routing.credentials);

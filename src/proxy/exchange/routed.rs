@@ -17,7 +17,7 @@ use crate::proxy::{
         grpc,
         headers::{self, ClientFields, RequestId},
         origin,
-        path::Readings,
+        path::PathInterpretations,
     },
     policy::{self, RoutePolicies},
     routing::{
@@ -35,7 +35,7 @@ pub(super) struct RoutedRequest<'a> {
     /// The target that the endpoint will receive.
     pub(super) uri: Uri,
     /// The possible interpretations of the path, valid until a policy rewrites it.
-    pub(super) readings: Readings,
+    pub(super) readings: PathInterpretations,
     pub(super) host: Option<HeaderValue>,
     /// Enables the fast path: no code reads the added request headers or the response headers, so they can
     /// bypass the header map.
@@ -61,7 +61,7 @@ impl<'a> RoutedRequest<'a> {
         context: &mut RequestContext,
     ) -> Result<Self, ProxyError> {
         let routing = &*view.table.routing;
-        headers::remove_shadows(&mut parts.headers);
+        headers::remove_underscore_aliases(&mut parts.headers);
         let host = host_of(parts);
         let target = Target::of(parts, host.as_ref())?;
         let routes = view.table.routes(client.listener.id).ok_or(ProxyError::NoRoute)?;
@@ -140,7 +140,7 @@ impl<'a> RoutedRequest<'a> {
         }
         // The origin check needs the client's host and scheme from the forwarding headers set above.
         if self.ambiguity == Some(PreflightAmbiguity::RequiresSameOrigin)
-            && origin::is_foreign(&parts.headers)
+            && origin::is_cross_origin(&parts.headers)
         {
             return Err(ProxyError::OriginDenied);
         }

@@ -43,15 +43,15 @@ impl TrustedProxies {
     /// headers.
     pub(crate) fn sets(&self, address: IpAddr) -> Option<&[HeaderName]> {
         let (_, proxy) = self.entries.iter().find(|(network, proxy)| {
-            proxy.address.address.is_ipv4() == address.to_canonical().is_ipv4() && network.contain(address)
+            proxy.address.address.is_ipv4() == address.to_canonical().is_ipv4() && network.contains(address)
         })?;
         proxy.sets.as_deref()
     }
 
-    pub(crate) fn contain(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         match address.to_canonical() {
-            address @ IpAddr::V4(_) => self.ipv4.contain(address),
-            address @ IpAddr::V6(_) => self.ipv6.contain(address),
+            address @ IpAddr::V4(_) => self.ipv4.contains(address),
+            address @ IpAddr::V6(_) => self.ipv6.contains(address),
         }
     }
 }
@@ -61,7 +61,7 @@ impl TrustedProxies {
 /// change the result.
 pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &TrustedProxies) -> IpAddr {
     let mut address = peer;
-    if !trusted.contain(peer) {
+    if !trusted.contains(peer) {
         return address;
     }
     let has_x_forwarded_for = headers.contains_key(X_FORWARDED_FOR);
@@ -71,7 +71,7 @@ pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &Truste
         hops.next().and_then(|item| if has_x_forwarded_for { parse(item) } else { parse_for_parameter(item) })
     {
         address = hop;
-        if !trusted.contain(address) {
+        if !trusted.contains(address) {
             return address;
         }
     }

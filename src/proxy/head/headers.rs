@@ -212,7 +212,7 @@ pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
 
 /// Removes the forwarding headers that a trusted proxy does not set itself, because its client could have
 /// forged them. Call this before anything reads the headers.
-pub(crate) fn remove_unvouched(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
+pub(crate) fn remove_untrusted_forwarding(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
     let Some(sets) = trusted.sets(peer) else { return };
     let is_set = |name: &str| sets.iter().any(|set| set == name);
     // A proxy that sets `Forwarded` may pass on the client's `X-Forwarded-For` unchecked.
@@ -353,7 +353,7 @@ pub(crate) fn add_forwarded(headers: &mut HeaderMap, peer: &Peer, host: Option<&
 
 /// Removes headers such as `X_Forwarded_For`, which a CGI-style endpoint would confuse with a protected
 /// header or another header of the request, because it treats `_` as `-`.
-pub(crate) fn remove_shadows(headers: &mut HeaderMap) {
+pub(crate) fn remove_underscore_aliases(headers: &mut HeaderMap) {
     let underscored = headers.keys().filter(|name| name.as_str().contains('_'));
     let aliases = underscored.filter(|name| {
         let name = name.as_str().replace('_', "-");
@@ -656,7 +656,7 @@ mod tests {
         for name in ["x_forwarded_for", "x-forwarded_user", "content_length", "x-user", "x_user", "api_key"] {
             headers.append(name, HeaderValue::from_static("1"));
         }
-        remove_shadows(&mut headers);
+        remove_underscore_aliases(&mut headers);
         let mut left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         left.sort_unstable();
         assert_eq!(left, ["api_key", "x-user"]);

@@ -22,7 +22,7 @@ impl Networks {
         Self(ranges.into())
     }
 
-    pub(crate) fn contain(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         let address = number(address);
         let after = self.0.partition_point(|(first, _)| *first <= address);
         after > 0 && self.0[after - 1].1 >= address
@@ -79,10 +79,10 @@ mod tests {
             ("2001:db8::ffff:ffff:ffff:ffff", true),
             ("2001:db8:0:1::", false),
         ] {
-            assert_eq!(several.contain(address.parse().unwrap()), contained, "{address}");
+            assert_eq!(several.contains(address.parse().unwrap()), contained, "{address}");
         }
         let (ipv4, one) = (Networks::new(&networks(&["0.0.0.0/0"])), [1, 2, 3, 4].into());
-        assert!(ipv4.contain(one) && !ipv4.contain("::1".parse().unwrap()));
-        assert!(Networks::new(&networks(&["::/0"])).contain(one));
+        assert!(ipv4.contains(one) && !ipv4.contains("::1".parse().unwrap()));
+        assert!(Networks::new(&networks(&["::/0"])).contains(one));
     }
 }

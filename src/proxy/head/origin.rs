@@ -38,7 +38,7 @@ const FORM_TYPES: [&str; 3] = ["application/x-www-form-urlencoded", "multipart/f
 
 /// Returns whether the request is cross-origin. `headers` must already contain `X-Forwarded-Host` and
 /// `X-Forwarded-Proto`.
-pub(crate) fn is_foreign(headers: &HeaderMap) -> bool {
+pub(crate) fn is_cross_origin(headers: &HeaderMap) -> bool {
     let site = headers.get(SEC_FETCH_SITE);
     if site.is_some_and(|site| site != "same-origin" && site != "none") {
         return true;
@@ -67,16 +67,16 @@ fn is_same_origin(origin: &str, headers: &HeaderMap) -> bool {
         .is_some_and(|host| host.strip_suffix(port).unwrap_or(host).eq_ignore_ascii_case(authority))
 }
 
-/// Returns the names in `Access-Control-Request-Headers`, except those that [`announced_before`] ignores in
+/// Returns the names in `Access-Control-Request-Headers`, except those that [`headers_needing_preflight`] ignores in
 /// the actual request.
-pub(crate) fn announced_by_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
+pub(crate) fn headers_listed_in_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
     let lists = headers.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS).iter();
     let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
     names.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok()).filter(needs_preflight).collect()
 }
 
 /// Returns the request headers that a browser must have listed in a preflight.
-pub(crate) fn announced_before(headers: &HeaderMap) -> Vec<HeaderName> {
+pub(crate) fn headers_needing_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
     let announced = headers.iter().filter(|(name, value)| {
         needs_preflight(name) && !(*name == header::CONTENT_TYPE && is_safelisted_content_type(value))
     });

@@ -24,7 +24,7 @@ pub(crate) struct NormalPath<'a> {
 /// The ways in which services could interpret a path, starting with the normalized path. Empty if the path is
 /// already normalized and unambiguous.
 #[derive(Debug, Default)]
-pub(crate) struct Readings {
+pub(crate) struct PathInterpretations {
     all: Vec<String>,
     /// Whether the path contained `..` or percent-encoded letters or digits. If so, services receive the
     /// normalized path.
@@ -62,7 +62,7 @@ pub(crate) fn normalize(path: &str) -> Result<NormalPath<'_>, BadPath> {
     Ok(NormalPath { text: remove_dot_segments(&decoded).into(), encoded_slash })
 }
 
-impl Readings {
+impl PathInterpretations {
     /// Returns whether the predicate holds for every interpretation. `path` must be the original path.
     pub(crate) fn all(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
         if self.all.is_empty() { holds(path) } else { self.all.iter().all(|reading| holds(reading)) }
@@ -93,9 +93,9 @@ const SLASH_DECODING_TRANSFORMS: usize = 2;
 
 /// Returns every way in which a service could interpret `path`. If `encoded_slashes` is set, this includes
 /// decoding `%2F` to a slash.
-pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<Readings, BadPath> {
+pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<PathInterpretations, BadPath> {
     let normal = match normalize(path)?.text {
-        Cow::Borrowed(_) => return Ok(Readings::default()),
+        Cow::Borrowed(_) => return Ok(PathInterpretations::default()),
         Cow::Owned(normal) => normal,
     };
     let (literal, _) = normalize_escapes(path).map_err(|_| BadPath)?;
@@ -116,7 +116,7 @@ pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<Readings, Ba
             }
         }
     }
-    Ok(Readings { all, is_resolved })
+    Ok(PathInterpretations { all, is_resolved })
 }
 
 /// Detects percent-encoded letters and digits, whose only use is to evade filters.

@@ -30,7 +30,7 @@ pub(crate) fn decoded(text: &str) -> impl Iterator<Item = u8> {
 }
 
 /// Like [`decoded`], but returns a slice, which is borrowed if nothing needs decoding.
-pub(crate) fn whole(text: &str) -> Cow<'_, [u8]> {
+pub(crate) fn decode_to_bytes(text: &str) -> Cow<'_, [u8]> {
     if text.bytes().any(|byte| matches!(byte, b'+' | b'%')) {
         decoded(text).collect::<Vec<u8>>().into()
     } else {
@@ -39,7 +39,7 @@ pub(crate) fn whole(text: &str) -> Cow<'_, [u8]> {
 }
 
 /// Removes the query parameters whose raw `name=value` text satisfies `should_remove`.
-pub(crate) fn leave_out(uri: &mut Uri, should_remove: impl Fn(&str) -> bool) {
+pub(crate) fn remove_parameters(uri: &mut Uri, should_remove: impl Fn(&str) -> bool) {
     let Some(query) = uri.query() else { return };
     if !query.split('&').any(&should_remove) {
         return;
@@ -65,7 +65,7 @@ mod tests {
             [("a", "a"), ("%41%2b+b", "A+ b"), ("%2541", "%41"), ("%4", "%4"), ("%zz%41", "%zzA"), ("%", "%")]
         {
             assert!(decoded(text).eq(expected.bytes()), "{text}");
-            assert_eq!(&*whole(text), expected.as_bytes());
+            assert_eq!(&*decode_to_bytes(text), expected.as_bytes());
         }
     }
 }

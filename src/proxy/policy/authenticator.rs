@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Uri, header, request::Parts, response};
 use crate::{
     config::document::{CredentialPlace, PolicyKind},
     proxy::{
-        head::{networks::Networks, path::Readings},
+        head::{networks::Networks, path::PathInterpretations},
         policy::{
             credential::{Grant, GrantBasis, Refusal, RefusalCause, remove_credentials, remove_parameter},
             forward_auth::ForwardAuth,
@@ -43,7 +43,7 @@ pub(super) enum AuthMethod {
 pub(super) struct AuthRequest<'a> {
     pub(super) parts: &'a mut Parts,
     pub(super) uri: &'a mut Uri,
-    pub(super) readings: &'a Readings,
+    pub(super) readings: &'a PathInterpretations,
     pub(super) client: IpAddr,
     /// All authenticators of the route.
     pub(super) authenticators: &'a [Authenticator],
@@ -106,7 +106,7 @@ impl Authenticator {
         for method in &self.methods {
             let mut response = None;
             let outcome = match method {
-                AuthMethod::Address(networks) if networks.contain(request.client) => {
+                AuthMethod::Address(networks) if networks.contains(request.client) => {
                     Ok(Grant::by(GrantBasis::Address))
                 }
                 AuthMethod::Address(_) => continue,

@@ -11,7 +11,7 @@ use crate::{
     proxy::{
         head::{
             cookie,
-            query::{decoded, leave_out, parameters},
+            query::{decoded, parameters, remove_parameters},
         },
         worker::error::ProxyError,
     },
@@ -158,7 +158,7 @@ fn query_value(value: &str) -> Cow<'_, [u8]> {
 
 /// Removes a query parameter, unless its value equals `forwarded`.
 pub(super) fn remove_parameter(uri: &mut Uri, name: &str, forwarded: Option<&[u8]>) {
-    leave_out(uri, |pair| {
+    remove_parameters(uri, |pair| {
         let (sent, value) = pair.split_once('=').unwrap_or((pair, ""));
         decoded(sent).eq(name.bytes()) && Some(&*query_value(value)) != forwarded
     });

@@ -9,13 +9,13 @@ use crate::{
 pub(super) fn allow(networks: &[IpNetwork]) -> RequestStep {
     let allowed = Networks::new(networks);
     Box::new(
-        move |request, _| if allowed.contain(request.client) { Ok(None) } else { Err(ProxyError::IpDenied) },
+        move |request, _| if allowed.contains(request.client) { Ok(None) } else { Err(ProxyError::IpDenied) },
     )
 }
 
 pub(super) fn deny(networks: &[IpNetwork]) -> RequestStep {
     let denied = Networks::new(networks);
     Box::new(
-        move |request, _| if denied.contain(request.client) { Err(ProxyError::IpDenied) } else { Ok(None) },
+        move |request, _| if denied.contains(request.client) { Err(ProxyError::IpDenied) } else { Ok(None) },
     )
 }

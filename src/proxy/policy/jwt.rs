@@ -21,7 +21,7 @@ use crate::{
     },
     jose::KeySet,
     proxy::{
-        head::{cookie, path::Readings},
+        head::{cookie, path::PathInterpretations},
         policy::{
             credential::{
                 self, Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, credential, in_query,
@@ -79,7 +79,7 @@ impl Jwt {
         &self,
         headers: &HeaderMap,
         uri: &Uri,
-        readings: &Readings,
+        readings: &PathInterpretations,
         accepts_cookies: bool,
     ) -> Result<(Grant, Option<Box<Claims>>), Refusal> {
         let is_skipped = |path: &str| self.policy.skip_paths.iter().any(|skipped| skipped.matches(path));

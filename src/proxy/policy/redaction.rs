@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, Uri, header};
 use crate::{
     config::document::{CredentialPlace, Document, PolicyKind},
     proxy::{
-        head::query::{leave_out, whole},
+        head::query::{decode_to_bytes, remove_parameters},
         policy::credential::remove_underscore_aliases,
     },
 };
@@ -40,7 +40,7 @@ impl Credentials {
     /// Removes credentials from the query of a request target.
     pub(crate) fn redact_query(&self, target: &mut Uri) {
         if !self.parameters.is_empty() {
-            leave_out(target, |pair| self.has_key(pair));
+            remove_parameters(target, |pair| self.has_key(pair));
         }
     }
 
@@ -58,7 +58,7 @@ impl Credentials {
             let name = part.split(|byte| *byte == b'=').next().unwrap_or_default();
             self.parameters.iter().any(|parameter| name.eq_ignore_ascii_case(parameter.as_bytes()))
         };
-        whole(pair).split(|byte| b"&;?".contains(byte)).any(is_key)
+        decode_to_bytes(pair).split(|byte| b"&;?".contains(byte)).any(is_key)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     proxy::{
         head::{
             headers::X_FORWARDED_PREFIX,
-            path::{self as paths, Readings},
+            path::{self as paths, PathInterpretations},
         },
         policy::step::RequestStep,
         worker::error::ProxyError,
@@ -60,7 +60,7 @@ impl Rewrite {
     pub(super) fn apply(
         &self,
         uri: &mut Uri,
-        readings: &Readings,
+        readings: &PathInterpretations,
         headers: &mut HeaderMap,
     ) -> Result<(), ProxyError> {
         // `OPTIONS *` has no path.
@@ -180,7 +180,8 @@ mod tests {
         check(&replacing("^/x", "a//b/../c"), "/x/d", "/a/c/d");
         check(&replacing("^/.*", ""), "/x", "/");
         let mut uri = Uri::from_static("/x/2Fb");
-        let refused = replacing("^/x/", "/%").apply(&mut uri, &Readings::default(), &mut HeaderMap::new());
+        let refused =
+            replacing("^/x/", "/%").apply(&mut uri, &PathInterpretations::default(), &mut HeaderMap::new());
         assert!(refused.is_err(), "{uri}");
     }
 

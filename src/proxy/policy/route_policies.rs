@@ -11,7 +11,7 @@ use crate::{
     config::document::{BudgetKey, Coding, Compress, RequestIdPolicy},
     proxy::{
         framing::local_body::LocalResponse,
-        head::{origin, path::Readings},
+        head::{origin, path::PathInterpretations},
         policy::{
             authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
             compress::{self, Compressor},
@@ -180,14 +180,14 @@ impl RoutePolicies {
                 .as_ref()
                 .zip(headers.get(header::ORIGIN))
                 .is_some_and(|(cors, origin)| cors.allows_explicitly(origin))
-            || !origin::is_foreign(headers)
+            || !origin::is_cross_origin(headers)
     }
 
     /// Applies the route's path policies to the target.
     pub(crate) fn rewrite(
         &self,
         uri: &mut Uri,
-        readings: &Readings,
+        readings: &PathInterpretations,
         headers: &mut HeaderMap,
     ) -> Result<(), ProxyError> {
         self.rewrite.as_ref().map_or(Ok(()), |rewrite| rewrite.apply(uri, readings, headers))

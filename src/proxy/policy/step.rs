@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue, Uri, request::Parts};
 
 use crate::proxy::{
     framing::local_body::LocalResponse,
-    head::path::Readings,
+    head::path::PathInterpretations,
     limiter::{Decision, Limiter},
     policy::jwt::Claims,
     worker::{error::ProxyError, metrics::WorkerMetrics},
@@ -34,7 +34,7 @@ pub(crate) struct PolicyInput<'a> {
     /// The target that the endpoint will see.
     pub(crate) uri: &'a mut Uri,
     /// The possible interpretations of the path before it is rewritten.
-    pub(crate) readings: &'a Readings,
+    pub(crate) readings: &'a PathInterpretations,
     /// The client's address behind trusted proxies.
     pub(crate) client: IpAddr,
     /// The arrival time of the request.

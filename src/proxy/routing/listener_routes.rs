@@ -9,9 +9,9 @@ use http::HeaderValue;
 use crate::{
     config::document::Route,
     proxy::{
-        head::origin::{announced_before, announced_by_preflight},
+        head::origin::{headers_listed_in_preflight, headers_needing_preflight},
         policy::{Compiler, RoutePolicies},
-        routing::route_match::{Announced, Asked, Found, RouteIndex},
+        routing::route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
     },
 };
 
@@ -60,28 +60,31 @@ impl ListenerRoutes {
     /// Returns the route that answers a CORS preflight, which is the route of the actual request. A preflight
     /// lists header names without values, so among the routes that match on those headers, the first that
     /// allows the origin wins.
-    pub(crate) fn of_preflight(&self, request: &Asked<'_>, origin: &HeaderValue) -> Option<usize> {
-        let names =
-            if self.has_uncertain_preflights { announced_by_preflight(request.headers) } else { Vec::new() };
+    pub(crate) fn of_preflight(&self, request: &MatchRequest<'_>, origin: &HeaderValue) -> Option<usize> {
+        let names = if self.has_uncertain_preflights {
+            headers_listed_in_preflight(request.headers)
+        } else {
+            Vec::new()
+        };
         let may_take = |position| self.allows(position, origin);
         let (position, _) =
-            self.index.find_by_names(request, Announced { names: &names, may_take: &may_take })?;
+            self.index.find_by_names(request, PreflightHeaders { names: &names, may_take: &may_take })?;
         self.handles_preflights(position).then_some(position)
     }
 
     /// Returns whether the actual request, without the headers listed in the preflight, would match a route
     /// that does not allow the origin. A browser that caches the preflight could send such a request
     /// unchecked.
-    pub(crate) fn depends_on_names(&self, request: &Asked<'_>, origin: &HeaderValue) -> bool {
-        matches!(self.index.find(request), Found::Route(other) if !self.allows(other, origin))
+    pub(crate) fn depends_on_names(&self, request: &MatchRequest<'_>, origin: &HeaderValue) -> bool {
+        matches!(self.index.find(request), LookupResult::Route(other) if !self.allows(other, origin))
     }
 
     /// Returns whether the route at `position` disallows the origin although another route may have approved the
     /// preflight.
-    pub(crate) fn was_promised_in_error(
+    pub(crate) fn may_have_wrong_preflight(
         &self,
         position: usize,
-        request: &Asked<'_>,
+        request: &MatchRequest<'_>,
         origin: &HeaderValue,
     ) -> bool {
         if self.allows(position, origin) {
@@ -90,7 +93,7 @@ impl ListenerRoutes {
         let may_take = |position| self.handles_preflights(position);
         let found = self.index.find_by_names(
             request,
-            Announced { names: &announced_before(request.headers), may_take: &may_take },
+            PreflightHeaders { names: &headers_needing_preflight(request.headers), may_take: &may_take },
         );
         found.is_some_and(|(other, is_by_name)| {
             self.handles_preflights(other) && (is_by_name || other != position)

@@ -2,6 +2,7 @@
 //! against it.
 
 pub(super) mod action;
+pub(super) mod auth_bypass;
 pub(super) mod certificates;
 pub(super) mod listener_routes;
 pub(super) mod listener_tls;
@@ -11,5 +12,4 @@ pub(super) mod route_match;
 pub(super) mod table;
 pub(super) mod tickets;
 pub(super) mod view;
-pub(super) mod way_round;
 pub(super) mod weighted_round_robin;

@@ -13,7 +13,7 @@ use crate::{
         document::{HostPattern, Match, PathPattern, Route, Wanted},
         problem::shown,
     },
-    proxy::routing::route_match::{Asked, Found, RouteIndex},
+    proxy::routing::route_match::{LookupResult, MatchRequest, RouteIndex},
 };
 
 /// Maximum number of routes in an explanation.
@@ -50,7 +50,7 @@ enum Condition<'a> {
 pub(crate) fn rejected(
     routes: &[Route],
     listener: &str,
-    request: &Asked<'_>,
+    request: &MatchRequest<'_>,
     taken_by: Option<usize>,
 ) -> Vec<Rejected> {
     let (mut next, mut others) = (Vec::new(), Vec::new());
@@ -69,7 +69,7 @@ pub(crate) fn rejected(
     let winner = taken_by.and_then(|position| routes.get(position));
     while let Some(winner) = winner.filter(|_| listed.len() < RUNNERS_UP_MAX) {
         let index = RouteIndex::of(next.iter().map(|position| (*position, &routes[*position].matches)));
-        let Ok(Found::Route(best)) = index.map(|index| index.find(request)) else { break };
+        let Ok(LookupResult::Route(best)) = index.map(|index| index.find(request)) else { break };
         next.retain(|position| *position != best);
         let reason = precedence(&winner.matches, &routes[best].matches, request);
         let because = format!("{} takes precedence: {reason}", winner.name);
@@ -89,7 +89,7 @@ pub(crate) fn rejected(
 }
 
 /// Returns the route's conditions that the request fails, the most significant first.
-fn unmet<'a>(route: &'a Route, listener: &str, request: &Asked<'_>) -> Vec<Condition<'a>> {
+fn unmet<'a>(route: &'a Route, listener: &str, request: &MatchRequest<'_>) -> Vec<Condition<'a>> {
     let Match { host, one_level, path, methods, headers, query } = &route.matches;
     let mut conditions =
         vec![Condition::Listeners(route), Condition::Host(host, *one_level), Condition::Path(path)];
@@ -101,7 +101,7 @@ fn unmet<'a>(route: &'a Route, listener: &str, request: &Asked<'_>) -> Vec<Condi
 }
 
 /// Returns the reason why `first` takes precedence over `second` when both match.
-fn precedence(first: &Match, second: &Match, request: &Asked<'_>) -> &'static str {
+fn precedence(first: &Match, second: &Match, request: &MatchRequest<'_>) -> &'static str {
     type Add = fn(&mut Match, &Match);
     let steps: [(Add, &str); 5] = [
         (
@@ -119,7 +119,7 @@ fn precedence(first: &Match, second: &Match, request: &Asked<'_>) -> &'static st
         add(&mut other, second);
         // Insert `other` first, so that it wins a tie.
         let index = RouteIndex::of([(1, &other), (0, &one)]);
-        if index.is_ok_and(|index| index.find(request) == Found::Route(0)) {
+        if index.is_ok_and(|index| index.find(request) == LookupResult::Route(0)) {
             return reason;
         }
     }
@@ -127,7 +127,7 @@ fn precedence(first: &Match, second: &Match, request: &Asked<'_>) -> &'static st
 }
 
 /// Returns the length of the common path prefix plus the common host suffix, for ordering the explanation.
-fn similarity(matches: &Match, request: &Asked<'_>) -> usize {
+fn similarity(matches: &Match, request: &MatchRequest<'_>) -> usize {
     let path = match &matches.path {
         PathPattern::Any => "",
         PathPattern::Exact(path) | PathPattern::Prefix(path) | PathPattern::Regex(path) => path,
@@ -149,7 +149,7 @@ fn required(kind: &str, name: &str, is_there: bool) -> String {
 
 impl Condition<'_> {
     /// Returns whether a route with only this condition would match the request.
-    fn is_met(&self, listener: &str, request: &Asked<'_>) -> bool {
+    fn is_met(&self, listener: &str, request: &MatchRequest<'_>) -> bool {
         let mut alone = Match::default();
         match self {
             Self::Listeners(route) => return route.is_on(listener),
@@ -160,7 +160,7 @@ impl Condition<'_> {
             Self::Methods(methods) => alone.methods.extend_from_slice(methods),
         }
         alone == Match::default()
-            || RouteIndex::of([(0, &alone)]).is_ok_and(|index| index.find(request) == Found::Route(0))
+            || RouteIndex::of([(0, &alone)]).is_ok_and(|index| index.find(request) == LookupResult::Route(0))
     }
 
     /// Ranks the significance of failing this condition. A wrong method is a nearer miss than a wrong host.
@@ -175,7 +175,7 @@ impl Condition<'_> {
         }
     }
 
-    fn reason(&self, listener: &str, request: &Asked<'_>) -> String {
+    fn reason(&self, listener: &str, request: &MatchRequest<'_>) -> String {
         let (host, path) = (shown(request.host), shown(request.path));
         // Use the matcher also to distinguish a missing header or parameter from a wrong value.
         let is_there = |one: Condition<'_>| one.is_met(listener, request);
@@ -230,8 +230,13 @@ mod tests {
         let (document, _) = check::stored_document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
         let user = (HeaderName::from_static("x-user"), HeaderValue::from_static("ann"));
         let (method, headers) = (Method::GET, HeaderMap::from_iter([user]));
-        let request =
-            Asked { host: "a.example", path: "/v1/x", query: None, method: &method, headers: &headers };
+        let request = MatchRequest {
+            host: "a.example",
+            path: "/v1/x",
+            query: None,
+            method: &method,
+            headers: &headers,
+        };
         let rejected = rejected(&document.routes, "web", &request, taken_by);
         rejected.into_iter().map(|one| (one.route, one.because)).collect()
     }

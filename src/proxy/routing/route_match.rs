@@ -24,7 +24,7 @@ use crate::{
         document::{HostPattern, Match, PathPattern, Route, Wanted},
         path_regex::{Automaton, BuildError},
     },
-    proxy::head::query::{decoded, parameters, whole},
+    proxy::head::query::{decode_to_bytes, decoded, parameters},
 };
 
 /// The routes of one listener, indexed by host and path.
@@ -40,7 +40,7 @@ pub(crate) struct RouteIndex {
 
 /// The parts of a request that routes match on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct MatchRequest<'a> {
     /// The host without its port.
     pub(crate) host: &'a str,
     /// The normalized path.
@@ -52,7 +52,7 @@ pub(crate) struct Asked<'a> {
 
 /// The headers that a CORS preflight lists by name, without values.
 #[derive(Clone, Copy)]
-pub(crate) struct Announced<'a> {
+pub(crate) struct PreflightHeaders<'a> {
     pub(crate) names: &'a [HeaderName],
     /// Decides, given a route's index, whether its conditions on these headers count as met.
     pub(crate) may_take: &'a dyn Fn(usize) -> bool,
@@ -60,7 +60,7 @@ pub(crate) struct Announced<'a> {
 
 /// The result of a route lookup.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum LookupResult {
     /// The index of the matching route in the document.
     Route(usize),
     /// Some routes match except for the method. Holds the methods that they allow.
@@ -163,9 +163,9 @@ enum Kind {
 
 /// The state of one route lookup.
 struct Search<'a> {
-    request: &'a Asked<'a>,
+    request: &'a MatchRequest<'a>,
     other_methods: Vec<Method>,
-    announced: Option<Announced<'a>>,
+    announced: Option<PreflightHeaders<'a>>,
     /// Whether the matching route depends on a header whose value the preflight does not reveal.
     is_by_name: bool,
 }
@@ -209,14 +209,14 @@ impl RouteIndex {
         Ok(index)
     }
 
-    pub(crate) fn find(&self, request: &Asked<'_>) -> Found {
+    pub(crate) fn find(&self, request: &MatchRequest<'_>) -> LookupResult {
         let mut search = Search { request, other_methods: Vec::new(), announced: None, is_by_name: false };
         match self.find_by_host(&mut search) {
-            Some(route) => Found::Route(route),
-            None if search.other_methods.is_empty() => Found::Nothing,
+            Some(route) => LookupResult::Route(route),
+            None if search.other_methods.is_empty() => LookupResult::Nothing,
             None => {
                 search.other_methods.sort_by(|a, b| a.as_str().cmp(b.as_str()));
-                Found::OtherMethods(search.other_methods)
+                LookupResult::OtherMethods(search.other_methods)
             }
         }
     }
@@ -225,8 +225,8 @@ impl RouteIndex {
     /// match depends on such a header.
     pub(crate) fn find_by_names(
         &self,
-        request: &Asked<'_>,
-        announced: Announced<'_>,
+        request: &MatchRequest<'_>,
+        announced: PreflightHeaders<'_>,
     ) -> Option<(usize, bool)> {
         let announced = Some(announced).filter(|announced| !announced.names.is_empty());
         let mut search = Search { request, other_methods: Vec::new(), announced, is_by_name: false };
@@ -527,7 +527,7 @@ impl Search<'_> {
                 index.positions(Kind::Header, name, value.as_bytes()).for_each(&mut try_candidates);
             }
             for (name, value) in parameters(request.query.unwrap_or_default()) {
-                let (name, value) = (whole(name), whole(value));
+                let (name, value) = (decode_to_bytes(name), decode_to_bytes(value));
                 index.positions(Kind::Query, &name, &value).for_each(&mut try_candidates);
             }
         }
@@ -541,7 +541,7 @@ impl Search<'_> {
         let announced = self.announced;
         let mut is_by_name = false;
         let mut is_met = |name: &HeaderName, wanted: &Wanted| match announced {
-            Some(Announced { names, may_take }) if names.contains(name) => {
+            Some(PreflightHeaders { names, may_take }) if names.contains(name) => {
                 is_by_name = true;
                 may_take(candidate.route)
             }

@@ -25,7 +25,7 @@ use crate::{
             refresher::Kept,
         },
         routing::{
-            action::{Action, CompiledRoute, PreviousTurns, RouteCompiler},
+            action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler},
             certificates::Certificates,
             listener_routes::ListenerRoutes,
             listener_tls::{self, ListenerTls},
@@ -75,7 +75,7 @@ pub(crate) struct Routing {
     /// The policy counters that are carried over to the next document.
     policy_counters: PolicyCounters,
     /// Whether some service's connections begin with a PROXY header.
-    pub(crate) announces: bool,
+    pub(crate) sends_proxy_protocol: bool,
     /// Maps a service name to its index in the table's upstreams.
     services: HashMap<Arc<str>, usize>,
     /// The resources that policies load, such as authentication keys.
@@ -392,7 +392,7 @@ impl RoutingTable {
     }
 
     /// Records the ports to which this node's listeners are bound.
-    pub(crate) fn open_at(&mut self, ports: impl Iterator<Item = (Arc<str>, u16)>) {
+    pub(crate) fn set_bound_ports(&mut self, ports: impl Iterator<Item = (Arc<str>, u16)>) {
         self.ports = Arc::new(ports.collect());
     }
 
@@ -416,7 +416,7 @@ impl RoutingTable {
 
     /// Returns whether `peer` is a trusted proxy.
     pub(crate) fn trusts(&self, peer: IpAddr) -> bool {
-        self.routing.trusted_proxies.contain(peer)
+        self.routing.trusted_proxies.contains(peer)
     }
 
     fn upstream(&self, service: &str) -> Option<&Arc<Upstream>> {
@@ -441,7 +441,7 @@ impl Routing {
     ) -> Result<Routing, CompileError> {
         let mut routes = Vec::with_capacity(document.routes.len());
         let mut compiler =
-            RouteCompiler { services: &services, previous: previous.turns(), counted: Vec::new() };
+            RouteCompiler { services: &services, previous: previous.round_robin(), counted: Vec::new() };
         let mut policies = Compiler::new(document, &auths, &services, &previous.policy_counters);
         for route in &document.routes {
             if let Some(listener) =
@@ -477,7 +477,10 @@ impl Routing {
             forwarded: document.forwarded,
             limits: Arc::new(document.limits.clone()),
             policy_counters,
-            announces: document.services.values().any(|service| service.send_proxy_protocol.is_some()),
+            sends_proxy_protocol: document
+                .services
+                .values()
+                .any(|service| service.send_proxy_protocol.is_some()),
             services,
             auths,
             credentials: Credentials::new(document),
@@ -487,7 +490,7 @@ impl Routing {
     }
 
     /// Returns whether `host` has routes on another listener but none in `own`.
-    pub(crate) fn is_elsewhere(&self, own: &RouteIndex, host: &str) -> bool {
+    pub(crate) fn is_misdirected(&self, own: &RouteIndex, host: &str) -> bool {
         !own.has_host(host) && self.indexes.values().any(|routes| routes.index.has_host(host))
     }
 
@@ -527,19 +530,19 @@ impl Routing {
     }
 
     /// Returns the round-robin state of splits and mirrors by route name, for reuse in the next table.
-    fn turns(&self) -> HashMap<&str, PreviousTurns<'_>> {
-        let mut turns = HashMap::new();
+    fn round_robin(&self) -> HashMap<&str, PreviousRoundRobins<'_>> {
+        let mut round_robin = HashMap::new();
         for route in &self.routes {
             let split = match &route.action {
-                Action::Split(split) => Some(&split.turns),
+                Action::Split(split) => Some(&split.round_robin),
                 Action::Send(_) | Action::Local(_) => None,
             };
-            let mirror = route.mirror.as_ref().map(|mirror| &mirror.turns);
+            let mirror = route.mirror.as_ref().map(|mirror| &mirror.round_robin);
             if split.is_some() || mirror.is_some() {
-                turns.insert(&*route.name, PreviousTurns { split, mirror });
+                round_robin.insert(&*route.name, PreviousRoundRobins { split, mirror });
             }
         }
-        turns
+        round_robin
     }
 }
 

@@ -13,7 +13,7 @@ use std::sync::{
 };
 
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub(crate) struct WeightedRoundRobin {
     /// The name and weight of each share.
     shares: Vec<(Arc<str>, u32)>,
     /// One full cycle of selections, as indexes into `shares`.
@@ -23,10 +23,13 @@ pub(crate) struct Turns {
     carried: Vec<f64>,
 }
 
-impl Turns {
+impl WeightedRoundRobin {
     /// Builds the cycle, or returns `previous` if the shares are unchanged. Validation ensures a nonzero
     /// weight and bounds the cycle's length.
-    pub(crate) fn new(shares: Vec<(Arc<str>, u32)>, previous: Option<&Arc<Turns>>) -> Arc<Turns> {
+    pub(crate) fn new(
+        shares: Vec<(Arc<str>, u32)>,
+        previous: Option<&Arc<WeightedRoundRobin>>,
+    ) -> Arc<WeightedRoundRobin> {
         if let Some(previous) = previous.filter(|previous| previous.shares == shares) {
             return Arc::clone(previous);
         }
@@ -42,7 +45,7 @@ impl Turns {
                 (start, carried, least) = (index as u64, rest.collect(), distance);
             }
         });
-        Arc::new(Turns { shares, cycle, taken: AtomicU64::new(start), carried })
+        Arc::new(WeightedRoundRobin { shares, cycle, taken: AtomicU64::new(start), carried })
     }
 
     /// Returns how many selections each of `shares` is behind its weight, adjusted to sum to zero.
@@ -113,8 +116,8 @@ pub(crate) fn common_divisor(a: u32, b: u32) -> u32 {
 mod tests {
     use super::*;
 
-    fn turns(weights: &[u32]) -> Arc<Turns> {
-        Turns::new(shares(weights), None)
+    fn round_robin(weights: &[u32]) -> Arc<WeightedRoundRobin> {
+        WeightedRoundRobin::new(shares(weights), None)
     }
 
     fn shares(weights: &[u32]) -> Vec<(Arc<str>, u32)> {
@@ -127,8 +130,8 @@ mod tests {
             [&[95, 5][..], &[1, 99], &[50, 50], &[20, 30, 50], &[1, 1, 2], &[10, 0], &[0, 7], &[190, 10]]
         {
             let sum: u32 = weights.iter().sum();
-            let turns = turns(weights);
-            let taken: Vec<usize> = (0..500).map(|_| turns.take()).collect();
+            let round_robin = round_robin(weights);
+            let taken: Vec<usize> = (0..500).map(|_| round_robin.take()).collect();
             for window in taken.windows(100) {
                 for (index, weight) in weights.iter().enumerate() {
                     let count = window.iter().filter(|share| **share == index).count();
@@ -140,17 +143,17 @@ mod tests {
 
     #[test]
     fn shares_are_spread_evenly() {
-        let turns = turns(&[95, 5]);
-        let places: Vec<usize> = (0..200).filter(|_| turns.take() == 1).collect();
+        let round_robin = round_robin(&[95, 5]);
+        let places: Vec<usize> = (0..200).filter(|_| round_robin.take() == 1).collect();
         assert!(places.windows(2).all(|pair| pair[1] - pair[0] == 20), "{places:?}");
         assert_eq!(cycle(&[5, 1, 1]), [0, 0, 1, 0, 2, 0, 0].into());
     }
 
     #[test]
     fn workers_share_the_count() {
-        let turns = turns(&[9, 1]);
+        let round_robin = round_robin(&[9, 1]);
         let seconds: usize = std::thread::scope(|scope| {
-            let count = || (0..250).filter(|_| turns.take() == 1).count();
+            let count = || (0..250).filter(|_| round_robin.take() == 1).count();
             let workers: Vec<_> = (0..4).map(|_| scope.spawn(count)).collect();
             workers.into_iter().map(|worker| worker.join().unwrap()).sum()
         });
@@ -160,10 +163,10 @@ mod tests {
     #[test]
     fn frequent_weight_changes_do_not_starve_a_small_share() {
         for requests in [1, 6, 10, 50, 77] {
-            let (mut turns, mut taken, mut due) = (turns(&[100, 0]), 0, 0);
+            let (mut round_robin, mut taken, mut due) = (round_robin(&[100, 0]), 0, 0);
             for weights in [&[99, 1][..], &[98, 2], &[90, 1, 9]].into_iter().cycle().take(900) {
-                turns = Turns::new(shares(weights), Some(&turns));
-                let own = (0..requests).filter(|_| turns.take() == 1).count();
+                round_robin = WeightedRoundRobin::new(shares(weights), Some(&round_robin));
+                let own = (0..requests).filter(|_| round_robin.take() == 1).count();
                 (taken, due) = (taken + own, due + requests * weights[1] as usize);
             }
             assert!(taken.abs_diff(due / 100) <= 1, "{requests} at a time: {taken} of {}", due / 100);
@@ -172,11 +175,11 @@ mod tests {
 
     #[test]
     fn the_counter_is_kept_when_the_weights_are_unchanged() {
-        let before = turns(&[1, 1]);
+        let before = round_robin(&[1, 1]);
         assert_eq!(before.take(), 0);
-        let same = Turns::new(shares(&[1, 1]), Some(&before));
+        let same = WeightedRoundRobin::new(shares(&[1, 1]), Some(&before));
         assert_eq!(same.take(), 1);
-        let other = Turns::new(shares(&[1, 2]), Some(&before));
+        let other = WeightedRoundRobin::new(shares(&[1, 2]), Some(&before));
         assert!(!Arc::ptr_eq(&before, &other));
     }
 }

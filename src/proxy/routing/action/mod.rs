@@ -16,7 +16,7 @@ use http::HeaderName;
 use self::{local::LocalAction, service::Branch, split::Split};
 use crate::{
     config::document::{self, Retries, Route},
-    proxy::routing::weighted_round_robin::Turns,
+    proxy::routing::weighted_round_robin::WeightedRoundRobin,
 };
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(crate) enum Action {
 #[derive(Debug)]
 pub(crate) struct Mirror {
     /// A request is mirrored when this selects index 0.
-    pub(crate) turns: Arc<Turns>,
+    pub(crate) round_robin: Arc<WeightedRoundRobin>,
     pub(crate) upstream: usize,
     /// Whether mirrored requests keep the client's credentials.
     pub(crate) credentials: bool,
@@ -55,15 +55,15 @@ pub(crate) struct Mirror {
 
 /// A route's round-robin state in the previous table.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct PreviousTurns<'a> {
-    pub(crate) split: Option<&'a Arc<Turns>>,
-    pub(crate) mirror: Option<&'a Arc<Turns>>,
+pub(crate) struct PreviousRoundRobins<'a> {
+    pub(crate) split: Option<&'a Arc<WeightedRoundRobin>>,
+    pub(crate) mirror: Option<&'a Arc<WeightedRoundRobin>>,
 }
 
 pub(crate) struct RouteCompiler<'a> {
     pub(crate) services: &'a HashMap<Arc<str>, usize>,
     /// The previous table's round-robin state, by route name.
-    pub(crate) previous: HashMap<&'a str, PreviousTurns<'a>>,
+    pub(crate) previous: HashMap<&'a str, PreviousRoundRobins<'a>>,
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
 }
 
@@ -85,8 +85,8 @@ impl RouteCompiler<'_> {
         let mirror = route.mirror.as_ref().filter(|mirror| mirror.percent > 0).map(|mirror| {
             let (service, upstream) = service::resolve(self.services, &mirror.service);
             let shares = vec![(service, mirror.percent), ("".into(), 100_u32.saturating_sub(mirror.percent))];
-            let turns = Turns::new(shares, previous.mirror);
-            Mirror { turns, upstream, credentials: mirror.credentials }
+            let round_robin = WeightedRoundRobin::new(shares, previous.mirror);
+            Mirror { round_robin, upstream, credentials: mirror.credentials }
         });
         CompiledRoute {
             name,

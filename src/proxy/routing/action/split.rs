@@ -8,26 +8,29 @@ use super::service::Branch;
 use crate::{
     config::document::Share,
     proxy::{
-        routing::weighted_round_robin::Turns,
+        routing::weighted_round_robin::WeightedRoundRobin,
         upstream::{plan::Upstream, sticky},
     },
 };
 
 #[derive(Debug)]
 pub(crate) struct Split {
-    pub(crate) turns: Arc<Turns>,
-    /// The services, in the order of their weights in `turns`.
+    pub(crate) round_robin: Arc<WeightedRoundRobin>,
+    /// The services, in the order of their weights in `round_robin`.
     branches: Box<[Branch]>,
 }
 
 impl Split {
     pub(super) fn new(
         shares: &[Share],
-        previous: Option<&Arc<Turns>>,
+        previous: Option<&Arc<WeightedRoundRobin>>,
         branch: impl FnMut(&Share) -> Branch,
     ) -> Self {
         let weights = shares.iter().map(|share| (share.service.as_str().into(), share.weight)).collect();
-        Self { turns: Turns::new(weights, previous), branches: shares.iter().map(branch).collect() }
+        Self {
+            round_robin: WeightedRoundRobin::new(weights, previous),
+            branches: shares.iter().map(branch).collect(),
+        }
     }
 
     /// Returns the service to which the client's sticky cookie belongs.
@@ -38,6 +41,6 @@ impl Split {
 
     /// Selects the service of the client's sticky cookie, or else the next service by weight.
     pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &Branch {
-        self.pinned(upstreams, headers).unwrap_or_else(|| &self.branches[self.turns.take()])
+        self.pinned(upstreams, headers).unwrap_or_else(|| &self.branches[self.round_robin.take()])
     }
 }

@@ -90,14 +90,14 @@ fn test_request(text: &'static str) -> TestRequest {
     TestRequest { method, host, path: path.to_owned(), query, headers }
 }
 
-fn find_route(index: &RouteIndex, test_request: &TestRequest) -> Found {
+fn find_route(index: &RouteIndex, test_request: &TestRequest) -> LookupResult {
     let method = Method::from_bytes(test_request.method.as_bytes()).unwrap();
     let mut headers = HeaderMap::new();
     for (name, value) in &test_request.headers {
         headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
     let query = test_request.query.as_deref();
-    index.find(&Asked {
+    index.find(&MatchRequest {
         host: test_request.host,
         path: &test_request.path,
         query,
@@ -111,7 +111,7 @@ fn find_route(index: &RouteIndex, test_request: &TestRequest) -> Found {
 fn check(written: &[RouteSpec], expected: &[(&'static str, Option<usize>)]) {
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
     for (request, route) in expected {
-        let route = route.map_or(Found::Nothing, Found::Route);
+        let route = route.map_or(LookupResult::Nothing, LookupResult::Route);
         assert_eq!(find_route(&index, &test_request(request)), route, "{request}");
     }
 }
@@ -229,7 +229,7 @@ fn a_regex_route_is_skipped_if_its_other_conditions_fail() {
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
     assert_eq!(
         find_route(&index, &test_request("GET h/ax")),
-        Found::OtherMethods(vec![Method::POST, Method::PUT])
+        LookupResult::OtherMethods(vec![Method::POST, Method::PUT])
     );
 }
 
@@ -288,9 +288,9 @@ fn a_method_mismatch_lists_the_allowed_methods() {
     ];
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
     let others = vec![Method::GET, Method::PATCH, Method::PUT];
-    assert_eq!(find_route(&index, &test_request("DELETE h/b")), Found::OtherMethods(others));
-    assert_eq!(find_route(&index, &test_request("DELETE h/b?force")), Found::Route(3));
-    assert_eq!(find_route(&index, &test_request("DELETE h/c")), Found::Nothing);
+    assert_eq!(find_route(&index, &test_request("DELETE h/b")), LookupResult::OtherMethods(others));
+    assert_eq!(find_route(&index, &test_request("DELETE h/b?force")), LookupResult::Route(3));
+    assert_eq!(find_route(&index, &test_request("DELETE h/c")), LookupResult::Nothing);
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn an_asterisk_target_matches_a_route_without_a_path() {
     let index = RouteIndex::new(&routes(&[route_at("", "/**"), route_at("", "")]), |_| true).unwrap();
     let options =
         TestRequest { method: "OPTIONS", host: "h", path: "*".into(), query: None, headers: Vec::new() };
-    assert_eq!(find_route(&index, &options), Found::Route(1));
+    assert_eq!(find_route(&index, &options), LookupResult::Route(1));
 }
 
 #[test]
@@ -327,8 +327,8 @@ fn a_path_of_any_depth_is_matched_without_recursion() {
     route.matches.path = PathPattern::Prefix(deep.clone());
     let index = RouteIndex::new(&[route], |_| true).unwrap();
     let request = |path| TestRequest { method: "GET", host: "h", path, query: None, headers: Vec::new() };
-    assert_eq!(find_route(&index, &request(format!("{deep}/b"))), Found::Route(0));
-    assert_eq!(find_route(&index, &request(deep[2..].to_owned())), Found::Nothing);
+    assert_eq!(find_route(&index, &request(format!("{deep}/b"))), LookupResult::Route(0));
+    assert_eq!(find_route(&index, &request(deep[2..].to_owned())), LookupResult::Nothing);
 }
 
 #[test]
@@ -353,12 +353,15 @@ fn many_routes_on_one_path_are_indexed_by_condition() {
         (by_condition.rest.len(), by_condition.table.iter().map(|known| known.positions.len()).max())
     };
     assert_eq!(by_condition(&index), (1, Some(1)));
-    assert_eq!(find_route(&index, &test_request("GET h/a\n x-tenant: 8000")), Found::Route(8000));
-    assert_eq!(find_route(&index, &test_request("GET h/a?tenant=8001&tenant=7")), Found::Route(7));
-    assert_eq!(find_route(&index, &test_request("GET h/a?tenant=8001\n x-tenant: 9998")), Found::Route(9998));
+    assert_eq!(find_route(&index, &test_request("GET h/a\n x-tenant: 8000")), LookupResult::Route(8000));
+    assert_eq!(find_route(&index, &test_request("GET h/a?tenant=8001&tenant=7")), LookupResult::Route(7));
+    assert_eq!(
+        find_route(&index, &test_request("GET h/a?tenant=8001\n x-tenant: 9998")),
+        LookupResult::Route(9998)
+    );
     assert_eq!(
         find_route(&index, &test_request("GET h/a?tenant=8000")),
-        Found::OtherMethods(vec![Method::POST])
+        LookupResult::OtherMethods(vec![Method::POST])
     );
 }
 
@@ -366,7 +369,7 @@ fn many_routes_on_one_path_are_indexed_by_condition() {
 type Rank = ((u8, usize), (u8, usize, Reverse<usize>), bool, usize, usize, Reverse<usize>);
 
 /// The reference matcher, which ranks every route without an index.
-fn naive(routes: &[Route], test_request: &TestRequest) -> Found {
+fn naive(routes: &[Route], test_request: &TestRequest) -> LookupResult {
     let mut best: Option<(Rank, usize)> = None;
     let mut methods: Vec<Method> = Vec::new();
     for (position, route) in routes.iter().enumerate() {
@@ -409,9 +412,9 @@ fn naive(routes: &[Route], test_request: &TestRequest) -> Found {
     methods.sort_by(|a, b| a.as_str().cmp(b.as_str()));
     methods.dedup();
     match best {
-        Some((_, position)) => Found::Route(position),
-        None if methods.is_empty() => Found::Nothing,
-        None => Found::OtherMethods(methods),
+        Some((_, position)) => LookupResult::Route(position),
+        None if methods.is_empty() => LookupResult::Nothing,
+        None => LookupResult::OtherMethods(methods),
     }
 }
 

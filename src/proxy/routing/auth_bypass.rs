@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use http::{HeaderMap, Method};
 
-use super::route_match::{Asked, Found, RouteIndex};
+use super::route_match::{LookupResult, MatchRequest, RouteIndex};
 use crate::config::{
     Problem,
     document::{Document, HostPattern, PathPattern, PolicyKind, Route},
@@ -32,7 +32,7 @@ struct Probe {
 /// Returns a warning for each protected route that can be bypassed, and for a route that is the only one of
 /// its host without authentication.
 #[must_use]
-pub fn ways_round(document: &Document) -> Vec<Problem> {
+pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
     if !document.policies.values().flat_map(|policy| &policy.kinds).any(restricts_access) {
         return Vec::new();
     }
@@ -66,8 +66,8 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
                 left -= 1;
                 let Probe { host, path, method, remedy } = &request;
                 let headers = HeaderMap::new();
-                let asked = Asked { host, path, query: None, method, headers: &headers };
-                let Found::Route(other) = index.find(&asked) else { continue };
+                let asked = MatchRequest { host, path, query: None, method, headers: &headers };
+                let LookupResult::Route(other) = index.find(&asked) else { continue };
                 let open = &document.routes[other];
                 let is_same = open.services().any(|service| guard.services().any(|own| own == service));
                 if guarded[other] || !is_same || !is_wider(&open.matches.path, &guard.matches.path) {
@@ -82,6 +82,13 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
         }
     }
     warnings.into_values().collect()
+}
+
+/// An alias of [`find_auth_bypasses`].
+#[deprecated(note = "use `find_auth_bypasses`")]
+#[must_use]
+pub fn ways_round(document: &Document) -> Vec<Problem> {
+    find_auth_bypasses(document)
 }
 
 fn warning(position: usize, problem: String, suggestion: String) -> Problem {
@@ -239,7 +246,7 @@ routes:
         );
         let document =
             crate::config::check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
-        let reported: Vec<String> = ways_round(&document).iter().map(Problem::message).collect();
+        let reported: Vec<String> = find_auth_bypasses(&document).iter().map(Problem::message).collect();
         assert_eq!(reported, expected, "{routes}");
     }
 
