@@ -1,7 +1,6 @@
-//! Addresses, hosts and paths as operators write them.
+//! Parsers for the addresses, hosts and paths in configuration files.
 //!
-//! Job: pure functions from text to a checked value; the error is what is wrong and what to write instead.
-//! Neighbours: `check` and `node_file` call them and add the place.
+//! An error describes the problem and may suggest a correction. The caller adds the source position.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -16,25 +15,25 @@ use super::{
 /// Which host a route serves. Names are lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub enum HostPattern {
-    /// Any.
+    /// Matches every host.
     #[default]
     Any,
-    /// This one.
+    /// Matches exactly this host name.
     Exact(String),
-    /// Every name below this one: `*.example.com` is kept as `example.com`.
+    /// Matches all subdomains. `*.example.com` is stored as `example.com`.
     Wildcard(String),
 }
 
-/// An origin that is allowed, as browsers write it.
+/// An allowed CORS origin, in the format of the `Origin` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
-    /// This one.
+    /// Matches exactly this origin.
     Exact(String),
-    /// Every one whose host lies below a name: `https://*.example.com:8443`.
+    /// Matches the origins of all subdomains, as in `https://*.example.com:8443`.
     Below {
-        /// `https://`
+        /// The scheme with its separator, such as `https://`.
         scheme: String,
-        /// `.example.com:8443`
+        /// The text after the wildcard, such as `.example.com:8443`.
         suffix: String,
     },
 }
@@ -48,8 +47,8 @@ pub struct IpNetwork {
     pub prefix: u8,
 }
 
-/// `host:port` taken apart; the port is not 0 unless `port_zero`.
-fn split(text: &str, port_zero: bool) -> Result<(&str, u16), Refusal> {
+/// Splits `host:port`. Port 0 is accepted only if `allow_port_zero` is set.
+fn split(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Refusal> {
     let refuse = |problem: String, suggestion: Option<String>| Err((problem, suggestion));
     if let Some((scheme, rest)) = text.split_once("://") {
         let host = rest.split(['/', '?', '#']).next().unwrap_or(rest);
@@ -70,23 +69,23 @@ fn split(text: &str, port_zero: bool) -> Result<(&str, u16), Refusal> {
     }
     let Some((host, port)) = text.rsplit_once(':').filter(|(host, _)| !host.ends_with(':')) else {
         if text.bytes().all(|b| b.is_ascii_digit()) {
-            let port = port_number(text, port_zero)?;
+            let port = port_number(text, allow_port_zero)?;
             let suggestion = format!("write \"127.0.0.1:{port}\"");
             return refuse(format!("`{port}` is a port without an address"), Some(suggestion));
         }
-        // What listens needs an IP address, so that a port alone would not mend a name.
-        let suggestion = match port_zero && text.parse::<IpAddr>().is_err() {
+        // A listen address needs an IP address, so adding a port would not fix a host name.
+        let suggestion = match allow_port_zero && text.parse::<IpAddr>().is_err() {
             true => "write an IP address and a port: \"127.0.0.1:8080\"".to_owned(),
             false => format!("add a port: \"{}:8080\"", shown(text)),
         };
         return refuse(format!("`{}` has no port", shown(text)), Some(suggestion));
     };
-    Ok((host, port_number(port, port_zero)?))
+    Ok((host, port_number(port, allow_port_zero)?))
 }
 
-fn port_number(text: &str, port_zero: bool) -> Result<u16, Refusal> {
+fn port_number(text: &str, allow_port_zero: bool) -> Result<u16, Refusal> {
     let digits_only = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    let lowest = u16::from(!port_zero);
+    let lowest = u16::from(!allow_port_zero);
     match text.parse::<u16>() {
         Ok(number) if digits_only && number >= lowest => Ok(number),
         _ => Err((
@@ -96,7 +95,7 @@ fn port_number(text: &str, port_zero: bool) -> Result<u16, Refusal> {
     }
 }
 
-/// Where something listens: `IP:port`; port 0 lets the system choose.
+/// Parses a listen address, `IP:port`. Port 0 lets the system choose a port.
 pub fn listen(text: &str) -> Result<SocketAddr, Refusal> {
     let (host, port) = split(text, true)?;
     if let Ok(address) = text.parse::<SocketAddr>() {
@@ -114,10 +113,10 @@ pub fn listen(text: &str) -> Result<SocketAddr, Refusal> {
     Err((problem, Some(suggestion)))
 }
 
-/// Where something is reached: `host:port`, the host a name or an IP address; returned in its usual form.
+/// Parses and normalizes a `host:port` to connect to. The host is a name or an IP address.
 ///
 /// # Errors
-/// What is wrong with it, and what to write instead.
+/// Fails if the host or the port is missing or invalid.
 pub fn reach(text: &str) -> Result<String, Refusal> {
     let (host, port) = split(text, false)?;
     if let Some(inner) = host.strip_prefix('[') {
@@ -135,7 +134,7 @@ pub fn reach(text: &str) -> Result<String, Refusal> {
     Ok(format!("{}:{port}", host.to_ascii_lowercase()))
 }
 
-/// A name by which something is called, without a port; returned in lower case.
+/// Validates a host name without a port and returns it in lower case.
 pub fn name(text: &str) -> Result<String, Refusal> {
     let suggestion = || Some("write the name alone, as gogate.internal".to_owned());
     host_name(text).map_err(|problem| (problem, suggestion()))?;
@@ -160,7 +159,7 @@ fn host_name(host: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A route's host: exact or `*.example.com`.
+/// Parses a route's host, either an exact name or a wildcard such as `*.example.com`.
 pub fn host_pattern(text: &str) -> Result<HostPattern, Refusal> {
     let host = text.to_ascii_lowercase();
     if host == "*" {
@@ -242,7 +241,8 @@ pub fn origin(text: &str) -> Result<Origin, Refusal> {
     })
 }
 
-/// Whether a route's path is written as requests are matched: normalised, percent-encoded, without a query.
+/// Checks that a route's path is normalized, percent-encoded and without a query, because requests are
+/// matched in that form.
 pub fn path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
     let refuse = |problem: String, suggestion: String| Err((problem, Some(suggestion)));
     if !text.starts_with('/') {
@@ -284,7 +284,7 @@ pub fn path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// `10.0.0.0/8` or a single address.
+/// Parses a CIDR range such as `10.0.0.0/8`, or a single address.
 pub fn network(text: &str) -> Result<IpNetwork, Refusal> {
     let refuse = || (format!("`{}` is not an IP address or a range such as 10.0.0.0/8", shown(text)), None);
     let (address, prefix) = match text.split_once('/') {
@@ -311,7 +311,8 @@ pub fn network(text: &str) -> Result<IpNetwork, Refusal> {
     Ok(IpNetwork { address, prefix })
 }
 
-/// A network without the bits beyond its prefix, which other programs ignore; none: it is not one.
+/// Clears the host bits of a CIDR range, which other programs ignore. Returns `None` if `text` is not a range
+/// or an address.
 #[must_use]
 pub fn masked_network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {

@@ -10,16 +10,16 @@ use super::{pem, problem::Refusal};
 /// Operators are warned of certificates that expire sooner. Automatic renewal replaces them earlier.
 const WARNING_DAYS: i64 = 14;
 
-/// A certificate with its key, as a listener shows it.
+/// A validated certificate chain and private key for a TLS listener.
 #[derive(Debug)]
 pub struct Certified {
-    /// What rustls shows.
+    /// The chain and signing key that rustls uses in handshakes.
     pub key: Arc<CertifiedKey>,
-    /// Lower-case names that it is for.
+    /// The subject alternative names without a wildcard, in lower case.
     exact: HashSet<String>,
-    /// Without their `*.`.
+    /// The wildcard names, without the leading `*.`.
     wildcards: HashSet<String>,
-    /// Its first and its last second, since 1970.
+    /// Start of the validity period, in Unix seconds.
     not_before: i64,
     not_after: i64,
     /// Whether each certificate of the chain is followed by its issuer's.
@@ -29,14 +29,14 @@ pub struct Certified {
 // === impl Certified ===
 
 impl Certified {
-    /// Of a certificate with its chain and its key, both in PEM.
+    /// Parses a PEM certificate chain and its PEM private key.
     ///
     /// # Errors
-    /// That they cannot be read or do not belong together.
+    /// Fails if either is invalid or the key does not match the certificate.
     pub fn new(cert: &str, key: &str) -> Result<Self, Refusal> {
         let chain = pem::certificates(cert)?;
         let own = &chain[0];
-        // What the library says of a key is left out: it may repeat a part of it.
+        // Discard the library's error, because it may quote key material.
         let key = aws_lc_rs::sign::any_supported_type(&pem::private_key(key)?).map_err(|_| {
             ("the private key cannot be used: it is of no known kind, or damaged".into(), None)
         })?;
@@ -68,44 +68,44 @@ impl Certified {
         })
     }
 
-    /// Whether it is for `host`, in lower case.
+    /// Returns whether the certificate covers `host`, which must be in lower case.
     #[must_use]
     pub fn covers(&self, host: &str) -> bool {
         self.exact.contains(host)
             || host.split_once('.').is_some_and(|(_, parent)| self.wildcards.contains(parent))
     }
 
-    /// The names that it is for, as it has them.
+    /// Returns the certificate's subject alternative names.
     #[must_use]
     pub fn domains(&self) -> Vec<String> {
         self.key.cert.first().map(names).unwrap_or_default()
     }
 
-    /// Its last second, since 1970.
+    /// Returns the expiry time, in Unix seconds.
     #[must_use]
     pub fn not_after(&self) -> i64 {
         self.not_after
     }
 
-    /// Its first second, since 1970.
+    /// Returns the start of the validity period, in Unix seconds.
     #[must_use]
     pub fn not_before(&self) -> i64 {
         self.not_before
     }
 
-    /// The share of its life that is left, from 0 to 1.
+    /// Returns the remaining fraction of the validity period, from 0 to 1.
     #[must_use]
     pub fn life_left(&self) -> f64 {
         (self.seconds_left() as f64 / (self.not_after - self.not_before).max(1) as f64).clamp(0.0, 1.0)
     }
 
-    /// Until it ends; negative: it has.
+    /// Returns the seconds until expiry, or a negative number after expiry.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {
         self.not_after.saturating_sub(ASN1Time::now().timestamp())
     }
 
-    /// What is wrong with it though it can be used.
+    /// Describes a problem that does not prevent serving the certificate, such as imminent expiry.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         if self.exact.is_empty() && self.wildcards.is_empty() {

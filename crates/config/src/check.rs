@@ -1,8 +1,7 @@
-//! The gateway document: text → [`Document`], or every problem with its place and a suggestion.
+//! Parses and validates a gateway document.
 //!
-//! Invariants: a [`Document`] leaves here only if nothing is wrong with it; no input panics or takes unbounded time;
-//! reading does not stop at the first problem. Neighbours: `document` has the sections; the admin API, `gogate check` and
-//! the node's own file come here.
+//! The result is a valid [`Document`], or all problems with their source positions. No input may cause a
+//! panic or take unbounded time.
 
 use serde_json::Value;
 
@@ -38,23 +37,24 @@ pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
     document_and_warnings(text).map(|(document, _)| document)
 }
 
-/// The same, with what is valid and dangerous.
+/// Like [`document`], but also returns warnings about valid but risky settings.
 ///
 /// # Errors
-/// Every problem, in the order of the text.
+/// Returns all problems, in source order.
 pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     read(text, Report::default())
 }
 
-/// The same for what a cluster has stored: what an older release accepted, and this one refuses, is a warning.
+/// Validates a document that a cluster has already stored. Settings that only an older release accepted
+/// produce warnings instead of errors.
 ///
 /// # Errors
-/// Every problem, in the order of the text.
+/// Returns all problems, in source order.
 pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     read(text, Report::of_stored())
 }
 
-/// The files that a document names; none is opened.
+/// Lists the files that a document references, without opening them.
 #[must_use]
 pub fn files(text: &str) -> Vec<FileKey> {
     let report = Report::default();
@@ -76,7 +76,7 @@ fn read(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Prob
     read_tree(&root, report)
 }
 
-/// The same of a tree, whose values may come from several texts.
+/// Validates a parsed YAML tree, which may combine several source files.
 pub(super) fn tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
     read_tree(root, Report::default()).map(|(document, _)| document)
 }
@@ -87,17 +87,17 @@ fn example() -> Option<String> {
 
 fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let field = Field { node: root, path: String::new(), report: &report };
-    // Templates make it of a value that is missing, and it would take every route away.
+    // Templates render a missing value as `{}`, and applying that would delete every route.
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
-        field.mistake(EMPTY, example());
+        field.problem_unless_stored(EMPTY, example());
     }
     let document = read_keys(&field).unwrap_or_default();
     redact::refuse_marks(root, &report);
     if report.is_empty() { Ok((document, report.into_warnings())) } else { Err(report.into_problems()) }
 }
 
-/// A JSON Schema (draft 2020-12) of the gateway document, by which editors complete and check it. What depends on two
-/// keys or on another section is for [`document`].
+/// Returns the JSON Schema (draft 2020-12) of the gateway document, for editors. Rules that involve several
+/// keys are checked only by [`document`].
 #[must_use]
 pub fn schema() -> Value {
     let mut schema = Document::schema();

@@ -1,14 +1,11 @@
-//! What one document has that another has not, as `diff -u` prints it.
-//!
-//! Invariant: the time is bounded; beyond it the difference is correct, and larger than it need be. Neighbours: the
-//! admin API compares versions, the command line a version with a file.
+//! Unified diffs between documents.
 
 use std::time::Duration;
 
-/// How long the smallest difference is looked for.
+/// Time limit for finding a minimal diff. After the limit, the diff is correct but may be larger.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The unified difference from `old` to `new`, under these names; empty if they are alike.
+/// Returns the unified diff from `old` to `new`, or an empty string if they are equal.
 #[must_use]
 pub fn diff(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
     let mut config = similar::TextDiff::configure();
@@ -21,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_told_as_diff_does() {
+    fn diff_uses_the_unified_format() {
         let (old, new) = ("a\nb\nc\n", "a\nB\nc\n");
         assert_eq!(diff("1", old, "2", new), "--- 1\n+++ 2\n@@ -1,3 +1,3 @@\n a\n-b\n+B\n c\n");
         assert_eq!(diff("1", old, "2", old), "");

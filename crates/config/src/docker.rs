@@ -10,11 +10,11 @@ use super::{
     table::{open, section},
 };
 
-/// Follows the names of what labels make: entries of the document, and services of the registry.
+/// Name suffix of the document entries and registry services generated from container labels.
 pub const ENDING: &str = ".docker";
 
 section! {
-    /// The engine whose containers a node reports.
+    /// Settings for discovering containers from a Docker engine.
     pub struct DockerConfig {
         /// `unix://PATH`, or `tcp://HOST:PORT` of a socket proxy.
         endpoint: DockerEndpoint = open(by(endpoint, text_schema)).or("unix:///var/run/docker.sock"),
@@ -27,10 +27,10 @@ section! {
     }
 }
 
-/// Where an engine listens.
+/// The address of the Docker API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DockerEndpoint {
-    /// A socket of this machine.
+    /// The path of a Unix socket.
     Unix(PathBuf),
     /// `host:port`, without TLS.
     Tcp(String),

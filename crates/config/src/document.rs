@@ -1,9 +1,8 @@
-//! The gateway document: what operators may write, section by section, and what the gateway runs on.
+//! The types of the gateway document, with one module per section.
 //!
-//! Job: a file a section. Each has the table of the section's keys (`section!`), which reads single values, and judges
-//! what depends on several. Invariants: a [`Document`] exists only if it is valid: every route's service is declared,
-//! every listener that a route names exists, names are unique. Neighbours: `check` makes it, the control plane turns it
-//! and the registry into a `proxy::RoutingTable`.
+//! Each module declares its keys in a `section!` table, which parses single values, and validates the rules
+//! that involve several keys. In a parsed [`Document`], names are unique and every reference to a service or
+//! listener resolves.
 
 pub(crate) mod acme;
 pub(crate) mod action;
@@ -37,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     field::Section,
-    kind::{BOOLEAN, inner, judged, later, list, named},
+    kind::{BOOLEAN, deferred, inner, list, named, validated},
     table::{Map, Shorthand, Table, open, section},
 };
 use budget::BudgetKeys;
@@ -88,29 +87,29 @@ section! {
     /// A gateway document.
     pub struct Document: Default => DocumentSpec {
         /// Where the gateway accepts connections; by default `web` at 127.0.0.1:8080.
-        listeners: BTreeMap<String, Listener> as Map<listener::ListenerSpec> = open(later(named(inner::<ListenerKeys>()))).or_empty(),
+        listeners: BTreeMap<String, Listener> as Map<listener::ListenerSpec> = open(deferred(named(inner::<ListenerKeys>()))).or_empty(),
         /// Certificates for listeners with `tls`.
-        certificates: BTreeMap<String, Certificate> as Map<tls::CertificateSpec> = open(later(named(inner::<CertificateKeys>()))).or_empty(),
-        /// What requests are sent to.
+        certificates: BTreeMap<String, Certificate> as Map<tls::CertificateSpec> = open(deferred(named(inner::<CertificateKeys>()))).or_empty(),
+        /// The upstream services that receive requests, by name.
         services: BTreeMap<String, Service> = open(service::SERVICES).or_empty(),
-        /// Which requests go where; the order is the last rule of precedence.
-        routes: Vec<Route> as Vec<route::RouteSpec> = open(later(list("routes", inner::<RouteKeys>()))).or_empty(),
-        /// What routes do with requests beside sending them on.
-        policies: BTreeMap<String, Policy> as Map<policy::PolicySpec> = open(later(named(inner::<PolicyKeys>()))).or_empty(),
-        /// How much may be requested.
-        budgets: BTreeMap<String, Budget> as Map<budget::BudgetSpec> = open(later(named(inner::<BudgetKeys>()))).or_empty(),
-        /// Addresses of proxies whose `X-Forwarded-*` header fields are believed.
+        /// Rules that match requests and choose an action. Among equally specific routes, the first wins.
+        routes: Vec<Route> as Vec<route::RouteSpec> = open(deferred(list("routes", inner::<RouteKeys>()))).or_empty(),
+        /// Named policies that routes apply to requests, such as authentication and header changes.
+        policies: BTreeMap<String, Policy> as Map<policy::PolicySpec> = open(deferred(named(inner::<PolicyKeys>()))).or_empty(),
+        /// Named rate limits and concurrency limits.
+        budgets: BTreeMap<String, Budget> as Map<budget::BudgetSpec> = open(deferred(named(inner::<BudgetKeys>()))).or_empty(),
+        /// Addresses of proxies whose `X-Forwarded-*` headers are trusted.
         trusted_proxies: Vec<TrustedProxy> as Vec<Shorthand<String, trusted_proxy::TrustedProxySpec>> = open(list("addresses and ranges", TRUSTED_PROXY)).or_empty(),
-        /// Sends `Forwarded` (RFC 7239) to endpoints, beside `X-Forwarded-*`.
+        /// Sends `Forwarded` (RFC 7239) to endpoints, in addition to `X-Forwarded-*`.
         forwarded: bool = open(BOOLEAN).or("false"),
-        /// Bounds on what a client may send.
-        limits: Limits = open(judged(limits)).or_empty(),
+        /// Limits on client requests and connections.
+        limits: Limits = open(validated(limits)).or_empty(),
     }
 }
 
-/// Many services refuse requests for a host that is not theirs (Django, Rails): where routes leave no doubt whose it is, probes ask
-/// for that one.
-fn name_probed_hosts(Document { services, routes, .. }: &mut Document) {
+/// Sets the default `Host` of health checks if a service's routes name exactly one host, because frameworks
+/// such as Django and Rails reject unknown hosts.
+fn set_default_probe_hosts(Document { services, routes, .. }: &mut Document) {
     let mut hosts: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for route in routes.iter() {
         if let HostPattern::Exact(host) = &route.matches.host {
@@ -128,8 +127,9 @@ fn name_probed_hosts(Document { services, routes, .. }: &mut Document) {
     }
 }
 
-/// Each subset that a route names becomes a service, with registered instances alone.
-fn add_subsets(services: &mut BTreeMap<String, Service>, named: subset::Named) {
+/// Adds a service for each subset that a route uses. Such a service has only registered instances as
+/// endpoints.
+fn add_subsets(services: &mut BTreeMap<String, Service>, named: subset::SubsetCollector) {
     for (name, subset) in named.subsets {
         let Some(declared) = services.get(declared_name(&name)) else { continue };
         let subset = Some(subset.within(declared.subset.as_ref()));
@@ -137,7 +137,7 @@ fn add_subsets(services: &mut BTreeMap<String, Service>, named: subset::Named) {
     }
 }
 
-/// The sections that name others are read after them.
+/// Parses the document's sections in dependency order, so that references can be checked.
 pub(super) fn read(top: &Section<'_>) -> Option<Document> {
     let mut document = Document::read(top)?;
     document.budgets = budget::budgets(top);
@@ -147,10 +147,10 @@ pub(super) fn read(top: &Section<'_>) -> Option<Document> {
     document.policies = policy::policies(top, services, budgets);
     any_of::check(top, &document.policies);
     route_policies::read_for_listeners(top, &mut document.listeners, &document.policies);
-    let mut subsets = subset::Named::default();
+    let mut subsets = subset::SubsetCollector::default();
     document.routes = route::routes(top, &document.listeners, services, &document.policies, &mut subsets);
     identity::reserve_fields(&mut document.routes, &document.listeners, &document.policies);
-    name_probed_hosts(&mut document);
+    set_default_probe_hosts(&mut document);
     add_subsets(&mut document.services, subsets);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();

@@ -1,7 +1,7 @@
-//! Reading a tree key by key: what was expected, what was found, which key was probably meant.
+//! Typed access to a YAML tree, with error messages and suggestions.
 //!
-//! Job: the one walker of `check` and `node_file`. Invariants: whatever is wrong is reported at its place and
-//! reading goes on, so that an operator sees every problem at once; a key without a value is as if left out.
+//! Parsing continues after a problem, so that an operator sees all problems at once. A key with a null value
+//! is treated as absent.
 
 use std::{
     collections::HashMap,
@@ -15,8 +15,8 @@ use super::{
     yaml::{Node, Style, Value},
 };
 
-/// What other programs call a key, without `_` and `-`, and what it is called here.
-const ELSEWHERE: &[(&str, &str)] = &[
+/// Maps other proxies' key names (without `_` and `-`) to gogate's, for suggestions.
+const FOREIGN_KEY_NAMES: &[(&str, &str)] = &[
     ("gzip", "compress"),
     ("compression", "compress"),
     ("encode", "compress"),
@@ -55,58 +55,57 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("ssl", "tls"),
 ];
 
-/// A value on its way from the tree into a type.
+/// A YAML node with the context needed to report problems in it.
 #[derive(Clone)]
 pub struct Field<'a> {
-    /// The value.
     pub node: &'a Node,
-    /// Where it stands: `services.api`.
+    /// The key path, such as `services.api`.
     pub path: String,
-    /// Where problems go.
+    /// Collects the problems found.
     pub report: &'a Report,
 }
 
 /// A mapping whose keys are known.
 pub struct Section<'a> {
-    /// The whole.
+    /// The mapping that contains the section's keys.
     pub field: Field<'a>,
     entries: Vec<(&'a str, Place, Field<'a>)>,
-    /// How many problems there were before it was read.
+    /// The number of problems reported before this section was parsed.
     problems: usize,
 }
 
 // === impl Field ===
 
 impl<'a> Field<'a> {
-    /// Notes a problem with this value.
+    /// Reports an error in this value.
     pub fn problem(&self, problem: impl Into<String>, suggestion: Option<String>) {
         self.report.add(self.node.place, &self.path, problem, suggestion);
     }
 
-    /// Notes a problem that older releases did not see: what a cluster has stored stays valid.
-    pub fn mistake(&self, problem: impl Into<String>, suggestion: Option<String>) {
+    /// Reports an error that older releases accepted. In a stored document it is only a warning.
+    pub fn problem_unless_stored(&self, problem: impl Into<String>, suggestion: Option<String>) {
         self.report.add_mistake(self.node.place, &self.path, problem, suggestion);
     }
 
-    /// Notes that this value is valid, and dangerous.
+    /// Reports that this value is valid but risky.
     pub fn warning(&self, problem: impl Into<String>, suggestion: Option<String>) {
         self.report.warn(self.node.place, &self.path, problem, suggestion);
     }
 
-    /// Whether nothing was written.
+    /// Returns whether the value is YAML null.
     #[must_use]
     pub fn is_null(&self) -> bool {
         is_null(self.node)
     }
 
-    /// A mapping with known keys. Others are reported.
+    /// Reads a mapping with the given keys, and reports unknown keys.
     pub fn section(&self, keys: &'static [Key]) -> Option<Section<'a>> {
         let problems = self.report.len();
         let names = || keys.iter().map(|key| key.name).collect::<Vec<_>>();
         let Value::Map(_) = &self.node.value else {
-            // Not repeated: it may be the secret that belongs below one of the keys, or the wrong file.
+            // Do not quote a scalar, because it may be a misplaced secret or the content of the wrong file.
             let is_value = matches!(self.node.value, Value::Scalar { .. }) && !self.is_null();
-            let found = if is_value { "a single value".to_owned() } else { described(self.node) };
+            let found = if is_value { "a single value".to_owned() } else { describe_value(self.node) };
             self.problem(
                 format!("expected a mapping with the keys {}, found {found}", listed(&names())),
                 None,
@@ -115,9 +114,9 @@ impl<'a> Field<'a> {
         };
         let mut entries = Vec::new();
         for (name, place, field) in self.pairs("a mapping")? {
-            // Helm and other readers of YAML 1.1 make `true` of the key `on`.
+            // Helm and other YAML 1.1 tools convert the key `on` to `true`.
             let is_on =
-                name == "true" && keys.iter().any(|key| key.name == "on") && self.exactly("on").is_none();
+                name == "true" && keys.iter().any(|key| key.name == "on") && self.child_exact("on").is_none();
             let name = if is_on { "on" } else { name };
             if keys.iter().any(|key| key.name == name) {
                 if !field.is_null() {
@@ -130,7 +129,7 @@ impl<'a> Field<'a> {
                     && keys.iter().any(|key| key.name == *own))
                 .then_some(*own)
             };
-            let same = ELSEWHERE.iter().find_map(same);
+            let same = FOREIGN_KEY_NAMES.iter().find_map(same);
             let suggestion = match same.or_else(|| self.report.nearest(name, keys.iter().map(|key| key.name)))
             {
                 Some(key) => format!("did you mean `{key}`?"),
@@ -141,13 +140,13 @@ impl<'a> Field<'a> {
         Some(Section { field: self.clone(), entries, problems })
     }
 
-    /// The value of a key, if this is a mapping that has it. Nothing is reported.
+    /// Looks up a key case-insensitively, without reporting problems.
     pub fn child(&self, key: &str) -> Option<Field<'a>> {
         self.find(|text| text.eq_ignore_ascii_case(key))
     }
 
-    /// The same for a name that an operator chose, in which upper and lower case differ.
-    pub fn exactly(&self, name: &str) -> Option<Field<'a>> {
+    /// Looks up a key case-sensitively, as user-defined names require.
+    pub fn child_exact(&self, name: &str) -> Option<Field<'a>> {
         self.find(|text| text == name)
     }
 
@@ -159,7 +158,7 @@ impl<'a> Field<'a> {
         Some(Field { node, path: join(&self.path, text), report: self.report })
     }
 
-    /// A mapping whose keys are names that the operator chose.
+    /// Reads a mapping whose keys are user-defined names, and validates the names.
     pub fn named(&self) -> Option<Vec<(&'a str, Field<'a>)>> {
         let pairs = self.pairs("a mapping from names")?;
         let mut named = Vec::with_capacity(pairs.len());
@@ -175,7 +174,7 @@ impl<'a> Field<'a> {
         Some(named)
     }
 
-    /// A mapping whose keys are any text.
+    /// Reads a mapping with arbitrary string keys.
     pub fn texts(&self, expected: impl Display) -> Option<Vec<(&'a str, Field<'a>)>> {
         let pairs = self.pairs(expected)?;
         Some(pairs.into_iter().map(|(name, _, field)| (name, field)).collect())
@@ -191,7 +190,7 @@ impl<'a> Field<'a> {
         let mut read = Vec::with_capacity(pairs.len());
         for (key, value) in pairs {
             let Value::Scalar { text, style } = &key.value else {
-                let problem = format!("a key must be text, found {}", described(key));
+                let problem = format!("a key must be text, found {}", describe_value(key));
                 self.report.add(key.place, &self.path, problem, None);
                 continue;
             };
@@ -227,7 +226,7 @@ impl<'a> Field<'a> {
                 Value::Scalar { text, .. } => Some(format!("write [{}]", shown(text))),
                 Value::List(_) | Value::Map(_) => None,
             };
-            self.problem(format!("expected a list of {of}, found {}", described(self.node)), suggestion);
+            self.problem(format!("expected a list of {of}, found {}", describe_value(self.node)), suggestion);
             return None;
         };
         let field =
@@ -235,7 +234,7 @@ impl<'a> Field<'a> {
         Some(items.iter().enumerate().map(field).collect())
     }
 
-    /// Text that is not empty; `expected` says what it should be.
+    /// Reads a non-blank string. `expected` describes the value in error messages.
     pub fn text_as(&self, expected: impl Display) -> Option<&'a str> {
         if let Value::Scalar { text, style } = &self.node.value {
             if text.trim().is_empty() {
@@ -246,15 +245,15 @@ impl<'a> Field<'a> {
                 return Some(text);
             }
             let suggestion = (!self.is_null()).then(|| format!("put it in quotes: \"{}\"", shown(text)));
-            self.problem(format!("expected {expected}, found {}", described(self.node)), suggestion);
+            self.problem(format!("expected {expected}, found {}", describe_value(self.node)), suggestion);
             return None;
         }
         self.unexpected(expected);
         None
     }
 
-    /// Text that has a form of its own, such as an address. A number or `true` is text here, too: it is of no use in
-    /// quotes, and who judges the form says what to write.
+    /// Reads a non-blank scalar for further parsing. Numbers and booleans are accepted, because the caller's
+    /// parser gives a better suggestion than adding quotes.
     pub fn scalar_as(&self, expected: impl Display) -> Option<&'a str> {
         match &self.node.value {
             Value::Scalar { text, .. } if !self.is_null() && !text.trim().is_empty() => Some(text),
@@ -262,7 +261,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Text of any length, empty too.
+    /// Reads a string that may be empty.
     pub fn any_text(&self, expected: impl Display) -> Option<&'a str> {
         match &self.node.value {
             Value::Scalar { text, style } if text.is_empty() && *style != Style::Plain => Some(text),
@@ -270,7 +269,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// A name: of a node, a listener, a service, a route.
+    /// Reads and validates the name of a node, listener, service or route.
     pub fn name(&self) -> Option<&'a str> {
         let name = self.text_as("a name")?;
         match check_name(name) {
@@ -291,7 +290,7 @@ impl<'a> Field<'a> {
         };
         let number = text.parse::<u64>().ok().filter(|n| (from..=to).contains(n));
         if *style == Style::Quoted && number.is_some() {
-            let problem = format!("expected {}, found {}", expected(), described(self.node));
+            let problem = format!("expected {}, found {}", expected(), describe_value(self.node));
             self.problem(problem, Some("remove the quotes".into()));
             return None;
         }
@@ -301,7 +300,7 @@ impl<'a> Field<'a> {
         number
     }
 
-    /// `true` or `false`.
+    /// Reads a boolean, which must not be quoted.
     pub fn boolean(&self) -> Option<bool> {
         if let Value::Scalar { text, style: Style::Plain | Style::Given } = &self.node.value {
             match text.to_ascii_lowercase().as_str() {
@@ -314,8 +313,8 @@ impl<'a> Field<'a> {
         None
     }
 
-    /// One of a few words, as what it stands for. Of another word, `hint` may know what to write instead; otherwise the
-    /// most similar one is suggested.
+    /// Reads one of `words` and returns its value. For an unknown word, suggests the result of `hint` or else
+    /// the closest match.
     pub fn word<T: Clone>(
         &self,
         words: &'static [(&'static str, T)],
@@ -333,7 +332,7 @@ impl<'a> Field<'a> {
         None
     }
 
-    /// A value as it was written, in quotes or not.
+    /// Returns the text of a scalar, or `None` for a list or mapping.
     pub fn scalar(&self) -> Option<&'a str> {
         match &self.node.value {
             Value::Scalar { text, .. } => Some(text),
@@ -351,7 +350,7 @@ impl<'a> Field<'a> {
             Ok(duration) => duration,
             Err(suggestion) => {
                 let problem = "expected a duration such as 250ms, 5s, 1m or 24h, found ";
-                self.problem(format!("{problem}{}", described(self.node)), suggestion);
+                self.problem(format!("{problem}{}", describe_value(self.node)), suggestion);
                 return None;
             }
         };
@@ -371,7 +370,7 @@ impl<'a> Field<'a> {
             return None;
         };
         let Some(size) = parse_size(text) else {
-            let problem = format!("expected {expected}, found {}", described(self.node));
+            let problem = format!("expected {expected}, found {}", describe_value(self.node));
             self.problem(problem, Some("units are B, kB, MB, GB and KiB, MiB, GiB".into()));
             return None;
         };
@@ -383,14 +382,14 @@ impl<'a> Field<'a> {
     }
 
     fn unexpected(&self, expected: impl Display) {
-        self.problem(format!("expected {expected}, found {}", described(self.node)), None);
+        self.problem(format!("expected {expected}, found {}", describe_value(self.node)), None);
     }
 }
 
 // === impl Section ===
 
 impl<'a> Section<'a> {
-    /// Without any key.
+    /// Creates a section with no keys set.
     #[must_use]
     pub fn empty(field: Field<'a>) -> Self {
         Self { problems: field.report.len(), field, entries: Vec::new() }
@@ -402,28 +401,28 @@ impl<'a> Section<'a> {
         self.entries.iter().find(|(name, ..)| *name == key).map(|(_, _, field)| field)
     }
 
-    /// The place of a key, or of the section if it is not there.
+    /// Returns the source position of a key, or of the section if the key is absent.
     #[must_use]
     pub fn place(&self, key: &str) -> Place {
         let entry = self.entries.iter().find(|(name, ..)| *name == key);
         entry.map_or(self.field.node.place, |(_, place, _)| *place)
     }
 
-    /// Whether no key was written.
+    /// Returns whether no key is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Whether no problem was found in it so far.
+    /// Returns whether no problem has been reported since parsing of this section began.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.field.report.len() == self.problems
     }
 
-    /// Whether the value of a key was reported.
+    /// Returns whether a problem has been reported for the value of `key`.
     #[must_use]
-    pub fn is_wrong(&self, key: &str) -> bool {
+    pub fn has_problem_at(&self, key: &str) -> bool {
         self.get(key).is_some_and(|field| self.field.report.is_at(&field.path))
     }
 }
@@ -438,7 +437,8 @@ enum Kind {
     Text,
 }
 
-/// YAML 1.2's core schema; `yes`, `no`, `on` and `off` are text.
+/// Classifies an unquoted scalar by the YAML 1.2 core schema, in which `yes`, `no`, `on` and `off` are
+/// strings.
 fn plain_kind(text: &str) -> Kind {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Kind::Null,
@@ -457,14 +457,14 @@ fn is_number(text: &str) -> bool {
             || digits.strip_prefix("0o").is_some_and(|octal| octal.bytes().all(|b| b.is_ascii_digit())))
 }
 
-/// Whether a node stands for nothing.
+/// Returns whether a node is YAML null.
 #[must_use]
 pub fn is_null(node: &Node) -> bool {
     matches!(&node.value, Value::Scalar { text, style: Style::Plain } if plain_kind(text) == Kind::Null)
 }
 
-/// A value as a message names it.
-fn described(node: &Node) -> String {
+/// Describes a value for an error message.
+fn describe_value(node: &Node) -> String {
     match &node.value {
         Value::Scalar { text, style: Style::Plain } => match plain_kind(text) {
             Kind::Null => "nothing".into(),
@@ -479,10 +479,10 @@ fn described(node: &Node) -> String {
     }
 }
 
-/// Whether `name` can name a node, a listener, a service or a route.
+/// Validates the name of a node, listener, service or route.
 ///
 /// # Errors
-/// The rule that it breaks.
+/// Returns the naming rule if `name` violates it.
 pub fn check_name(name: &str) -> Result<(), &'static str> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let starts = name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
@@ -493,12 +493,13 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// `250ms`, `5s`, `1m`, `24h`; and as Go prints them: `1m30s`, `1.5s`. A part of a millisecond is rounded up, as 0 can mean "never".
+/// Parses a duration such as `250ms`, `24h`, `1m30s` or `1.5s`. Fractions of a millisecond are rounded up,
+/// because 0 can mean "never".
 ///
 /// # Errors
-/// What to write instead, if that can be said.
+/// Fails on invalid input, with a suggested correction if there is one.
 pub fn parse_duration(text: &str) -> Result<Duration, Option<String>> {
-    /// Down to nanoseconds.
+    /// Nine decimal places allow nanosecond precision.
     const DECIMALS_MAX: usize = 9;
     let (mut rest, mut total_ms) = (text.trim(), 0_u64);
     loop {
@@ -531,7 +532,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, Option<String>> {
     }
 }
 
-/// `512`, `32KiB`, `10MB`.
+/// Parses a size such as `512`, `32KiB` or `10MB` into bytes.
 #[must_use]
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
@@ -550,7 +551,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
     number.checked_mul(bytes_per_unit)
 }
 
-/// A duration as an operator would write it.
+/// Formats a duration in the largest unit that represents it exactly.
 #[must_use]
 pub fn written(duration: Duration) -> String {
     let ms = duration.as_millis();
@@ -561,26 +562,26 @@ pub fn written(duration: Duration) -> String {
     }
 }
 
-/// `a`, `b` and `c`. Nearly always it is not said: nothing is put together before it is.
+/// Formats words as "`a`, `b` and `c`". Formatting is lazy, because the text is needed only for errors.
 #[must_use]
 pub fn listed<'a>(words: &'a [&'a str]) -> impl Display + 'a {
-    Listed { words, last_word: "and" }
+    WordList { words, conjunction: "and" }
 }
 
 fn listed_or<'a>(words: &'a [&'a str]) -> impl Display + 'a {
-    Listed { words, last_word: "or" }
+    WordList { words, conjunction: "or" }
 }
 
-struct Listed<'a> {
+struct WordList<'a> {
     words: &'a [&'a str],
-    last_word: &'static str,
+    conjunction: &'static str,
 }
 
-impl Display for Listed<'_> {
+impl Display for WordList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (place, word) in self.words.iter().enumerate() {
             if place > 0 && place + 1 == self.words.len() {
-                write!(f, " {} ", self.last_word)?;
+                write!(f, " {} ", self.conjunction)?;
             } else if place > 0 {
                 f.write_str(", ")?;
             }

@@ -1,8 +1,7 @@
-//! What variables and flags set, put into the node file's tree.
+//! Applies environment variables and `--set` flags to the node file's YAML tree.
 //!
-//! Job: `GOGATE_CLUSTER_PEERS=a:1,b:1` and `--set cluster.peers=a:1,b:1` become values of the tree at
-//! `cluster.peers`, whose place says where they came from. Invariant: a later one wins. Neighbour: `node_file`
-//! says which keys there are, walks the tree and checks them with everything else.
+//! For example, `GOGATE_CLUSTER_PEERS=a:1,b:1` sets `cluster.peers`. Later overrides win. Each value records
+//! its source, so that validation errors can name the variable or flag.
 
 use std::collections::BTreeMap;
 
@@ -20,18 +19,18 @@ use super::{
 const COMMAND_LINE_VARIABLES: &[&str] =
     &["GOGATE_ADMIN", "GOGATE_TOKEN", "GOGATE_CA", "GOGATE_CERT", "GOGATE_KEY", "GOGATE_CONFIG"];
 
-/// What `gogate-cluster` reads in a build that can have a bug put in; any other build refuses it.
+/// Selects an injected bug in builds with the `bugs` feature. Other builds reject the variable.
 const BUG_VARIABLE: &str = "GOGATE_BUG";
 
-/// A URL that is used as it stands; the one for all signals is a base.
+/// The variable for the complete traces URL. `OTEL_EXPORTER_OTLP_ENDPOINT` is only a base URL.
 const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 
-/// Stands behind such a URL from there to [`collector`].
-const WHOLE: &str = "#";
-/// What stands behind a collector's base.
+/// A suffix that marks a URL as complete, so that [`collector`] appends no path.
+const COMPLETE_URL_MARKER: &str = "#";
+/// The path appended to a collector's base URL.
 const TRACES_PATH: &str = "/v1/traces";
 
-/// What every program with OpenTelemetry reads, and the key that it sets. Later ones win.
+/// The standard OpenTelemetry variables and the keys that they set. Later entries win.
 const OPENTELEMETRY_VARIABLES: &[(&str, &str)] = &[
     ("OTEL_EXPORTER_OTLP_ENDPOINT", "telemetry.otlp_endpoint"),
     (TRACES_ENDPOINT, "telemetry.otlp_endpoint"),
@@ -44,44 +43,41 @@ const OPENTELEMETRY_VARIABLES: &[(&str, &str)] = &[
 /// Where traces are sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Collector {
-    /// Nothing is put behind its path, unless it has none.
+    /// The export URL. A default path is added only if the URL has none.
     pub url: Uri,
-    /// It was written as `host:port`, which only gRPC has.
+    /// Whether the endpoint was given as `host:port`, which implies gRPC.
     pub is_address: bool,
 }
 
 /// A key that variables and flags may set.
 pub struct Setting {
-    /// `cluster.peers`
+    /// The key path, such as `cluster.peers`.
     pub path: String,
-    /// Whether it holds a list, which variables and flags divide by commas.
+    /// Whether the value is a comma-separated list.
     pub is_list: bool,
 }
 
-/// What variables and flags set, in the order in which later ones win.
-pub struct Given {
-    /// The keys that they may set, beside `bind.<listener>`.
+/// Settings from environment variables and flags, in increasing order of precedence.
+pub struct Overrides {
+    /// The keys that may be overridden, in addition to `bind.<listener>`.
     settings: Vec<Setting>,
-    /// A value's place is line 0 and, as its column, which of `sources` it has, from 1.
+    /// Values by key path. Each position has line 0, and a one-based index into `sources` as its column.
     values: Vec<(String, Node)>,
     sources: Vec<String>,
     problems: Vec<Problem>,
-    /// Standard variables that gogate cannot use.
+    /// Warnings about OpenTelemetry variables with unsupported values.
     ignored: Vec<Problem>,
 }
 
-// === impl Given ===
-
-impl Given {
-    /// Nothing yet; `settings` are the keys that there are.
+impl Overrides {
     pub fn new(settings: Vec<Setting>) -> Self {
         Self { settings, values: Vec::new(), sources: Vec::new(), problems: Vec::new(), ignored: Vec::new() }
     }
 
-    /// Takes a variable of the environment; those that are not gogate's are left alone.
+    /// Records an environment variable. Variables that do not belong to gogate are ignored.
     pub fn variable(&mut self, name: &str, value: &str, file: Option<&Node>) {
         let Some(rest) = name.strip_prefix("GOGATE_") else { return };
-        // An empty variable is as good as none: compose files and shells leave such behind.
+        // Treat an empty variable as unset, because Compose files and shells often produce them.
         if value.is_empty() || COMMAND_LINE_VARIABLES.contains(&name) || is_service_link(rest, value) {
             return;
         }
@@ -106,8 +102,8 @@ impl Given {
         self.refuse(name.to_owned(), "unknown variable".into(), suggestion);
     }
 
-    /// Takes the standard variables of OpenTelemetry. gogate's own, which say more, are to follow. They are set for all
-    /// programs of a machine: one that gogate cannot use is no error.
+    /// Records the standard OpenTelemetry variables. Call this before adding gogate's own variables, which
+    /// take precedence. Unsupported values are not errors, because they may be meant for other programs.
     pub fn opentelemetry(&mut self, environment: &BTreeMap<String, String>) {
         let get = |name: &str| environment.get(name).map_or("", String::as_str);
         if get("OTEL_SDK_DISABLED").eq_ignore_ascii_case("true") || get("OTEL_TRACES_EXPORTER") == "none" {
@@ -118,7 +114,7 @@ impl Given {
                 continue;
             }
             let is_whole = *name == TRACES_ENDPOINT && get(name).contains("://");
-            let value = &format!("{}{}", get(name), if is_whole { WHOLE } else { "" });
+            let value = &format!("{}{}", get(name), if is_whole { COMPLETE_URL_MARKER } else { "" });
             let is_protocol = || OtlpProtocol::WORDS.iter().any(|(word, _)| *word == value);
             let problem = match *path {
                 "telemetry.otlp_endpoint" => collector(value).err().map(|(problem, _)| problem),
@@ -150,7 +146,7 @@ impl Given {
         }
     }
 
-    /// Whether a standard variable says what is at `path` of the filled tree, and nobody who meant gogate.
+    /// Returns whether the value at `path` came from an `OTEL_*` variable.
     pub fn is_standard(&self, tree: &Node, path: &str) -> bool {
         let found = path.split('.').try_fold(tree, |node, key| child(node, key));
         let source = found.filter(|node| node.place.line == 0).and_then(|node| {
@@ -184,7 +180,7 @@ impl Given {
         }
     }
 
-    /// The variables and flags that mean nothing; and standard variables that are ignored.
+    /// Returns the errors for invalid variables and flags, and the warnings for ignored `OTEL_*` variables.
     pub fn into_problems(self) -> (Vec<Problem>, Vec<Problem>) {
         (self.problems, self.ignored)
     }
@@ -210,7 +206,7 @@ impl Given {
         self.problems.push(Problem { source: Some(source), ..Problem::general(problem, Some(suggestion)) });
     }
 
-    /// Says where the value came from that a problem is about.
+    /// Sets a problem's `source` to the variable or flag that supplied the value.
     pub fn name_source(&self, problem: &mut Problem) {
         if problem.line == 0 && problem.column > 0 {
             problem.source = self.sources.get(problem.column - 1).cloned();
@@ -219,16 +215,16 @@ impl Given {
     }
 }
 
-/// Where a collector takes traces; or what is wrong with `text`, and a suggestion. A URL is the collector's base, as the standard has
-/// it, unless it says where traces go.
+/// Parses an OTLP endpoint, or returns an error message and a suggestion. A URL is treated as a base unless
+/// it is marked as complete or ends with the traces path.
 pub fn collector(text: &str) -> Result<Collector, (String, String)> {
     let address = if text.contains("://") { None } else { address::reach(text).ok() };
     if let Some(url) = address.and_then(|address| format!("http://{address}").parse().ok()) {
         return Ok(Collector { url, is_address: true });
     }
-    let (text, is_whole) = text.strip_suffix(WHOLE).map_or((text, false), |text| (text, true));
+    let (text, is_whole) = text.strip_suffix(COMPLETE_URL_MARKER).map_or((text, false), |text| (text, true));
     let has_scheme = text.starts_with("http://") || text.starts_with("https://");
-    // A password would be in the log.
+    // Reject credentials in the URL, because the URL is logged.
     if text.contains('@') {
         let problem = "a collector's URL may not have a user name or password";
         return Err((problem.into(), "remove it, and set OTEL_EXPORTER_OTLP_HEADERS".into()));
@@ -254,7 +250,7 @@ fn not_supported(value: &str) -> String {
     format!("`{}` is not supported", shown(value))
 }
 
-/// `cluster.peers` → `GOGATE_CLUSTER_PEERS`.
+/// Converts a key path such as `cluster.peers` to its variable, `GOGATE_CLUSTER_PEERS`.
 fn variable_of(path: &str) -> String {
     format!("GOGATE_{}", capitals(path))
 }
@@ -263,7 +259,8 @@ fn capitals(path: &str) -> String {
     path.to_ascii_uppercase().replace(['.', '-'], "_")
 }
 
-/// The listener that a variable means: one that the file binds, whatever its case, or else in lower case.
+/// Resolves the listener name in a `GOGATE_BIND_*` variable to a key under the file's `bind`, or else
+/// converts it to lower case.
 fn bound_listener(name: &str, file: Option<&Node>) -> String {
     let bound = file.and_then(|root| child(root, "bind")).map(|bind| &bind.value);
     if let Some(Value::Map(pairs)) = bound {
@@ -278,15 +275,15 @@ fn bound_listener(name: &str, file: Option<&Node>) -> String {
     name.to_ascii_lowercase()
 }
 
-/// Kubernetes sets `GOGATE_PORT`, `GOGATE_SERVICE_HOST`, `GOGATE_ADMIN_PORT_7070_TCP_ADDR` and so on in every pod
-/// beside services called `gogate` or `gogate-admin`: they are not ours. Nor are those of a container that is linked to one
-/// of such a name: the same, `GOGATE_NAME=/this/gogate`, and the other's variables behind `GOGATE_ENV_`.
+/// Recognizes variables injected for a service or container named `gogate`. Kubernetes sets names such as
+/// `GOGATE_PORT` and `GOGATE_SERVICE_HOST`. Docker links also set `GOGATE_NAME=/this/gogate` and
+/// `GOGATE_ENV_*`.
 fn is_service_link(rest: &str, value: &str) -> bool {
     if rest.starts_with("BIND_") {
         return false;
     }
     let spaced = format!("_{rest}");
-    // Names of nodes and clusters have no slash.
+    // A leading slash identifies a Docker link, because node and cluster names contain none.
     if spaced.contains("_ENV_") || (spaced.ends_with("_NAME") && value.starts_with('/')) {
         return true;
     }
@@ -312,14 +309,14 @@ pub fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
     pairs.iter().find(|(node, _)| is_key(node)).map(|(_, value)| value)
 }
 
-/// Sets the value of a path, making the sections on the way that are not there.
+/// Sets the value at a key path, creating missing sections.
 fn insert(tree: &mut Node, path: &str, node: Node) {
-    // A section that is no mapping is reported by the walk; nothing can be put into it.
+    // Replace a null section with a mapping. Any other non-mapping is left for validation to report.
     if is_null(tree) {
         tree.value = Value::Map(Vec::new());
     }
     let Value::Map(pairs) = &mut tree.value else { return };
-    // Only the first dot divides `bind.<listener>`: a listener's name may have dots.
+    // Split only at the first dot, because the listener name in `bind.<listener>` may contain dots.
     let (key, rest) = match path.split_once('.') {
         Some((key, rest)) => (key, Some(rest)),
         None => (path, None),

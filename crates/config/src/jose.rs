@@ -22,15 +22,15 @@ pub const ALGORITHMS: &[(&str, Algorithm)] = &[
     ("EdDSA", Algorithm::EdDSA),
 ];
 
-/// Smaller ones are not verified with (RFC 7518, section 3.3).
+/// Minimum RSA key size (RFC 7518, section 3.3).
 const RSA_BITS_MIN: usize = 2048;
-/// Larger ones cost too much.
+/// Maximum RSA key size, which bounds the cost of verification.
 const RSA_BITS_MAX: usize = 8192;
 
-/// What [`Algorithm::EdDSA`] is called, too (RFC 9864).
+/// An alternative name for [`Algorithm::EdDSA`] (RFC 9864).
 pub const ED25519: &str = "Ed25519";
 
-/// The algorithm of a name.
+/// Looks up an algorithm by name.
 #[must_use]
 pub fn algorithm(name: &str) -> Option<Algorithm> {
     let name = if name == ED25519 { "EdDSA" } else { name };
@@ -49,8 +49,8 @@ pub fn is_symmetric(algorithm: Algorithm) -> bool {
     algorithm.family() == AlgorithmFamily::Hmac
 }
 
-/// The first algorithm that requires a longer secret than one of so many bytes, and for how many (RFC 7518, section
-/// 3.2: as long as the hash). Shorter ones can be guessed by whoever has one token.
+/// Returns the first algorithm for which a secret of `bytes` is too short, with the required length (RFC
+/// 7518, section 3.2). A short secret can be brute-forced from a single token.
 #[must_use]
 pub fn requires_more(bytes: usize, algorithms: &[Algorithm]) -> Option<(&'static str, usize)> {
     let needed = |algorithm: Algorithm| match algorithm {

@@ -1,7 +1,6 @@
-//! What a key may hold: how it is read, and how the JSON Schema describes it, side by side.
+//! Value parsers for `section!` tables, each paired with its JSON Schema.
 //!
-//! Invariant: whatever a kind reads, its schema takes. Neighbours: the tables of `document` and `node_file` name these;
-//! `field` reads single values.
+//! A schema must accept every value that its parser accepts.
 
 use std::{collections::BTreeMap, marker::PhantomData, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -10,33 +9,33 @@ use serde_json::{Map, Value, json};
 use super::{
     address,
     field::{Field, Section},
-    key::{Inside, Key},
+    key::{Key, NestedKeys},
     merge,
     problem::{FileKey, Place, Refusal, Report, shown},
     yaml::{self, Node, Style},
 };
 
-/// A section that has a table of its keys.
+/// A configuration section, implemented by the `section!` macro.
 pub trait Table: Sized {
-    /// Its keys, in the order in which messages name them.
+    /// Returns the section's keys, in the order in which messages list them.
     fn keys() -> &'static [Key];
 
-    /// Reads every key. None: one that is required is missing or wrong, which is reported as every other problem is.
+    /// Parses all keys and reports problems. Returns `None` if a required key is missing or invalid.
     fn read(section: &Section<'_>) -> Option<Self>;
 
-    /// A mapping with these keys.
+    /// Parses the section from a YAML mapping.
     fn of(field: &Field<'_>) -> Option<Self> {
         Self::read(&field.section(Self::keys())?)
     }
 
-    /// What a section without any key says.
+    /// Returns the section with all keys at their defaults.
     fn empty() -> Self {
         let (node, report) = (scalar(""), Report::default());
         let field = Field { node: &node, path: String::new(), report: &report };
         Self::read(&Section::empty(field)).expect("a section with a default has no key that is required")
     }
 
-    /// The section in the JSON Schema.
+    /// Returns the section's JSON Schema.
     fn schema() -> Value {
         let property = |key: &Key| {
             let mut value = if key.is_required { key.schema.clone() } else { or_null(key.schema.clone()) };
@@ -57,51 +56,51 @@ pub trait Table: Sized {
     }
 }
 
-/// What a kind holds, whatever it is read into.
+/// Describes the values that a parser accepts, independently of its output type.
 pub trait Shape {
-    /// As the JSON Schema says it.
+    /// Returns the JSON Schema of the accepted values.
     fn schema(&self) -> Value;
 
-    /// The keys of the sections in it.
-    fn inside(&self) -> Option<Inside> {
+    /// Returns the keys of nested sections, if any.
+    fn inside(&self) -> Option<NestedKeys> {
         None
     }
 }
 
-/// What a key may hold that becomes a `T`.
+/// A parser from a YAML value to `T`.
 pub trait Kind<T>: Shape {
-    /// The value, or none, and a problem is reported.
+    /// Parses the value, or reports a problem and returns `None`.
     fn read(&self, field: &Field<'_>) -> Option<T>;
 }
 
 // === numbers, durations, sizes, words ===
 
-/// A whole number.
+/// Parses an integer in an inclusive range.
 #[derive(Clone, Copy)]
-pub struct Whole(u64, u64);
+pub struct IntegerRange(u64, u64);
 
 /// A whole number from `from` to `to`.
-pub const fn whole(from: u64, to: u64) -> Whole {
-    Whole(from, to)
+pub const fn whole(from: u64, to: u64) -> IntegerRange {
+    IntegerRange(from, to)
 }
 
-impl Shape for Whole {
+impl Shape for IntegerRange {
     fn schema(&self) -> Value {
         json!({ "type": "integer", "minimum": self.0, "maximum": self.1 })
     }
 }
 
-impl<T: TryFrom<u64>> Kind<T> for Whole {
+impl<T: TryFrom<u64>> Kind<T> for IntegerRange {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         field.integer(self.0, self.1).and_then(|number| T::try_from(number).ok())
     }
 }
 
-/// Bytes.
+/// Parses a byte size in an inclusive range.
 #[derive(Clone, Copy)]
 pub struct Size(u64, u64);
 
-/// `512`, `32KiB` or `10MB`, from `from` to `to` bytes.
+/// Accepts sizes such as `512` or `32KiB`, between `from` and `to` bytes.
 pub const fn size(from: u64, to: u64) -> Size {
     Size(from, to)
 }
@@ -119,19 +118,19 @@ impl<T: TryFrom<u64>> Kind<T> for Size {
     }
 }
 
-/// A duration.
+/// Parses a duration in an inclusive range.
 #[derive(Clone, Copy)]
 pub struct Time(Duration, Duration);
 
-/// `250ms`, `5s`, `1m` or `24h`, from `from` to `to`.
+/// Accepts durations such as `250ms` or `5s`, between `from` and `to`.
 pub const fn time(from: Duration, to: Duration) -> Time {
     Time(from, to)
 }
 
-/// The longest of nearly all.
+/// The upper bound of most configurable durations.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// How long something may take: 0 would fail every request.
+/// Parses a timeout. Zero is rejected, because it would fail every request.
 pub const TIMEOUT: Time = time(Duration::from_millis(1), DAY);
 
 impl Shape for Time {
@@ -146,20 +145,19 @@ impl Kind<Duration> for Time {
     }
 }
 
-/// One of a few words, each with what it stands for.
+/// Parses a keyword from a fixed set into its associated value.
 #[derive(Clone, Copy)]
 pub struct Words<T: 'static> {
     words: &'static [(&'static str, T)],
     hint: fn(&str) -> Option<&'static str>,
 }
 
-/// One of these words.
 pub const fn words<T>(words: &'static [(&'static str, T)]) -> Words<T> {
     Words { words, hint: |_| None }
 }
 
 impl<T> Words<T> {
-    /// What to write in place of another word, where the most similar one is not what is meant.
+    /// Adds suggestions for unknown words whose closest spelling would be misleading.
     pub const fn or_hint(self, hint: fn(&str) -> Option<&'static str>) -> Self {
         Self { words: self.words, hint }
     }
@@ -167,7 +165,7 @@ impl<T> Words<T> {
 
 impl<T> Shape for Words<T> {
     fn schema(&self) -> Value {
-        // `502` is a word with quotes and without.
+        // Accept numeric keywords such as `502` both as strings and as numbers.
         let written = |(word, _): &(&str, T)| [Value::from(*word), merge::plain(word)];
         let mut words: Vec<Value> = self.words.iter().flat_map(written).collect();
         words.dedup();
@@ -181,65 +179,63 @@ impl<T: Clone> Kind<T> for Words<T> {
     }
 }
 
-// === what is read by a function ===
+// === custom parsers ===
 
-/// A value that a function reads.
-pub struct By<T> {
+/// A parser defined by a parse function and a schema function.
+pub struct FnParser<T> {
     read: fn(&Field<'_>) -> Option<T>,
     schema: fn() -> Value,
-    inside: Option<fn() -> Inside>,
+    inside: Option<fn() -> NestedKeys>,
 }
 
-/// What `read` reads, and `schema` describes.
-pub const fn by<T>(read: fn(&Field<'_>) -> Option<T>, schema: fn() -> Value) -> By<T> {
-    By { read, schema, inside: None }
+pub const fn by<T>(read: fn(&Field<'_>) -> Option<T>, schema: fn() -> Value) -> FnParser<T> {
+    FnParser { read, schema, inside: None }
 }
 
-impl<T> By<T> {
-    /// It may hold sections with the keys of `S`.
+impl<T> FnParser<T> {
+    /// Declares that the value may contain sections of type `S`.
     pub const fn or_section<S: Table>(self) -> Self {
-        Self { inside: Some(|| Inside::Section(S::keys())), ..self }
+        Self { inside: Some(|| NestedKeys::Section(S::keys())), ..self }
     }
 
-    /// It holds a mapping from names to such sections.
+    /// Declares that the value maps names to sections of type `S`.
     pub const fn or_named<S: Table>(self) -> Self {
-        Self { inside: Some(|| Inside::Named(S::keys())), ..self }
+        Self { inside: Some(|| NestedKeys::Named(S::keys())), ..self }
     }
 }
 
-impl<T> Shape for By<T> {
+impl<T> Shape for FnParser<T> {
     fn schema(&self) -> Value {
         (self.schema)()
     }
 
-    fn inside(&self) -> Option<Inside> {
+    fn inside(&self) -> Option<NestedKeys> {
         self.inside.map(|inside| inside())
     }
 }
 
-impl<T> Kind<T> for By<T> {
+impl<T> Kind<T> for FnParser<T> {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         (self.read)(field)
     }
 }
 
-/// `true` or `false`.
-pub const BOOLEAN: By<bool> = by(|field| field.boolean(), || json!({ "type": "boolean" }));
+pub const BOOLEAN: FnParser<bool> = by(|field| field.boolean(), || json!({ "type": "boolean" }));
 
-/// A name that an operator chose.
-pub const NAME: By<String> = by(|field| field.name().map(str::to_owned), name_schema);
+/// Parses a user-defined name.
+pub const NAME: FnParser<String> = by(|field| field.name().map(str::to_owned), name_schema);
 
-/// A file that the node reads.
-pub const FILE: By<PathBuf> = by(file, text_schema);
+/// Parses a file path and records it in the report.
+pub const FILE: FnParser<PathBuf> = by(file, text_schema);
 
-/// `host:port`.
-pub const ADDRESS: By<String> = by(
+/// Parses a `host:port` to connect to.
+pub const ADDRESS: FnParser<String> = by(
     |field| accept(field, address::reach(field.scalar_as("an address such as 10.0.0.1:9000")?)),
     address_schema,
 );
 
-/// `IP:port`.
-pub const LISTEN: By<SocketAddr> = by(
+/// Parses an `IP:port` to listen on.
+pub const LISTEN: FnParser<SocketAddr> = by(
     |field| accept(field, address::listen(field.scalar_as("an address such as 0.0.0.0:8080")?)),
     address_schema,
 );
@@ -254,42 +250,41 @@ fn file(field: &Field<'_>) -> Option<PathBuf> {
     Some(PathBuf::from(text))
 }
 
-/// A value that was judged elsewhere, its refusal reported here.
+/// Converts a result to an `Option`, reporting an error at `field`.
 pub fn accept<T>(field: &Field<'_>, result: Result<T, Refusal>) -> Option<T> {
     result.map_err(|(problem, suggestion)| field.problem(problem, suggestion)).ok()
 }
 
 // === lists, mappings, sections ===
 
-/// A list.
 #[derive(Clone, Copy)]
 pub struct List<K> {
     of: &'static str,
     item: K,
-    /// What is wrong with an empty one, and what to do.
+    /// The error message and suggestion for an empty list, if that is invalid.
     empty: Option<(&'static str, &'static str)>,
     is_unique: bool,
 }
 
-/// A list; `of` says in messages what its items are.
+/// Creates a list parser. `of` describes the items in error messages.
 pub const fn list<K>(of: &'static str, item: K) -> List<K> {
     List { of, item, empty: None, is_unique: false }
 }
 
 impl<K> List<K> {
-    /// It is of no use without any item: `problem` and `suggestion` are for an empty one.
+    /// Rejects an empty list with the given message and suggestion.
     pub const fn not_empty(mut self, problem: &'static str, suggestion: &'static str) -> Self {
         self.empty = Some((problem, suggestion));
         self
     }
 
-    /// Each item once.
+    /// Rejects duplicate items.
     pub const fn unique(mut self) -> Self {
         self.is_unique = true;
         self
     }
 
-    /// The items, not read yet.
+    /// Returns the list's items without parsing them.
     pub fn items<'a>(&self, field: &Field<'a>) -> Option<Vec<Field<'a>>> {
         let items = field.list(self.of)?;
         if let Some((problem, suggestion)) = self.empty.filter(|_| items.is_empty()) {
@@ -308,7 +303,7 @@ impl<K: Shape> Shape for List<K> {
         schema
     }
 
-    fn inside(&self) -> Option<Inside> {
+    fn inside(&self) -> Option<NestedKeys> {
         self.item.inside()
     }
 }
@@ -330,11 +325,10 @@ impl<T: PartialEq, K: Kind<T>> Kind<Vec<T>> for List<K> {
     }
 }
 
-/// A mapping from names.
 #[derive(Clone, Copy)]
 pub struct Named<K>(K);
 
-/// A mapping from names that the operator chooses.
+/// Creates a parser for a mapping with user-defined names as keys.
 pub const fn named<K>(kind: K) -> Named<K> {
     Named(kind)
 }
@@ -344,9 +338,9 @@ impl<K: Shape> Shape for Named<K> {
         named_schema(&self.0.schema())
     }
 
-    fn inside(&self) -> Option<Inside> {
+    fn inside(&self) -> Option<NestedKeys> {
         match self.0.inside() {
-            Some(Inside::Section(keys)) => Some(Inside::Named(keys)),
+            Some(NestedKeys::Section(keys)) => Some(NestedKeys::Named(keys)),
             other => other,
         }
     }
@@ -359,61 +353,62 @@ impl<T, K: Kind<T>> Kind<BTreeMap<String, T>> for Named<K> {
     }
 }
 
-/// A section.
-pub struct Inner<S, T>(fn(S, &Section<'_>) -> Option<T>, PhantomData<S>);
+/// Parses a nested section `S` and converts it to `T`.
+pub struct NestedSection<S, T>(fn(S, &Section<'_>) -> Option<T>, PhantomData<S>);
 
-/// A section that is used as it is read.
-pub const fn inner<S: Table>() -> Inner<S, S> {
-    judged(|section, _| Some(section))
+/// Creates a parser for a nested section that needs no further validation.
+pub const fn inner<S: Table>() -> NestedSection<S, S> {
+    validated(|section, _| Some(section))
 }
 
-/// A section of which `judge` makes a `T`.
-pub const fn judged<S: Table, T>(judge: fn(S, &Section<'_>) -> Option<T>) -> Inner<S, T> {
-    Inner(judge, PhantomData)
+/// Creates a parser for a nested section, which `validate` checks and converts to `T`.
+pub const fn validated<S: Table, T>(validate: fn(S, &Section<'_>) -> Option<T>) -> NestedSection<S, T> {
+    NestedSection(validate, PhantomData)
 }
 
-impl<S: Table, T> Shape for Inner<S, T> {
+impl<S: Table, T> Shape for NestedSection<S, T> {
     fn schema(&self) -> Value {
         S::schema()
     }
 
-    fn inside(&self) -> Option<Inside> {
-        Some(Inside::Section(S::keys()))
+    fn inside(&self) -> Option<NestedKeys> {
+        Some(NestedKeys::Section(S::keys()))
     }
 }
 
-impl<S: Table, T> Kind<T> for Inner<S, T> {
+impl<S: Table, T> Kind<T> for NestedSection<S, T> {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         let section = field.section(S::keys())?;
         (self.0)(S::read(&section)?, &section)
     }
 }
 
-/// What is read after what it refers to.
-pub struct Later<K>(K);
+/// A placeholder parser for a value that refers to other sections.
+pub struct Deferred<K>(K);
 
-/// Leaves the value as it is without the key, for a reader that knows the rest of the document.
-pub const fn later<K>(kind: K) -> Later<K> {
-    Later(kind)
+/// Provides the schema of `kind` but yields a default value. The real value is parsed later, once the
+/// sections that it refers to are known.
+pub const fn deferred<K>(kind: K) -> Deferred<K> {
+    Deferred(kind)
 }
 
-impl<K: Shape> Shape for Later<K> {
+impl<K: Shape> Shape for Deferred<K> {
     fn schema(&self) -> Value {
         self.0.schema()
     }
 
-    fn inside(&self) -> Option<Inside> {
+    fn inside(&self) -> Option<NestedKeys> {
         self.0.inside()
     }
 }
 
-impl<T: Default, K: Shape> Kind<T> for Later<K> {
+impl<T: Default, K: Shape> Kind<T> for Deferred<K> {
     fn read(&self, _: &Field<'_>) -> Option<T> {
         Some(T::default())
     }
 }
 
-/// What an operator would have written.
+/// Creates a scalar node without a source position.
 pub fn scalar(text: &str) -> Node {
     Node {
         place: Place::default(),
@@ -423,7 +418,7 @@ pub fn scalar(text: &str) -> Node {
 
 // === pieces of the schema ===
 
-/// A key without a value is as if left out.
+/// Extends a schema to accept null, which is equivalent to omitting the key.
 pub fn or_null(mut value: Value) -> Value {
     if let Some(words) = value.get_mut("enum").and_then(Value::as_array_mut) {
         words.push(Value::Null);
@@ -433,7 +428,8 @@ pub fn or_null(mut value: Value) -> Value {
     value
 }
 
-/// Values of two types: a keyword is for one type alone, so that the keywords of both can stand side by side.
+/// Returns the union of two schemas of different types. Their keywords can be merged, because each keyword
+/// applies to only one type.
 pub fn either(one: Value, other: Value) -> Value {
     let (Value::Object(mut both), Value::Object(other)) = (one, other) else { return Value::Bool(true) };
     let types = [both.remove("type"), other.get("type").cloned()].into_iter().flatten();
@@ -444,37 +440,37 @@ pub fn either(one: Value, other: Value) -> Value {
     both.into()
 }
 
-/// A name that an operator chose.
+/// The schema of a user-defined name.
 pub fn name_schema() -> Value {
     json!({ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" })
 }
 
-/// A mapping from names that an operator chose.
+/// The schema of a mapping with user-defined names as keys.
 pub fn named_schema(value: &Value) -> Value {
     json!({ "type": "object", "propertyNames": name_schema(), "additionalProperties": value })
 }
 
-/// Text that is not empty.
+/// The schema of a non-blank string.
 pub fn text_schema() -> Value {
     json!({ "type": "string", "pattern": r"\S" })
 }
 
-/// Text that may look like a number.
+/// The schema of a non-blank scalar, including numbers and booleans.
 pub fn any_text_schema() -> Value {
     json!({ "type": ["string", "number", "boolean"], "pattern": r"\S" })
 }
 
-/// Texts by any text.
+/// The schema of a mapping from strings to strings.
 pub fn texts_schema() -> Value {
     json!({ "type": "object", "additionalProperties": text_schema() })
 }
 
-/// A path, perhaps with a query.
+/// The schema of a URL path with an optional query.
 pub fn path_schema() -> Value {
     json!({ "type": "string", "pattern": "^/" })
 }
 
-/// `host:port`.
+/// The schema of a `host:port` address.
 pub fn address_schema() -> Value {
     json!({ "type": "string", "pattern": ":[0-9]+$" })
 }

@@ -60,19 +60,18 @@ pub use sha256::{sha256, sha256_hex};
 pub use strict_json::StrictJson;
 pub use yaml::{TEXT_BYTES_MAX, read, read_argument, text};
 
-/// The inputs.
+/// The type of a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A gateway document, replicated.
+    /// A gateway document, which is replicated across the cluster.
     Document,
-    /// One process's own settings.
+    /// A node file, with the settings of one process.
     NodeFile,
-    /// Who may call the admin API.
+    /// A tokens file, with the credentials for the admin API.
     Tokens,
 }
 
-/// Which input a text is, by its top-level keys; a text that has no key of a node file is taken for a
-/// document.
+/// Detects the type of a configuration file from its top-level keys. Defaults to a gateway document.
 #[must_use]
 pub fn kind(text: &str) -> Kind {
     match yaml::parse(text) {

@@ -1,8 +1,7 @@
-//! A change to a part of a document: JSON Merge Patch (RFC 7396).
+//! JSON Merge Patch (RFC 7396) for gateway documents.
 //!
-//! Invariants: what the patch does not name keeps its value and its kind (a quoted `"1"` stays a text); the result is
-//! JSON, which is YAML too, so comments and anchors are lost. Neighbours: the admin API merges, `check` judges the
-//! result like any document.
+//! Unpatched values keep their types, so a quoted `"1"` stays a string. The result is JSON, so comments and
+//! anchors are lost. The caller must validate the result.
 
 use serde_json::{Map, Number, Value};
 
@@ -40,7 +39,7 @@ fn merge_value(target: &mut Value, patch: &Value) {
     }
 }
 
-/// What a tree says, whatever the order of its keys.
+/// Converts a YAML tree to a JSON value, whose equality ignores key order.
 pub(super) fn json(node: &Node) -> Value {
     match &node.value {
         yaml::Value::Scalar { text, style: Style::Plain } => plain(text),
@@ -49,7 +48,7 @@ pub(super) fn json(node: &Node) -> Value {
         yaml::Value::Map(pairs) => {
             let pairs = pairs.iter().map(|(key, value)| match &key.value {
                 yaml::Value::Scalar { text, .. } => (text.clone(), json(value)),
-                // No document that was accepted has such a key.
+                // Non-scalar keys cannot occur in a valid document.
                 yaml::Value::List(_) | yaml::Value::Map(_) => (json(key).to_string(), json(value)),
             });
             Value::Object(pairs.collect())
@@ -57,7 +56,7 @@ pub(super) fn json(node: &Node) -> Value {
     }
 }
 
-/// What a value without quotes is in JSON: a number only if JSON writes it the same way.
+/// Converts an unquoted scalar to JSON. It becomes a number only if that preserves its exact text.
 pub fn plain(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -104,14 +103,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_keeps_its_kind() {
+    fn unpatched_values_keep_their_types() {
         let content = "a: \"1\"\nb: 1\nc: 5s\nd: 007\ne: true\nf: \"true\"\ng: [~, x]\n# gone\n";
         let kept = json!({"a":"1","b":1,"c":"5s","d":"007","e":true,"f":"true","g":[null,"x"]});
         assert_eq!(merged(content, &json!({})), kept);
     }
 
     #[test]
-    fn a_text_that_cannot_be_read_is_a_problem_with_its_place() {
+    fn invalid_yaml_is_reported_with_its_line() {
         assert_eq!(merge("\na: [", &json!({})).unwrap_err().line, 2);
     }
 }

@@ -1,9 +1,8 @@
-//! Files that a gateway document names: whoever may write one chooses what this node opens.
+//! Reads files referenced by the gateway document, whose paths are untrusted.
 //!
-//! Invariants: only regular files are opened, and without blocking, so that a pipe or a device holds up nothing; a
-//! caller waits no longer than [`READ_TIMEOUT`] for its turn, and as long for its file, whatever the file system does; no more than [`READS_MAX`] reads are
-//! under way. Neighbours: `proxy::policy::refresher` reads files of keys and users with it. Files of the node's own
-//! settings are the operator's, who may use a pipe: `yaml` and `certificates` read those.
+//! Only regular files are opened, so that a pipe or device cannot block the node. Concurrent reads are
+//! limited, and both the wait for a permit and the read itself time out. Files in the node's own settings are
+//! read elsewhere, because they may be pipes.
 
 use std::{
     fs::{self, File, Metadata},
@@ -20,61 +19,63 @@ use rustix::fs::{Mode, OFlags, open};
 
 use super::saved_text;
 
-/// How long a file may take; one of a network that is gone takes for ever.
+/// Timeout for reading a file, because an unreachable network file system can block forever.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Reads at one time, each on a thread. Only those of a file system that does not respond add up.
+/// Maximum number of concurrent reads. Each uses a thread, and threads accumulate if a file system hangs.
 const READS_MAX: usize = 64;
 
-/// Reads under way in this process.
+/// The number of reads in progress in this process.
 static READS: Mutex<usize> = Mutex::new(0);
 static READ_ENDED: Condvar = Condvar::new();
 
-/// What is said of a file for which [`Stamp::lost_its_name`] is true.
+/// The message to log when [`Stamp::lost_its_name`] returns true.
 pub const LOST_ITS_NAME: &str = "the file was replaced outside, and its mount still shows the old one: restart the container, or mount the folder instead";
 
-/// Changes when a file does.
+/// File metadata used to detect changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     inode: u64,
     modified: (i64, i64),
-    /// Its size.
+    /// The file's size.
     pub bytes: u64,
     has_name: bool,
 }
 
-/// How often files are looked at for changes. Events would come sooner, but not from network file systems and shared folders.
+/// The interval for polling files for changes. Polling is used because network and shared file systems
+/// deliver no change events.
 pub const LOOK: Duration = Duration::from_secs(1);
-/// Looks that find a changed file alike before it is used: its writer may pause.
-const SAME_LOOKS: u32 = 3;
+/// The number of polls for which a changed file must stay the same before it is used, because its writer may
+/// pause.
+const STABLE_POLLS_MIN: u32 = 3;
 
-/// Files that changed, until nobody writes them any more.
+/// Debounces file changes, so that partly written files are not loaded.
 #[derive(Debug, Default)]
 pub struct Changing {
     last: Vec<Option<Stamp>>,
-    same_looks: u32,
+    stable_polls: u32,
 }
 
-/// One of the reads that may be under way.
-struct Reading;
+/// A permit for one concurrent read, released on drop.
+struct ReadPermit;
 
-/// A file's stamp; none: it cannot be seen.
+/// Returns a file's stamp, or `None` if its metadata cannot be read.
 #[must_use]
 pub fn stamp(path: &Path) -> Option<Stamp> {
     fs::metadata(path).ok().as_ref().map(stamp_of)
 }
 
-/// The text of a regular file, without its byte-order mark, of at most `bytes_max`, and its stamp from before it was read.
+/// Reads a text file and strips its byte-order mark. Also returns the stamp from before the read.
 ///
 /// # Errors
-/// When it is no such file, is not UTF-8, or cannot be read in time.
+/// Fails if the file is not a regular UTF-8 file, exceeds `bytes_max`, or cannot be read in time.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
-    let reading = Reading::begin()?;
+    let permit = ReadPermit::begin()?;
     let (sender, receiver) = sync_channel(1);
     let path = path.to_owned();
     thread::Builder::new().name("named-file".to_owned()).spawn(move || {
         let read = read_regular(&path, bytes_max);
-        drop(reading);
-        // Whoever asked may have given up.
+        drop(permit);
+        // The caller may have timed out.
         let _ = sender.send(read);
     })?;
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");
@@ -82,8 +83,8 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
 }
 
 fn read_regular(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
-    // Before it is opened, because opening a device can have effects; and after it, because the name may have got
-    // another file meanwhile.
+    // Check the file type before opening, because opening a device can have side effects. Check again
+    // afterwards, because the file may have been replaced.
     check_regular(&fs::metadata(path)?)?;
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = File::from(open(path, flags, Mode::empty())?);
@@ -119,8 +120,8 @@ fn stamp_of(data: &Metadata) -> Stamp {
 // === impl Stamp ===
 
 impl Stamp {
-    /// Whether it had a name `before`, and has none any more: a single file that is mounted into a container stays the old one
-    /// when it is replaced outside. (Some file systems never count names.)
+    /// Returns whether the file's link count dropped to zero, as happens when a bind-mounted file is replaced
+    /// outside the container. `before` is needed because some file systems always report zero links.
     #[must_use]
     pub fn lost_its_name(before: Option<Self>, now: Option<Self>) -> bool {
         before.is_some_and(|before| before.has_name) && now.is_some_and(|now| !now.has_name)
@@ -130,20 +131,18 @@ impl Stamp {
 // === impl Changing ===
 
 impl Changing {
-    /// Whether the files, which are like `now` at this look, are others than those in use, and are whole by all appearances.
+    /// Records a poll. Returns whether the files differ from the `used` versions and have stopped changing.
     pub fn is_done(&mut self, used: &[Option<Stamp>], now: &[Option<Stamp>]) -> bool {
-        self.same_looks = if now == self.last { self.same_looks.saturating_add(1) } else { 0 };
-        if self.same_looks == 0 {
+        self.stable_polls = if now == self.last { self.stable_polls.saturating_add(1) } else { 0 };
+        if self.stable_polls == 0 {
             self.last = now.to_vec();
         }
-        now != used && self.same_looks >= SAME_LOOKS
+        now != used && self.stable_polls >= STABLE_POLLS_MIN
     }
 }
 
-// === impl Reading ===
-
-impl Reading {
-    /// Waits for its turn: files that change together take all places for a moment.
+impl ReadPermit {
+    /// Waits for a permit, because many simultaneous file changes can briefly exhaust the limit.
     fn begin() -> io::Result<Self> {
         let mut reads = READS.lock();
         READ_ENDED.wait_while_for(&mut reads, |reads| *reads >= READS_MAX, READ_TIMEOUT);
@@ -158,7 +157,7 @@ impl Reading {
     }
 }
 
-impl Drop for Reading {
+impl Drop for ReadPermit {
     fn drop(&mut self) {
         *READS.lock() -= 1;
         READ_ENDED.notify_one();
@@ -172,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_a_regular_file_is_refused_and_holds_up_nobody() {
+    fn non_regular_files_are_rejected_without_blocking() {
         let folder = tempfile::tempdir().unwrap();
         let pipe = folder.path().join("pipe");
         mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
@@ -185,20 +184,20 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_used_once_its_writer_has_been_silent_for_three_looks() {
+    fn a_changed_file_is_used_after_three_stable_polls() {
         let of = |bytes| [Some(Stamp { inode: 1, modified: (0, 0), bytes, has_name: true })];
         let mut changing = Changing::default();
         let mut look = |now: [Option<Stamp>; 1]| changing.is_done(&of(0), &now);
         for _ in 0..5 {
             assert!(!look(of(0)));
         }
-        // Half of it, and a pause.
+        // The writer pauses halfway through the file.
         assert_eq!([look(of(1)), look(of(1)), look(of(1))], [false; 3]);
         assert_eq!([look(of(2)), look(of(2)), look(of(2)), look(of(2))], [false, false, false, true]);
     }
 
     #[test]
-    fn a_file_is_read_up_to_its_bound() {
+    fn a_file_over_the_size_limit_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         fs::write(&path, "12345").unwrap();

@@ -1,8 +1,8 @@
-//! Named parts of the gateway document: the entries that carry a part's name, which are replaced without the others.
+//! Named parts let teams replace their own entries of the gateway document independently.
 //!
-//! There is one document, and `part: NAME` in an entry is all that is stored of a part. Job: `entries` takes a document
-//! apart and puts it together, `text` writes it, `replace` judges a new text of one part, `rights` says what a token
-//! that is limited to a part may write. Neighbour: `control::named_parts` has the cluster agree on the result.
+//! The cluster stores a single document, in which `part: NAME` marks the owner of an entry. This module
+//! splits and reassembles that document, validates a replacement for one part, and enforces the permissions
+//! of part-scoped tokens.
 
 mod entries;
 mod replace;

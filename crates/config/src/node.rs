@@ -1,7 +1,5 @@
-//! What one process runs on: the node file, the environment and the flags, every default resolved.
-//!
-//! Invariant: nothing is left to check. Neighbours: `node_file` fills the written form, [`NodeConfig`] is
-//! what `crate::node` wires.
+//! The validated settings of one node, combined from the node file, environment variables, flags and
+//! defaults.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -9,76 +7,79 @@ use http::Uri;
 
 use super::{Problem, docker::DockerConfig, permissions};
 
-/// One process's own settings.
+/// The validated settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Stable and unique in the cluster.
+    /// The node's name, which is stable and unique in the cluster.
     pub name: String,
-    /// Whether somebody chose the name; else it is [`Self::host`], and is replaced by the one that the data folder knows.
+    /// Whether the name was set explicitly. Otherwise it is [`Self::host`], and a name stored in the data
+    /// directory takes precedence.
     pub is_named: bool,
-    /// What the machine is called.
+    /// The machine's host name.
     pub host: String,
-    /// Where the store and the identity lie.
+    /// The directory that holds the node's store and identity.
     pub data_dir: PathBuf,
-    /// Threads of the data plane; at least 1 (0 in the file: one per core).
+    /// The number of proxy worker threads, at least 1.
     pub workers: usize,
     /// Where the admin API listens.
     pub admin_listen: SocketAddr,
-    /// Where its calls of Consul's are served as well.
+    /// An additional listen address for the Consul-compatible API.
     pub consul_listen: Option<SocketAddr>,
-    /// Who may call it; none: whoever reaches it (loopback only, unless `insecure`).
+    /// The tokens file for the admin API. Without authentication, the API must listen on loopback unless
+    /// `insecure` is set.
     pub admin_tokens_file: Option<PathBuf>,
-    /// Names by which it may be called beside this node's own, and whose pages may call it.
+    /// Additional host names that the admin API accepts in `Host` and `Origin`.
     pub admin_hosts: Vec<String>,
-    /// What it is served with; none: without TLS.
+    /// The admin API's TLS files, or `None` for plain HTTP.
     pub admin_tls: Option<TlsFiles>,
-    /// Changes of the document and of the cluster that a caller may ask this node for each second; at least 1.
+    /// Maximum number of configuration and cluster changes per second and caller; at least 1.
     pub admin_change_rate: u32,
-    /// Where other nodes reach this one's gRPC service from, and where it listens.
+    /// The listen address for connections from other nodes.
     pub peer_listen: SocketAddr,
-    /// Whether it does so also while it is the only node: its cluster can be joined, and nobody gets past the credentials
-    /// of the admin API there.
+    /// Whether the peer port is open even in a single-node cluster, so that others can join. Unless
+    /// `insecure` is set, it stays closed if it would bypass admin authentication.
     pub opens_peer_port: bool,
-    /// `host:port` at which other nodes reach this one; the listen address unless set. One without an IP address is
-    /// completed when the node starts.
+    /// The `host:port` at which other nodes reach this node; by default the listen address. An unspecified IP
+    /// address is filled in at startup.
     pub peer_advertise: String,
-    /// Where the shared secret is; none: peers are believed (loopback only, unless `insecure`).
+    /// The file with the peers' shared secret. Without authentication, the peer port must be on loopback
+    /// unless `insecure` is set.
     pub peer_secret_file: Option<PathBuf>,
-    /// What the peers prove to each other; none: they speak without TLS. It has a CA.
+    /// The files for mutual TLS between peers, always including a CA. `None` disables TLS.
     pub peer_tls: Option<TlsFiles>,
-    /// What the cluster's secrets are encrypted with.
+    /// The encryption keys for the cluster's secrets.
     pub secrets: SecretsConfig,
-    /// The group to be part of; none: a cluster of one.
+    /// The cluster to form or join, or `None` for a single-node cluster.
     pub cluster: Option<ClusterConfig>,
-    /// Listener name → the address to open instead of the document's.
+    /// Overrides of the document's listen addresses, by listener name.
     pub bind: BTreeMap<String, SocketAddr>,
-    /// Listeners that are opened on all addresses where the document has them on loopback.
+    /// Listeners whose loopback address is replaced by the wildcard address.
     pub exposed: Vec<String>,
     /// The gateway document's file, if this node has one.
     pub gateway_file: Option<PathBuf>,
-    /// Whether to propose the file when it changes.
+    /// Whether to apply the gateway file when it changes.
     pub gateway_watch: bool,
-    /// DNS servers for the names of endpoints; none: those that the system uses.
+    /// DNS servers for resolving endpoints. If empty, the system's servers are used.
     pub dns_servers: Vec<SocketAddr>,
-    /// Where it answers for `NAME.service.consul`.
+    /// The listen address of the DNS server for `NAME.service.consul`.
     pub dns_listen: Option<SocketAddr>,
-    /// The Docker engine whose containers it reports.
+    /// Settings for discovering Docker containers.
     pub docker: Option<DockerConfig>,
-    /// The programs that it may run for dns-01.
+    /// The programs that the node may run for dns-01 challenges.
     pub dns_commands: Vec<PathBuf>,
-    /// How long to go on accepting after becoming unready.
+    /// How long a stopping node keeps accepting connections after it reports not ready.
     pub drain_wait: Duration,
-    /// How long work may take to finish after that.
+    /// How long in-flight requests may take to finish after `drain_wait`.
     pub drain_deadline: Duration,
     /// Whether other nodes of this machine may open the same ports.
     pub shares_ports: bool,
-    /// Logging.
+    /// The log level, format and access log settings.
     pub log: LogConfig,
-    /// Where traces go; none: nowhere.
+    /// The trace export settings, or `None` if export is disabled.
     pub traces: Option<TracesConfig>,
-    /// Whether addresses beyond loopback may do without credentials.
+    /// Whether non-loopback admin and peer addresses are allowed without authentication.
     pub insecure: bool,
-    /// Standard variables that this node cannot use.
+    /// Warnings about OpenTelemetry variables with unsupported values.
     pub ignored_variables: Vec<Problem>,
 }
 
@@ -103,13 +104,13 @@ impl NodeConfig {
         self.consul_listen.iter().chain([&self.admin_listen]).all(|own| own.ip().to_canonical().is_loopback())
     }
 
-    /// Whether tokens are sent to this node over a network that anybody may listen to.
+    /// Returns whether admin tokens would cross the network unencrypted.
     #[must_use]
     pub fn has_tokens_in_the_clear(&self) -> bool {
         self.admin_tokens_file.is_some() && self.admin_tls.is_none() && !self.is_admin_on_loopback()
     }
 
-    /// What this node warns of when it starts.
+    /// Returns the startup warnings about unencrypted tokens and file permissions.
     #[must_use]
     pub fn warnings(&self) -> Vec<Problem> {
         let at = |path: &str, problem: String, suggestion: Option<String>| Problem {
@@ -139,49 +140,49 @@ impl NodeConfig {
     }
 }
 
-/// Files in PEM.
+/// The PEM files for a TLS endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// This node's certificate, and those between it and the CA.
+    /// This node's certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// The CA of those who show a certificate to this node.
+    /// The CA that verifies client or peer certificates.
     pub ca: Option<PathBuf>,
 }
 
-/// What the cluster's secrets are encrypted with.
+/// The encryption keys for the cluster's secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecretsConfig {
-    /// None: the peers' secret, or a key that the node makes.
+    /// The file with the encryption key. If `None`, the peer secret or a generated key is used.
     pub key_file: Option<PathBuf>,
-    /// Keys that only decrypt.
+    /// A file with previous keys, used only for decryption.
     pub old_key_file: Option<PathBuf>,
-    /// Whether secrets are deleted that the node cannot decrypt when it starts.
+    /// Whether to delete secrets that the node cannot decrypt at startup.
     pub start_over: bool,
 }
 
-/// The group to be part of.
+/// Settings for forming or joining a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The cluster's name: a data folder of another one is refused.
+    /// The cluster's name. A data directory from another cluster is rejected.
     pub name: String,
-    /// How many nodes form it on the first start; 0: it forms none, it waits until it is added.
+    /// The number of nodes that bootstrap the cluster. With 0, this node only joins an existing cluster.
     pub expect: usize,
-    /// `host:port` of the peers, this node among them or not.
+    /// The peers' `host:port` addresses, optionally including this node's.
     pub peers: Vec<String>,
     /// Voter or learner.
     pub role: Role,
-    /// Whether it leaves the group for good when it stops.
+    /// Whether the node leaves the cluster permanently when it stops.
     pub is_temporary: bool,
 }
 
-/// What a node is in the group.
+/// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It votes.
+    /// Votes in elections and counts toward the quorum.
     Voter,
-    /// It follows and serves.
+    /// Replicates state and serves traffic without voting.
     Learner,
 }
 
@@ -190,15 +191,15 @@ pub enum Role {
 pub struct LogConfig {
     /// A `tracing` filter: `info`, `gogate=debug,warn`.
     pub level: String,
-    /// One JSON object a line instead of text; of the access log, too.
+    /// Whether the log and the access log use JSON lines instead of text.
     pub json: bool,
     /// Where requests are logged.
     pub access: AccessTarget,
-    /// Free bytes that the access log leaves on the disk of its file: the store may lie there, too.
+    /// The disk space in bytes that the access log must leave free, because the store may share the disk.
     pub disk_reserve: u64,
 }
 
-/// What a collector speaks.
+/// The transport used to export traces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OtlpProtocol {
     /// gRPC.
@@ -207,48 +208,51 @@ pub enum OtlpProtocol {
     Http,
 }
 
-/// Where traces go, and how many.
+/// Settings for exporting and sampling traces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TracesConfig {
     /// The collector's URL.
     pub endpoint: Uri,
-    /// Whether it is spoken to by gRPC, or by HTTP.
+    /// Whether to export over gRPC rather than HTTP.
     pub is_grpc: bool,
-    /// The CAs that may have signed its certificate; none: those that the system trusts.
+    /// The CAs that verify the collector's certificate, or `None` for the system's.
     pub ca_file: Option<PathBuf>,
-    /// Of the traces that begin here.
+    /// The sampling ratio for traces that start at this node.
     pub sample_ratio: SampleRatio,
-    /// Whether the node starts without them if that is all that it can do: variables for all programs ask for them.
+    /// Whether the node starts even if trace export cannot be set up. Set if the settings came from generic
+    /// `OTEL_*` variables.
     pub is_optional: bool,
 }
 
-/// A share of all traces, as the ids that are in it: so whoever has the same ratio takes the same traces.
+/// A sampling ratio expressed as a trace ID threshold, so that nodes with equal ratios sample the same
+/// traces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SampleRatio {
-    /// The first one that is not.
+    /// The exclusive upper bound of sampled 56-bit IDs.
     end: u64,
 }
 
 // === impl OtlpProtocol, SampleRatio ===
 
 impl OtlpProtocol {
-    /// As the standard variables name them.
+    /// The protocol names used in `OTEL_EXPORTER_OTLP_PROTOCOL`.
     pub const WORDS: [(&str, Self); 2] = [("grpc", Self::Grpc), ("http/protobuf", Self::Http)];
 }
 
 impl SampleRatio {
-    /// Every trace.
+    /// Samples every trace.
     pub const ALL: Self = Self { end: 1 << 56 };
 
-    /// None: it is not between 0 and 1.
+    /// Returns `None` unless `ratio` is between 0 and 1.
     #[must_use]
     pub fn new(ratio: f64) -> Option<Self> {
-        // A float has 53 bits: what is lost of 56 is nobody's.
+        // An `f64` has 53 bits of precision, which is enough for a 56-bit sampling threshold.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
         (0.0..=1.0).contains(&ratio).then_some(Self { end: (ratio * Self::ALL.end as f64) as u64 })
     }
 
-    /// Whether a trace is in it; `id`: the last eight bytes of its id, of which the standard has seven be random.
+    /// Returns whether a trace is sampled. `id` is the last eight bytes of the trace ID, of which only the
+    /// seven random bytes are used.
     #[must_use]
     pub fn has(self, id: u64) -> bool {
         id & (Self::ALL.end - 1) < self.end
@@ -258,7 +262,7 @@ impl SampleRatio {
 /// Where the access log goes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum AccessTarget {
-    /// Nowhere.
+    /// Disables the access log.
     #[default]
     Off,
     /// Standard output.

@@ -1,9 +1,8 @@
-//! One process's own settings as written: the node file, the environment, the flags.
+//! Loads a node's settings from the node file, environment variables and flags.
 //!
-//! Job: a flag (`--set key=value`) takes precedence over a variable (`GOGATE_` and the path in capitals), a variable
-//! over the file, and the file over the default. One table for each section has its keys. Invariants: the environment is
-//! passed in, never read here; the only look at the machine is its host name, its cores and the secret's file.
-//! Neighbours: `given` puts variables and flags into the file's tree, `node` is the result.
+//! A flag (`--set key=value`) overrides a variable (`GOGATE_` and the key path in upper case), which
+//! overrides the file. The caller passes the environment in. Some defaults depend on the machine's host name
+//! and core count.
 
 mod keys;
 
@@ -13,7 +12,7 @@ use self::keys::{Cluster, LogFormat, settings};
 use super::{
     document::Document,
     field::{Field, is_null},
-    given::{Given, child, map},
+    given::{Overrides, child, map},
     key::Key,
     node::{ClusterConfig, LogConfig, NodeConfig, OtlpProtocol, Role, SecretsConfig, TracesConfig},
     problem::{Place, Problem, Report},
@@ -41,7 +40,7 @@ pub fn load(
     if let Some(problem) = root.as_ref().and_then(not_a_node_file) {
         return Err(vec![problem]);
     }
-    let mut given = Given::new(settings());
+    let mut given = Overrides::new(settings());
     let environment: BTreeMap<String, String> = environment.into_iter().collect();
     given.opentelemetry(&environment);
     for (name, value) in &environment {
@@ -71,18 +70,19 @@ pub fn load(
     }
 }
 
-/// Checks the text of a node file alone, without variables and flags. Returns what the node would warn of when it
-/// starts, as far as this machine shows it.
+/// Validates a node file without variables and flags. Returns the warnings that a node would log at startup
+/// on this machine.
 ///
 /// # Errors
-/// Every problem, in the order of the text.
+/// Returns all problems, in source order.
 pub fn check(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let root = root.filter(|root| !is_null(root)).unwrap_or_else(|| map(Place::default()));
     let report = Report::default();
     let node = resolve(&root, &report, true);
     let Some(node) = node.filter(|_| report.is_empty()) else { return Err(report.into_problems()) };
-    // `--insecure` belongs to the machine that will run it: without it the node would not start.
+    // Problems that `--insecure` would waive are only warnings, because the node may be started with that
+    // flag.
     let report = Report::default();
     resolve(&root, &report, false);
     let mut warnings = report.into_problems();
@@ -108,9 +108,9 @@ fn not_a_node_file(root: &Node) -> Option<Problem> {
     })
 }
 
-// === as resolved ===
+// === defaults and validation ===
 
-/// Fills in what depends on the machine and judges what depends on two sections.
+/// Fills in machine-dependent defaults and validates rules that involve several sections.
 fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let top = Field { node: root, path: String::new(), report };
     let NodeFile {
@@ -137,10 +137,10 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let host = host_name();
     let is_named = node.name.is_some();
     let name = node.name.unwrap_or_else(|| host.clone());
-    let asks_who_calls =
+    let has_admin_auth =
         admin.tokens_file.is_some() || admin.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
     for (key, address) in [("listen", Some(admin.listen)), ("consul_listen", admin.consul_listen)] {
-        let Some(address) = address.filter(|address| !insecure && !is_loopback(*address) && !asks_who_calls)
+        let Some(address) = address.filter(|address| !insecure && !is_loopback(*address) && !has_admin_auth)
         else {
             continue;
         };
@@ -154,23 +154,23 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
         if !is_loopback(peer.listen) {
             let problem = format!("{} is not loopback, and `peer.secret_file` is missing", peer.listen);
             at("peer", "listen", problem, suggestion);
-        } else if cluster.is_some() && asks_who_calls {
-            // A peer may do all that the admin API asks credentials for, and any user of this machine can be one.
+        } else if cluster.is_some() && has_admin_auth {
+            // Peers have full admin rights, and any local user could connect to an unauthenticated peer port.
             let problem = "missing: whoever reaches the peers' port gets past the admin API's credentials";
             at("peer", "secret_file", problem.to_owned(), suggestion);
         }
     }
-    // Who forms a cluster is known by its address; all others may learn theirs when they start.
+    // Bootstrapping voters are identified by address. Other nodes can discover their address at startup.
     let forms = |cluster: &Cluster| !cluster.join && cluster.role == Role::Voter;
     if cluster.as_ref().is_some_and(forms) && peer.advertise.is_none() && peer.listen.ip().is_unspecified() {
         let problem = format!("missing: other nodes cannot reach this one at {}", peer.listen);
         at("peer", "advertise", problem, "add peer.advertise: this node's own address, as 10.0.0.1:7170");
     }
     let peer_advertise = peer.advertise.unwrap_or_else(|| peer.listen.to_string());
-    let asks_who_peers_are = peer.secret_file.is_some() || peer.tls.is_some();
+    let has_peer_auth = peer.secret_file.is_some() || peer.tls.is_some();
     let is_peer_port_named = top.child("peer").is_some_and(|peer| peer.child("listen").is_some());
     let opens_peer_port =
-        cluster.is_some() || is_peer_port_named && (insecure || asks_who_peers_are || !asks_who_calls);
+        cluster.is_some() || is_peer_port_named && (insecure || has_peer_auth || !has_admin_auth);
     let cluster = cluster.map(|cluster| {
         let (cluster, problem) = resolve_cluster(cluster, &peer_advertise);
         if let Some((key, problem, suggestion)) = problem {
@@ -220,7 +220,7 @@ fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
             disk_reserve: log.disk_reserve,
         },
         traces: telemetry.otlp_endpoint.map(|collector| TracesConfig {
-            // Collectors have a port for each: 4317 and 4318.
+            // By convention, collectors serve gRPC on port 4317 and HTTP on port 4318.
             is_grpc: telemetry
                 .otlp_protocol
                 .map_or(collector.is_address || collector.url.port_u16() == Some(4317), |protocol| {

@@ -1,9 +1,7 @@
-//! Password hashes, as operators write them, in the document or in an htpasswd file: bcrypt, argon2, and what `htpasswd` makes
-//! unless it is told otherwise.
+//! Parses and verifies password hashes: bcrypt, Argon2, and the legacy htpasswd formats.
 //!
-//! Job: text → [`PasswordHash`], bounded in what it costs to verify. Invariants: a hash that cannot be verified, or
-//! that would take a node seconds or gigabytes, is refused here; hashes are in no message and no `Debug` output.
-//! Neighbours: `check` judges the document, `proxy::policy::basic_auth` reads files and verifies.
+//! Hashes that would take too much time or memory to verify are rejected when parsed. Hashes never appear in
+//! messages or `Debug` output.
 
 mod apr1;
 
@@ -21,15 +19,15 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 
 use super::problem::Refusal;
 
-/// bcrypt's cost counts in powers of two: 12 takes about a quarter of a second.
+/// Maximum bcrypt cost. Each step doubles the time, and cost 12 takes about 250 ms.
 const BCRYPT_COST_MAX: u32 = 15;
-/// Memory for one verification, in KiB.
+/// Maximum memory for one Argon2 verification, in KiB.
 const ARGON2_MEMORY_MAX: u32 = 256 << 10;
-/// Memory times passes, in KiB.
+/// Maximum product of Argon2 memory (in KiB) and passes.
 const ARGON2_WORK_MAX: u64 = 1 << 20;
 const ARGON2_LANES_MAX: u32 = 16;
 
-/// What to do with a hash that is not one of these.
+/// The suggestion shown for an invalid or weak hash.
 const HOW_TO_HASH: &str = "htpasswd -nB NAME makes a bcrypt hash, argon2 SALT -id -e an argon2id one";
 
 /// A password's hash.
@@ -39,10 +37,10 @@ pub struct PasswordHash(String);
 // === impl PasswordHash ===
 
 impl PasswordHash {
-    /// Reads a hash.
+    /// Parses a password hash.
     ///
     /// # Errors
-    /// What is wrong, without the hash.
+    /// Fails if the hash is malformed, unsupported or too expensive. The message does not quote the hash.
     pub fn new(text: &str) -> Result<Self, Refusal> {
         let how = || Some(HOW_TO_HASH.to_owned());
         let prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| text.starts_with(prefix));
@@ -107,7 +105,8 @@ impl PasswordHash {
         Ok(Self(text.to_owned()))
     }
 
-    /// Whether it is the hash of this password. It takes as long as its cost says: not for a worker's thread.
+    /// Returns whether `password` matches the hash. This is slow by design and must not run on a proxy worker
+    /// thread.
     #[must_use]
     pub fn verifies(&self, password: &[u8]) -> bool {
         let is = |hash: &[u8], expected: &[u8]| verify_slices_are_equal(hash, expected).is_ok();
@@ -123,14 +122,14 @@ impl PasswordHash {
         }
     }
 
-    /// What is wrong with it though it can be used, and what to do.
+    /// Returns a warning and a suggestion if the hash uses a weak algorithm.
     #[must_use]
     pub fn warning(&self) -> Option<Refusal> {
         let is_weak = self.0.starts_with("$apr1$") || self.0.starts_with("{SHA}");
         is_weak.then(|| ("whoever sees this hash soon has the password".into(), Some(HOW_TO_HASH.into())))
     }
 
-    /// As it was written, for a key of a cache.
+    /// Returns the encoded hash, for use in a cache key.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
@@ -143,14 +142,15 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// Whether `name` can name a user: it is sent in UTF-8 before a colon, and forwarded in a header field.
+/// Returns whether `name` is a valid user name, which must be safe in Basic credentials and in a header
+/// value.
 #[must_use]
 pub fn is_user(name: &str) -> bool {
     !name.is_empty() && !name.contains(|c: char| c.is_control() || c.is_whitespace() || c == ':')
 }
 
-/// The users of an htpasswd file: `name:hash` a line; empty lines and those that begin with `#` are skipped. One that cannot be used
-/// says nothing of the others: `report` hears of it, and of hashes that are weak.
+/// Parses the `name:hash` lines of an htpasswd file, skipping empty lines and `#` comments. Invalid lines and
+/// weak hashes are passed to `report` and do not affect other users.
 pub fn htpasswd(text: &str, mut report: impl FnMut(Refusal)) -> BTreeMap<String, PasswordHash> {
     let mut users = BTreeMap::new();
     for (index, line) in text.lines().enumerate() {
@@ -160,7 +160,7 @@ pub fn htpasswd(text: &str, mut report: impl FnMut(Refusal)) -> BTreeMap<String,
         }
         let on_line = |(problem, suggestion): Refusal| (format!("line {}: {problem}", index + 1), suggestion);
         let Some((name, hash)) = line.split_once(':') else {
-            // Not repeated: it may be a password.
+            // Do not quote the line, because it may be a password.
             report(on_line(("there is no `:`".into(), Some("a line is NAME:HASH".into()))));
             continue;
         };
@@ -189,7 +189,7 @@ pub fn htpasswd(text: &str, mut report: impl FnMut(Refusal)) -> BTreeMap<String,
 mod tests {
     use super::*;
 
-    /// `secret`, made with other implementations: libxcrypt and OpenSSL's.
+    /// Hashes of the password `secret`, generated with libxcrypt and OpenSSL.
     const BCRYPT: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
     const ARGON2: &str =
         "$argon2id$v=19$m=1024,t=2,p=1$c2FsdHNhbHRzYWx0$RGrC2kghhmdFPTu+VWYImMCAKqufCVt9PjEVxccoErs";
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hash_or_costs_too_much_is_refused_without_being_repeated() {
+    fn invalid_or_expensive_hashes_are_rejected_without_being_quoted() {
         for (text, expected) in [
             ("hunter2", "this is not a hash: passwords are never written down"),
             ("$apr1$abc$def", "this MD5 hash is not whole"),
@@ -234,15 +234,15 @@ mod tests {
     #[test]
     fn an_htpasswd_file_is_read_line_by_line() {
         let read = |text: &str| {
-            let mut said = Vec::new();
-            let users = htpasswd(text, |(problem, _)| said.push(problem));
-            (users.into_keys().collect::<Vec<_>>(), said)
+            let mut problems = Vec::new();
+            let users = htpasswd(text, |(problem, _)| problems.push(problem));
+            (users.into_keys().collect::<Vec<_>>(), problems)
         };
-        let (users, said) =
+        let (users, problems) =
             read(&format!("# people\n\nada:{BCRYPT}\nbob\n grace:{ARGON2} \neve:{APR1}:of sales"));
         assert_eq!(users, ["ada", "eve", "grace"]);
         let expected = ["line 4: there is no `:`", "line 6: whoever sees this hash soon has the password"];
-        assert_eq!(said, expected);
+        assert_eq!(problems, expected);
         for (text, expected) in [
             ("ada", "line 1: there is no `:`"),
             ("\nada:plain", "line 2: this is not a hash: passwords are never written down"),

@@ -1,8 +1,7 @@
-//! Regular expressions over paths: how they are read, and how large they may be.
+//! Compiles and analyzes path regexes, for both validation and routing.
 //!
-//! Job: one way to build them, for `check`, which judges each alone, and for the data plane, which puts all of a
-//! host's together. Invariants: an expression matches a whole path, and its time is linear in the path's length;
-//! a path in normal form is ASCII, so that `\d` and `.` mean ASCII too and stay small.
+//! A regex must match the whole path, and matching takes linear time. Normalized paths are ASCII, so classes
+//! such as `\d` are ASCII-only, which keeps automata small.
 
 mod automaton;
 
@@ -12,19 +11,19 @@ use regex_syntax::hir::literal::{Extractor, Literal};
 pub use self::automaton::{Automaton, BuildError, syntax};
 use super::Refusal;
 
-/// Bytes that one expression may take when built.
-const ONE_BYTES_MAX: usize = 256 << 10;
+/// Maximum compiled size of a single regex.
+const REGEX_BYTES_MAX: usize = 256 << 10;
 
-/// Whether an expression can be used.
+/// Checks a regex's syntax and compiled size.
 pub fn check(text: &str) -> Result<(), Refusal> {
-    match automaton::states([text], ONE_BYTES_MAX) {
+    match automaton::states([text], REGEX_BYTES_MAX) {
         Ok(_) => Ok(()),
         Err(BuildError::TooLarge) => {
             let suggestion = "use smaller repetitions, or `path_prefix`".to_owned();
             Err(("the expression is too large".into(), Some(suggestion)))
         }
         Err(BuildError::Syntax(reason)) => {
-            // Its last line says what is wrong; those before draw the expression.
+            // The last line of the error is the reason. The preceding lines only display the regex.
             let reason = reason.lines().last().unwrap_or_default();
             let reason = reason.strip_prefix("error: ").unwrap_or(reason);
             Err((format!("not a regular expression: {reason}"), None))
@@ -32,20 +31,20 @@ pub fn check(text: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Whether an expression that can be used matches nothing that begins with `/`, as every path does.
+/// Returns whether a valid regex can never match a path, because no match starts with `/`.
 #[must_use]
 pub fn matches_no_path(text: &str) -> bool {
     let begins_else = |found: &Literal| match found.as_bytes() {
         [] => found.is_exact(),
         [first, ..] => *first != b'/',
     };
-    !text.starts_with('/') && beginnings(text).is_some_and(|found| found.iter().all(begins_else))
+    !text.starts_with('/') && literal_prefixes(text).is_some_and(|found| found.iter().all(begins_else))
 }
 
-/// The prefixes below which everything is that an expression matches, but for `/`.
+/// Returns the path prefixes, other than `/`, that cover every match of the regex.
 #[must_use]
 pub fn prefixes(text: &str) -> Vec<String> {
-    let Some(found) = beginnings(text) else { return Vec::new() };
+    let Some(found) = literal_prefixes(text) else { return Vec::new() };
     let Some(first) = found.first().and_then(|first| std::str::from_utf8(first.as_bytes()).ok()) else {
         return Vec::new();
     };
@@ -78,7 +77,7 @@ pub fn is_grouped(regex: &str) -> bool {
     true
 }
 
-/// The text with which everything begins that an expression matches, or a part of it: quick, for many comparisons.
+/// Returns a literal prefix of every match. The scan is fast but may not find the longest prefix.
 #[must_use]
 pub fn start(regex: &str) -> String {
     let mut text = String::new();
@@ -86,7 +85,7 @@ pub fn start(regex: &str) -> String {
     while let Some(c) = characters.next() {
         let escaped = characters.next_if(|next| c == '\\' && next.is_ascii_punctuation());
         if escaped.is_none() && "\\.[]()*+?{}|$^".contains(c) {
-            // What is repeated or left out may be missing.
+            // These quantifiers can make the preceding character optional.
             if matches!(c, '*' | '?' | '{') {
                 text.pop();
             }
@@ -97,18 +96,18 @@ pub fn start(regex: &str) -> String {
     text
 }
 
-/// All texts that an expression matches; none: they cannot be listed.
+/// Returns all strings that the regex matches, or `None` if they cannot be enumerated.
 #[must_use]
 pub fn texts(text: &str) -> Option<Vec<String>> {
-    let found = beginnings(text)?;
+    let found = literal_prefixes(text)?;
     let text = |found: &Literal| {
         std::str::from_utf8(found.as_bytes()).ok().filter(|_| found.is_exact()).map(str::to_owned)
     };
     found.iter().map(text).collect()
 }
 
-/// What the texts begin with that an expression matches, or are if they are exact; none: that cannot be listed.
-fn beginnings(text: &str) -> Option<Vec<Literal>> {
+/// Extracts the literal prefixes of the regex's matches. Returns `None` if they cannot be enumerated.
+fn literal_prefixes(text: &str) -> Option<Vec<Literal>> {
     let expression = parse_with(text, &syntax()).ok()?;
     Extractor::new().extract(&expression).literals().map(<[Literal]>::to_vec)
 }

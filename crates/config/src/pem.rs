@@ -1,8 +1,7 @@
-//! PEM as people save it: certificates and keys between `-----BEGIN` and `-----END`.
+//! A PEM parser for certificates and keys that tolerates missing, doubled and Windows line endings.
 //!
-//! Invariants: every `-----BEGIN` is read or refused, so that no certificate of a bundle is lost without a word; line ends
-//! may be missing, doubled or those of Windows; no message repeats anything of a text, which may be a key.
-//! Neighbour: `certificates` makes of it what rustls takes.
+//! Every `-----BEGIN` block is parsed or rejected, so that no certificate is silently dropped from a bundle.
+//! Error messages never quote the content, which may be a key.
 
 use base64::{
     Engine,
@@ -20,18 +19,18 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// What stands between a `-----BEGIN` and its `-----END`.
+/// One PEM block, from `-----BEGIN` to `-----END`.
 struct Section<'a> {
     label: &'a str,
-    /// Where it begins, from 1.
+    /// The one-based line number of the `-----BEGIN` marker.
     line: usize,
     content: &'a str,
 }
 
-/// The certificates of a text, in their order. Other things may stand between them.
+/// Parses all certificates in order, and skips other content.
 ///
 /// # Errors
-/// That there is none, or that one cannot be read.
+/// Fails if there is no certificate or a block is malformed.
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, Refusal> {
     let mut found = Vec::new();
     for section in sections(text)? {
@@ -45,38 +44,38 @@ pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, Refusal>
             _ => {}
         }
     }
-    if found.is_empty() { Err(nothing("certificate", text)) } else { Ok(found) }
+    if found.is_empty() { Err(not_found_error("certificate", text)) } else { Ok(found) }
 }
 
-/// The first private key of a text.
+/// Parses the first private key.
 ///
 /// # Errors
-/// That there is none, or that it cannot be read.
+/// Fails if the key is missing, malformed or encrypted.
 pub fn private_key(text: &str) -> Result<PrivateKeyDer<'static>, Refusal> {
     for section in sections(text)? {
         let make: fn(Vec<u8>) -> PrivateKeyDer<'static> = match section.label {
             "PRIVATE KEY" => |key| PrivateKeyDer::Pkcs8(key.into()),
             "RSA PRIVATE KEY" => |key| PrivateKeyDer::Pkcs1(key.into()),
             "EC PRIVATE KEY" => |key| PrivateKeyDer::Sec1(key.into()),
-            "ENCRYPTED PRIVATE KEY" => return Err(has_passphrase()),
+            "ENCRYPTED PRIVATE KEY" => return Err(passphrase_error()),
             _ => continue,
         };
         if section.content.contains("ENCRYPTED") {
-            return Err(has_passphrase());
+            return Err(passphrase_error());
         }
         return Ok(make(section.decode()?));
     }
-    Err(nothing("private key", text))
+    Err(not_found_error("private key", text))
 }
 
-fn has_passphrase() -> Refusal {
+fn passphrase_error() -> Refusal {
     (
         "the private key has a passphrase".into(),
         Some("write it without one: openssl pkey -in KEY -out NEW".into()),
     )
 }
 
-fn nothing(what: &str, text: &str) -> Refusal {
+fn not_found_error(what: &str, text: &str) -> Refusal {
     let suggestion = if text.trim().is_empty() {
         "the file is empty".to_owned()
     } else {
@@ -92,12 +91,12 @@ fn sections(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
     loop {
         let line_at = |at: usize| text[..text.len() - rest.len() + at].matches('\n').count() + 1;
         let begin = rest.find(BEGIN);
-        // Editors make other dashes of those at both ends.
+        // Detect markers whose hyphens an editor has replaced with typographic dashes.
         if let Some(end) = rest[..begin.unwrap_or(rest.len())].find("END CERTIFICATE") {
             let problem = format!("the certificate that ends on line {} has no beginning", line_at(end));
             return Err((problem, Some(format!("its first line is {BEGIN}CERTIFICATE{DASHES}"))));
         }
-        // Pages and mails make other spaces of plain ones.
+        // Detect markers with a non-breaking space, as copied from web pages and emails.
         if let Some(other) = rest[..begin.unwrap_or(rest.len())].find(BEGIN.trim_end()) {
             let problem = format!("no plain space follows the `-----BEGIN` on line {}", line_at(other));
             return Err((problem, Some("copy it again, as plain text".to_owned())));
@@ -126,7 +125,8 @@ fn sections(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
 
 impl Section<'_> {
     fn decode(&self) -> Result<Vec<u8>, Refusal> {
-        // JSON and variables have line ends as `\n`. Base64 has no backslash.
+        // Remove escaped line endings from JSON or environment variables. This is safe because base64 has no
+        // backslash.
         let content = self.content.replace("\\n", "").replace("\\r", "").replace(char::is_whitespace, "");
         BASE64.decode(content).map_err(|_| {
             let problem = format!("the {} on line {} is damaged", self.label.to_lowercase(), self.line);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn no_certificate_of_a_bundle_is_lost_however_it_was_saved() {
+    fn bundles_parse_completely_with_any_line_endings() {
         let both = [vec![0, 1, 2, 3, 4, 5], vec![6, 7, 8]];
         let plain = [ONE, TWO].concat();
         for text in [
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_is_refused_and_nothing_of_it_is_shown() {
+    fn malformed_pem_is_rejected_without_being_quoted() {
         for (text, expected) in [
             ("", "there is no certificate in PEM"),
             ("-----BEGIN CERTIFICATE-----\nAAEC", "what begins here has no `-----END`, on line 1"),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_behind_other_things_and_one_with_a_passphrase_is_named() {
+    fn private_key_skips_other_blocks_and_reports_a_passphrase() {
         let key = "-----BEGIN EC PARAMETERS-----\nBg==\n-----END EC PARAMETERS-----\n-----BEGIN EC PRIVATE KEY-----AAEC-----END EC PRIVATE KEY-----";
         assert!(matches!(private_key(&[ONE, key].concat()), Ok(PrivateKeyDer::Sec1(_))));
         for text in [

@@ -1,7 +1,6 @@
-//! Who on this machine may read what only the node should.
+//! Warnings about the permissions of secret files, shared by node startup and `gogate check`.
 //!
-//! Job: one rule for the node, which warns of it when it reads a file, and for `gogate check`, which looks at the files
-//! that a node file names as far as they are there. Invariant: no advice takes a file away from the user who runs gogate.
+//! A suggested fix must never make a file unreadable for the user who runs gogate.
 
 use std::{
     fs, io,
@@ -11,23 +10,23 @@ use std::{
 
 use rustix::process::geteuid;
 
-/// What is wrong with a file with a secret, if others may do more with it than its group may read.
+/// Returns a warning if a secret file is group-writable or accessible to other users.
 #[must_use]
 pub fn open_file(file: &Path) -> Option<String> {
     let data = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
-    beyond(&data, 0o027, "other users can read or write this file", "600")
+    mode_warning(&data, 0o027, "other users can read or write this file", "600")
 }
 
-/// What is wrong with a data folder, if others may do anything with it: documents lie there with their secrets, and whoever
-/// may read it may lock it.
+/// Returns a warning if other users can access the data directory, because they could read its secrets or
+/// take its lock.
 #[must_use]
 pub fn open_folder(folder: &Path) -> Option<String> {
     let problem = "other users can read the secrets in this folder, and keep the node from starting";
-    beyond(&fs::metadata(folder).ok()?, 0o007, problem, "700")
+    mode_warning(&fs::metadata(folder).ok()?, 0o007, problem, "700")
 }
 
-/// What the system said of a file, and what helps where that is a question of its owner: the files that a container is given
-/// have theirs from outside.
+/// Formats an I/O error. For a permission error it suggests `chown`, because files mounted into a container
+/// keep their host owner.
 #[must_use]
 pub fn explain(error: &io::Error) -> String {
     if error.kind() != io::ErrorKind::PermissionDenied {
@@ -37,7 +36,7 @@ pub fn explain(error: &io::Error) -> String {
     format!("{error}: user {user} runs gogate, so make it theirs with `chown {user}`")
 }
 
-fn beyond(data: &fs::Metadata, mask: u32, problem: &str, right_mode: &str) -> Option<String> {
+fn mode_warning(data: &fs::Metadata, mask: u32, problem: &str, right_mode: &str) -> Option<String> {
     let (mode, user) = (data.permissions().mode() & 0o777, geteuid());
     let remedy = if user.is_root() || data.uid() == user.as_raw() {
         format!("chmod {right_mode}")

@@ -1,7 +1,4 @@
-//! What is wrong with an input, where, and what to do about it.
-//!
-//! Neighbours: `yaml`, `field`, `check` and `node_file` report problems; the admin API returns them as JSON,
-//! `gogate check` prints them.
+//! Validation errors and warnings, with source positions and suggestions.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,57 +8,58 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// Problems kept of one input. What is beyond is dropped and said to be: nobody reads so many, and a hostile
-/// document must not cause a response of any size.
+/// Maximum number of problems reported per input, so that a hostile document cannot cause an unbounded
+/// response. A final entry notes the truncation.
 pub const PROBLEMS_MAX: usize = 1000;
 
-/// Names that are compared to suggest the nearest, for one input. Beyond it problems have no such suggestion:
-/// ten thousand wrong names against ten thousand declared ones must not take minutes.
+/// Maximum number of name comparisons per input for "did you mean" suggestions, whose cost is otherwise
+/// quadratic.
 const COMPARISONS_MAX: usize = 200_000;
 
-/// Characters of a value that a message repeats.
+/// Maximum number of characters of a value that a message quotes.
 const SHOWN_MAX: usize = 60;
 
-/// What is wrong with a value, and what to write instead.
+/// An error message and an optional suggested fix.
 pub type Refusal = (String, Option<String>);
 
-/// One thing that is wrong.
+/// An error or warning about a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// From 1; 0 when the problem does not lie in the text.
+    /// The one-based line, or 0 if the problem has no source position.
     #[serde(default, skip_serializing_if = "is_nowhere")]
     pub line: usize,
-    /// From 1; 0 when the problem does not lie in the text.
+    /// The one-based column, or 0 if the problem has no source position.
     #[serde(default, skip_serializing_if = "is_nowhere")]
     pub column: usize,
     /// The variable or flag that set the value, if it does not come from the text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// The key: `services.api.endpoints[0].address`; empty for the whole.
+    /// The key path, such as `services.api.endpoints[0].address`. Empty if the problem concerns the whole
+    /// input.
     pub path: String,
-    /// What is wrong.
+    /// The error message.
     pub problem: String,
-    /// What to do, where that can be said.
+    /// A suggested fix, if there is one.
     pub suggestion: Option<String>,
 }
 
-/// A place in the text; lines and columns count from 1, 0 is nowhere.
+/// A source position. Line 0 means that the position is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Place {
-    /// From 1.
+    /// The one-based line number.
     pub line: usize,
-    /// From 1.
+    /// The one-based column number.
     pub column: usize,
 }
 
-/// A file that a key names.
+/// A reference to a file in a configuration.
 #[derive(Debug)]
 pub struct FileKey {
-    /// Where the key stands.
+    /// The source position of the reference.
     pub place: Place,
-    /// The key: `policies.login.basic_auth.users_file`.
+    /// The key path, such as `policies.login.basic_auth.users_file`.
     pub path: String,
-    /// Its value.
+    /// The path of the referenced file.
     pub file: PathBuf,
 }
 
@@ -69,11 +67,11 @@ pub struct FileKey {
 #[derive(Debug, Default)]
 pub struct Report {
     problems: RefCell<Vec<Problem>>,
-    /// What is valid and dangerous.
+    /// Settings that are valid but risky.
     warnings: RefCell<Vec<Problem>>,
     files: RefCell<Vec<FileKey>>,
     comparisons: Cell<usize>,
-    /// Whether the input was accepted by a release that knew fewer mistakes.
+    /// Whether the input is a stored document, which a less strict release may have accepted.
     is_stored: bool,
 }
 
@@ -85,26 +83,27 @@ fn is_nowhere(place: &usize) -> bool {
 // === impl Problem ===
 
 impl Problem {
-    /// A problem that has no place in a text.
+    /// Creates a problem without a source position.
     #[must_use]
     pub fn general(problem: impl Into<String>, suggestion: Option<String>) -> Self {
         Self::at(Place::default(), "", problem, suggestion)
     }
 
-    /// A problem with the key `path`.
+    /// Creates a problem at a source position and key path.
     #[must_use]
     pub fn at(place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) -> Self {
         let Place { line, column } = place;
         Self { line, column, source: None, path: path.to_owned(), problem: problem.into(), suggestion }
     }
 
-    /// `FILE:LINE: path: problem (suggestion)`; a variable or flag stands in the file's place.
+    /// Formats the problem as `FILE:LINE: path: problem (suggestion)`. If a variable or flag set the value,
+    /// its name replaces `FILE:LINE`.
     #[must_use]
     pub fn in_file(&self, file: &str) -> String {
         format!("{}: {}", self.place_in(file), self.message())
     }
 
-    /// `FILE:LINE`, or the variable or flag.
+    /// Formats the location as `FILE:LINE`, or as the variable or flag that set the value.
     #[must_use]
     pub fn place_in(&self, file: &str) -> String {
         match (&self.source, self.line) {
@@ -114,7 +113,7 @@ impl Problem {
         }
     }
 
-    /// `path: problem (suggestion)`.
+    /// Formats the problem as `path: problem (suggestion)`.
     #[must_use]
     pub fn message(&self) -> String {
         let mut message = String::new();
@@ -143,13 +142,14 @@ impl fmt::Display for Problem {
 // === impl Report ===
 
 impl Report {
-    /// For what a cluster has stored: mistakes that only later releases know are warnings.
+    /// Creates a report for a stored document, in which errors that older releases accepted are only
+    /// warnings.
     #[must_use]
     pub fn of_stored() -> Self {
         Self { is_stored: true, ..Self::default() }
     }
 
-    /// Notes a mistake that older releases accepted.
+    /// Records an error that older releases accepted. In a stored document it is only a warning.
     pub fn add_mistake(
         &self,
         place: Place,
@@ -164,7 +164,7 @@ impl Report {
         }
     }
 
-    /// Notes a problem at a place.
+    /// Records an error.
     pub fn add(&self, place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) {
         let mut problems = self.problems.borrow_mut();
         if problems.len() > PROBLEMS_MAX {
@@ -180,7 +180,7 @@ impl Report {
         problems.push(Problem::at(place, path, problem, suggestion));
     }
 
-    /// Notes what is valid at a place, and dangerous.
+    /// Records a warning about a valid but risky setting.
     pub fn warn(&self, place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) {
         let mut warnings = self.warnings.borrow_mut();
         if warnings.len() < PROBLEMS_MAX {
@@ -188,24 +188,24 @@ impl Report {
         }
     }
 
-    /// Notes that a key names a file.
+    /// Records a reference to a file.
     pub fn name_file(&self, key: FileKey) {
         self.files.borrow_mut().push(key);
     }
 
-    /// The files that keys name.
+    /// Returns the recorded file references.
     #[must_use]
     pub fn into_files(self) -> Vec<FileKey> {
         self.files.into_inner()
     }
 
-    /// What was noted to be dangerous, in the order of the text.
+    /// Returns the warnings in source order.
     #[must_use]
     pub fn into_warnings(self) -> Vec<Problem> {
         sorted(self.warnings.into_inner())
     }
 
-    /// The name among `known` that `name` most probably stands for, while comparisons last.
+    /// Returns the closest match for a misspelled `name`, until the report's comparison limit is reached.
     pub fn nearest<'a>(&self, name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
         let counted = known.into_iter().take_while(|_| {
             self.comparisons.set(self.comparisons.get() + 1);
@@ -214,25 +214,25 @@ impl Report {
         nearest(name, counted)
     }
 
-    /// Whether there is one with the value at this path.
+    /// Returns whether an error has been recorded for the key `path`.
     #[must_use]
     pub fn is_at(&self, path: &str) -> bool {
         self.problems.borrow().iter().any(|problem| problem.path == path)
     }
 
-    /// How many there are so far.
+    /// Returns the number of errors recorded.
     #[must_use]
     pub fn len(&self) -> usize {
         self.problems.borrow().len()
     }
 
-    /// Whether there are none so far.
+    /// Returns whether no error has been recorded.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.problems.borrow().is_empty()
     }
 
-    /// All problems in the order of the text; those without a place come last.
+    /// Returns the errors in source order, followed by those without a position.
     #[must_use]
     pub fn into_problems(self) -> Vec<Problem> {
         sorted(self.problems.into_inner())
@@ -244,23 +244,23 @@ fn sorted(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems
 }
 
-/// A value as a message repeats it: on one line, shortened, control characters escaped.
+/// Prepares a value for an error message by truncating it and escaping control characters.
 #[must_use]
 pub fn shown(value: &str) -> String {
-    let mut shown: String = value.chars().take(SHOWN_MAX).flat_map(visible).collect();
+    let mut shown: String = value.chars().take(SHOWN_MAX).flat_map(escape_control).collect();
     if value.chars().nth(SHOWN_MAX).is_some() {
         shown.push('…');
     }
     shown
 }
 
-fn visible(c: char) -> impl Iterator<Item = char> {
+fn escape_control(c: char) -> impl Iterator<Item = char> {
     let escaped = if c.is_control() { Some(c.escape_default()) } else { None };
     let plain = if escaped.is_none() { Some(c) } else { None };
     escaped.into_iter().flatten().chain(plain)
 }
 
-/// The name among `known` that `name` most probably stands for.
+/// Returns the closest match in `known` for a misspelled `name`, if any is close enough.
 #[must_use]
 pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     if name.len() > SHOWN_MAX {

@@ -1,64 +1,64 @@
-//! A gateway document without its secrets, for callers that are not administrators.
+//! Redacts secrets from a gateway document, for callers that are not administrators.
 //!
-//! Job: [`redact`] replaces what is secret by [`MARK`] and leaves the rest of the text as it was written, comments too;
-//! [`keep::keep_secrets`] puts the secrets back into a text that was made of such a copy; [`refuse_marks`] has the
-//! marks refused that are left. Invariants: the tables of keys say what is secret, and what they do not have is; the
-//! time grows with the length of the text and with nothing else. Neighbours: `check` calls the last, the admin API the
-//! others.
+//! [`redact`] replaces secrets with [`MARK`] and preserves formatting and comments. [`keep::keep_secrets`]
+//! restores them in an edited copy, and [`refuse_marks`] rejects any remaining placeholders.
+//!
+//! The `section!` tables define which values are secret, and unknown keys count as secret. Redaction takes
+//! time linear in the length of the text.
 
-mod beginnings;
 pub mod keep;
+mod prefix_index;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
-use self::beginnings::Beginnings;
+use self::prefix_index::PrefixIndex;
 use super::{
     document::Document,
-    key::{Inside, Key, Secrecy},
+    key::{Key, NestedKeys, Secrecy},
     problem::{Place, Report},
     table::Table,
     yaml::{self, Node, Value},
 };
 
-/// Stands where a secret was.
+/// The placeholder for a redacted secret.
 pub const MARK: &str = "***";
 
-/// What a comment with an old secret has in it, most probably.
+/// Substrings that suggest that a comment contains an old secret.
 const SUSPICIOUS: [&str; 7] = ["secret:", "\"secret\"", "sha256", "private key", "$2a$", "$2b$", "$argon2"];
 
-/// What a header field or a query parameter is called that proves something.
+/// Substrings of header and query parameter names that indicate a credential.
 const CREDENTIALS: [&str; 8] =
     ["auth", "token", "secret", "passw", "apikey", "api-key", "cookie", "credential"];
 
-/// What the tables say of a place in the document.
+/// The redaction rule for a node of the document and its children.
 #[derive(Clone, Copy)]
-struct Known {
+struct RedactionRule {
     secrecy: Secrecy,
-    inside: Option<Inside>,
+    inside: Option<NestedKeys>,
 }
 
-/// What must not be shown of a document.
+/// The secrets found in a document.
 #[derive(Default)]
 struct Secrets {
-    /// What is shown instead. An alias has the place of what it stands for.
+    /// The replacement text by source position. A YAML alias has the position of its anchor.
     shown: BTreeMap<Place, Cow<'static, str>>,
-    beginnings: Beginnings,
+    prefix_index: PrefixIndex,
 }
 
-/// A single value as it is written in a text.
-struct Written<'a> {
+/// The source text and position of a YAML scalar.
+struct SourceScalar<'a> {
     place: Place,
-    /// The byte at which it begins.
+    /// The byte offset of the scalar.
     start: usize,
-    /// With its anchor, and the space after it.
+    /// The source text, including any anchor and trailing whitespace.
     raw: &'a str,
-    /// Written as lines of their own, after a `|` or `>`.
+    /// Whether this is a block scalar, introduced by `|` or `>`.
     is_block: bool,
 }
 
-/// The text of a valid document with every secret replaced by [`MARK`]; as it is if it has none.
+/// Returns a valid document's text with every secret replaced by [`MARK`].
 #[must_use]
 pub fn redact(text: &str) -> Cow<'_, str> {
     match yaml::joined(text) {
@@ -74,22 +74,24 @@ fn redact_joined(text: &str) -> Cow<'_, str> {
     if secrets.shown.is_empty() && redacted == text {
         return Cow::Borrowed(text);
     }
-    if yaml::parse(&redacted).is_ok_and(|root| root.is_some_and(|root| all_gone(&root))) {
+    if yaml::parse(&redacted).is_ok_and(|root| root.is_some_and(|root| is_fully_redacted(&root))) {
         return Cow::Owned(redacted);
     }
     Cow::Borrowed("# this document cannot be shown without its secrets\n")
 }
 
-/// Whether nothing but marks stands where secrets belong.
-fn all_gone(root: &Node) -> bool {
+/// Returns whether every secret has been replaced by a placeholder.
+fn is_fully_redacted(root: &Node) -> bool {
     let mut gone = true;
-    walk(root, &mut Vec::new(), Known::document(), &mut |node, shown, _| gone &= is_mark(node, &shown));
+    walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
+        gone &= is_mark(node, &shown)
+    });
     gone
 }
 
-/// Reports every [`MARK`] that stands where a secret belongs.
+/// Reports every secret whose value is the [`MARK`] placeholder.
 pub(super) fn refuse_marks(root: &Node, report: &Report) {
-    walk(root, &mut Vec::new(), Known::document(), &mut |node, shown, path| {
+    walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, path| {
         if is_mark(node, &shown) {
             let path = path.join(".").replace(".[", "[");
             let suggestion = "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one";
@@ -98,28 +100,28 @@ pub(super) fn refuse_marks(root: &Node, report: &Report) {
     });
 }
 
-/// Whether `node` is what would be shown of it.
+/// Returns whether `node` already equals its redacted form, `shown`.
 fn is_mark(node: &Node, shown: &str) -> bool {
     matches!(&node.value, Value::Scalar { text, .. } if text.trim_end() == shown)
 }
 
-// === impl Known ===
-
-impl Known {
-    /// What no table has is secret.
-    const NOTHING: Self = Self { secrecy: Secrecy::Secret, inside: None };
+impl RedactionRule {
+    /// The rule for unknown keys, which are treated as secret.
+    const UNKNOWN_KEY: Self = Self { secrecy: Secrecy::Secret, inside: None };
 
     fn document() -> Self {
-        Self { secrecy: Secrecy::Open, inside: Some(Inside::Section(Document::keys())) }
+        Self { secrecy: Secrecy::Open, inside: Some(NestedKeys::Section(Document::keys())) }
     }
 
-    /// The value of `name` in a mapping at this place.
+    /// Returns the rule for the child key `name`.
     fn child(self, name: &str) -> Self {
         let of = |key: &Key| Self { secrecy: key.secrecy, inside: key.inside };
         match self.inside {
             _ if self.secrecy == Secrecy::Secret => self,
-            Some(Inside::Section(keys)) => keys.iter().find(|key| key.name == name).map_or(Self::NOTHING, of),
-            Some(Inside::Named(keys)) => Self { inside: Some(Inside::Section(keys)), ..self },
+            Some(NestedKeys::Section(keys)) => {
+                keys.iter().find(|key| key.name == name).map_or(Self::UNKNOWN_KEY, of)
+            }
+            Some(NestedKeys::Named(keys)) => Self { inside: Some(NestedKeys::Section(keys)), ..self },
             None if self.secrecy == Secrecy::Fields => Self {
                 secrecy: if is_credential(name) { Secrecy::Secret } else { Secrecy::Open },
                 inside: None,
@@ -129,15 +131,15 @@ impl Known {
     }
 }
 
-/// Whether a field of this name proves who sends it.
+/// Returns whether a header or parameter name suggests a credential.
 fn is_credential(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     name.ends_with("key") || CREDENTIALS.iter().any(|word| name.contains(word))
 }
 
-/// What is shown of `text`; none: all of it.
+/// Returns the redacted form of `text`, or `None` if it needs no redaction.
 fn masked(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
-    // `*` is any value where one is matched, and no secret anywhere.
+    // `*` is the wildcard of match conditions and is never a secret.
     if matches!(text, "" | "*") {
         return None;
     }
@@ -152,11 +154,12 @@ fn masked(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
     }
 }
 
-/// Visits every value that is not shown as it is, with what is shown instead. The recursion is bounded as the tree is.
+/// Calls `visit` with each secret, its replacement and its key path. Recursion is bounded by the parser's
+/// depth limit.
 fn walk(
     node: &Node,
     path: &mut Vec<String>,
-    known: Known,
+    known: RedactionRule,
     visit: &mut impl FnMut(&Node, Cow<'static, str>, &[String]),
 ) {
     match &node.value {
@@ -188,7 +191,9 @@ fn walk(
 impl Secrets {
     fn of(root: &Node) -> Self {
         let mut secrets = Self::default();
-        walk(root, &mut Vec::new(), Known::document(), &mut |node, shown, _| secrets.add(node, shown));
+        walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
+            secrets.add(node, shown)
+        });
         secrets
     }
 
@@ -196,37 +201,37 @@ impl Secrets {
         let Value::Scalar { text, .. } = &node.value else { return };
         let query = text.split_once('?').filter(|_| shown != MARK);
         let hidden = query.map_or(text.as_str(), |(_, query)| query);
-        // What is hidden at one place is not shown at another that has it by an alias.
+        // If aliases give one value different redactions, hide the whole value.
         let is_same = self.shown.get(&node.place).is_none_or(|known| *known == shown);
         self.shown.insert(node.place, if is_same { shown } else { MARK.into() });
-        // A block of lines is indented in the text.
-        // What follows a scheme, as in `Bearer TOKEN`, is a secret by itself, and so is each value of `a=b&c=d`.
+        // Comments may quote only a fragment of a secret, so index each line, the token in `Bearer TOKEN`,
+        // and each value of `a=b&c=d`.
         let values = hidden.split('&').filter_map(|pair| Some(pair.split_once('=')?.1));
         let parts = hidden.lines().map(str::trim).chain(hidden.split_whitespace().next_back()).chain(values);
-        parts.for_each(|part| self.beginnings.add(part));
+        parts.for_each(|part| self.prefix_index.add(part));
     }
 
-    /// `text` with marks for the values at the places, and in comments.
+    /// Returns `text` with the secrets redacted from values and comments.
     fn replaced(&self, text: &str) -> String {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let mut out = String::with_capacity(text.len());
         let mut done = 0;
         for written in scalars(text) {
-            self.gap(&text[done..written.start], &mut out);
+            self.redact_comments(&text[done..written.start], &mut out);
             done = written.start + written.raw.len();
             match self.shown.get(&written.place) {
-                // What says that it is one stands before it.
+                // The `|` or `>` indicator has already been copied, so the placeholder needs no quotes.
                 Some(_) if written.is_block => out.push_str(&written.with_space(MARK)),
                 Some(shown) => out.push_str(&written.quoted(shown)),
                 None => out.push_str(written.raw),
             }
         }
-        self.gap(&text[done..], &mut out);
+        self.redact_comments(&text[done..], &mut out);
         out
     }
 
-    /// What stands between two values: a comment may have an old secret.
-    fn gap(&self, text: &str, out: &mut String) {
+    /// Copies the text between two scalars, and redacts comments that may contain a secret.
+    fn redact_comments(&self, text: &str, out: &mut String) {
         for line in text.split_inclusive('\n') {
             let Some(start) = line.find('#') else {
                 out.push_str(line);
@@ -235,7 +240,7 @@ impl Secrets {
             let (before, comment) = line.split_at(start);
             let lower = comment.to_ascii_lowercase();
             let has_one =
-                SUSPICIOUS.iter().any(|word| lower.contains(word)) || self.beginnings.any_in(comment);
+                SUSPICIOUS.iter().any(|word| lower.contains(word)) || self.prefix_index.any_in(comment);
             out.push_str(before);
             if has_one {
                 out.push_str("# ");
@@ -248,18 +253,16 @@ impl Secrets {
     }
 }
 
-// === impl Written ===
-
-/// The single values of `text` that take room in it, in their order.
-fn scalars(text: &str) -> impl Iterator<Item = Written<'_>> {
-    // The parser counts characters.
+/// Yields the scalars that have a non-empty source span, in source order.
+fn scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
+    // Convert the parser's character indexes to byte offsets.
     let mut offsets = text.char_indices().map(|(offset, _)| offset).chain([text.len()]).enumerate();
     let mut offset_of = move |index: usize| {
         let found = offsets.find(|(place, _)| *place >= index);
         found.map_or(text.len(), |(_, offset)| offset)
     };
     let mut last_index = None;
-    // After an error, the parser repeats it without end.
+    // Stop at the first error, because the parser would repeat it forever.
     Parser::new_from_str(text).map_while(Result::ok).filter_map(move |event| {
         let (Event::Scalar(_, style, ..), span) = event else { return None };
         if span.is_empty() || last_index.is_some_and(|last| span.start.index() <= last) {
@@ -267,7 +270,7 @@ fn scalars(text: &str) -> impl Iterator<Item = Written<'_>> {
         }
         last_index = Some(span.end.index());
         let (start, end) = (offset_of(span.start.index()), offset_of(span.end.index()));
-        Some(Written {
+        Some(SourceScalar {
             place: Place { line: span.start.line(), column: span.start.col() + 1 },
             start,
             raw: &text[start..end],
@@ -276,21 +279,21 @@ fn scalars(text: &str) -> impl Iterator<Item = Written<'_>> {
     })
 }
 
-impl Written<'_> {
-    /// The anchor, which an alias elsewhere needs, and the rest.
+impl SourceScalar<'_> {
+    /// Splits the source into its anchor, which aliases still need, and its value.
     fn parts(&self) -> (&str, &str) {
         let raw = self.raw.trim_end();
         let length = raw.find(char::is_whitespace).filter(|_| raw.starts_with('&')).unwrap_or(0);
         raw.split_at(raw.len() - raw[length..].trim_start().len())
     }
 
-    /// `value` in its place, in quotes.
+    /// Returns source text that replaces this scalar with the quoted `value`.
     fn quoted(&self, value: &str) -> String {
-        let value = serde_json::to_string(value).expect("a text is JSON");
+        let value = serde_json::to_string(value).expect("a string always serializes to JSON");
         self.with_space(&format!("{}{value}", self.parts().0))
     }
 
-    /// `text`, and the space after the value: a block has its line end, and the space before what follows it.
+    /// Appends this scalar's trailing whitespace to `text`, to preserve the layout after a block scalar.
     fn with_space(&self, text: &str) -> String {
         format!("{text}{}", &self.raw[self.raw.trim_end().len()..])
     }
@@ -307,13 +310,13 @@ mod tests {
     }
 
     #[test]
-    fn a_text_without_secrets_stays_as_it_is() {
+    fn a_document_without_secrets_is_unchanged() {
         let text = "# a comment\nroutes: [{ name: a, service: b }]  # key\nbudgets: { b: { key: global } }\n";
         assert!(matches!(redact(text), Cow::Borrowed(same) if same == text));
     }
 
     #[test]
-    fn characters_that_json_writes_as_two_escapes_hide_and_show_nothing_else() {
+    fn surrogate_pair_escapes_do_not_shift_redaction() {
         let secret = "hunter2-hunter2";
         let with = |body: &str, secret: &str| {
             format!(
@@ -327,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_marked_and_all_else_stays() {
+    fn only_secrets_are_redacted() {
         check(
             "policies:\n  a: { jwt: { algorithms: [HS256], secret: 'hunter2-hunter2' } } # é, not hunter2-hunter2\n  b:\n    basic_auth:\n      users:\n        ann: $2b$05$abc   # hers\n        \"bob\": \"$2b$05$def\"\n",
             "policies:\n  a: { jwt: { algorithms: [HS256], secret: \"***\" } } # ***\n  b:\n    basic_auth:\n      users:\n        ann: \"***\"   # hers\n        \"bob\": \"***\"\n",
@@ -339,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_an_alias_and_a_commented_secret_are_secrets_too() {
+    fn secrets_in_block_scalars_aliases_and_comments_are_redacted() {
         check(
             "policies:\n  a:\n    jwt:\n      secret: |\n        line one\n        line two\n      issuer: me\n",
             "policies:\n  a:\n    jwt:\n      secret: |\n        ***\n      issuer: me\n",
@@ -360,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_table_has_is_hidden() {
+    fn unknown_keys_are_redacted() {
         check(
             "services: { a: { new: t0ps3cr3t, timeouts: { newer: [t0ps3cr3t] }, balance: random } }\nnewest: t0ps3cr3t\n",
             "services: { a: { new: \"***\", timeouts: { newer: [\"***\"] }, balance: random } }\nnewest: \"***\"\n",
@@ -368,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_injected_or_matched_is_hidden_where_its_name_says_that_it_proves_something() {
+    fn credential_headers_and_query_strings_are_redacted() {
         check(
             "policies:\n  a: { request_headers: { set: { X-Api_Key: s1 } }, response_headers: { add: { X-Zone: b, Set-Cookie: c } } }\n",
             "policies:\n  a: { request_headers: { set: { X-Api_Key: \"***\" } }, response_headers: { add: { X-Zone: b, Set-Cookie: \"***\" } } }\n",
@@ -387,9 +390,10 @@ mod tests {
         );
     }
 
-    /// Comparing each comment with each secret takes a minute. Other tests do not count: it is the time of this thread.
+    /// A quadratic implementation would take a minute. The test measures thread CPU time, so that parallel
+    /// tests do not affect it.
     #[test]
-    fn the_work_does_not_grow_with_secrets_times_comments() {
+    fn redaction_is_not_quadratic_in_secrets_and_comments() {
         let mut text = String::from("policies:\n  a:\n    request_headers:\n      set:\n");
         for number in 0..10_000 {
             text.push_str(&format!("        token{number}: k{number:07}\n"));
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redacted_copy_is_no_document() {
+    fn a_redacted_document_fails_validation() {
         let text = "policies:\n  a: { jwt: { algorithms: [HS256], secret: \"***\" } }\n";
         let problems = crate::check::document(text).unwrap_err();
         let problem = problems.iter().find(|problem| problem.problem.contains("***")).unwrap();
@@ -414,7 +418,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_secret_is_left_however_it_is_written(secret in "[a-z0-9 é:#'\"\\\\{}\\[\\],&*!|>%@`-]{6,24}", style in 0..4usize) {
+        fn secrets_are_redacted_in_every_scalar_style(secret in "[a-z0-9 é:#'\"\\\\{}\\[\\],&*!|>%@`-]{6,24}", style in 0..4usize) {
             let secret = format!("q7{}z9", secret.trim());
             let written = match style {
                 0 => serde_json::to_string(&secret).unwrap(),

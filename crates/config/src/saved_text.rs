@@ -1,36 +1,35 @@
-//! The text of a file as people save it.
+//! Decodes text files, handling byte-order marks and unusual line endings.
 //!
-//! Invariants: a byte-order mark is no part of the text; what is not UTF-8 is refused with its cause; no message repeats
-//! anything of the text, which may be a secret.
+//! Errors name the likely encoding but never quote the content, which may be a secret.
 
 use std::fmt;
 
-/// What editors on Windows write before a text.
+/// The prefix that some Windows editors add to UTF-8 files.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Why bytes are no text.
+/// An error for input that is not UTF-8 text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotText {
-    /// From 1; 0: all of it.
+    /// The one-based line of the invalid byte, or 0 if the whole file has the wrong format.
     pub line: usize,
-    /// What it seems to be.
+    /// The error message, which names the likely format.
     pub problem: &'static str,
-    /// What to do.
+    /// How to convert the file.
     pub suggestion: &'static str,
 }
 
-/// The text without its byte-order mark.
+/// Decodes UTF-8 and strips a byte-order mark.
 ///
 /// # Errors
-/// That it is no UTF-8: what it seems to be, where, and how to save it.
+/// Fails if the bytes are not UTF-8, or look like UTF-16 or DER.
 pub fn decode(bytes: &[u8]) -> Result<&str, NotText> {
     let whole = |problem, suggestion| Err(NotText { line: 0, problem, suggestion });
-    // With its mark, or without one, where every other byte of ASCII is 0.
+    // Detect UTF-16 by its byte-order mark, or by ASCII bytes that alternate with zeros.
     let has_zeros = matches!(bytes, [1..=127, 0, 1..=127, 0, ..] | [0, 1..=127, 0, 1..=127, ..]);
     if has_zeros || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         return whole("the file is saved as UTF-16", "save it as UTF-8");
     }
-    // A sequence of ASN.1, whose length has two bytes.
+    // DER files start with an ASN.1 sequence that has a two-byte length.
     if bytes.starts_with(&[0x30, 0x82]) {
         return whole(
             "the file is binary, as certificates and keys in DER are",
@@ -44,8 +43,8 @@ pub fn decode(bytes: &[u8]) -> Result<&str, NotText> {
     })
 }
 
-/// The text with line ends that everybody reads: old Macs, and some spreadsheets, end lines with CR alone, to which
-/// an editor may have added a last LF. Files that were joined have byte-order marks where lines begin.
+/// Converts CR-only line endings to LF, even if an editor appended a final LF. Also removes the byte-order
+/// marks that concatenating files leaves at the start of lines.
 #[must_use]
 pub fn with_line_ends(text: &str) -> String {
     let lines = text.trim_end();
@@ -53,7 +52,7 @@ pub fn with_line_ends(text: &str) -> String {
     text.replace('\r', if has_cr_alone { "\n" } else { "\r" }).replace("\n\u{feff}", "\n")
 }
 
-/// The text behind its byte-order mark, if it has one.
+/// Strips a leading byte-order mark.
 #[must_use]
 pub fn without_mark(text: &str) -> &str {
     text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
@@ -82,14 +81,14 @@ mod tests {
     }
 
     #[test]
-    fn no_line_is_lost_to_a_last_line_feed_or_to_the_mark_of_a_joined_file() {
+    fn trailing_line_feeds_and_inner_byte_order_marks_are_normalized() {
         for text in ["a\rb\n", "a\n\u{feff}b\n"] {
             assert_eq!(with_line_ends(text), "a\nb\n");
         }
     }
 
     #[test]
-    fn a_text_is_read_as_editors_save_it_or_the_cause_is_named() {
+    fn decode_accepts_utf8_and_identifies_other_encodings() {
         for (bytes, expected) in [
             (&b"a: b\r\n"[..], Ok("a: b\r\n")),
             (b"\xef\xbb\xbfa: b", Ok("a: b")),

@@ -1,4 +1,4 @@
-//! SHA-256, as keys, tokens and documents are known by it.
+//! SHA-256 helpers, used to identify keys, tokens and documents.
 
 use aws_lc_rs::digest::{SHA256, digest};
 
@@ -9,7 +9,7 @@ pub fn sha256(content: impl AsRef<[u8]>) -> [u8; 32] {
     hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The same in hexadecimal digits.
+/// Returns the SHA-256 hash of `content` in lower-case hexadecimal.
 #[must_use]
 pub fn sha256_hex(content: impl AsRef<[u8]>) -> String {
     sha256(content).iter().map(|byte| format!("{byte:02x}")).collect()

@@ -1,7 +1,7 @@
-//! JSON in which no object has a key twice.
+//! JSON parsing that rejects duplicate keys.
 //!
-//! Of two values under one key, one reader takes the first and another the last (RFC 8259, section 4): what was checked
-//! need not be what is done. Neighbours: tokens of clients and bodies of the admin API are read with it.
+//! Parsers disagree about which duplicate wins (RFC 8259, section 4), so the gateway could validate one value
+//! while another program uses the other.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use serde_json::{Map, Number, Value};
 
 use super::problem::shown;
 
-/// A value that reads only if each key of its objects is there once.
+/// A JSON value that fails to deserialize if any object has duplicate keys.
 #[derive(Debug)]
 pub struct StrictJson(pub Value);
 

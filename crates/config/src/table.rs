@@ -1,4 +1,4 @@
-//! One table of keys a section: the reader, the JSON Schema, the redaction and the check of the docs come from it.
+//! The `section!` macro, which derives a section's parser, JSON Schema and redaction rules from one table.
 //!
 //! A section is declared as the struct that it is read into. Each key has a line of documentation, a type, who may see
 //! it, what it may hold (`kind`), and what applies without it:
@@ -7,7 +7,7 @@
 //! section! {
 //!     /// How long each step of a request may take.
 //!     pub struct Timeouts: Default => TimeoutsSpec {
-//!         /// To connect to an endpoint.
+//!         /// Timeout for connecting to an endpoint.
 //!         connect: Duration = open(TIMEOUT).or("2s"),
 //!     }
 //! }
@@ -33,12 +33,12 @@ pub use super::{
     spec_value::{Map, Shorthand, Size},
 };
 
-/// What a table says of a key that is read into a `T`.
+/// A row of a `section!` table, which describes a key and parses it into `T`.
 pub trait Rule<T> {
-    /// The key in the table; none for a second field that is read from the same key.
+    /// Returns the key's metadata, or `None` for a field derived from another key.
     fn key(&self, name: &'static str, about: &str) -> Option<Key>;
 
-    /// The value. None: it is required, and missing or wrong.
+    /// Parses the value. Returns `None` if a required key is missing or invalid.
     fn read(&self, section: &Section<'_>, name: &str) -> Option<T>;
 }
 
@@ -49,75 +49,77 @@ pub struct Optional<K> {
     secrecy: Secrecy,
 }
 
-/// A key that must be there.
+/// A key whose absence fails the whole section.
 pub struct Required<K> {
     key: Optional<K>,
     suggestion: &'static str,
 }
 
-/// The same, but the section is read without it, so that what refers to it is not reported as well.
-pub struct Expected<K>(Required<K>);
+/// A required key whose absence is reported but does not fail the section, so that references to the section
+/// cause no further errors.
+pub struct RequiredOrNone<K>(Required<K>);
 
 /// A key with a default.
-pub struct Or<K> {
+pub struct WithDefault<K> {
     key: Optional<K>,
     default: &'static str,
 }
 
-/// A key that is as if it were there and empty.
+/// A key that defaults to the `Default` value of its type.
 pub struct OrEmpty<K>(Optional<K>);
 
 /// A second value that is read from a key, with another default.
-pub struct Also<K, T> {
+pub struct DerivedField<K, T> {
     key: &'static str,
     kind: K,
     default: T,
 }
 
-/// Whoever may read the document sees the value. Keys inside of it say for themselves.
+/// Declares a key whose value is not redacted. Nested keys have their own rules.
 pub const fn open<K>(kind: K) -> Optional<K> {
     Optional { kind, secrecy: Secrecy::Open }
 }
 
-/// Only administrators see the value.
+/// Declares a key whose value is redacted for non-administrators.
 pub const fn secret<K>(kind: K) -> Optional<K> {
     Optional { kind, secrecy: Secrecy::Secret }
 }
 
-/// Only administrators see what follows the first `?` of the value.
+/// Declares a key whose URL query string is redacted.
 pub const fn secret_query<K>(kind: K) -> Optional<K> {
     Optional { kind, secrecy: Secrecy::Query }
 }
 
-/// Only administrators see the values of header fields and parameters whose names say that they prove something.
+/// Declares a mapping of headers or parameters, in which values are redacted if their names suggest a
+/// credential.
 pub const fn secret_fields<K>(kind: K) -> Optional<K> {
     Optional { kind, secrecy: Secrecy::Fields }
 }
 
-/// Reads `key` a second time.
-pub const fn also<K, T>(key: &'static str, kind: K, default: T) -> Also<K, T> {
-    Also { key, kind, default }
+/// Derives an additional field from `key`, with a different default.
+pub const fn also<K, T>(key: &'static str, kind: K, default: T) -> DerivedField<K, T> {
+    DerivedField { key, kind, default }
 }
 
-// === impl Optional, Required, Expected, Or, OrEmpty, Also ===
+// === impl Optional, Required, RequiredOrNone, WithDefault, OrEmpty, DerivedField ===
 
 impl<K: Shape> Optional<K> {
-    /// What applies where it is left out, as an operator would write it.
-    pub const fn or(self, default: &'static str) -> Or<K> {
-        Or { key: self, default }
+    /// Sets the default value, as YAML text.
+    pub const fn or(self, default: &'static str) -> WithDefault<K> {
+        WithDefault { key: self, default }
     }
 
-    /// Where it is left out, it is as if it were empty.
+    /// Uses the type's `Default` value if the key is absent.
     pub const fn or_empty(self) -> OrEmpty<K> {
         OrEmpty(self)
     }
 
-    /// It must be there; `suggestion` says what to add.
+    /// Makes the key required. `suggestion` is shown if it is missing.
     pub const fn required(self, suggestion: &'static str) -> Required<K> {
         Required { key: self, suggestion }
     }
 
-    fn described(&self, name: &'static str, about: &str) -> Key {
+    fn metadata(&self, name: &'static str, about: &str) -> Key {
         Key {
             name: name.trim_start_matches("r#"),
             about: about.trim().to_owned(),
@@ -131,9 +133,9 @@ impl<K: Shape> Optional<K> {
 }
 
 impl<K> Required<K> {
-    /// The section is read without it, too.
-    pub const fn or_none(self) -> Expected<K> {
-        Expected(self)
+    /// Still reports a missing key, but yields `None` instead of failing the section.
+    pub const fn or_none(self) -> RequiredOrNone<K> {
+        RequiredOrNone(self)
     }
 }
 
@@ -143,7 +145,7 @@ fn field<'a, 's>(section: &'s Section<'a>, name: &str) -> Option<&'s Field<'a>> 
 
 impl<T, K: Kind<T>> Rule<Option<T>> for Optional<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
-        Some(self.described(name, about))
+        Some(self.metadata(name, about))
     }
 
     fn read(&self, section: &Section<'_>, name: &str) -> Option<Option<T>> {
@@ -153,7 +155,7 @@ impl<T, K: Kind<T>> Rule<Option<T>> for Optional<K> {
 
 impl<T, K: Kind<T>> Rule<T> for Required<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
-        Some(Key { is_required: true, ..self.key.described(name, about) })
+        Some(Key { is_required: true, ..self.key.metadata(name, about) })
     }
 
     fn read(&self, section: &Section<'_>, name: &str) -> Option<T> {
@@ -166,7 +168,7 @@ impl<T, K: Kind<T>> Rule<T> for Required<K> {
     }
 }
 
-impl<T, K: Kind<T>> Rule<Option<T>> for Expected<K> {
+impl<T, K: Kind<T>> Rule<Option<T>> for RequiredOrNone<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
         self.0.key(name, about)
     }
@@ -176,7 +178,7 @@ impl<T, K: Kind<T>> Rule<Option<T>> for Expected<K> {
     }
 }
 
-impl<K> Or<K> {
+impl<K> WithDefault<K> {
     fn default<T>(&self, name: &str) -> T
     where
         K: Kind<T>,
@@ -191,11 +193,11 @@ impl<K> Or<K> {
     }
 }
 
-impl<T, K: Kind<T>> Rule<T> for Or<K> {
+impl<T, K: Kind<T>> Rule<T> for WithDefault<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
-        // Whoever looks at the table finds a default that cannot be read: so a test does.
+        // Parse the default now, so that any test that uses the table detects an invalid default.
         let _: T = self.default(name);
-        Some(Key { default: Some(self.default), ..self.key.described(name, about) })
+        Some(Key { default: Some(self.default), ..self.key.metadata(name, about) })
     }
 
     fn read(&self, section: &Section<'_>, name: &str) -> Option<T> {
@@ -206,7 +208,7 @@ impl<T, K: Kind<T>> Rule<T> for Or<K> {
 
 impl<T: Default, K: Kind<T>> Rule<T> for OrEmpty<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
-        Some(self.0.described(name, about))
+        Some(self.0.metadata(name, about))
     }
 
     fn read(&self, section: &Section<'_>, name: &str) -> Option<T> {
@@ -214,13 +216,13 @@ impl<T: Default, K: Kind<T>> Rule<T> for OrEmpty<K> {
     }
 }
 
-impl<T: Clone, K: Kind<T>> Rule<T> for Also<K, T> {
+impl<T: Clone, K: Kind<T>> Rule<T> for DerivedField<K, T> {
     fn key(&self, _: &'static str, _: &str) -> Option<Key> {
         None
     }
 
     fn read(&self, section: &Section<'_>, _: &str) -> Option<T> {
-        // What is wrong with it is reported where it is read first.
+        // Discard problems, because the primary field of this key already reports them.
         let report = Report::default();
         let value = section.get(self.key).and_then(|field| {
             self.kind.read(&Field { node: field.node, path: String::new(), report: &report })
@@ -282,7 +284,7 @@ macro_rules! section {
             }
 
             fn read(section: &$crate::field::Section<'_>) -> Option<Self> {
-                // Every key is read before one that is missing ends it.
+                // Parse every key before returning, so that all problems are reported.
                 struct Partial { $($key: Option<$Type>,)+ }
                 let partial = Partial {
                     $($key: $crate::table::Rule::read(&$rule, section, stringify!($key)),)+

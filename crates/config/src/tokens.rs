@@ -1,8 +1,7 @@
-//! The tokens file: who may call the admin API, and what for.
+//! The tokens file, which lists the admin API's credentials and their permissions.
 //!
-//! Invariants: a token is never written down, its SHA-256 is; no message repeats what stands where a token or a hash
-//! belongs. A fast hash is right: tokens are 256 random bits (`gogate token new`), which nobody guesses from it.
-//! Neighbours: `control::admin::auth` asks for the role that a call needs; `gogate token` writes entries.
+//! Only SHA-256 hashes of tokens are stored. A fast hash is sufficient, because generated tokens have 256
+//! random bits. Error messages must never quote a value that may be a token or a hash.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +10,8 @@ use super::{
     document::{DEFAULT_PART, HOW_TO_HASH_A_KEY, sha256_hash},
     field::{Field, Section, is_null},
     kind::{
-        By, Inner, List, NAME, accept, any_text_schema, by, inner, later, list, size, text_schema, whole,
-        words,
+        FnParser, List, NAME, NestedSection, accept, any_text_schema, by, deferred, inner, list, size,
+        text_schema, whole, words,
     },
     problem::{Problem, Report, shown},
     table::{Table, open, secret, section},
@@ -22,54 +21,55 @@ use super::{
 section! {
     /// The tokens file.
     pub(super) struct TokensFile {
-        /// Who may call the admin API.
-        tokens: () = open(later(ENTRIES)).required(HOW_TO_MAKE),
+        /// The credentials that the admin API accepts.
+        tokens: () = open(deferred(ENTRIES)).required(HOW_TO_MAKE),
     }
 }
 
 section! {
     /// An entry of `tokens`.
     struct Entry {
-        /// Who it is, in the audit log and in the history of documents.
+        /// The caller's name, shown in the audit log and the configuration history.
         name: Option<String> = open(NAME).required("add name: with who has it").or_none(),
         /// The SHA-256 hash of the token, in hexadecimal.
         sha256: Option<[u8; 32]> = secret(by(hash, any_text_schema)),
         /// The name in a client certificate, in place of a token.
         certificate: Option<String> = open(by(|field| field.text_as("a name in the certificate").map(str::to_owned), text_schema)),
-        /// What it may do.
+        /// The role that determines the caller's permissions.
         role: Option<Role> = open(words(&ROLES)).required("add role: read, register, write or admin").or_none(),
-        /// With `role: register` or `part`: the services, such as `api` or `web-*`.
+        /// With `role: register` or `part`, the services that the caller may register or declare, such as
+        /// `api` or `web-*`.
         services: Option<Vec<ServicePattern>> = open(SERVICES),
-        /// With `role: register`: how many instances it may have at one time.
+        /// With `role: register`, the maximum number of instances that the caller may have registered.
         max_instances: Option<u64> = open(whole(1, u64::MAX)),
-        /// With `role: register`: how many bytes their texts may have together.
+        /// With `role: register`, the maximum total size of the caller's instances.
         max_bytes: Option<u64> = open(size(1, u64::MAX)),
-        /// With `role: write`: the part of the document that it may change, and nothing else.
+        /// With `role: write`, the only part of the document that the caller may change.
         part: Option<String> = open(NAME),
-        /// With `part`: the hosts that its routes may name.
+        /// With `part`, the hosts that the caller's routes may match.
         hosts: Option<Vec<HostPattern>> = open(HOSTS),
-        /// With `part`: the names that its services may be reached at.
+        /// With `part`, the host names that the caller's services may connect to.
         endpoints: Option<Vec<HostPattern>> = open(HOSTS),
     }
 }
 
-const ENTRIES: List<Inner<Entry, Entry>> =
+const ENTRIES: List<NestedSection<Entry, Entry>> =
     list("entries", inner()).not_empty("the list is empty, so nobody would be accepted", HOW_TO_MAKE);
-const SERVICES: List<By<ServicePattern>> = list("names of services", by(service, text_schema))
+const SERVICES: List<FnParser<ServicePattern>> = list("names of services", by(service, text_schema))
     .not_empty("the list is empty", "name a service, or \"*\" for all");
-const HOSTS: List<By<HostPattern>> =
+const HOSTS: List<FnParser<HostPattern>> =
     list("hosts", by(host, text_schema)).not_empty("the list is empty", "name a host, or remove the key");
 
-/// What only callers of [`Role::Register`] are limited by.
+/// The keys that restrict callers with [`Role::Register`].
 const LIMITS: [&str; 3] = ["services", "max_instances", "max_bytes"];
 
-/// Entries of a file: each call compares its hash with all of them.
+/// Maximum number of entries, because each request's token is compared with all of them.
 pub const ENTRIES_MAX: usize = 1000;
 
-/// What a caller may do; each may do what those before it may.
+/// An admin API role. Each role includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Look at everything but secrets.
+    /// May read everything except secrets.
     Read,
     /// Register instances of some services, send their heartbeats and remove them.
     Register,
@@ -82,39 +82,39 @@ pub enum Role {
 const ROLES: [(&str, Role); 4] =
     [("read", Role::Read), ("register", Role::Register), ("write", Role::Write), ("admin", Role::Admin)];
 
-/// One entry.
+/// A validated entry of the tokens file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credential {
-    /// Who it is, in the audit log and in the history of documents.
+    /// The caller's name, shown in the audit log and the configuration history.
     pub name: String,
-    /// What it shows.
+    /// How the caller authenticates.
     pub proof: Proof,
-    /// What it may do.
+    /// The role that determines the caller's permissions.
     pub role: Role,
-    /// Of [`Role::Register`]: the services that it may register instances of.
+    /// For [`Role::Register`], the services whose instances the caller may register.
     pub services: Vec<ServicePattern>,
-    /// Of [`Role::Register`]: instances that it may have at one time; as many as there may be unless its entry says so.
+    /// For [`Role::Register`], the maximum number of registered instances; unlimited by default.
     pub max_instances: u64,
-    /// Of [`Role::Register`]: bytes that their texts may have together.
+    /// For [`Role::Register`], the maximum total size of the caller's instances.
     pub max_bytes: u64,
-    /// Of [`Role::Write`]: it may change one part of the document, and nothing else.
+    /// For [`Role::Write`], restricts the caller to one part of the document.
     pub part: Option<PartGrant>,
 }
 
-/// What a token that is limited to a part is granted.
+/// The permissions of a token that is restricted to one part of the document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartGrant {
-    /// The part.
+    /// The name of the part.
     pub name: String,
-    /// The hosts that its routes may name; empty: those that no other part has.
+    /// The hosts that the part's routes may match. If empty, any host that no other part uses is allowed.
     pub hosts: Vec<HostPattern>,
-    /// The services that it may declare; empty: those under whose names nothing is registered.
+    /// The services that the part may declare. If empty, any name without registered instances is allowed.
     pub services: Vec<ServicePattern>,
-    /// The names that it may have the gateway connect to.
+    /// The host names that the part may use as upstream addresses.
     pub endpoints: Vec<HostPattern>,
 }
 
-/// What a caller shows.
+/// How an admin API caller authenticates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proof {
     /// A token with this SHA-256.
@@ -123,7 +123,7 @@ pub enum Proof {
     Certificate(String),
 }
 
-/// A name, or how names begin: `api`, `web-*`, `*`.
+/// An exact service name such as `api`, or a prefix pattern such as `web-*` or `*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServicePattern {
     text: String,
@@ -238,7 +238,7 @@ fn entry(section: &Section<'_>) -> Option<Credential> {
 }
 
 fn hash(field: &Field<'_>) -> Option<[u8; 32]> {
-    // A hash of digits alone is a number to YAML.
+    // Accept any scalar, because YAML treats an all-digit hash as a number.
     let hash = field.scalar().and_then(sha256_hash);
     if hash.is_none() {
         let suggestion = "printf %s TOKEN | sha256sum prints the hash, 64 hexadecimal digits";
@@ -264,7 +264,7 @@ fn service(field: &Field<'_>) -> Option<ServicePattern> {
 // === impl Role ===
 
 impl Role {
-    /// The word for it, as in the file.
+    /// Returns the role's name in the tokens file.
     #[must_use]
     pub fn word(self) -> &'static str {
         ROLES.iter().find(|(_, role)| *role == self).map_or("", |(word, _)| word)
@@ -274,7 +274,7 @@ impl Role {
 // === impl ServicePattern ===
 
 impl ServicePattern {
-    /// None if no service can be called so.
+    /// Parses a pattern. Returns `None` if it cannot match a valid service name.
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
         let (name, is_prefix) = match text.strip_suffix('*') {
@@ -285,7 +285,7 @@ impl ServicePattern {
         is_good.then(|| Self { text: name.to_owned(), is_prefix })
     }
 
-    /// Whether it means this service.
+    /// Returns whether the pattern matches `service`.
     #[must_use]
     pub fn matches(&self, service: &str) -> bool {
         if self.is_prefix { service.starts_with(&self.text) } else { service == self.text }
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_say_who_and_what_for() {
+    fn token_entries_are_parsed_with_their_roles_and_limits() {
         let text = format!(
             "tokens:\n  - {{ name: ci, sha256: {HASH}, role: write }}\n  - {{ name: shop, certificate: shop.internal, role: register, services: [api, \"web-*\"], max_instances: 5, max_bytes: 1MiB }}\n"
         );
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_without_what_stands_there() {
+    fn invalid_entries_are_reported_without_quoting_secrets() {
         problems(
             "tokens: [{ name: a, token: hunter2, role: read }]\n",
             "f:1: tokens[0]: a token is never written down, its hash is: `sha256` (printf %s KEY | sha256sum prints the hash, 64 hexadecimal digits)",

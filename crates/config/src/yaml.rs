@@ -1,9 +1,7 @@
-//! Text → a tree in which every value knows its place.
+//! Parses untrusted YAML or JSON into a tree with source positions.
 //!
-//! Job: read YAML (and so JSON) from anyone. Invariants: no input makes it panic, recurse without bound or
-//! take memory out of proportion: depth, values and what aliases copy are counted and refused beyond a bound.
-//! The library's own loader keeps the last of two equal keys and copies aliases freely, so the tree is
-//! built here from its events. Neighbours: `field` walks the tree, `syntax` says what keeps a text from being one.
+//! Nesting depth and tree size are bounded, including alias expansion. The tree is built from parser events,
+//! because the library's own loader drops duplicate keys and expands aliases without limit.
 
 mod closers;
 mod surrogates;
@@ -25,33 +23,33 @@ use super::{
     saved_text,
 };
 
-/// Bytes of a text.
+/// Maximum size of a configuration text.
 pub const TEXT_BYTES_MAX: usize = 8 << 20;
 
-/// Levels of nesting; the deepest key that exists is at 6.
+/// Maximum nesting depth, far above what a valid document needs.
 const DEPTH_MAX: usize = 64;
 
-/// What a tree may weigh: a value counts 1 and each 64 bytes of it 1 more; what an anchor keeps and an
-/// alias copies counts again.
+/// Maximum size of a tree. Each node counts 1, plus 1 per 64 bytes of text. Copies for anchors and aliases
+/// count too.
 const WEIGHT_MAX: usize = 1_000_000;
 
-/// A value and its place.
+/// A YAML value with its source position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Where it begins.
+    /// The position at which the value starts.
     pub place: Place,
-    /// What it is.
+    /// The scalar, sequence or mapping.
     pub value: Value,
 }
 
-/// What a value is.
+/// The content of a YAML node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     /// A single value.
     Scalar {
-        /// Its text, escapes resolved.
+        /// The scalar's text, with escapes resolved.
         text: String,
-        /// How it was written.
+        /// The quoting style, which determines the scalar's possible types.
         style: Style,
     },
     /// A sequence.
@@ -60,23 +58,23 @@ pub enum Value {
     Map(Vec<(Node, Node)>),
 }
 
-/// How a single value was written, which says what it may be.
+/// How a scalar was written, which determines its possible types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
-    /// Without quotes: a number, `true`, `null`, or else text.
+    /// Unquoted, so it may be a number, boolean, null or string.
     Plain,
-    /// With quotes: text.
+    /// Quoted or a block scalar, so it is always a string.
     Quoted,
-    /// By a variable or a flag: whatever is expected there; a list is divided by commas.
+    /// Set by a variable or flag, and interpreted as whichever type the key expects.
     Given,
 }
 
 /// A mapping or list whose end has not been read.
-struct Open {
+struct OpenCollection {
     place: Place,
     anchor: usize,
     children: Vec<Node>,
-    /// Levels of the deepest child.
+    /// The height of the tallest child subtree.
     height: usize,
     is_map: bool,
 }
@@ -84,38 +82,38 @@ struct Open {
 /// Builds the tree from events.
 #[derive(Default)]
 struct Builder {
-    open: Vec<Open>,
-    /// What each anchor stands for, and how many levels that has.
+    open: Vec<OpenCollection>,
+    /// The node and subtree height of each anchor.
     anchors: BTreeMap<usize, (Node, usize)>,
     weight: usize,
     root: Option<Node>,
     documents: usize,
 }
 
-/// The text of a file; no more is read of it than a text may have.
+/// Reads a text file of at most [`TEXT_BYTES_MAX`] bytes.
 ///
 /// # Errors
-/// When it cannot be read or is not UTF-8.
+/// Fails if the file cannot be read, is too large or is not UTF-8.
 pub fn read(file: &Path) -> Result<String, Problem> {
-    whole(File::open(file).and_then(read_some))
+    decode_file(File::open(file).and_then(read_bounded))
 }
 
-/// The same of what a user names on the command line, where `-` is the standard input.
+/// Like [`read`], but treats `-` as standard input.
 ///
 /// # Errors
-/// When it cannot be read or is not UTF-8.
+/// Fails if the input cannot be read, is too large or is not UTF-8.
 pub fn read_argument(file: &Path) -> Result<String, Problem> {
-    if file == Path::new("-") { whole(read_some(io::stdin().lock())) } else { read(file) }
+    if file == Path::new("-") { decode_file(read_bounded(io::stdin().lock())) } else { read(file) }
 }
 
-/// One byte more than a text may have, at most.
-fn read_some(from: impl Read) -> io::Result<Vec<u8>> {
+/// Reads up to one byte past the size limit, so that oversized input can be detected.
+fn read_bounded(from: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     from.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-fn whole(read: io::Result<Vec<u8>>) -> Result<String, Problem> {
+fn decode_file(read: io::Result<Vec<u8>>) -> Result<String, Problem> {
     let bytes =
         read.map_err(|error| Problem::general(format!("cannot be read: {}", explain(&error)), None))?;
     if bytes.len() > TEXT_BYTES_MAX {
@@ -124,10 +122,10 @@ fn whole(read: io::Result<Vec<u8>>) -> Result<String, Problem> {
     text(&bytes).map(saved_text::with_line_ends)
 }
 
-/// The text of a file or body, or why it is none.
+/// Decodes a file or request body as UTF-8.
 ///
 /// # Errors
-/// When the bytes are not UTF-8; the problem names the line.
+/// Fails on invalid UTF-8, and reports the line.
 pub fn text(bytes: &[u8]) -> Result<&str, Problem> {
     saved_text::decode(bytes).map_err(|error| Problem {
         line: error.line,
@@ -136,10 +134,10 @@ pub fn text(bytes: &[u8]) -> Result<&str, Problem> {
     })
 }
 
-/// Reads one document; `None` when there is nothing but comments and space.
+/// Parses one YAML document. Returns `None` if the text has only comments and whitespace.
 ///
 /// # Errors
-/// The first place at which the text cannot be read; a reader cannot know what follows it.
+/// Returns the first syntax error or exceeded limit.
 pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
     let text = saved_text::without_mark(text);
     if text.len() > TEXT_BYTES_MAX {
@@ -156,7 +154,7 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
             Ok((event, span)) => builder.event(event, span)?,
             Err(error) => {
                 let place = Place { line: error.marker().line(), column: error.marker().col() + 1 };
-                // The library reads ahead, and has a bound of its own on `[[[[…`.
+                // The library scans ahead, so deeply nested brackets reach its own recursion limit first.
                 if error.info().contains("recursion limit") {
                     return Err(too_deep(place));
                 }
@@ -168,7 +166,8 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
     Ok(builder.root)
 }
 
-/// The text as it is parsed: places in the tree are those of this one.
+/// Preprocesses a text by decoding JSON surrogate pairs or indenting closing brackets. Source positions in a
+/// parsed tree refer to the result.
 #[must_use]
 pub fn joined(text: &str) -> Cow<'_, str> {
     match surrogates::join(text) {
@@ -177,16 +176,16 @@ pub fn joined(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The library takes a NUL for the end of the text and would silently leave out what follows.
+/// Rejects NUL bytes, because the library treats one as the end of input and would ignore the rest.
 fn refuse_nul(text: &str) -> Result<(), Problem> {
     let Some(index) = text.bytes().position(|b| b == 0) else { return Ok(()) };
     let before = &text[..index];
     let line = before.bytes().filter(|b| *b == b'\n').count() + 1;
     let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-    Err(at(Place { line, column }, "a NUL byte in the text".into(), Some("remove it".into())))
+    Err(problem_at(Place { line, column }, "a NUL byte in the text".into(), Some("remove it".into())))
 }
 
-fn at(place: Place, problem: String, suggestion: Option<String>) -> Problem {
+fn problem_at(place: Place, problem: String, suggestion: Option<String>) -> Problem {
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
 }
 
@@ -200,7 +199,7 @@ impl Builder {
             Event::DocumentStart(_) => {
                 self.documents += 1;
                 if self.documents > 1 {
-                    return Err(at(
+                    return Err(problem_at(
                         place,
                         "a second document begins here".into(),
                         Some("keep one document in a file: remove the `---`".into()),
@@ -210,17 +209,21 @@ impl Builder {
             }
             Event::Alias(anchor) => {
                 let Some((node, height)) = self.anchors.get(&anchor) else {
-                    return Err(at(place, "an alias inside the value that it stands for".into(), None));
+                    return Err(problem_at(
+                        place,
+                        "an alias inside the value that it stands for".into(),
+                        None,
+                    ));
                 };
                 let (weight, height) = (weight(node), *height);
-                self.weigh(weight, place)?;
+                self.add_weight(weight, place)?;
                 refuse_depth(self.open.len() + height, place)?;
                 let node = self.anchors[&anchor].0.clone();
                 self.close(node, height, 0)
             }
             Event::Scalar(text, style, anchor, tag) => {
                 refuse_tag(tag.is_some(), place)?;
-                self.weigh(1 + text.len() / 64, place)?;
+                self.add_weight(1 + text.len() / 64, place)?;
                 let style = if style == ScalarStyle::Plain { Style::Plain } else { Style::Quoted };
                 let value = Value::Scalar { text: text.into_owned(), style };
                 self.close(Node { place, value }, 0, anchor)
@@ -239,8 +242,8 @@ impl Builder {
 
     fn begin(&mut self, place: Place, anchor: usize, is_map: bool) -> Result<(), Problem> {
         refuse_depth(self.open.len() + 1, place)?;
-        self.weigh(1, place)?;
-        self.open.push(Open { place, anchor, children: Vec::new(), height: 0, is_map });
+        self.add_weight(1, place)?;
+        self.open.push(OpenCollection { place, anchor, children: Vec::new(), height: 0, is_map });
         Ok(())
     }
 
@@ -259,10 +262,10 @@ impl Builder {
         self.close(Node { place: open.place, value }, open.height + 1, open.anchor)
     }
 
-    /// Puts a whole value of `height` levels where it belongs.
+    /// Attaches a completed node to its parent, and records its anchor.
     fn close(&mut self, node: Node, height: usize, anchor: usize) -> Result<(), Problem> {
         if anchor != 0 {
-            self.weigh(weight(&node), node.place)?;
+            self.add_weight(weight(&node), node.place)?;
             self.anchors.insert(anchor, (node.clone(), height));
         }
         match self.open.last_mut() {
@@ -275,10 +278,10 @@ impl Builder {
         Ok(())
     }
 
-    fn weigh(&mut self, weight: usize, place: Place) -> Result<(), Problem> {
+    fn add_weight(&mut self, weight: usize, place: Place) -> Result<(), Problem> {
         self.weight = self.weight.saturating_add(weight);
         if self.weight > WEIGHT_MAX {
-            return Err(at(
+            return Err(problem_at(
                 place,
                 format!("more than {WEIGHT_MAX} values, counting those that aliases repeat"),
                 None,
@@ -291,7 +294,7 @@ impl Builder {
 fn refuse_tag(tagged: bool, place: Place) -> Result<(), Problem> {
     if tagged {
         let suggestion = "remove the `!…`, or quote a value that begins with `!`";
-        return Err(at(place, "tags are not supported".into(), Some(suggestion.into())));
+        return Err(problem_at(place, "tags are not supported".into(), Some(suggestion.into())));
     }
     Ok(())
 }
@@ -304,10 +307,10 @@ fn refuse_depth(levels: usize, place: Place) -> Result<(), Problem> {
 }
 
 fn too_deep(place: Place) -> Problem {
-    at(place, format!("nested more than {DEPTH_MAX} levels deep"), None)
+    problem_at(place, format!("nested more than {DEPTH_MAX} levels deep"), None)
 }
 
-/// The recursion is bounded: no tree has more than [`DEPTH_MAX`] levels, aliases included.
+/// Returns a subtree's size in the units of [`WEIGHT_MAX`]. Recursion is bounded by [`DEPTH_MAX`].
 fn weight(node: &Node) -> usize {
     match &node.value {
         Value::Scalar { text, .. } => 1 + text.len() / 64,

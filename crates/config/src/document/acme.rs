@@ -9,7 +9,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{FILE, accept, by, inner, judged, list, text_schema, words},
+        kind::{FILE, accept, by, inner, list, text_schema, validated, words},
         problem::{Refusal, shown},
         table::{open, secret, section},
     },
@@ -22,17 +22,18 @@ section! {
     pub struct Acme => AcmeSpec {
         /// The names that the certificate is for. A listener takes them from its routes instead.
         domains: Vec<String> = open(list("domains", by(domain, text_schema)).unique()).or_empty(),
-        /// How the CA reaches you about the account.
+        /// The contact address for the account at the CA.
         email: Option<String> = open(by(email, text_schema)),
         /// The CA: `letsencrypt`, `letsencrypt-staging`, `internal` or the URL of its directory. By default `letsencrypt`, and `internal` for local names.
         directory: Option<Directory> as Option<String> = open(by(directory, text_schema)),
         /// A second CA, for when the first one fails.
         fallback: Option<Directory> as Option<String> = open(by(fallback, text_schema)),
-        /// How the CA checks that a domain is yours; by default those that the listeners allow, in turns.
+        /// How the CA validates a domain; by default the challenges that the listeners support are tried in
+        /// turn.
         challenge: Option<Challenge> as Option<String> = open(words(&CHALLENGES)),
-        /// How the records of dns-01 get into DNS.
-        dns: Option<DnsSolver> as Option<dns01::DnsSolverSpec> = open(judged(dns01::solver)),
-        /// The CAs that the directory's own certificate must come from, if they are not those that the system trusts.
+        /// How dns-01 challenge records are published.
+        dns: Option<DnsSolver> as Option<dns01::DnsSolverSpec> = open(validated(dns01::solver)),
+        /// A PEM file of CAs that verify the ACME server's certificate; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
         /// The external account that the CA requires.
         account: Option<ExternalAccount> = open(inner()),
@@ -42,18 +43,18 @@ section! {
 section! {
     /// An account with a CA outside ACME (RFC 8555, section 7.3.4).
     pub struct ExternalAccount => ExternalAccountSpec {
-        /// As the CA gave it.
+        /// The key identifier issued by the CA.
         key_id: String = open(by(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
             .required("add key_id: as the CA gave it"),
-        /// The key, in base64url as the CA gave it.
+        /// The HMAC key issued by the CA, in base64url.
         hmac: Secret as Option<String> = secret(by(hmac, text_schema)).required("add hmac: with the key that the CA gave"),
     }
 }
 
-/// A CA.
+/// The certificate authority to order from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Directory {
-    /// The cluster's own.
+    /// The cluster's built-in CA.
     Internal,
     /// The URL of an ACME server's directory.
     Url(String),
@@ -62,11 +63,11 @@ pub enum Directory {
 /// How a CA checks that a domain is ours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Challenge {
-    /// By a request to port 80 (RFC 8555, section 8.3).
+    /// Validation by an HTTP request to port 80 (RFC 8555, section 8.3).
     Http01,
-    /// By a handshake at port 443 (RFC 8737).
+    /// Validation by a TLS handshake on port 443 (RFC 8737).
     TlsAlpn01,
-    /// By a record in DNS (RFC 8555, section 8.4).
+    /// Validation by a DNS record (RFC 8555, section 8.4).
     Dns01,
 }
 
@@ -76,10 +77,10 @@ const CHALLENGES: [(&str, Challenge); 3] =
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
 
-/// What CAs put into one certificate.
+/// Maximum number of names that CAs allow in one certificate.
 const DOMAINS_MAX: usize = 100;
 
-/// No public CA issues for names that end so (RFC 6761, 6762 and 8375).
+/// Reserved domain suffixes for which no public CA issues certificates (RFC 6761, 6762 and 8375).
 const LOCAL_ENDINGS: [&str; 7] =
     [".localhost", ".local", ".internal", ".home.arpa", ".test", ".example", ".invalid"];
 
@@ -99,7 +100,7 @@ impl Acme {
         [first].into_iter().chain(fallback).collect()
     }
 
-    /// Whether it is ordered for `host`, in lower case.
+    /// Returns whether `domains` covers `host`, which must be in lower case.
     #[must_use]
     pub fn is_for(&self, host: &str) -> bool {
         let parent = host.split_once('.').map(|(_, parent)| parent);
@@ -108,12 +109,12 @@ impl Acme {
         self.domains.iter().any(is_it)
     }
 
-    /// The same for one host of a listener.
+    /// Returns a copy of these settings with `host` as the only domain.
     pub(super) fn for_host(&self, host: &str) -> Self {
         Self { domains: vec![host.to_owned()], ..self.clone() }
     }
 
-    /// The first domain that its challenge cannot prove.
+    /// Returns the first wildcard domain that the configured challenge cannot validate.
     pub(super) fn impossible_wildcard(&self) -> Option<&String> {
         let is_proven =
             self.challenge == Some(Challenge::Dns01) || self.directories() == [Directory::Internal];
@@ -135,7 +136,7 @@ impl ExternalAccount {
     }
 }
 
-/// CAs write it in either alphabet, with padding or without.
+/// Decodes base64 in either alphabet, with or without padding, because CAs differ in both.
 fn decoded(key: &str) -> Option<Vec<u8>> {
     BASE64_URL_SAFE_NO_PAD.decode(key.trim().trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }
@@ -150,7 +151,7 @@ impl fmt::Display for Directory {
 }
 
 impl Challenge {
-    /// As documents and CAs write it.
+    /// Returns the ACME name of the challenge, such as `http-01`.
     #[must_use]
     pub fn name(self) -> &'static str {
         CHALLENGES.iter().find(|(_, challenge)| *challenge == self).map_or("", |(name, _)| name)
@@ -159,10 +160,10 @@ impl Challenge {
 
 // === reading ===
 
-/// What to do about a wildcard that cannot be ordered.
+/// The suggestion shown for a wildcard domain that cannot be ordered.
 pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name each host";
 
-/// What `acme` of a certificate must have together.
+/// Validates the `acme` section of a certificate.
 pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> {
     let acme = with_dns(acme, section);
     let field = section.get("domains").unwrap_or(&section.field);
@@ -177,7 +178,7 @@ pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> 
     Some(acme)
 }
 
-/// What `acme` of a listener must have together.
+/// Validates the `acme` section of a listener.
 pub(super) fn of_listener(acme: Acme, section: &Section<'_>) -> Option<Acme> {
     if let Some(field) = section.get("domains") {
         let suggestion = "remove it, or declare a certificate with `acme` under `certificates`";
@@ -186,7 +187,7 @@ pub(super) fn of_listener(acme: Acme, section: &Section<'_>) -> Option<Acme> {
     Some(Acme { domains: Vec::new(), ..with_dns(acme, section) })
 }
 
-/// `dns` and dns-01 go together.
+/// Selects dns-01 if `dns` is set, and reports a mismatch between `dns` and `challenge`.
 fn with_dns(acme: Acme, section: &Section<'_>) -> Acme {
     match (section.get("dns"), acme.challenge) {
         (Some(_), None) => return Acme { challenge: Some(Challenge::Dns01), ..acme },
@@ -205,7 +206,7 @@ fn with_dns(acme: Acme, section: &Section<'_>) -> Acme {
     acme
 }
 
-/// A host as a certificate names it; none: it is every host, or an address.
+/// Returns the certificate name for a host pattern, or `None` for the catch-all pattern or an IP address.
 pub(super) fn name_of(host: &HostPattern) -> Option<String> {
     match host {
         HostPattern::Any => None,

@@ -7,7 +7,9 @@ use serde_json::{Value, json};
 use super::{
     super::{
         field::{Field, Section},
-        kind::{BOOLEAN, Inner, List, NAME, accept, by, inner, list, text_schema, texts_schema, whole},
+        kind::{
+            BOOLEAN, List, NAME, NestedSection, accept, by, inner, list, text_schema, texts_schema, whole,
+        },
         problem::{Refusal, shown},
         table::{Table, open, secret_fields, section},
     },
@@ -19,61 +21,62 @@ use super::{
 section! {
     /// One service of a split.
     pub struct Share => ShareSpec {
-        /// Each service once, or each of its subsets.
+        /// The name of the service. Each service or subset may appear once in a split.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
-        /// Only these of its registered instances.
+        /// Uses only the registered instances that match this subset.
         subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
-        /// Its share of the requests, relative to the other weights.
+        /// The service's share of the requests, relative to the other weights.
         weight: u32 = open(whole(0, 1_000_000)).required("add weight: with a whole number, the same for equal shares"),
     }
 }
 
 section! {
-    /// A response that sends the client to another place.
+    /// An HTTP redirect response.
     pub struct Redirect => RedirectSpec {
-        /// The place: `https://{host}{uri}` or `/new{path}?{query}`.
+        /// The target URL, such as `https://{host}{uri}` or `/new{path}?{query}`.
         to: Vec<Part> as Option<String> = open(by(redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
-        /// 307 and 308 keep the method.
+        /// The status code; 307 and 308 preserve the request method.
         status: u16 = open(by(redirect_status, || json!({ "enum": REDIRECTS }))).or("308"),
     }
 }
 
 section! {
-    /// A response that is always the same.
+    /// A fixed response.
     pub struct Respond => RespondSpec {
         /// The status code.
         status: u16 = open(whole(200, 599)).or("200"),
         /// The body; 204, 205 and 304 have none.
         body: String = open(by(body, || json!({ "type": "string" }))).or_empty(),
-        /// The type of the body.
+        /// The media type of the body.
         content_type: String = open(by(content_type, text_schema)).or("text/plain; charset=utf-8"),
-        /// More header fields, their names in lower case once they are read.
+        /// Additional response headers. Names are converted to lower case.
         headers: Vec<(String, String)> = secret_fields(by(fields, texts_schema)).or_empty(),
     }
 }
 
 section! {
-    /// A copy of some requests.
+    /// Settings for copying requests to a second service.
     pub struct Mirror => MirrorSpec {
-        /// Where the copies go.
+        /// The service that receives the copies.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
-        /// How many of 100 requests are copied.
+        /// The percentage of requests that are copied.
         percent: u32 = open(whole(0, 100)).or("100"),
         /// Whether copies include the client's credentials.
         credentials: bool = open(BOOLEAN).or("false"),
     }
 }
 
-pub(super) const SPLIT: List<Inner<Share, Share>> = list("services with weights", inner())
+pub(super) const SPLIT: List<NestedSection<Share, Share>> = list("services with weights", inner())
     .not_empty("the list is empty", "write [{ service: NAME, weight: 95 }, { service: OTHER, weight: 5 }]");
 
 const REDIRECTS: [u16; 5] = [301, 302, 303, 307, 308];
 const ACTIONS: [&str; 4] = ["service", "split", "redirect", "respond"];
-/// Services of one split.
+/// Maximum number of services in a split.
 const SHARES_MAX: usize = 64;
-/// Turns after which a split begins again: its weights' sum, divided by what divides all of them.
-const TURNS_MAX: u64 = 10_000;
-/// Bytes of a fixed response's body. It is part of the document, which every node has in memory.
+/// Maximum length of a split's round-robin cycle, which is the sum of the weights divided by their greatest
+/// common divisor.
+const CYCLE_LENGTH_MAX: u64 = 10_000;
+/// Maximum size of a fixed response body, which every node holds in memory.
 const BODY_BYTES_MAX: usize = 64 << 10;
 const TO_BYTES_MAX: usize = 4 << 10;
 const FIELDS_MAX: usize = 32;
@@ -81,30 +84,31 @@ const FIELDS_MAX: usize = 32;
 /// What a route does with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Sends it to the service of this name.
+    /// Forwards the request to the named service.
     Service(String),
-    /// Sends it to one of these, in turns by weight. Some weight is not 0.
+    /// Chooses a service by weighted round robin. At least one weight is positive.
     Split(Vec<Share>),
     /// Redirects the client.
     Redirect(Redirect),
-    /// Responds always the same.
+    /// Sends a fixed response.
     Respond(Respond),
-    /// Refuses every request: something that the route needs cannot run on this node. No document says so.
+    /// Rejects every request, because a dependency of the route failed on this node. Documents cannot specify
+    /// this action.
     Unavailable,
 }
 
-/// A piece of a redirect's `to`.
+/// A literal or placeholder in a redirect's `to` template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
-    /// As written; ASCII without spaces.
+    /// Literal ASCII text without spaces.
     Text(String),
-    /// `{scheme}`: what the client speaks, as far as it is known.
+    /// `{scheme}`: the scheme of the client's request.
     Scheme,
     /// `{host}`: the requested host, without its port.
     Host,
     /// `{path}`: the requested path, in its normal form.
     Path,
-    /// `{query}`: the requested query, without `?`. Where it is empty a `?` or `&` before it goes too.
+    /// `{query}`: the query without `?`. If the query is empty, a preceding `?` or `&` is dropped.
     Query,
     /// `{uri}`: path and query.
     Uri,
@@ -136,7 +140,7 @@ impl Action {
 // === impl Part ===
 
 impl Part {
-    /// Placeholders, by what stands between the braces.
+    /// The placeholder names, without braces.
     pub const NAMES: [(&'static str, Part); 5] = [
         ("scheme", Part::Scheme),
         ("host", Part::Host),
@@ -148,7 +152,7 @@ impl Part {
 
 // === reading ===
 
-/// The one action of a route.
+/// Returns the route's action, and reports a problem unless exactly one is set.
 pub(super) fn action(
     section: &Section<'_>,
     service: Option<String>,
@@ -175,12 +179,13 @@ pub(super) fn action(
     redirect.or_else(|| Some(Action::Service(declared_service(section.get("service")?, service?, declared)?)))
 }
 
-/// From now on the action names the subsets of its services; `subset` is the route's own.
+/// Replaces the action's service names with subset names such as `api[v2]`. `subset` is the route's own
+/// `subset` key.
 pub(super) fn name_subsets(
     action: &mut Action,
     subset: Option<&Subset>,
     section: &Section<'_>,
-    named: &mut subset::Named,
+    named: &mut subset::SubsetCollector,
 ) {
     match (action, subset.zip(section.get("subset"))) {
         (Action::Service(service), Some((subset, field))) => named.add(service, subset, field),
@@ -224,21 +229,21 @@ fn split(field: &Field<'_>, declared: &BTreeMap<String, Service>) -> Option<Vec<
         shares.push(share);
     }
     if !items.is_empty() && field.report.len() == before {
-        turns(field, &shares);
+        check_weights(field, &shares);
     }
     (field.report.len() == before).then_some(shares)
 }
 
-fn turns(field: &Field<'_>, shares: &[Share]) {
+fn check_weights(field: &Field<'_>, shares: &[Share]) {
     let divisor = shares.iter().fold(0, |divisor, share| common_divisor(divisor, share.weight));
     let sum: u64 = shares.iter().map(|share| u64::from(share.weight)).sum();
     if divisor == 0 {
         let problem = "every weight is 0, so no request could be sent";
         field.problem(problem, Some("give one of them a weight".into()));
-    } else if sum / u64::from(divisor) > TURNS_MAX {
+    } else if sum / u64::from(divisor) > CYCLE_LENGTH_MAX {
         field.problem(
             format!(
-                "these weights repeat only after {} requests, more than {TURNS_MAX}",
+                "these weights repeat only after {} requests, more than {CYCLE_LENGTH_MAX}",
                 sum / u64::from(divisor)
             ),
             Some("use weights with smaller numbers, such as percents".into()),
@@ -250,7 +255,7 @@ fn common_divisor(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { common_divisor(b, a % b) }
 }
 
-/// A copy goes to a declared service, and there is something to copy.
+/// Checks that the mirror's service is declared and that the route forwards requests.
 pub(super) fn check_mirror(
     field: &Field<'_>,
     mirror: Option<&Mirror>,
@@ -279,15 +284,19 @@ fn redirect_status(field: &Field<'_>) -> Option<u16> {
 }
 
 fn redirect_to(field: &Field<'_>) -> Option<Vec<Part>> {
-    accept(field, place(field.scalar_as("a place such as https://{host}{uri} or /new{path}")?))
+    accept(
+        field,
+        parse_redirect_target(field.scalar_as("a place such as https://{host}{uri} or /new{path}")?),
+    )
 }
 
 fn redirect_to_schema() -> Value {
     json!({ "type": "string", "pattern": "^(https?://|[{]scheme[}]://|/|[{](path|uri)[}])" })
 }
 
-/// A place, taken apart. What a client chose must never become another host.
-fn place(text: &str) -> Result<Vec<Part>, Refusal> {
+/// Parses a redirect template. Rejects templates in which a client's path or query could change the target
+/// host.
+fn parse_redirect_target(text: &str) -> Result<Vec<Part>, Refusal> {
     if text.len() > TO_BYTES_MAX {
         return Err((format!("more than {TO_BYTES_MAX} bytes"), None));
     }
@@ -305,8 +314,8 @@ fn place(text: &str) -> Result<Vec<Part>, Refusal> {
     };
     let skipped = usize::from(parts.first() == Some(&Part::Scheme));
     match start {
-        Some((_, rest)) => has_host(rest, &parts[skipped + 1..])?,
-        None => is_local(&parts)?,
+        Some((_, rest)) => check_target_host(rest, &parts[skipped + 1..])?,
+        None => check_relative_target(&parts)?,
     }
     Ok(parts)
 }
@@ -336,8 +345,8 @@ fn parts(text: &str) -> Result<Vec<Part>, Refusal> {
     Ok(parts)
 }
 
-/// After the scheme: a host, in which a client has no say but by `{host}`, to the first slash or path.
-fn has_host(first: &str, after: &[Part]) -> Result<(), Refusal> {
+/// Checks that a host follows the scheme and contains no placeholder other than `{host}`.
+fn check_target_host(first: &str, after: &[Part]) -> Result<(), Refusal> {
     let ends = |text: &str| text.find(['/', '?', '#']);
     let mut length = ends(first).unwrap_or(first.len());
     let mut ended = ends(first).is_some();
@@ -365,7 +374,7 @@ fn has_host(first: &str, after: &[Part]) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn is_local(parts: &[Part]) -> Result<(), Refusal> {
+fn check_relative_target(parts: &[Part]) -> Result<(), Refusal> {
     match parts {
         [Part::Path | Part::Uri, ..] => Ok(()),
         [Part::Text(text), Part::Path | Part::Uri, ..] if text == "/" => {
@@ -384,8 +393,9 @@ fn is_local(parts: &[Part]) -> Result<(), Refusal> {
     }
 }
 
-/// Whether a redirect sends a client to where it is. `exact`: the route's path, where it has just one.
-pub(super) fn leads_back(redirect: &Redirect, exact: Option<&str>) -> bool {
+/// Returns whether a redirect targets the requested URL itself. `exact` is the route's exact path, if it has
+/// one.
+pub(super) fn is_redirect_loop(redirect: &Redirect, exact: Option<&str>) -> bool {
     use Part::{Host, Path, Query, Scheme, Text, Uri};
     let local = match &redirect.to[..] {
         [Scheme, Text(text), Host, rest @ ..] if text == "://" => rest,
@@ -427,8 +437,8 @@ pub(super) fn respond(respond: Respond, section: &Section<'_>) -> Option<Respond
 }
 
 fn fields(field: &Field<'_>) -> Option<Vec<(String, String)>> {
-    // What frames a message or concerns one connection is the gateway's.
-    const OWN: [&str; 9] = [
+    // Only the gateway may set framing and hop-by-hop headers.
+    const RESERVED_HEADERS: [&str; 9] = [
         "connection",
         "content-length",
         "content-type",
@@ -450,7 +460,7 @@ fn fields(field: &Field<'_>) -> Option<Vec<(String, String)>> {
         let Some(value) = field.text_as("a value") else { continue };
         if !is_token(name) {
             field.problem(format!("`{}` is not the name of a header field", shown(name)), None);
-        } else if OWN.contains(&lower.as_str()) {
+        } else if RESERVED_HEADERS.contains(&lower.as_str()) {
             let suggestion = match lower.as_str() {
                 "content-type" => "use `content_type`",
                 _ => "remove it",

@@ -1,7 +1,7 @@
-//! `any_of`: several ways in, of which one suffices.
+//! Validates `any_of`, which accepts a request if any member policy does.
 //!
-//! Invariant: each member does one thing, and that is to refuse whoever does not qualify: one that lets everybody in would
-//! open the route, and anything else that it does would be left undone.
+//! Each member must consist of exactly one access check. A member that accepts everyone would open the route,
+//! and any other effect of a member would be skipped.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +11,16 @@ use super::{
     values::undeclared,
 };
 
-/// A request that is refused is put to each of them.
+/// Maximum number of members, because a rejected request is checked against all of them.
 const MEMBERS_MAX: usize = 16;
 
-/// Reports the members that cannot be ones, in all policies.
+/// Reports invalid `any_of` members in all policies.
 pub(super) fn check(top: &Section<'_>, policies: &BTreeMap<String, Policy>) {
     for (name, policy) in policies {
         for kind in &policy.kinds {
             if let PolicyKind::AnyOf(members) = kind
-                && let Some(field) = top.get("policies").and_then(|all| all.exactly(name)?.child("any_of"))
+                && let Some(field) =
+                    top.get("policies").and_then(|all| all.child_exact(name)?.child("any_of"))
             {
                 check_members(&field, members, policies);
             }
@@ -45,7 +46,7 @@ fn check_members(field: &Field<'_>, members: &[String], policies: &BTreeMap<Stri
                 format!("`{name}` accepts requests without a token, by `optional` or `skip_paths`"),
                 "remove that key, and give open paths a route of their own",
             ),
-            // One without a kind is reported where it stands.
+            // An empty policy is already reported at its declaration.
             []
             | [
                 PolicyKind::IpAllow(_)

@@ -1,6 +1,6 @@
-//! `api_key`, `basic_auth`, `forward_auth`: policies that require a credential; `jwt` has a file of its own.
+//! The `api_key`, `basic_auth` and `forward_auth` policies.
 //!
-//! Invariant: no message repeats a secret, a key or a password, nor what stands where one belongs.
+//! Error messages must never quote a value that may be a secret, a key or a password.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,8 +17,8 @@ use super::{
         address,
         field::{Field, Section, check_name},
         kind::{
-            BOOLEAN, By, FILE, Inner, List, NAME, Shape, TIMEOUT, accept, any_text_schema, by, inner, list,
-            path_schema, text_schema,
+            BOOLEAN, FILE, FnParser, List, NAME, NestedSection, Shape, TIMEOUT, accept, any_text_schema, by,
+            inner, list, path_schema, text_schema,
         },
         password::{self, PasswordHash},
         percent::hex_byte,
@@ -29,29 +29,29 @@ use super::{
 };
 
 section! {
-    /// A key that a client sends.
+    /// Authentication by API key.
     pub struct ApiKey: Default => ApiKeySpec {
-        /// The header field that has the key; `Authorization` has it after `Bearer`.
+        /// The header that carries the key; in `Authorization`, the key follows `Bearer`.
         header: HeaderName = open(by(key_header, text_schema)).or("X-API-Key"),
-        /// The query parameter that may have the key where the header field is missing.
+        /// The query parameter that may carry the key if the header is missing.
         query: Option<String> = open(QUERY),
-        /// The keys, by their hashes.
+        /// The accepted keys, each with a name and a SHA-256 hash.
         keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(by(api_keys, || KEYS.schema()).or_section::<ApiKeyItem>()).or_empty(),
         /// A file with `NAME:HASH` lines.
         keys_file: Option<PathBuf> = open(FILE),
-        /// The header field in which the service gets the name of the key.
+        /// The header that passes the key's name to the service.
         forward_name: HeaderName = open(FORWARDED_HEADER).or("X-Consumer"),
         /// Whether the service gets the key.
         forward_credential: bool = open(BOOLEAN).or("false"),
-        /// What clients are told to log in to.
+        /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
     }
 }
 
 section! {
-    /// The keys of an API key.
+    /// One accepted API key.
     struct ApiKeyItem => ApiKeyItemSpec {
-        /// Whose key it is.
+        /// The name of the key's owner.
         name: String = open(NAME).required("add name: with whose key it is"),
         /// The SHA-256 hash of the key, in hexadecimal.
         sha256: [u8; 32] as Option<String> = secret(by(api_key_hash, any_text_schema)).required(HOW_TO_HASH_A_KEY),
@@ -65,11 +65,11 @@ section! {
         users: BTreeMap<String, PasswordHash> as Map<String> = secret(by(users, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
         /// An htpasswd file.
         users_file: Option<PathBuf> = open(FILE),
-        /// The header field in which the service gets the user.
+        /// The header that passes the user name to the service.
         forward_user: HeaderName = open(FORWARDED_HEADER).or("X-User"),
         /// Whether the service gets the password.
         forward_credential: bool = open(BOOLEAN).or("false"),
-        /// What clients are told to log in to.
+        /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
     }
 }
@@ -77,35 +77,35 @@ section! {
 section! {
     /// A service that decides whether a request may pass.
     pub struct ForwardAuth => ForwardAuthSpec {
-        /// The service that decides.
+        /// The name of the authorization service.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
-        /// The path, with its query, of the request to it.
+        /// The path and query of the authorization request.
         path: String = secret_query(by(forward_path, path_schema)).or("/"),
-        /// The header fields of the request that it gets; by default all.
+        /// Request headers to send to the authorization service; by default all.
         request_headers: Option<Vec<HeaderName>> = open(list("names of header fields", EDITABLE_HEADER)),
-        /// The header fields of its response that the endpoint gets.
+        /// Headers to copy from the authorization response to the upstream request.
         response_headers: Vec<HeaderName> = open(list("names of header fields", EDITABLE_HEADER)).or_empty(),
-        /// How long it may take.
+        /// Timeout for the authorization request.
         timeout: Duration = open(TIMEOUT).or("5s"),
     }
 }
 
-/// Stands in quotes in WWW-Authenticate.
-pub(super) const REALM: By<String> = by(realm, text_schema);
+/// Parses a realm, which must be safe to quote in `WWW-Authenticate`.
+pub(super) const REALM: FnParser<String> = by(realm, text_schema);
 
-/// A field that the gateway alone may set: what clients send under its name is removed.
-pub(super) const FORWARDED_HEADER: By<HeaderName> = by(forwarded_header, text_schema);
+/// Parses the name of an identity header, which the gateway strips from client requests.
+pub(super) const FORWARDED_HEADER: FnParser<HeaderName> = by(forwarded_header, text_schema);
 
-/// The name of a query parameter, as it stands in a URL.
-pub(super) const QUERY: By<String> = by(query, text_schema);
+/// Parses a query parameter name that needs no percent-encoding.
+pub(super) const QUERY: FnParser<String> = by(query, text_schema);
 
-const KEYS: List<Inner<ApiKeyItem, ApiKeyItem>> = list("keys", inner())
+const KEYS: List<NestedSection<ApiKeyItem, ApiKeyItem>> = list("keys", inner())
     .not_empty("the list is empty, so no key would be accepted", "add { name: NAME, sha256: HASH }");
 
-/// How an operator gets what is required.
+/// The suggestion that explains how to compute the hash of an API key.
 pub const HOW_TO_HASH_A_KEY: &str = "printf %s KEY | sha256sum prints the hash, 64 hexadecimal digits";
 
-/// Text that is shown to nobody.
+/// A string that is hidden in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub String);
 
@@ -116,7 +116,7 @@ pub enum CredentialPlace {
     Bearer,
     /// `Authorization: Basic …`
     Basic,
-    /// The whole of this field.
+    /// The entire value of this header.
     Header(HeaderName),
     /// The cookie of this name.
     Cookie(String),
@@ -127,7 +127,7 @@ pub enum CredentialPlace {
 // === impl CredentialPlace ===
 
 impl CredentialPlace {
-    /// The field that it takes up: no other policy of a route can read that.
+    /// Returns the header that the credential occupies. No other policy of the route can use that header.
     #[must_use]
     pub fn field(&self) -> Option<HeaderName> {
         match self {
@@ -146,11 +146,10 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The keys of a file: `name:hash` a line, the hash SHA-256 in hexadecimal; empty lines and those that begin
-/// with `#` are skipped.
+/// Parses `name:hash` lines, where the hash is SHA-256 in hexadecimal. Skips empty lines and `#` comments.
 ///
 /// # Errors
-/// What is wrong and on which line, without what stands there: it may be a key.
+/// Returns the problem and its line number. The line is not quoted, because it may contain a key.
 pub fn parse_api_keys(text: &str) -> Result<Vec<(String, [u8; 32])>, Refusal> {
     let mut keys: Vec<(String, [u8; 32])> = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -184,7 +183,7 @@ pub fn parse_api_keys(text: &str) -> Result<Vec<(String, [u8; 32])>, Refusal> {
     Ok(keys)
 }
 
-/// 64 hexadecimal digits.
+/// Parses a SHA-256 hash from 64 hexadecimal digits.
 #[must_use]
 pub fn sha256_hash(text: &str) -> Option<[u8; 32]> {
     let digits = text.as_bytes();
@@ -210,7 +209,7 @@ pub(super) fn api_key(policy: ApiKey, section: &Section<'_>) -> Option<ApiKey> {
     Some(policy)
 }
 
-/// Exactly one of two keys must be there; `neither` is what is wrong without them, and what to do.
+/// Requires exactly one of two keys. `neither` is the message and suggestion to report if both are missing.
 fn one_of(section: &Section<'_>, key: &str, other: &str, neither: (&str, &str)) {
     match (section.get(key), section.get(other)) {
         (Some(_), Some(_)) => {
@@ -242,9 +241,9 @@ fn api_keys(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
     Some(keys)
 }
 
-/// A hash of digits alone is a number to YAML.
+/// Parses a hash from any scalar, because YAML treats an all-digit hash as a number.
 fn api_key_hash(field: &Field<'_>) -> Option<[u8; 32]> {
-    let hash = sha256_hash(&hidden_text(field, "a SHA-256 hash")?);
+    let hash = sha256_hash(&read_sensitive_text(field, "a SHA-256 hash")?);
     if hash.is_none() {
         field.problem("this is not a SHA-256 hash", Some(HOW_TO_HASH_A_KEY.into()));
     }
@@ -288,7 +287,7 @@ fn users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
             field.problem(format!("`{}` cannot be a user", shown(name)), Some(rule.into()));
             continue;
         }
-        let Some(text) = hidden_text(&field, "a password hash") else { continue };
+        let Some(text) = read_sensitive_text(&field, "a password hash") else { continue };
         let Some(hash) = accept(&field, PasswordHash::new(&text)) else { continue };
         if let Some((problem, suggestion)) = hash.warning() {
             field.warning(problem, suggestion);
@@ -302,7 +301,7 @@ fn users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
 
 fn forward_path(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a path such as /verify")?;
-    // A query is no part of what `address::path` judges.
+    // `address::path` rejects queries, so validate the query separately.
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
     accept(field, address::path(path, false))?;
     if format!("/?{query}").parse::<http::Uri>().is_err() || query.contains('#') {
@@ -311,10 +310,10 @@ fn forward_path(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-// === what they share ===
+// === shared parsers ===
 
-/// Text that no message repeats.
-pub(super) fn hidden_text(field: &Field<'_>, expected: &str) -> Option<String> {
+/// Reads a non-empty scalar without quoting it in error messages.
+pub(super) fn read_sensitive_text(field: &Field<'_>, expected: &str) -> Option<String> {
     let text = field.scalar().filter(|text| !text.trim().is_empty());
     if text.is_none() {
         field.problem(format!("expected {expected}"), None);
@@ -334,7 +333,7 @@ fn realm(field: &Field<'_>) -> Option<String> {
 fn forwarded_header(field: &Field<'_>) -> Option<HeaderName> {
     let name = editable(field, field.text_as("the name of a header field")?, &[])?;
     if name == header::AUTHORIZATION || name == header::COOKIE {
-        // Removing them would remove what others need.
+        // Identity headers are stripped from requests, but other policies and services need these two.
         field.problem(format!("`{name}` has a meaning of its own"), Some("choose another field".into()));
         return None;
     }

@@ -8,18 +8,18 @@ use super::super::{field::Field, problem::shown};
 /// How an endpoint is selected.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Balance {
-    /// In turn.
+    /// Selects endpoints in rotation.
     #[default]
     RoundRobin,
-    /// In turn by weight, as evenly spread as can be.
+    /// Selects endpoints in an evenly interleaved rotation by weight.
     WeightedRoundRobin,
-    /// The one with the fewest running requests for its weight.
+    /// Selects the endpoint with the fewest in-flight requests relative to its weight.
     LeastConnections,
-    /// The better of two by latency and running requests.
+    /// Selects the better of two endpoints by latency and in-flight requests.
     PeakEwma,
-    /// At random by weight.
+    /// Selects a random endpoint in proportion to its weight.
     Random,
-    /// The same one for the same key.
+    /// Selects the same endpoint for the same hash key.
     ConsistentHash(HashOn),
 }
 
@@ -32,7 +32,7 @@ pub(super) const BALANCE: [(&str, Balance); 6] = [
     ("consistent_hash", Balance::ConsistentHash(HashOn::ClientIp)),
 ];
 
-/// What a request's endpoint depends on.
+/// The request attribute used as the key for consistent hashing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HashOn {
     /// The value of a header field.
@@ -71,7 +71,7 @@ pub(super) fn hash_on_schema() -> Value {
     json!({ "type": "string", "pattern": "^(client_ip|path|header:.+|cookie:.+)$" })
 }
 
-/// RFC 6265, section 4.1.1: a token.
+/// Validates a cookie name, which must be a token (RFC 6265, section 4.1.1).
 pub(super) fn cookie_name(field: &Field<'_>, name: &str) -> Option<String> {
     let in_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if !name.is_empty() && name.len() <= 128 && name.bytes().all(in_token) {

@@ -1,4 +1,4 @@
-//! `budgets`: how much may be requested, and by whom it is counted.
+//! The `budgets` section, which defines rate limits and concurrency limits.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,93 +19,94 @@ use super::{
 section! {
     /// The keys of a budget.
     pub(crate) struct BudgetKeys: Default => BudgetSpec {
-        /// Requests in `per`.
+        /// The number of requests allowed in each `per` period.
         rate: Option<u64> = open(whole(1, 1_000_000_000)),
-        /// Concurrent requests, in place of a rate.
+        /// Maximum number of concurrent requests, instead of a rate.
         in_flight: Option<u64> = open(whole(1, 10_000_000)),
         /// The time in which `rate` requests are allowed.
         per: Duration = open(time(Duration::from_millis(1), DAY)).or("1s"),
-        /// Requests at once after a quiet period; by default as many as `rate`.
+        /// Maximum burst of requests after an idle period; by default equal to `rate`.
         burst: Option<u64> = open(whole(1, 1_000_000_000)),
-        /// What has a budget of its own.
+        /// The attribute by which requests are grouped; each group has its own limit.
         key: BudgetKey as Option<String> = open(by(budget_key, budget_key_schema)).or("global"),
-        /// Whether all nodes count together.
+        /// Whether the limit applies to the whole cluster or to each node.
         scope: BudgetScope as Option<String> = open(words(&[("cluster", BudgetScope::Cluster), ("node", BudgetScope::Node)])).or("cluster"),
-        /// What a node does when it is cut off from the cluster.
+        /// How a node behaves while it is partitioned from the cluster.
         on_partition: OnPartition as Option<String> = open(words(&ON_PARTITION)).or("floor"),
-        /// `false` only counts what is too much, and lets it pass.
+        /// If `false`, requests over the limit are counted but not rejected.
         enforce: bool = open(BOOLEAN).or("true"),
-        /// The part of the document that it belongs to; by default `default`.
+        /// The document part that owns this budget; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
-/// A budget is spent a million times a second at most: its interval is whole nanoseconds, rounded up.
+/// Maximum rate of a budget. Higher rates would be imprecise, because the interval is rounded up to whole
+/// nanoseconds.
 const RATE_PER_SECOND_MAX: u128 = 1_000_000;
 
-/// How much may be requested, and by whom it is counted.
+/// A rate limit or concurrency limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Budget {
-    /// Requests in `per`.
+    /// The number of requests allowed in each `per` period.
     pub rate: u64,
-    /// The time in which `rate` requests come back.
+    /// The period in which `rate` requests are replenished.
     pub per: Duration,
-    /// Requests at once, after a quiet period.
+    /// Maximum burst of requests after an idle period.
     pub burst: u64,
-    /// Not a rate but so many concurrent requests.
+    /// If set, the budget limits concurrent requests instead of a rate.
     pub in_flight: Option<u64>,
-    /// What has a budget of its own.
+    /// The attribute by which requests are grouped.
     pub key: BudgetKey,
-    /// Who counts together.
+    /// Whether the limit applies to the whole cluster or to each node.
     pub scope: BudgetScope,
-    /// What a node does that is cut off from the cluster.
+    /// How a node behaves while it is partitioned from the cluster.
     pub on_partition: OnPartition,
-    /// False: what is too much is counted, and passes all the same.
+    /// If `false`, requests over the limit are counted but not rejected.
     pub enforce: bool,
 }
 
-/// Who counts together.
+/// Whether a limit applies to the whole cluster or to each node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BudgetScope {
-    /// All nodes.
+    /// All nodes share one limit.
     Cluster,
-    /// Each node for itself.
+    /// Each node enforces the limit independently.
     Node,
 }
 
-/// What a node does with a budget of the cluster when its lease has ended and it gets no other.
+/// How a node enforces a cluster budget after its lease has expired and cannot be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnPartition {
-    /// It admits the little that is its own whatever happens.
+    /// Admits only the node's guaranteed minimum share.
     Floor,
-    /// It admits everything.
+    /// Admits all requests.
     Allow,
-    /// It admits nothing.
+    /// Rejects all requests.
     Deny,
 }
 
 const ON_PARTITION: [(&str, OnPartition); 3] =
     [("floor", OnPartition::Floor), ("allow", OnPartition::Allow), ("deny", OnPartition::Deny)];
 
-/// What has a budget of its own.
+/// The attribute by which requests are grouped. Each group has its own limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BudgetKey {
-    /// All requests together.
+    /// One limit for all requests.
     Global,
-    /// Each client address; of IPv6, each /64.
+    /// One limit per IPv4 client address or IPv6 /64 network.
     ClientAddress,
-    /// Each value of a header field.
+    /// One limit per value of this header.
     Header(HeaderName),
-    /// Each value of a claim of the request's token.
+    /// One limit per value of this JWT claim.
     Claim(String),
-    /// Each route.
+    /// One limit per route.
     Route,
 }
 
 // === impl BudgetKey ===
 
 impl BudgetKey {
-    /// Whether it is what a request says of who sent it.
+    /// Returns whether the key identifies the client by a header or claim.
     #[must_use]
     pub fn is_identity(&self) -> bool {
         matches!(self, Self::Header(_) | Self::Claim(_))
@@ -115,14 +116,14 @@ impl BudgetKey {
 // === impl Budget ===
 
 impl Budget {
-    /// So many requests a second, and everything else by default.
+    /// Creates a budget of `rate` requests per second with default settings.
     #[must_use]
     pub fn new(rate: u64, key: BudgetKey) -> Self {
         BudgetKeys { rate: Some(rate), key, ..BudgetKeys::default() }.into()
     }
 
-    /// Whether there is too little of it to be divided among nodes: then one of them has it, and the others ask for each
-    /// request.
+    /// Returns whether the rate is too low to divide among nodes. One node then owns the budget, and the
+    /// others query it for each request.
     #[must_use]
     pub fn is_small(&self) -> bool {
         const IN_A_LEASE: u128 = 64;
@@ -143,7 +144,8 @@ impl From<BudgetKeys> for Budget {
 
 // === reading ===
 
-/// A budget with a problem is kept with some values, so that policies that name it are not reported as well.
+/// Parses all budgets. An invalid budget gets a placeholder, so that references to it cause no further
+/// errors.
 pub(crate) fn budgets(top: &Section<'_>) -> BTreeMap<String, Budget> {
     let named = top.get("budgets").and_then(Field::named).unwrap_or_default();
     let budget = |field: &Field<'_>| budget(field).unwrap_or_else(|| Budget::new(1, BudgetKey::Global));
@@ -196,7 +198,8 @@ fn budget_key_schema() -> Value {
     json!({ "type": "string", "pattern": "^(global|client_ip|route|header:.+|claim:.+)$" })
 }
 
-/// `name`, which stands in `field`, after it was looked up: it counts concurrent requests if `in_flight`, else a rate.
+/// Checks that the budget `name` exists, and that it limits concurrency if `in_flight` is set and a rate
+/// otherwise.
 pub(super) fn declared_budget(
     field: &Field<'_>,
     name: String,

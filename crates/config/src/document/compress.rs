@@ -1,4 +1,4 @@
-//! `compress`: which responses are encoded, and how.
+//! The `compress` policy.
 
 use super::super::{
     field::{Field, Section},
@@ -8,13 +8,13 @@ use super::super::{
 };
 
 section! {
-    /// Which responses are encoded, and how.
+    /// Settings for response compression.
     pub struct Compress: Default => CompressSpec {
-        /// The first is preferred where a client accepts several equally.
+        /// The content codings to offer. If a client accepts several equally, the first is used.
         codings: Vec<Coding> as Vec<String> = open(list("codings", words(&CODINGS)).unique()).or("[zstd, br, gzip]"),
-        /// Shorter bodies stay as they are.
+        /// Bodies smaller than this are not compressed.
         min_bytes: u64 as Option<Size> = open(size(0, 1 << 30)).or("1KiB"),
-        /// Media types; `*` stands for the rest at one end.
+        /// The media types to compress; `*` is a wildcard at the start or end.
         types: Vec<String> = open(list("media types", by(media_type, text_schema))).or(TYPES),
     }
 }
@@ -26,18 +26,18 @@ const CODINGS: [(&str, Coding); 3] = [("zstd", Coding::Zstd), ("br", Coding::Bro
 /// A content coding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coding {
-    /// RFC 1952.
+    /// gzip (RFC 1952).
     Gzip,
-    /// RFC 7932.
+    /// Brotli (RFC 7932).
     Brotli,
-    /// RFC 8878.
+    /// Zstandard (RFC 8878).
     Zstd,
 }
 
 // === impl Coding ===
 
 impl Coding {
-    /// As in `Content-Encoding`.
+    /// Returns the name used in `Content-Encoding`.
     #[must_use]
     pub fn name(self) -> &'static str {
         CODINGS.iter().find(|(_, coding)| *coding == self).map_or("identity", |(name, _)| name)
@@ -46,7 +46,7 @@ impl Coding {
 
 // === reading ===
 
-/// An empty list is as good as none.
+/// Replaces empty `codings` and `types` lists with their defaults.
 pub(super) fn compress(mut compress: Compress, _: &Section<'_>) -> Option<Compress> {
     let default = Compress::default();
     if compress.codings.is_empty() {

@@ -1,4 +1,4 @@
-//! `cors`: what pages of other origins may do.
+//! The `cors` policy.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::{
     super::{
         address::{self, Origin},
         field::{Field, Section},
-        kind::{BOOLEAN, By, DAY, Kind, List, Shape, accept, by, list, text_schema, time},
+        kind::{BOOLEAN, DAY, FnParser, Kind, List, Shape, accept, by, list, text_schema, time},
         problem::shown,
         table::{also, open, section},
     },
@@ -16,31 +16,31 @@ use super::{
 };
 
 section! {
-    /// What pages of other origins may do.
+    /// Settings for cross-origin resource sharing (CORS).
     pub struct Cors => CorsSpec {
-        /// Such as `https://app.example.com` or `https://*.example.com`; `"*"` allows all.
+        /// Allowed origins, such as `https://app.example.com` or `https://*.example.com`; `"*"` allows all.
         allowed_origins: Vec<Origin> as Vec<String> = open(by(origins, || ORIGINS.schema()))
             .required("add allowed_origins: [\"https://app.example.com\"]"),
-        /// By default what the preflight asks for.
+        /// Allowed methods; by default the method that the preflight requests.
         allowed_methods: Vec<Method> = open(list("methods", by(method, text_schema))).or_empty(),
-        /// By default what the preflight asks for.
+        /// Allowed request headers; by default those that the preflight requests.
         allowed_headers: Vec<HeaderName> = open(list("names of header fields", HEADER)).or_empty(),
         /// Header fields of the response that a page may read.
         exposed_headers: Vec<HeaderName> = open(list("names of header fields", HEADER)).or_empty(),
-        /// Whether pages may send cookies and the like.
+        /// Whether cross-origin requests may include credentials such as cookies.
         credentials: bool = open(BOOLEAN).or("false"),
-        /// How long browsers may keep the response to a preflight.
+        /// How long browsers may cache a preflight response.
         max_age: Option<Duration> = open(time(Duration::ZERO, DAY)),
     } also {
-        /// Whether all origins are allowed: then none is named, and there are no credentials.
+        /// Whether all origins are allowed. If so, `allowed_origins` is empty and `credentials` is false.
         any_origin: bool = also("allowed_origins", by(has_any, text_schema), false),
     }
 }
 
-const ORIGINS: List<By<Option<Origin>>> = list("origins", by(origin, text_schema))
+const ORIGINS: List<FnParser<Option<Origin>>> = list("origins", by(origin, text_schema))
     .not_empty("the list is empty", "name an origin such as https://app.example.com, or \"*\" for all");
 
-/// None: `*`.
+/// Parses an allowed origin. Returns `Some(None)` for `*`.
 fn origin(field: &Field<'_>) -> Option<Option<Origin>> {
     let text = field.scalar_as("an origin such as https://app.example.com")?;
     if text == "*" { Some(None) } else { accept(field, address::origin(text)).map(Some) }

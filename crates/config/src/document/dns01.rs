@@ -16,7 +16,7 @@ use super::{
 };
 
 section! {
-    /// How the records of dns-01 get into DNS.
+    /// Settings for publishing dns-01 challenge records.
     pub(crate) struct DnsKeys => DnsSolverSpec {
         /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
         server: Option<String> = open(by(server, text_schema)),
@@ -26,40 +26,41 @@ section! {
         key: Option<Secret> as Option<String> = secret(by(key, text_schema)),
         /// The algorithm of the TSIG key.
         algorithm: TsigAlgorithm as Option<String> = open(words(&ALGORITHMS)).or("hmac-sha256"),
-        /// Instead of a server: a program that is called with `present` or `cleanup`, the record's name and its text. Node files allow it by `acme.dns_commands`.
+        /// A program to run instead of updating a server, with the arguments `present` or `cleanup`, the
+        /// record name and its value. It must be listed in the node file's `acme.dns_commands`.
         command: Option<PathBuf> = open(FILE),
-        /// How long the zone's other name servers take to have a new record.
+        /// How long to wait for a new record to reach the zone's other name servers.
         wait: Duration = open(time(Duration::ZERO, WAIT_MAX)).or("30s"),
     }
 }
 
-/// How the records of dns-01 get into DNS.
+/// Settings for publishing dns-01 challenge records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsSolver {
-    /// Who changes them.
+    /// The mechanism that updates the records.
     pub provider: DnsProvider,
-    /// Between a change and the CA's check.
+    /// The propagation delay between an update and the CA's validation.
     pub wait: Duration,
 }
 
-/// Who changes records.
+/// A mechanism for updating DNS records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DnsProvider {
     /// A name server.
     Server(DnsServer),
-    /// A program of the operator's.
+    /// An external program supplied by the operator.
     Command(PathBuf),
 }
 
 /// A name server that takes signed updates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsServer {
-    /// `host:port`
+    /// The server's address, as `host:port`.
     pub address: String,
-    /// In lower case, without a dot at its end.
+    /// The TSIG key name, in lower case and without a trailing dot.
     pub key_name: String,
     key: Secret,
-    /// Of the key.
+    /// The algorithm of the TSIG key.
     pub algorithm: TsigAlgorithm,
 }
 
@@ -93,7 +94,7 @@ impl DnsServer {
 }
 
 impl TsigAlgorithm {
-    /// As documents and name servers write it.
+    /// Returns the algorithm's standard name, such as `hmac-sha256`.
     #[must_use]
     pub fn name(self) -> &'static str {
         ALGORITHMS.iter().find(|(_, algorithm)| *algorithm == self).map_or("", |(name, _)| name)
@@ -102,7 +103,7 @@ impl TsigAlgorithm {
 
 // === reading ===
 
-/// What the keys must have together.
+/// Builds the solver, which requires either `command` or a server with a TSIG key.
 pub(super) fn solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> {
     let given = |key: &&str| section.get(key).is_some();
     let provider = if given(&"command") {

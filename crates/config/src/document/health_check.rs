@@ -21,16 +21,17 @@ section! {
     pub struct HealthCheck: Default => HealthCheckSpec {
         /// `tcp` only connects; `grpc` calls `grpc.health.v1.Health/Check`.
         r#type: Probe as Option<String> = open(words(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
-        /// What is requested, with `type: http`.
+        /// The path to request, with `type: http`.
         path: String = secret_query(by(probe_path, path_schema)).or("/"),
-        /// Whom a probe asks for; by default the only exact host of the service's routes, else the endpoint's address.
+        /// The `Host` header of probes; by default the only exact host of the service's routes, else the
+        /// endpoint's address.
         host: Option<String> = open(by(host, text_schema)),
-        /// Header fields that a probe has.
+        /// Additional headers to send with each probe.
         headers: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
         /// Which status codes are healthy, with `type: http`.
         expect: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", by(status_codes, status_codes_schema))
             .not_empty("the list is empty, so no response would be healthy", "write [200-299]")).or("[200-299]"),
-        /// The service that is asked about, with `type: grpc`; by default the server as a whole.
+        /// The gRPC service to check, with `type: grpc`; by default the whole server.
         grpc_service: Option<String> = open(by(grpc_service, text_schema)),
         /// The time between probes.
         interval: Duration = open(time(INTERVAL_MIN, DAY)).or("5s"),
@@ -38,12 +39,12 @@ section! {
         timeout: Duration = open(TIMEOUT).or("2s"),
         /// Failed probes in a row after which an endpoint gets no requests.
         unhealthy_after: u32 = open(whole(1, 1_000)).or("3"),
-        /// Successful probes in a row after which it gets requests again.
+        /// Successful probes in a row after which an endpoint gets requests again.
         healthy_after: u32 = open(whole(1, 1_000)).or("2"),
     }
 }
 
-/// More frequent probes would be a load of their own.
+/// Minimum probe interval, so that probes do not overload an endpoint.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// What a health check does.
@@ -82,13 +83,13 @@ fn grpc_service(field: &Field<'_>) -> Option<String> {
     field.text_as("a gRPC service such as shop.Cart").map(str::to_owned)
 }
 
-/// A name or an address, and perhaps a port.
+/// Parses a host name or IP address with an optional port.
 fn host(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a host such as shop.example.com")?;
     accept(field, address::name(text).or_else(|refusal| address::reach(text).map_err(|_| refusal)))
 }
 
-/// Sent as it is.
+/// Parses the probe's path, which is sent without normalization.
 fn probe_path(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a path such as /healthz")?;
     let good = text.starts_with('/') && text.bytes().all(|b| b.is_ascii_graphic() && b != b'#');
@@ -100,7 +101,7 @@ fn probe_path(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// `200` or `300-399`.
+/// Parses a status code such as `200` or a range such as `300-399`.
 fn status_codes(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
     let text = field.scalar().unwrap_or_default();
     let (from, to) = text.split_once('-').unwrap_or((text, text));

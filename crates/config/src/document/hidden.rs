@@ -1,8 +1,8 @@
-//! Routes that no request reaches, because others take all of theirs before.
+//! Detects unreachable routes, which are shadowed by a route of higher precedence.
 //!
-//! Job: says so, with the other route's name and line, by the rules of precedence (`proxy::routing::route_match`). Invariants:
-//! a route that is reported is never reached; the time is bounded, so that in a document with very many routes of one path
-//! some may stay unreported, but never two with the same match. Neighbour: `route` has read them.
+//! The precedence rules must agree with the proxy's router. There are no false positives. The number of
+//! comparisons is bounded, so shadowing may be missed in a very large document, but identical matches are
+//! always reported.
 
 use std::{
     cmp::Reverse,
@@ -14,21 +14,21 @@ use super::{
     route_match::{Hosts, Match, PathPattern, Wanted},
 };
 
-/// Comparisons of two routes, for one document.
+/// Maximum number of pairwise route comparisons per document.
 const COMPARISONS_MAX: usize = 1_000_000;
 
-/// What counts of a route.
+/// The properties of a route that are needed to detect conflicts.
 pub(super) struct Route<'a> {
     pub(super) name: &'a str,
     pub(super) listeners: &'a [String],
     pub(super) matches: &'a Match,
-    /// Where it stands in the document.
+    /// The route's source node, for reporting problems.
     pub(super) field: &'a Field<'a>,
 }
 
-/// Which requests a route takes.
+/// A normalized match, used to find routes that match identical requests.
 #[derive(PartialEq, Eq, Hash)]
-struct Key<'a> {
+struct MatchKey<'a> {
     listeners: Vec<&'a String>,
     hosts: Hosts<'a>,
     path: &'a PathPattern,
@@ -40,9 +40,9 @@ struct Key<'a> {
 /// The routes of one host and path, in the order of the document.
 type ByPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
-/// Reports them. `listeners`: how many there are for HTTP.
+/// Reports duplicate and shadowed routes. `listeners` is the number of HTTP listeners.
 pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
-    let mut same: HashMap<Key<'_>, usize> = HashMap::with_capacity(routes.len());
+    let mut same: HashMap<MatchKey<'_>, usize> = HashMap::with_capacity(routes.len());
     let mut by_path = ByPath::new();
     for (place, route) in routes.iter().enumerate() {
         by_path.entry((route.matches.hosts(), &route.matches.path)).or_default().push(place);
@@ -50,7 +50,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
     let line = |place: usize| routes[place].field.node.place.line;
     let mut left = COMPARISONS_MAX;
     for (place, route) in routes.iter().enumerate() {
-        match same.entry(Key::of(route, listeners)) {
+        match same.entry(MatchKey::of(route, listeners)) {
             Entry::Occupied(other) => {
                 let (name, other) = (route.name, *other.get());
                 let (other, line) = (routes[other].name, line(other));
@@ -73,8 +73,8 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
         let hides = |other: &usize| {
             let before = &routes[*other];
             *other != place
-                && is_on_all_of(before, route, listeners)
-                && takes_all_of(before.matches, route.matches)
+                && covers_listeners(before, route, listeners)
+                && covers_conditions(before.matches, route.matches)
                 && precedes((*other, before), (place, route), &by_path)
         };
         if let Some(other) = others.find(hides) {
@@ -88,7 +88,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
                 ),
                 _ => format!("put it before `{name}`, or remove it"),
             };
-            route.field.mistake(
+            route.field.problem_unless_stored(
                 format!(
                     "no request reaches this route: route `{name}` on line {line} takes all of them before"
                 ),
@@ -98,7 +98,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
     }
 }
 
-/// The paths whose routes may take all requests for `path` before those of `path` do; its own is one of them.
+/// Returns the path patterns that could shadow `path`, including `path` itself.
 fn covering(path: &PathPattern) -> Vec<PathPattern> {
     let mut all = vec![path.clone()];
     let everything = || ["/.*", ".*"].map(|text| PathPattern::Regex(text.into()));
@@ -117,14 +117,15 @@ fn covering(path: &PathPattern) -> Vec<PathPattern> {
     all
 }
 
-fn is_on_all_of(one: &Route<'_>, other: &Route<'_>, listeners: usize) -> bool {
+fn covers_listeners(one: &Route<'_>, other: &Route<'_>, listeners: usize) -> bool {
     one.listeners.is_empty()
         || one.listeners.len() == listeners
         || (!other.listeners.is_empty() && other.listeners.iter().all(|name| one.listeners.contains(name)))
 }
 
-/// Whether `one` asks for nothing but what `other` asks for, too, beside the host and the path.
-fn takes_all_of(one: &Match, other: &Match) -> bool {
+/// Returns whether every request that meets the method, header and query conditions of `other` also meets
+/// those of `one`.
+fn covers_conditions(one: &Match, other: &Match) -> bool {
     let includes = |one: &[(String, Wanted)], other: &[(String, Wanted)]| {
         one.iter().all(|(name, wanted)| {
             let same = |(known, value): &(String, Wanted)| {
@@ -138,7 +139,8 @@ fn takes_all_of(one: &Match, other: &Match) -> bool {
     has_methods && includes(&one.headers, &other.headers) && includes(&one.query, &other.query)
 }
 
-/// Whether the first, whose path is one of those that are [`covering`] the second's, is asked before it.
+/// Returns whether the router tries the first route before the second. The first route's path must be one of
+/// those [`covering`] the second's.
 fn precedes(
     (place, one): (usize, &Route<'_>),
     (other_place, other): (usize, &Route<'_>),
@@ -151,7 +153,7 @@ fn precedes(
         };
         return (rank(one), place) < (rank(other), other_place);
     }
-    // An expression that several routes share stands where it is first written.
+    // A regex shared by several routes takes the precedence of its first occurrence.
     let first = |route: &Route<'_>| by_path[&(route.matches.hosts(), &route.matches.path)].first().copied();
     match (&one.matches.path, &other.matches.path) {
         (PathPattern::Regex(_), PathPattern::Regex(_)) => first(one) < first(other),
@@ -159,9 +161,7 @@ fn precedes(
     }
 }
 
-// === impl Key ===
-
-impl<'a> Key<'a> {
+impl<'a> MatchKey<'a> {
     fn of(route: &Route<'a>, listeners: usize) -> Self {
         static EVERY_PATH: PathPattern = PathPattern::Any;
         let sorted = |names: &'a [String]| {
@@ -172,7 +172,7 @@ impl<'a> Key<'a> {
         let Match { path, methods, headers, query, .. } = route.matches;
         let is_every_path = matches!(path, PathPattern::Prefix(path) if path == "/");
         Self {
-            // A list of all listeners is as good as none.
+            // Naming all listeners is equivalent to omitting the list.
             listeners: if route.listeners.len() == listeners { Vec::new() } else { sorted(route.listeners) },
             hosts: route.matches.hosts(),
             path: if is_every_path { &EVERY_PATH } else { path },

@@ -1,6 +1,7 @@
-//! The certificates of listeners with `tls.acme`: one for each host that their routes name.
+//! Adds a certificate for each route host on listeners with `tls.acme`.
 //!
-//! Invariant: afterwards, a listener's `acme.domains` are its hosts, and each is the name of a certificate of the document.
+//! Afterwards, a listener's `acme.domains` lists its hosts, and each host is the name of a certificate in the
+//! document.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use super::{
     tls::Certificate,
 };
 
-/// Gives each such listener its hosts, and adds their certificates to those that are declared.
+/// Fills in the domains of each ACME listener and adds a certificate for each domain.
 pub(super) fn add_certificates(
     top: &Section<'_>,
     listeners: &mut BTreeMap<String, Listener>,
@@ -38,7 +39,7 @@ pub(super) fn add_certificates(
         let hosts = hosts(&field, acme, routes.map(|route| &route.matches.host), has_others);
         for host in &hosts {
             let wanted = Certificate::Acme { acme: Box::new(acme.for_host(host)), is_of_route: true };
-            // One that is declared under the host's name takes its place.
+            // A certificate declared under the host's name overrides the automatic one.
             let known = certificates.entry(host.clone()).or_insert_with(|| wanted.clone());
             if matches!(known, Certificate::Acme { is_of_route: true, .. }) && *known != wanted {
                 let problem = format!("another listener orders the certificate for `{host}` in another way");
@@ -49,7 +50,8 @@ pub(super) fn add_certificates(
     }
 }
 
-/// Those that a certificate can be ordered for. `has_others`: the listener has certificates that may be for the rest.
+/// Returns the hosts for which a certificate can be ordered. `has_others` means that the listener has
+/// explicit certificates, which may cover the rest.
 fn hosts<'a>(
     field: &Field<'_>,
     acme: &Acme,

@@ -1,8 +1,8 @@
-//! The header fields in which services are told who it is.
+//! Reserves the headers that pass a client's identity to services.
 //!
-//! Invariant: a service cannot tell by which route a request came, so a field by which any route gives it an identity is
-//! reserved on all routes to it. This is settled when the document is read: it still holds on a node where the policy that
-//! sets the field cannot run.
+//! A service cannot know which route a request took, so an identity header set by one route is reserved on
+//! all routes to that service. This is computed during parsing, so that it also holds on a node where the
+//! policy that sets the header fails to load.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -36,7 +36,7 @@ pub(super) fn reserve_fields(
         let named = (!route.listeners.is_empty()).then(|| inherited_lists(&route.listeners, listeners));
         let lists = named.as_ref().unwrap_or(&everywhere).keys();
         let kinds = ways(lists.clone().flat_map(|inherited| route.policies_with(inherited)).collect());
-        // The service of `forward_auth` is told what the route's other policies have found out.
+        // A `forward_auth` service also receives the identity headers of the route's other policies.
         let asked = kinds.iter().filter_map(|kind| match kind {
             PolicyKind::ForwardAuth(forward_auth) => Some(&forward_auth.service),
             _ => None,
@@ -48,7 +48,7 @@ pub(super) fn reserve_fields(
                 .or_default()
                 .extend(kinds.iter().flat_map(|kind| kind.identity_fields()));
         }
-        // What one route sets may be what another one verifies, if it does so on all its listeners.
+        // A header is not reserved if this route verifies it as a credential on all its listeners.
         let verified = lists.map(|inherited| {
             let kinds = ways(route.policies_with(inherited).collect());
             let places = kinds.into_iter().flat_map(PolicyKind::credential_places);

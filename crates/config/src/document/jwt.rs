@@ -1,6 +1,6 @@
-//! `jwt`: a bearer token that the gateway verifies.
+//! The `jwt` policy, which verifies bearer tokens.
 //!
-//! Invariant: no message repeats a secret or what stands where one belongs.
+//! Error messages must never quote a value that may be a secret.
 
 use std::{collections::HashMap, path::PathBuf, time::Duration};
 
@@ -13,7 +13,7 @@ use super::{
         field::{Field, Section},
         jose::{self, Algorithm},
         kind::{
-            BOOLEAN, By, FILE, Kind, Shape, accept, any_text_schema, by, either, list, path_schema,
+            BOOLEAN, FILE, FnParser, Kind, Shape, accept, any_text_schema, by, either, list, path_schema,
             text_schema, texts_schema, time,
         },
         percent::decoded_fully,
@@ -21,67 +21,67 @@ use super::{
         table::{open, secret, secret_query, section},
         yaml,
     },
-    auth::{FORWARDED_HEADER, QUERY, REALM, Secret, hidden_text},
+    auth::{FORWARDED_HEADER, QUERY, REALM, Secret, read_sensitive_text},
     balance::cookie_name,
 };
 
 section! {
     /// The keys of `jwt`.
     pub(super) struct JwtPolicy => JwtSpec {
-        /// What the issuer signs with.
+        /// The accepted signature algorithms.
         algorithms: Vec<Algorithm> as Vec<String> = open(list("algorithms", by(algorithm, algorithm_schema))
             .not_empty("the list is empty", "name what the issuer signs with, such as RS256").unique())
             .required("add algorithms: [RS256], with what the issuer signs with"),
-        /// The secret, for `HS256` and its like.
-        secret: Option<Secret> as Option<String> = secret(by(|field| hidden_text(field, "a secret").map(Secret), any_text_schema)),
+        /// The shared secret, for HMAC algorithms such as `HS256`.
+        secret: Option<Secret> as Option<String> = secret(by(|field| read_sensitive_text(field, "a secret").map(Secret), any_text_schema)),
         /// A file with the secret and nothing else.
         secret_file: Option<PathBuf> = open(FILE),
         /// The issuer's public key, in PEM.
-        public_key: Option<String> = open(by(|field| hidden_text(field, "a public key in PEM"), any_text_schema)),
+        public_key: Option<String> = open(by(|field| read_sensitive_text(field, "a public key in PEM"), any_text_schema)),
         /// A file with the issuer's public key.
         public_key_file: Option<PathBuf> = open(FILE),
         /// A file with the issuer's keys, a JWK set.
         jwks_file: Option<PathBuf> = open(FILE),
-        /// Where the issuer's keys are fetched, a JWK set.
+        /// The URL of the issuer's JWK set.
         jwks_url: Option<HttpUrl> as Option<String> = secret_query(by(|field| accept(field, http_url(field.scalar_as("a URL")?)), text_schema)),
-        /// The CAs that the certificate of `jwks_url` must come from, if they are not those that the system trusts.
+        /// A PEM file of CAs that verify the certificate of `jwks_url`; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
-        /// A token must be from one of these; by default from anyone.
+        /// Accepted values of the `iss` claim; by default any.
         issuer: Vec<String> = open(TEXTS).or_empty(),
-        /// A token must be for one of these; by default for anyone.
+        /// Accepted values of the `aud` claim; by default any.
         audience: Vec<String> = open(TEXTS).or_empty(),
-        /// Claims, and the text that each must be or have in its list.
+        /// Required claims and their accepted values. A claim that is a list must contain one of the values.
         require: Vec<(String, Vec<String>)> = open(by(required_claims, required_claims_schema)).or_empty(),
-        /// How far clocks may differ.
+        /// Tolerance for clock differences when checking a token's validity period.
         clock_skew: Duration = open(time(Duration::ZERO, CLOCK_SKEW_MAX)).or("60s"),
         /// Refuses tokens that never expire.
         require_exp: bool = open(BOOLEAN).or("true"),
-        /// The cookie that may have the token where `Authorization` has none.
+        /// The cookie that may carry the token if `Authorization` does not.
         cookie: Option<String> = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema)),
-        /// The query parameter that may have the token where `Authorization` has none.
+        /// The query parameter that may carry the token if `Authorization` does not.
         query: Option<String> = open(QUERY),
         /// Lets requests without a token pass.
         optional: bool = open(BOOLEAN).or("false"),
         /// Paths for which no token is required; `/public/*` is everything below `/public/`.
         skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", by(skip_path, path_schema))).or_empty(),
-        /// Claims, and the header fields in which the service gets them.
+        /// Maps claims to the headers that pass them to the service.
         forward_claims: Vec<(String, HeaderName)> = open(by(forward_claims, texts_schema)).or_empty(),
         /// Whether the service gets the token.
         forward_credential: bool = open(BOOLEAN).or("true"),
-        /// What clients are told to log in to.
+        /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
     }
 }
 
-/// Where the keys of a token may come from.
+/// The mutually exclusive settings that supply verification keys.
 const KEY_SOURCES: [&str; 6] =
     ["secret", "secret_file", "public_key", "public_key_file", "jwks_file", "jwks_url"];
 
-/// More would let in tokens that have long expired.
+/// Maximum `clock_skew`, so that long-expired tokens are never accepted.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
 
-/// One text or a list of them.
-const TEXTS: By<Vec<String>> = by(texts, || {
+/// Parses a string or a list of strings.
+const TEXTS: FnParser<Vec<String>> = by(texts, || {
     let mut texts = json!({ "type": "array", "items": text_schema() });
     texts["minItems"] = 1.into();
     either(text_schema(), texts)
@@ -90,15 +90,15 @@ const TEXTS: By<Vec<String>> = by(texts, || {
 /// A bearer token that the gateway verifies (RFC 7519, RFC 6750).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Jwt {
-    /// What a token may be signed with; not empty, all with a secret or all with a key pair.
+    /// The accepted algorithms. The list is not empty and does not mix symmetric and asymmetric algorithms.
     pub algorithms: Vec<Algorithm>,
-    /// What it is verified with.
+    /// The source of the verification keys.
     pub keys: JwtKeys,
-    /// One of these must be its `iss`; empty: any.
+    /// Accepted values of `iss`. An empty list accepts any issuer.
     pub issuers: Vec<String>,
-    /// One of these must be in its `aud`; empty: any.
+    /// Accepted values of `aud`. An empty list accepts any audience.
     pub audiences: Vec<String>,
-    /// Other claims, each of which must have one of its texts.
+    /// Other required claims, each with its accepted values.
     pub required: Vec<(String, Vec<String>)>,
     /// How far clocks may be apart. Default 60 s.
     pub clock_skew: Duration,
@@ -106,81 +106,81 @@ pub struct Jwt {
     pub require_exp: bool,
     /// The cookie that may have the token.
     pub cookie: Option<String>,
-    /// The query parameter that may have it.
+    /// The query parameter that may carry the token.
     pub query: Option<String>,
     /// Whether a request without a token passes. Default false.
     pub optional: bool,
-    /// Where no token is required.
+    /// Paths for which no token is required.
     pub skip_paths: Vec<SkipPath>,
-    /// Claims and the fields in which the endpoint gets them.
+    /// Maps claims to the headers that pass them to the endpoint.
     pub forward_claims: Vec<(String, HeaderName)>,
     /// Whether the endpoint gets the token. Default true.
     pub forward_credential: bool,
-    /// What clients are told to log in to.
+    /// The realm in the `WWW-Authenticate` response header.
     pub realm: String,
 }
 
 /// Where the keys of a [`Jwt`] come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JwtKeys {
-    /// Shared with the issuer.
+    /// A secret shared with the issuer.
     Secret(Secret),
     /// A file with the secret and nothing else.
     SecretFile(PathBuf),
-    /// A PEM.
+    /// A public key in PEM format.
     PublicKey(String),
-    /// A file with a PEM.
+    /// A file with a public key in PEM format.
     PublicKeyFile(PathBuf),
     /// A file with a JWK set.
     JwksFile(PathBuf),
     /// Where a JWK set is fetched.
     JwksUrl {
-        /// The address.
+        /// The URL of the JWK set.
         url: HttpUrl,
-        /// The CAs that may have signed the server's certificate; none: those that the system trusts.
+        /// The CAs that verify the server's certificate, or `None` for the system's.
         ca_file: Option<PathBuf>,
     },
 }
 
-/// An `http://` or `https://` URL taken apart.
+/// A parsed `http://` or `https://` URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpUrl {
-    /// Whether it is `https://`.
+    /// Whether the scheme is `https`.
     pub is_secure: bool,
     /// `host:port` to connect to.
     pub address: String,
-    /// As the URL has it: the Host field.
+    /// The URL's authority, for the `Host` header.
     pub host: String,
     /// Path and query.
     pub target: String,
 }
 
-/// A path that a policy leaves alone, in normal form.
+/// A normalized path that is exempt from authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SkipPath {
-    /// This one.
+    /// Matches exactly this path.
     Exact(String),
-    /// Everything below this one: written `/public/*`, kept as `/public/`.
+    /// Matches all paths with this prefix. `/public/*` is stored as `/public/`.
     Below(String),
 }
 
 // === impl SkipPath ===
 
 impl SkipPath {
-    /// Whether a path in normal form is meant.
+    /// Returns whether the normalized `path` is exempt.
     #[must_use]
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(exact) => path == exact,
-            Self::Below(prefix) => path.strip_prefix(prefix.as_str()).is_some_and(|rest| !may_climb(rest)),
+            Self::Below(prefix) => path.strip_prefix(prefix.as_str()).is_some_and(|rest| !may_traverse(rest)),
         }
     }
 }
 
-/// Whether some endpoint could climb out of a path by its rest, which has no dot segments in normal form: one that
-/// decodes again (`%252e%252e`), cuts off parameters after it has decoded (`..%3B`), takes a backslash for a slash,
-/// drops control characters, or reads two bytes that are no UTF-8 as a dot.
-fn may_climb(rest: &str) -> bool {
+/// Returns whether an endpoint could interpret the normalized suffix `rest` as a path traversal. Endpoints
+/// may decode twice (`%252e%252e`), strip parameters after decoding (`..%3B`), treat a backslash as a slash,
+/// drop control characters, or read overlong UTF-8 as a dot.
+fn may_traverse(rest: &str) -> bool {
     if !rest.contains('%') {
         return false;
     }
@@ -269,7 +269,7 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
     })
 }
 
-/// The one source of keys, of a kind that the algorithms can use.
+/// Returns the name of the key source, if exactly one is set and it suits the algorithms.
 fn key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<&'static str> {
     let mut given = KEY_SOURCES.into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let Some((key, field)) = given.next() else {
@@ -342,7 +342,7 @@ fn skip_path(field: &Field<'_>) -> Option<SkipPath> {
     Some(if below { SkipPath::Below(path) } else { SkipPath::Exact(path) })
 }
 
-/// `{ client_id: web, scope: [read, write] }`
+/// Parses required claims, such as `{ client_id: web, scope: [read, write] }`.
 fn required_claims(field: &Field<'_>) -> Option<Vec<(String, Vec<String>)>> {
     let claims = field.texts("a mapping from claims to what they must be")?;
     let read = |(claim, field): (&str, Field<'_>)| Some((claim.to_owned(), TEXTS.read(&field)?));
@@ -382,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_could_climb_out_of_a_path_is_not_skipped_with_it() {
+    fn skip_paths_do_not_match_path_traversals() {
         let skipped = SkipPath::Below("/pub/".into());
         for path in [
             "/pub/",

@@ -9,29 +9,32 @@ use super::super::{
 };
 
 section! {
-    /// Bounds on what a client may send.
+    /// Limits on client requests and connections.
     pub struct Limits: Default => LimitsSpec {
-        /// The request line and the header fields together; hyper's read buffer has at least 8 KiB.
-        header_bytes: usize as Option<Size> = open(size(8 << 10, 1 << 20)).or("32KiB"),
-        /// Header fields of a request.
+        /// Maximum size of the request line and headers together.
+        header_bytes: usize as Option<Size> = open(size(8 << 10, 1 << 20)).or("32KiB"), // hyper needs at least 8 KiB.
+        /// Maximum number of headers in a request.
         headers: usize = open(whole(1, 10_000)).or("100"),
-        /// The path with its query; the `http` crate takes no longer one.
-        uri_bytes: usize as Option<Size> = open(size(64, 65_534)).or("8KiB"),
-        /// The body of a request; by default unlimited.
+        /// Maximum size of the path and query.
+        uri_bytes: usize as Option<Size> = open(size(64, 65_534)).or("8KiB"), // The `http` crate rejects longer URIs.
+        /// Maximum size of a request body; by default unlimited.
         body_bytes: Option<u64> as Option<Size> = open(size(1, 1 << 50)),
-        /// From the first byte of a request's head to its last.
+        /// Timeout for receiving a request's headers, counted from the first byte.
         header_timeout: Duration = open(TIMEOUT).or("10s"),
-        /// How long a connection may wait for its next request; longer than Cloudflare and the balancers of clouds keep one.
+        /// Idle timeout between requests on a connection. The default exceeds those of Cloudflare and cloud
+        /// load balancers.
         keep_alive: Duration = open(TIMEOUT).or("920s"),
-        /// Bytes of a body each second that a client must send or read; 0: no such limit.
+        /// Minimum rate, in bytes per second, at which a client must send or read a body; 0 disables the
+        /// limit.
         body_rate_min: u64 as Option<Size> = open(size(0, 1 << 30)).or("256"),
-        /// For how long a client may be slower.
+        /// How long a client may stay below `body_rate_min`.
         body_rate_grace: Duration = open(TIMEOUT).or("60s"),
-        /// Client connections for each node.
+        /// Maximum number of client connections per node.
         connections: usize = open(whole(1, 10_000_000)).or("100000"),
-        /// After this time a client is told to open a new connection, which may reach another node; by default never.
+        /// Maximum age of a connection, after which the client must reconnect and may reach another node; by
+        /// default unlimited.
         connection_age: Option<Duration> = open(TIMEOUT),
-        /// Concurrent requests on one HTTP/2 connection.
+        /// Maximum number of concurrent requests on one HTTP/2 connection.
         streams: u32 = open(whole(1, 10_000)).or("128"),
     }
 }

@@ -1,4 +1,4 @@
-//! `listeners`: where the gateway accepts connections, and what is spoken there.
+//! The `listeners` section, which defines the addresses and protocols that the gateway serves.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,7 +12,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, judged, later, list, name_schema, whole, words},
+        kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, deferred, list, name_schema, validated, whole, words},
         problem::{Refusal, shown},
         table::{Map, Table, open, section},
     },
@@ -27,27 +27,28 @@ section! {
     pub(crate) struct ListenerKeys => ListenerSpec {
         /// Where connections are accepted. A node can replace it with `bind`.
         address: Option<SocketAddr> = open(LISTEN).required("add address: \"0.0.0.0:8080\"").or_none(),
-        /// What clients speak.
+        /// The protocol that clients use.
         protocol: ProtocolWord as Option<String> = open(words(&PROTOCOL)).or("http"),
-        /// Speaks TLS with clients.
-        tls: Option<ListenerTls> = open(judged(listener_tls)),
-        /// Where connections go: all of them with `tcp`, those that `sni` does not have with `tls_passthrough`.
+        /// Terminates TLS.
+        tls: Option<ListenerTls> = open(validated(listener_tls)),
+        /// The service for all connections with `tcp`, or for those that match no `sni` entry with
+        /// `tls_passthrough`.
         service: Option<String> = open(NAME),
         /// With `tls_passthrough`: hosts, such as `shop.example.com` or `*.example.com`, and their services.
-        sni: () as Map<String> = open(later(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
+        sni: () as Map<String> = open(deferred(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
         /// Connections from `trusted_proxies` begin with a PROXY header.
         proxy_protocol: bool = open(BOOLEAN).or("false"),
-        /// Concurrent connections for each node; by default unlimited.
+        /// Maximum number of concurrent connections per node; by default unlimited.
         connections: Option<usize> = open(whole(1, 10_000_000)),
         /// How fast one client may open connections.
-        connection_rate: Option<ConnectionRate> as Option<ConnectionRateSpec> = open(judged(connection_rate)),
-        /// The budget from which each new connection takes one.
+        connection_rate: Option<ConnectionRate> as Option<ConnectionRateSpec> = open(validated(connection_rate)),
+        /// The name of a budget that limits the rate of new connections.
         budget: Option<String> = open(NAME),
-        /// Closes a stream on which nothing has moved for this long; by default what the service says.
+        /// Closes a TCP stream that has been idle for this long; by default the service's timeout applies.
         idle_timeout: Option<Duration> = open(TIMEOUT),
-        /// Names of policies that apply to all its routes, before their own.
-        policies: () as Vec<String> = open(later(list("names of policies", NAME))).or_empty(),
-        /// The part of the document that it belongs to; by default `default`.
+        /// Policies that apply to all routes of this listener, before the routes' own.
+        policies: () as Vec<String> = open(deferred(list("names of policies", NAME))).or_empty(),
+        /// The document part that owns this listener; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
@@ -55,9 +56,9 @@ section! {
 section! {
     /// The keys of `connection_rate`.
     struct ConnectionRateKeys => ConnectionRateSpec {
-        /// New connections from one client address each second, for each node.
+        /// Maximum number of new connections per second from one client address, per node.
         rate: u32 = open(whole(1, 1_000_000)).required("add rate: with the connections that one client may open each second"),
-        /// How many may be opened at once; by default as many as `rate`.
+        /// Maximum burst of new connections; by default equal to `rate`.
         burst: Option<u32> = open(whole(1, 1_000_000)),
     }
 }
@@ -67,40 +68,40 @@ section! {
 pub struct Listener {
     /// The document's address; a node's `bind` may replace it.
     pub address: SocketAddr,
-    /// What is spoken there.
+    /// The protocol that clients use.
     pub protocol: Protocol,
-    /// None: clients speak clear text.
+    /// The TLS settings, or `None` if the listener does not terminate TLS.
     pub tls: Option<ListenerTls>,
     /// Whether trusted proxies begin with a PROXY header.
     pub proxy_protocol: bool,
-    /// Concurrent connections on this node; none: the node's bound alone.
+    /// Maximum number of concurrent connections per node. If `None`, only the node-wide limit applies.
     pub connections: Option<usize>,
     /// How fast one client may open connections.
     pub connection_rate: Option<ConnectionRate>,
-    /// The budget that each new connection spends.
+    /// The name of a budget that limits the rate of new connections.
     pub budget: Option<String>,
-    /// For how long nothing may move on a stream; none: what the service says.
+    /// The idle timeout of TCP streams, or `None` to use the service's.
     pub idle_timeout: Option<Duration>,
-    /// Names of policies that its routes have before their own.
+    /// Policies that apply to all routes of this listener, before the routes' own.
     pub policies: Vec<String>,
 }
 
-/// What a listener's clients speak.
+/// The protocol of a listener.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Protocol {
-    /// HTTP; routes say where requests go.
+    /// HTTP, with requests dispatched by routes.
     #[default]
     Http,
-    /// Anything: each connection is a stream to this service.
+    /// Raw TCP, with every connection forwarded to one service.
     Tcp {
         /// The service's name.
         service: String,
     },
     /// TLS that is not decrypted: the server name that the client sends selects the service.
     TlsPassthrough {
-        /// Names to services.
+        /// Maps SNI host patterns to service names.
         sni: Vec<(HostPattern, String)>,
-        /// The service of clients that name no host, or none of these; none: their connections are closed.
+        /// The service for clients without a matching SNI name. If `None`, their connections are closed.
         service: Option<String>,
     },
 }
@@ -118,12 +119,12 @@ const PROTOCOL: [(&str, ProtocolWord); 3] = [
     ("tls_passthrough", ProtocolWord::TlsPassthrough),
 ];
 
-/// New connections that one client address may open.
+/// A limit on new connections per client address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionRate {
-    /// Each second.
+    /// New connections allowed per second.
     pub rate: u32,
-    /// At once, after a while without.
+    /// Maximum burst of connections after an idle period.
     pub burst: u32,
 }
 
@@ -146,13 +147,13 @@ impl Listener {
         }
     }
 
-    /// Whether routes apply.
+    /// Returns whether the listener serves HTTP and therefore has routes.
     #[must_use]
     pub fn is_http(&self) -> bool {
         self.protocol == Protocol::Http
     }
 
-    /// The services that its connections are sent to without a route.
+    /// Returns the services to which a TCP or TLS passthrough listener forwards connections.
     pub fn services(&self) -> impl Iterator<Item = &String> {
         let (sni, service) = match &self.protocol {
             Protocol::Http => (&[][..], None),
@@ -163,8 +164,8 @@ impl Listener {
     }
 }
 
-/// The different lists of policies that a route on these listeners inherits, each with a listener that has it. No name stands
-/// for every HTTP listener.
+/// Returns the distinct policy lists of the named listeners, each with the name of one listener that has it.
+/// Empty `names` means all HTTP listeners.
 pub(super) fn inherited_lists<'a>(
     names: &[String],
     listeners: &'a BTreeMap<String, Listener>,
@@ -184,7 +185,8 @@ pub fn default_listeners() -> BTreeMap<String, Listener> {
     BTreeMap::from([("web".to_owned(), Listener::http(SocketAddr::from(([127, 0, 0, 1], 8080))))])
 }
 
-/// A listener with a problem is kept with some address, so that routes that name it are not reported as well.
+/// Parses all listeners. An invalid listener gets a placeholder, so that references to it cause no further
+/// errors.
 pub(crate) fn listeners(
     top: &Section<'_>,
     certificates: &BTreeMap<String, Option<Certificate>>,
@@ -192,12 +194,12 @@ pub(crate) fn listeners(
     budgets: &BTreeMap<String, Budget>,
 ) -> BTreeMap<String, Listener> {
     let Some(field) = top.get("listeners") else { return default_listeners() };
-    let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+    let placeholder_address = SocketAddr::from(([127, 0, 0, 1], 0));
     let mut listeners = BTreeMap::new();
     let mut taken: HashMap<SocketAddr, (&str, usize)> = HashMap::new();
     for (name, field) in field.named().unwrap_or_default() {
-        let listener = listener(&field, nowhere, certificates, services, budgets);
-        let listener = listener.unwrap_or_else(|| Listener::http(nowhere));
+        let listener = listener(&field, placeholder_address, certificates, services, budgets);
+        let listener = listener.unwrap_or_else(|| Listener::http(placeholder_address));
         let address = listener.address;
         if address.port() != 0
             && let Some((other, line)) = taken.insert(address, (name, field.node.place.line))
@@ -214,7 +216,7 @@ pub(crate) fn listeners(
 
 fn listener(
     field: &Field<'_>,
-    nowhere: SocketAddr,
+    placeholder_address: SocketAddr,
     certificates: &BTreeMap<String, Option<Certificate>>,
     services: &BTreeMap<String, Service>,
     budgets: &BTreeMap<String, Budget>,
@@ -230,7 +232,7 @@ fn listener(
     }
     let protocol = protocol(&keys, &section, services);
     Some(Listener {
-        address: keys.address.unwrap_or(nowhere),
+        address: keys.address.unwrap_or(placeholder_address),
         protocol: protocol.unwrap_or_default(),
         tls: keys.tls,
         proxy_protocol: keys.proxy_protocol,
@@ -260,7 +262,7 @@ fn protocol(
     section: &Section<'_>,
     services: &BTreeMap<String, Service>,
 ) -> Option<Protocol> {
-    if section.is_wrong("protocol") {
+    if section.has_problem_at("protocol") {
         return None;
     }
     let (sni, service) = (section.get("sni"), section.get("service"));
@@ -320,7 +322,7 @@ fn server_names(field: &Field<'_>, services: &BTreeMap<String, Service>) -> Vec<
     names
 }
 
-/// A host as a TLS client asks for it (RFC 6066, section 3: a name, never an address).
+/// Parses an SNI host pattern. IP addresses are not allowed (RFC 6066, section 3).
 fn server_name(host: &str) -> Result<HostPattern, Refusal> {
     if host == "*" {
         return Err(("`*` is every host".into(), Some("write it as `service` of the listener".into())));

@@ -1,7 +1,7 @@
-//! `part` and `shared`: whose an entry is, and who may use it.
+//! The `part` and `shared` keys, which specify who owns an entry and who may reference it.
 //!
-//! Invariant: a host and a path are one part's on each listener. Neighbour: `named_parts` reads both keys from the tree;
-//! what runs does not depend on them.
+//! On each listener, a combination of host and path belongs to one part. The keys affect who may edit the
+//! document, not how requests are served.
 
 use std::collections::HashMap;
 
@@ -11,24 +11,26 @@ use super::{
     super::{
         address::HostPattern,
         field::Field,
-        kind::{By, by, name_schema},
+        kind::{FnParser, by, name_schema},
     },
     hidden::Route,
     route_match::PathPattern,
 };
 
-/// The part of entries that name none.
+/// The part that owns entries without a `part` key.
 pub const DEFAULT_PART: &str = "default";
 
-pub(super) const PART: By<()> = by(|field| field.name().map(drop), name_schema);
-pub(super) const SHARED: By<()> = by(|field| field.boolean().map(drop), || json!({ "type": "boolean" }));
+pub(super) const PART: FnParser<()> = by(|field| field.name().map(drop), name_schema);
+pub(super) const SHARED: FnParser<()> =
+    by(|field| field.boolean().map(drop), || json!({ "type": "boolean" }));
 
 fn part_of<'a>(field: &Field<'a>) -> &'a str {
-    let part = field.exactly("part").filter(|part| !part.is_null());
+    let part = field.child_exact("part").filter(|part| !part.is_null());
     part.and_then(|part| part.scalar()).unwrap_or(DEFAULT_PART)
 }
 
-/// Reports routes with the host and path of another part's route; whether there are none.
+/// Reports routes that have the same host and path as another part's route. Returns `true` if there is no
+/// conflict.
 pub(super) fn report(routes: &[Route<'_>]) -> bool {
     let everything = PathPattern::Prefix("/".into());
     // For a host and a path, the first route of each part on each list of listeners.
@@ -46,7 +48,7 @@ pub(super) fn report(routes: &[Route<'_>]) -> bool {
             is_common || route.listeners.is_empty() || other.listeners.is_empty()
         };
         if let Some((_, other)) = others.iter().find(|(owner, other)| *owner != part && meets(other)) {
-            // Where one part is replaced, only its own entries have lines.
+            // Report the conflict in the submitted part. Only its entries have line numbers.
             let (new, old) = if route.field.node.place.line == 0 { (*other, route) } else { (route, *other) };
             let problem =
                 format!("route `{}` of the part `{}` has this host and path", old.name, part_of(old.field));

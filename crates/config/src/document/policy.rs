@@ -1,7 +1,7 @@
-//! `policies`: what routes do with requests beside sending them on.
+//! The `policies` section, which defines authentication, limits and rewrites for routes.
 //!
-//! Invariant: a policy with a problem is kept as far as it could be read, so that routes that name it are not
-//! reported as well.
+//! The valid keys of an invalid policy are retained, so that references to the policy cause no further
+//! errors.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf};
 
@@ -13,8 +13,8 @@ use super::{
         address::IpNetwork,
         field::{Field, Section},
         kind::{
-            BOOLEAN, By, FILE, Kind, List, NAME, Shape, by, either, inner, judged, list, name_schema,
-            path_schema, size, text_schema, texts_schema, whole, words,
+            BOOLEAN, FILE, FnParser, Kind, List, NAME, Shape, by, either, inner, list, name_schema,
+            path_schema, size, text_schema, texts_schema, validated, whole, words,
         },
         problem::shown,
         table::{Map, Shorthand, Size, Table, open, secret_fields, section},
@@ -39,47 +39,47 @@ section! {
         ip_allow: Option<Vec<IpNetwork>> as Option<Vec<String>> = open(NETWORKS),
         /// Refuses clients with these addresses.
         ip_deny: Option<Vec<IpNetwork>> as Option<Vec<String>> = open(NETWORKS),
-        /// Lets pages of other origins send requests.
-        cors: Option<Cors> = open(judged(cors)),
-        /// Concurrent requests: a number for this node, or `budget` with the name of a budget that has `in_flight`.
-        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(max_in_flight, max_in_flight_schema).or_section::<OfBudget>()),
-        /// Spends a budget.
-        rate_limit: Option<OfBudget> as Option<BudgetRefSpec> = open(inner()),
+        /// Allows cross-origin requests from browsers.
+        cors: Option<Cors> = open(validated(cors)),
+        /// Limits concurrent requests, either to a number per node or by a `budget` that has `in_flight`.
+        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(max_in_flight, max_in_flight_schema).or_section::<BudgetRef>()),
+        /// Limits the request rate with a budget.
+        rate_limit: Option<BudgetRef> as Option<BudgetRefSpec> = open(inner()),
         /// Requires a JSON Web Token.
-        jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(judged(jwt)),
+        jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(validated(jwt)),
         /// Requires an API key.
-        api_key: Option<ApiKey> = open(judged(auth::api_key)),
+        api_key: Option<ApiKey> = open(validated(auth::api_key)),
         /// Requires a user name and a password.
-        basic_auth: Option<BasicAuth> = open(judged(auth::basic_auth)),
+        basic_auth: Option<BasicAuth> = open(validated(auth::basic_auth)),
         /// Another service decides whether a request may pass.
         forward_auth: Option<ForwardAuth> = open(inner()),
-        /// Names of policies, of which the first that accepts a request suffices.
+        /// Accepts a request if any of these policies does; they are tried in order.
         any_of: Option<Vec<String>> = open(MEMBERS),
-        /// The longest body of a request, in place of `limits.body_bytes`.
+        /// Maximum size of a request body; overrides `limits.body_bytes`.
         body_limit: Option<u64> as Option<Size> = open(size(1, 1 << 50)),
-        /// Reads bodies of unknown length before they are sent.
+        /// Buffers request bodies of unknown length before forwarding them.
         buffer: Option<Buffer> = open(inner()),
         /// Replaces what a regular expression matches in the path.
         replace_path: Option<ReplacePath> = open(inner()),
-        /// Removes this from the beginning of the path.
+        /// Removes this prefix from the path.
         strip_prefix: Option<String> = open(PREFIX),
-        /// Puts this before the path.
+        /// Adds this prefix to the path.
         add_prefix: Option<String> = open(PREFIX),
         /// Changes the header fields that the service gets.
-        request_headers: Option<HeaderEdit> = open(judged(header_edit)),
+        request_headers: Option<HeaderEdit> = open(validated(header_edit)),
         /// Changes the header fields that the client gets.
-        response_headers: Option<HeaderEdit> = open(judged(response_edit)),
+        response_headers: Option<HeaderEdit> = open(validated(response_edit)),
         /// Compresses responses.
-        compress: Option<Compress> = open(judged(compress)),
+        compress: Option<Compress> = open(validated(compress)),
         /// Redirects requests in clear text to HTTPS.
         https_only: bool = open(BOOLEAN).or_empty(),
-        /// Accepts gRPC-Web, which browsers speak instead of gRPC.
+        /// Translates gRPC-Web requests from browsers to gRPC.
         grpc_web: bool = open(BOOLEAN).or_empty(),
-        /// By status codes, such as `"502"` or `"500-599"`: what browsers see when a request fails.
+        /// Custom error pages for browsers, by status code or range, such as `"502"` or `"500-599"`.
         error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(by(error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
-        /// The part of the document that it belongs to; by default `default`.
+        /// The document part that owns this policy; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
-        /// Lets tokens of other parts use it.
+        /// Allows admin tokens of other parts to reference this policy.
         shared: () as Option<bool> = open(SHARED).or_empty(),
     }
 }
@@ -87,59 +87,59 @@ section! {
 section! {
     /// The id of a request.
     pub struct RequestIdPolicy: Default => RequestIdSpec {
-        /// The header field in which the id is read, and in which service and client find it.
+        /// The header that carries the request ID to the service and back to the client.
         header: HeaderName = open(EDITABLE_HEADER).or("X-Request-ID"),
-        /// Whose ids are kept, if they are well-formed.
+        /// Which clients may supply their own request ID, provided that it is well-formed.
         trust: TrustId as Option<String> = open(words(&TRUST)).or("anyone"),
     }
 }
 
 section! {
-    /// The keys of what spends a budget.
-    pub(crate) struct OfBudget => BudgetRefSpec {
+    /// A reference to a budget.
+    pub(crate) struct BudgetRef => BudgetRefSpec {
         /// The name of a budget.
         budget: String = open(NAME).required("add budget: with the name of one under `budgets`"),
     }
 }
 
 section! {
-    /// What is read before it is sent.
+    /// Settings for buffering request bodies.
     pub struct Buffer => BufferSpec {
-        /// The longest body of a request.
+        /// Maximum size of a buffered request body.
         request: u64 as Option<Size> = open(size(1, 1 << 30)).required("write { request: 1MiB }"),
     }
 }
 
 section! {
-    /// Another path for what a regular expression matches.
+    /// A regular expression substitution on the request path.
     pub struct ReplacePath => ReplacePathSpec {
-        /// What is replaced.
+        /// The regular expression to search for.
         regex: String = open(by(regex, text_schema)).required(REPLACE_PATH),
-        /// What takes its place, with `$1` and `${name}` for groups.
+        /// The replacement, with `$1` and `${name}` for capture groups.
         with: String = open(by(replacement, text_schema)).required(REPLACE_PATH),
     }
 }
 
 section! {
-    /// Changes of header fields: first what is removed, then what is replaced, what is set, and what is added.
+    /// Header changes, applied in the order `remove`, `replace`, `set`, `add`.
     pub struct HeaderEdit: Default => HeaderEditSpec {
-        /// In place of all fields of the name.
+        /// Headers to set, replacing any existing values.
         set: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
-        /// Beside those that are there.
+        /// Headers to append, keeping any existing values.
         add: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[]), texts_schema)).or_empty(),
-        /// All fields of these names.
+        /// Names of headers to remove.
         remove: Vec<HeaderName> = open(list("names of header fields", EDITABLE_HEADER)).or_empty(),
-        /// A part of the values of these fields.
+        /// Regular expression substitutions on header values, by header name.
         replace: Vec<(HeaderName, ReplaceValue)> = open(by(replacements, replacements_schema).or_named::<ReplaceValue>()).or_empty(),
     }
 }
 
 section! {
-    /// Another text for what a regular expression matches in the value of a header field.
+    /// A regular expression substitution on a header value.
     pub struct ReplaceValue => ReplaceValueSpec {
-        /// What is replaced.
+        /// The regular expression to search for.
         regex: String = open(by(regex, text_schema)).required(REPLACE_VALUE),
-        /// What takes its place, with `$1` and `${name}` for groups.
+        /// The replacement, with `$1` and `${name}` for capture groups.
         with: String = open(by(value_part, || json!({ "type": "string" }))).required(REPLACE_VALUE),
     }
 }
@@ -147,105 +147,105 @@ section! {
 section! {
     /// The keys of an error page.
     struct ErrorPageKeys => ErrorPageSpec {
-        /// An HTML file, with `{{status}}`, `{{title}}`, `{{detail}}` and `{{request_id}}` where they belong.
+        /// An HTML file, which may use the placeholders `{{status}}`, `{{title}}`, `{{detail}}` and
+        /// `{{request_id}}`.
         file: PathBuf = open(by(html_file, text_schema)).required("add file: /etc/gogate/sorry.html"),
-        /// The type of the file.
+        /// The media type of the file.
         content_type: HeaderValue = open(by(media_type, text_schema)).or("text/html; charset=utf-8"),
     }
 }
 
-const NETWORKS: List<By<IpNetwork>> = list("addresses and ranges", NETWORK)
+const NETWORKS: List<FnParser<IpNetwork>> = list("addresses and ranges", NETWORK)
     .not_empty("the list is empty", "name an address or a range such as 10.0.0.0/8");
-const MEMBERS: List<By<String>> = list("names of policies", by(member, name_schema))
+const MEMBERS: List<FnParser<String>> = list("names of policies", by(member, name_schema))
     .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
     .unique();
-/// A path that others are put below or taken from.
-const PREFIX: By<String> = by(prefix, path_schema);
+/// Parses the path of `add_prefix` or `strip_prefix`.
+const PREFIX: FnParser<String> = by(prefix, path_schema);
 const REPLACE_PATH: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
 const REPLACE_VALUE: &str = "write { regex: \"^https://\", with: \"http://\" }";
-/// Concurrent requests.
 const IN_FLIGHT_MAX: u64 = 10_000_000;
-/// No expression is compiled to more than this.
+/// Maximum size of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 256 << 10;
 
-/// A named policy: what it does, each kind at most once.
+/// A named policy, which contains each [`PolicyKind`] at most once.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Policy {
-    /// In no order: the data plane has one of its own.
+    /// The policy's effects. The proxy applies them in a fixed order, regardless of their order here.
     pub kinds: Vec<PolicyKind>,
 }
 
 /// One thing that a policy does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicyKind {
-    /// The name under which a request's id travels.
+    /// Assigns an ID to each request.
     RequestId(RequestIdPolicy),
-    /// Only clients from these.
+    /// Accepts only clients from these networks.
     IpAllow(Vec<IpNetwork>),
-    /// No client from these.
+    /// Rejects clients from these networks.
     IpDeny(Vec<IpNetwork>),
-    /// What pages of other origins may do.
+    /// Allows cross-origin requests.
     Cors(Cors),
-    /// Concurrent requests.
+    /// Limits concurrent requests per node.
     MaxInFlight(usize),
-    /// Holds one of the budget of this name, which has `in_flight`.
+    /// Limits concurrent requests with the named budget.
     InFlightOf(String),
-    /// Spends the budget of this name.
+    /// Limits the request rate with the named budget.
     RateLimit(String),
-    /// Only with a token that the gateway verifies.
+    /// Requires a valid JWT.
     Jwt(Jwt),
-    /// Only with a key.
+    /// Requires an API key.
     ApiKey(ApiKey),
-    /// Only with a password.
+    /// Requires a user name and password.
     BasicAuth(BasicAuth),
-    /// Only if another service says so.
+    /// Requires approval from an authorization service.
     ForwardAuth(ForwardAuth),
-    /// Only if one of the policies of these names accepts the request; each of them has one kind.
+    /// Requires that one of the named policies accepts the request. Each of them has exactly one kind.
     AnyOf(Vec<String>),
-    /// The longest body, in place of the document's bound.
+    /// Overrides the maximum size of a request body.
     BodyLimit(u64),
-    /// Sends bodies with their length, which may be so long if the client does not say it.
+    /// Buffers request bodies of unknown length, so that they are sent with `Content-Length`.
     Buffer(Buffer),
-    /// What takes the place of a regular expression's matches in the path.
+    /// Rewrites the path with a regular expression.
     ReplacePath(ReplacePath),
-    /// What the path loses, if it begins with it; no `/` at its end.
+    /// Removes this prefix from the path, if present. The prefix has no trailing `/`.
     StripPrefix(String),
-    /// What the path begins with then; no `/` at its end.
+    /// Adds this prefix to the path. The prefix has no trailing `/`.
     AddPrefix(String),
-    /// Changes of the head that the endpoint sees.
+    /// Edits the request headers.
     RequestHeaders(HeaderEdit),
-    /// Changes of the head that the client sees.
+    /// Edits the response headers.
     ResponseHeaders(HeaderEdit),
-    /// Responses in a coding that the client takes.
+    /// Compresses responses.
     Compress(Compress),
-    /// Accepts gRPC-Web, which browsers speak instead of gRPC.
+    /// Translates gRPC-Web requests to gRPC.
     GrpcWeb,
-    /// Requests in clear text are redirected.
+    /// Redirects plain HTTP requests to HTTPS.
     HttpsOnly,
-    /// What browsers see when a request fails.
+    /// Serves custom error pages to browsers.
     ErrorPages(Vec<ErrorPage>),
 }
 
-/// What browsers see when the gateway responds by itself with one of some codes.
+/// A custom page for error responses that the gateway generates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ErrorPage {
-    /// For which codes.
+    /// The status codes for which the page is served.
     pub codes: RangeInclusive<u16>,
-    /// Its text, with `{{status}}`, `{{title}}`, `{{detail}}` and `{{request_id}}` filled in.
+    /// The template file, which may use `{{status}}`, `{{title}}`, `{{detail}}` and `{{request_id}}`.
     pub file: PathBuf,
-    /// Its type.
+    /// The media type of the page.
     pub content_type: HeaderValue,
 }
 
-/// Whose id is kept.
+/// Which clients may supply their own request ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TrustId {
-    /// Every client's.
+    /// Accepts an ID from any client.
     #[default]
     Anyone,
-    /// That of trusted proxies.
+    /// Accepts an ID only from trusted proxies.
     Proxies,
-    /// Every request gets a new one.
+    /// Always generates a new ID.
     Nobody,
 }
 
@@ -255,7 +255,7 @@ const TRUST: [(&str, TrustId); 3] =
 // === impl PolicyKind ===
 
 impl PolicyKind {
-    /// Its key in the document.
+    /// Returns the configuration key of this policy kind.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -284,7 +284,7 @@ impl PolicyKind {
         }
     }
 
-    /// Where it looks for a credential.
+    /// Returns the locations in a request from which this policy reads a credential.
     #[must_use]
     pub fn credential_places(&self) -> Vec<CredentialPlace> {
         let (first, cookie, query) = match self {
@@ -302,7 +302,8 @@ impl PolicyKind {
         std::iter::once(first).chain(others.into_iter().flatten()).collect()
     }
 
-    /// Itself, or the members of `any_of`, each with the name of its policy; `name` is that of its own.
+    /// Expands `any_of` into its members, each with its policy name. Any other kind yields just
+    /// `(name, self)`.
     pub fn ways<'a>(
         &'a self,
         name: &'a str,
@@ -317,7 +318,8 @@ impl PolicyKind {
         own.into_iter().chain(kinds)
     }
 
-    /// The fields in which it tells a service who it is. Those in which clients have a word of their own are left out.
+    /// Returns the headers that pass the client's identity to a service, except authorization and cookie
+    /// headers, which clients may send themselves.
     pub(crate) fn identity_fields(&self) -> Vec<&HeaderName> {
         match self {
             Self::Jwt(jwt) => jwt.forward_claims.iter().map(|(_, field)| field).collect(),
@@ -331,7 +333,7 @@ impl PolicyKind {
         }
     }
 
-    /// Whether a route may have several of it, from several policies: they all hold.
+    /// Returns whether a route may have several policies of this kind, which then all apply.
     #[must_use]
     pub fn adds_up(&self) -> bool {
         matches!(
@@ -369,7 +371,8 @@ fn policy(
 ) -> Option<Policy> {
     let before = field.report.len();
     let section = field.section(PolicyKeys::keys())?;
-    // Valid, as programs write null for what they leave out; but people get here by deleting the last entry of a list.
+    // A null access check is valid, because generators emit null for omitted keys. Warn anyway, because
+    // deleting the last entry of a list also produces null.
     let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "forward_auth", "any_of"];
     for guard in guards.into_iter().filter_map(|key| field.child(key)).filter(Field::is_null) {
         guard.warning("without a value it lets everybody in", Some("give it one, or remove the key".into()));
@@ -433,18 +436,19 @@ fn member(field: &Field<'_>) -> Option<String> {
 
 fn max_in_flight(field: &Field<'_>) -> Option<PolicyKind> {
     if let yaml::Value::Map(_) = field.node.value {
-        return OfBudget::of(field).map(|of| PolicyKind::InFlightOf(of.budget));
+        return BudgetRef::of(field).map(|of| PolicyKind::InFlightOf(of.budget));
     }
     whole(1, IN_FLIGHT_MAX).read(field).map(PolicyKind::MaxInFlight)
 }
 
 fn max_in_flight_schema() -> Value {
-    either(whole(1, IN_FLIGHT_MAX).schema(), OfBudget::schema())
+    either(whole(1, IN_FLIGHT_MAX).schema(), BudgetRef::schema())
 }
 
 // === error_pages ===
 
-/// `{ "502": { file: sorry.html }, "500-599": { … } }`; the narrowest range comes first, as tools sort keys their own way.
+/// Parses error pages by status range. Sorts the narrowest range first, because tools may reorder the keys of
+/// a mapping.
 fn error_pages(field: &Field<'_>) -> Option<Vec<ErrorPage>> {
     let mut pages = Vec::new();
     for (text, field) in field.texts("a mapping from status codes to pages")? {
@@ -466,7 +470,8 @@ fn error_pages_schema() -> Value {
     json!({ "type": "object", "additionalProperties": ErrorPageKeys::schema() })
 }
 
-/// Whoever may write the document could publish any other file of the nodes, their secrets among them.
+/// Accepts only HTML file names. Otherwise a document's author could publish any file on a node, including
+/// secrets.
 fn html_file(field: &Field<'_>) -> Option<PathBuf> {
     let file = FILE.read(field)?;
     if !file.to_str().is_some_and(|path| path.ends_with(".html") || path.ends_with(".htm")) {
@@ -511,7 +516,7 @@ fn regex(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// Groups hold what a path holds; nothing else may come in.
+/// Parses a replacement path, and rejects characters that are invalid in a path.
 fn replacement(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a path such as /new/$1")?;
     if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic() || "?#\"<>\\^`|".contains(*c)) {
@@ -531,7 +536,7 @@ fn header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
     Some(edit)
 }
 
-/// `{ Destination: { regex: …, with: … } }`
+/// Parses header substitutions, such as `{ Destination: { regex: …, with: … } }`.
 fn replacements(field: &Field<'_>) -> Option<Vec<(HeaderName, ReplaceValue)>> {
     let fields = field.texts("a mapping from header fields to replacements")?;
     let read =
@@ -551,7 +556,7 @@ fn value_part(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// Only a request has a `Host`.
+/// Validates `response_headers`, which unlike `request_headers` may not set `Host`.
 fn response_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
     if let Some(field) = section.get("set").and_then(|field| field.child("host")) {
         editable(&field, "host", &[]);

@@ -9,15 +9,15 @@ use super::super::{
 };
 
 section! {
-    /// When a request is sent again.
+    /// Settings for retrying failed requests.
     pub struct Retries: Default => RetriesSpec {
-        /// How often, after the first time. Each could be another endpoint's load.
+        /// Maximum number of retries after the first attempt.
         attempts: u32 = open(whole(1, 10)).or("1"),
-        /// After which failures.
+        /// The failures that trigger a retry.
         on: RetryOn as Vec<String> = open(by(retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
-        /// The longest pause before the first retry; it doubles with each.
+        /// Maximum delay before the first retry; it doubles with each retry.
         backoff: Duration = open(time(Duration::ZERO, DAY)).or("25ms"),
-        /// Retries for 100 requests to the service.
+        /// Maximum number of retries per 100 requests to the service.
         budget_percent: u32 = open(whole(0, 100)).or("20"),
     }
 }
@@ -26,22 +26,22 @@ const RETRY_ON: List<Words<RetryOn>> = list("failures", words(&RetryOn::WORDS))
     .not_empty("the list is empty, so nothing would be sent again", "remove `retries`")
     .unique();
 
-/// After what a request is sent again.
+/// The failures that trigger a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RetryOn {
-    /// No connection.
+    /// The connection could not be established.
     pub connect: bool,
     /// The connection ended before the response, or the response is not HTTP.
     pub reset: bool,
     /// No response within the service's `timeouts.request`.
     pub timeout: bool,
-    /// 502
+    /// The endpoint responded with status 502.
     pub bad_gateway: bool,
-    /// 503
+    /// The endpoint responded with status 503.
     pub service_unavailable: bool,
-    /// 504
+    /// The endpoint responded with status 504.
     pub gateway_timeout: bool,
-    /// gRPC calls that fail with one of these statuses, a bit for each.
+    /// A bit mask of the gRPC status codes to retry.
     pub grpc: u32,
 }
 
@@ -58,7 +58,7 @@ impl RetryOn {
         grpc: 0,
     };
 
-    /// The words for them, with the gRPC statuses after which another attempt may succeed.
+    /// The values accepted in `on`, including the retryable gRPC statuses.
     const WORDS: [(&str, Self); 12] = [
         ("connect", Self { connect: true, ..Self::NOTHING }),
         ("reset", Self { reset: true, ..Self::NOTHING }),
@@ -86,7 +86,7 @@ impl RetryOn {
         }
     }
 
-    /// Whether anything is in it that can happen only once a request was sent.
+    /// Returns whether any selected failure occurs after the request has been sent.
     #[must_use]
     pub fn is_after_sending(self) -> bool {
         Self { connect: false, ..self } != Self::NOTHING

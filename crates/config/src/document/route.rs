@@ -11,7 +11,7 @@ use http::HeaderName;
 use super::{
     super::{
         field::{Field, Section},
-        kind::{BOOLEAN, By, List, NAME, TIMEOUT, inner, judged, later, list},
+        kind::{BOOLEAN, FnParser, List, NAME, TIMEOUT, deferred, inner, list, validated},
         path_regex::Automaton,
         table::{Table, open, section},
     },
@@ -31,95 +31,98 @@ use super::{
 section! {
     /// The keys of a route.
     pub(crate) struct RouteKeys => RouteSpec {
-        /// Unique in the document.
+        /// The route's name, unique in the document.
         name: Option<String> = open(NAME).required("add name: with a name of its own").or_none(),
         /// Where the route applies; by default on every HTTP listener.
-        listeners: () as Vec<String> = open(later(LISTENERS)).or_empty(),
-        /// Which requests it selects; by default all.
-        r#match: () as Option<super::route_match::MatchSpec> = open(later(inner::<MatchKeys>())).or_empty(),
+        listeners: () as Vec<String> = open(deferred(LISTENERS)).or_empty(),
+        /// The conditions that a request must meet; by default all requests match.
+        r#match: () as Option<super::route_match::MatchSpec> = open(deferred(inner::<MatchKeys>())).or_empty(),
         /// Sends requests to this service.
         service: Option<String> = open(NAME),
-        /// Only to these of the service's registered instances.
+        /// Uses only the service's registered instances that match this subset.
         subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// Distributes requests over several services.
-        split: () as Vec<action::ShareSpec> = open(later(SPLIT)).or_empty(),
+        split: () as Vec<action::ShareSpec> = open(deferred(SPLIT)).or_empty(),
         /// Redirects the client.
         redirect: Option<Redirect> = open(inner()),
         /// Responds without a service.
-        respond: Option<Respond> = open(judged(action::respond)),
+        respond: Option<Respond> = open(validated(action::respond)),
         /// Sends a copy of requests to another service.
         mirror: Option<Mirror> = open(inner()),
         /// Names of policies that apply.
-        policies: () as Vec<String> = open(later(POLICIES)).or_empty(),
-        /// Names of policies of its listeners that do not apply.
-        without: () as Vec<String> = open(later(POLICIES)).or_empty(),
+        policies: () as Vec<String> = open(deferred(POLICIES)).or_empty(),
+        /// Listener policies from which this route is exempt.
+        without: () as Vec<String> = open(deferred(POLICIES)).or_empty(),
         /// Accepts paths with `%2F`.
         allow_encoded_slash: bool = open(BOOLEAN).or("false"),
-        /// Until the head of the response, retries included; by default the service's `timeouts.request`.
+        /// Timeout until the response headers arrive, including retries; by default the service's
+        /// `timeouts.request`.
         timeout: Option<Duration> = open(TIMEOUT),
-        /// Sends failed requests again.
+        /// Retries failed requests.
         retries: Option<Retries> = open(inner()),
-        /// The part of the document that it belongs to; by default `default`.
+        /// The document part that owns this route; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
-const LISTENERS: List<By<String>> = list("listener names", NAME).not_empty(
+const LISTENERS: List<FnParser<String>> = list("listener names", NAME).not_empty(
     "the list is empty, so the route could not be reached",
     "leave `listeners` out for every HTTP listener, or name one",
 );
 
-/// Which requests go where.
+/// A rule that matches requests and specifies how to handle them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// Unique in the document.
+    /// The route's name, unique in the document.
     pub name: String,
     /// Names of listeners; empty means every HTTP listener.
     pub listeners: Vec<String>,
-    /// Which requests.
+    /// The conditions that a request must meet.
     pub matches: Match,
-    /// What happens to them.
+    /// The action for matching requests.
     pub action: Action,
-    /// A copy of some of them.
+    /// Copies a share of the requests to another service.
     pub mirror: Option<Mirror>,
     /// Whether a path with an encoded slash is accepted.
     pub allow_encoded_slash: bool,
-    /// Names of policies; the data plane has its own order for what they do.
+    /// The names of the route's own policies. The proxy applies policy kinds in a fixed order.
     pub policies: Vec<String>,
-    /// Names of policies of its listeners that it does not have.
+    /// Listener policies from which this route is exempt.
     pub without: Vec<String>,
-    /// Header fields by which some route tells this one's services who it is: no client may send them.
+    /// Identity headers that any route sets for this route's services. Clients may not supply them.
     pub reserved_fields: Arc<[HeaderName]>,
-    /// With `path_regex`: the expressions of its host, held so that a routing table need not build them again.
+    /// For a `path_regex` route, the compiled regexes of its host, retained so that the routing table can
+    /// reuse them.
     pub automaton: Option<Arc<Automaton>>,
-    /// Bounds the whole of a request up to the response's head; overrides the service's `timeouts.request`.
+    /// Timeout until the response headers arrive. Overrides the service's `timeouts.request`.
     pub timeout: Option<Duration>,
-    /// When a request is sent again; none: only where it never left.
+    /// The retry settings. If `None`, a request is retried only if it was never sent.
     pub retries: Option<Retries>,
 }
 
 // === impl Route ===
 
 impl Route {
-    /// Whether it takes requests of the HTTP listener of this name.
+    /// Returns whether the route applies on the named HTTP listener.
     #[must_use]
     pub fn is_on(&self, listener: &str) -> bool {
         self.listeners.is_empty() || self.listeners.iter().any(|name| name == listener)
     }
 
-    /// Names of its policies on a listener that has these: the listener's first, each once.
+    /// Returns the route's effective policies without duplicates, starting with those `inherited` from a
+    /// listener.
     pub fn policies_with<'a>(&'a self, inherited: &'a [String]) -> impl Iterator<Item = &'a String> {
         let own = self.policies.iter().filter(|name| !inherited.contains(name));
         inherited.iter().filter(|name| !self.without.contains(name)).chain(own)
     }
 
-    /// The services that its requests, and their copies, are sent to.
+    /// Returns the services to which the route forwards or mirrors requests.
     pub fn services(&self) -> impl Iterator<Item = &String> {
         let mirror = self.mirror.as_ref().map(|mirror| &mirror.service);
         self.action.services().chain(mirror)
     }
 
-    /// From now on it takes the same requests and refuses them, without asking anybody.
+    /// Makes the route reject every request that it matches, and removes its policies and mirror.
     pub fn refuse_all(&mut self) {
         self.action = Action::Unavailable;
         self.mirror = None;
@@ -134,7 +137,7 @@ pub(super) fn routes(
     listeners: &BTreeMap<String, Listener>,
     services: &BTreeMap<String, Service>,
     policies: &BTreeMap<String, Policy>,
-    subsets: &mut subset::Named,
+    subsets: &mut subset::SubsetCollector,
 ) -> Vec<Route> {
     let Some(field) = top.get("routes") else { return Vec::new() };
     let items = field.list("routes").unwrap_or_default();
@@ -163,12 +166,12 @@ pub(super) fn routes(
         if let Some(route) = &mut route {
             action::name_subsets(&mut route.action, subset.as_ref(), &section, subsets);
         }
-        // A match that was read with problems is not what the operator meant, so it is not compared.
+        // Skip conflict checks for an invalid route, because its match may be incomplete.
         if item.report.len() != before {
             continue;
         }
         let Some(route) = route else { continue };
-        circle(&item, &route);
+        check_redirect_loop(&item, &route);
         routes.push(route);
         places.push(item);
     }
@@ -186,7 +189,7 @@ pub(super) fn routes(
     routes
 }
 
-/// `everywhere`: the lists of policies that a route inherits if it names no listener.
+/// Builds a route. `everywhere` holds the policy lists that a route inherits if it names no listener.
 fn route(
     keys: RouteKeys,
     section: &Section<'_>,
@@ -244,21 +247,21 @@ fn route_listeners(field: &Field<'_>, declared: &BTreeMap<String, Listener>) -> 
     names
 }
 
-/// A redirect that sends a client to where it is.
-fn circle(item: &Field<'_>, route: &Route) {
+/// Reports a redirect that targets the requested URL itself.
+fn check_redirect_loop(item: &Field<'_>, route: &Route) {
     let Action::Redirect(redirect) = &route.action else { return };
     let exact = match &route.matches.path {
         PathPattern::Exact(path) if route.matches.query.is_empty() => Some(path.as_str()),
         _ => None,
     };
     // A policy may have changed the path.
-    if route.policies.is_empty() && action::leads_back(redirect, exact) {
+    if route.policies.is_empty() && action::is_redirect_loop(redirect, exact) {
         let suggestion = "name another scheme, host or path in `redirect.to`".into();
         item.problem("the redirect leads back to this route, over and over", Some(suggestion));
     }
 }
 
-/// Puts the regular expressions of each host together, or reports that they cannot be.
+/// Compiles the path regexes of each host into one automaton, or reports that they are too large.
 fn expressions(routes: &mut [Route], places: &[Field<'_>]) {
     let mut hosts: HashMap<Hosts<'_>, Vec<(usize, &str)>> = HashMap::new();
     for (place, route) in routes.iter().enumerate() {
@@ -268,7 +271,7 @@ fn expressions(routes: &mut [Route], places: &[Field<'_>]) {
     }
     let mut built = Vec::new();
     for expressions in hosts.values() {
-        // As the routing table has them: each where it is first written.
+        // Order the regexes by first occurrence, as the routing table does.
         let mut seen = HashSet::new();
         let texts: Vec<&str> =
             expressions.iter().map(|(_, text)| *text).filter(|text| seen.insert(*text)).collect();

@@ -4,7 +4,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::Field,
-        kind::{BOOLEAN, By, accept, by, list, path_schema, text_schema, texts_schema},
+        kind::{BOOLEAN, FnParser, accept, by, list, path_schema, text_schema, texts_schema},
         path_regex,
         problem::{Refusal, shown},
         table::{Map, Table, open, secret_fields, section},
@@ -17,15 +17,16 @@ section! {
     pub(crate) struct MatchKeys: Default => MatchSpec {
         /// `api.example.com`, or `*.example.com` for every name below it.
         host: HostPattern as Option<String> = open(by(host, text_schema)).or_empty(),
-        /// The `*` of `host` stands for one label: `a.example.com`, but not `a.b.example.com`.
+        /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
+        /// `a.b.example.com`.
         one_level: bool = open(BOOLEAN).or("false"),
-        /// Exactly this path.
+        /// Matches exactly this path.
         path: Option<String> = open(PATH),
-        /// This path and everything below it.
+        /// Matches this path and everything below it.
         path_prefix: Option<String> = open(PATH),
         /// A regular expression for the whole path.
         path_regex: Option<String> = open(by(regex, text_schema)),
-        /// Methods in capitals; by default any.
+        /// The methods to match, in upper case; by default any.
         methods: Vec<String> = open(list("methods", by(method, text_schema)).unique()).or_empty(),
         /// Header fields and their values, or `"*"` for any value.
         headers: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| conditions(field, header_name, header_value), texts_schema)).or_empty(),
@@ -34,61 +35,62 @@ section! {
     }
 }
 
-/// Whether it is in normal form depends on the route.
-const PATH: By<String> = by(|field| field.scalar_as("a path such as /v1").map(str::to_owned), path_schema);
+/// Reads a path without validating it, because validation depends on the route's `allow_encoded_slash`.
+const PATH: FnParser<String> =
+    by(|field| field.scalar_as("a path such as /v1").map(str::to_owned), path_schema);
 
-/// Characters of patterns that no request's path has.
+/// Pattern characters that cannot occur in a normalized request path.
 const NEVER_IN_PATHS: [char; 4] = ['{', '}', '^', '\\'];
-/// Fields, or parameters, of one match.
+/// Maximum number of header conditions, and of query conditions, in one match.
 const CONDITIONS_MAX: usize = 16;
-/// Bytes of a name or value to match.
+/// Maximum length of a condition's name or value.
 const CONDITION_BYTES_MAX: usize = 4 << 10;
 
-/// What a request must look like.
+/// The conditions that a request must meet to match a route.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Match {
-    /// Which host.
+    /// The host to match.
     pub host: HostPattern,
     /// The wildcard of `host` stands for one label.
     pub one_level: bool,
-    /// Which path.
+    /// The path to match.
     pub path: PathPattern,
     /// Upper-case method names; empty means any.
     pub methods: Vec<String>,
-    /// Lower-case names of fields and what they must hold; all of them.
+    /// Header conditions by lower-case name, all of which must hold.
     pub headers: Vec<(String, Wanted)>,
-    /// Decoded names of parameters and what they must hold; all of them.
+    /// Query conditions by decoded parameter name, all of which must hold.
     pub query: Vec<(String, Wanted)>,
 }
 
 /// `host` and `one_level` of a [`Match`].
 pub type Hosts<'a> = (&'a HostPattern, bool);
 
-/// What a field or parameter must hold.
+/// A condition on a header or query parameter.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Wanted {
-    /// Anything: it is enough that it is there.
+    /// Matches any value.
     Present,
-    /// Exactly this.
+    /// Matches exactly this value.
     Value(String),
 }
 
 /// Which path a route serves.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub enum PathPattern {
-    /// Any.
+    /// Matches every path.
     #[default]
     Any,
-    /// This one.
+    /// Matches exactly this path.
     Exact(String),
-    /// This one and all below it: `/v1` matches `/v1` and `/v1/x`, not `/v10`.
+    /// Matches by whole segments, so `/v1` matches `/v1` and `/v1/x` but not `/v10`.
     Prefix(String),
-    /// What this regular expression matches from its beginning to its end.
+    /// A regular expression that must match the whole path.
     Regex(String),
 }
 
 impl Match {
-    /// Equal for routes that are selected among by their paths.
+    /// Returns the key by which routes are grouped before their paths are compared.
     #[must_use]
     pub fn hosts(&self) -> Hosts<'_> {
         (&self.host, self.one_level)
@@ -113,7 +115,7 @@ pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Ma
                 field.problem(problem, Some(suggestion));
                 return None;
             }
-            field.mistake(problem, Some(suggestion));
+            field.problem_unless_stored(problem, Some(suggestion));
             return Some(());
         }
         accept(field, address::path(text, allow_encoded_slash))
@@ -157,7 +159,7 @@ fn regex(field: &Field<'_>) -> Option<String> {
     if path_regex::matches_no_path(text) {
         let rest = text.trim_start_matches('^');
         let begins = if rest.starts_with(|c: char| c.is_ascii_alphanumeric()) { "/" } else { ".*" };
-        field.mistake(
+        field.problem_unless_stored(
             "no request matches this expression: it has to match the whole path, which begins with `/`",
             Some(format!("write {begins}{}", shown(rest))),
         );
@@ -171,12 +173,13 @@ fn regex(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// Whether a path is taken character by character, as `path` and `path_prefix` do; what others would is refused.
+/// Returns whether `text` is free of glob, parameter and regex syntax, which `path` and `path_prefix` reject.
 pub fn is_literal_path(text: &str) -> bool {
     pattern(text).is_none()
 }
 
-/// What is wrong with a path that is meant for several, as other programs write it, and how it is written here.
+/// Detects the path pattern syntax of other programs. Returns an error message and the equivalent gogate
+/// setting.
 fn pattern(text: &str) -> Option<(String, String)> {
     let is_literal = |text: &str| !text.contains(['*', '{', '}', '^', '\\']) && !text.contains("/:");
     let is_expression =
@@ -199,13 +202,13 @@ fn pattern(text: &str) -> Option<(String, String)> {
             other => other.replace('.', r"\.").replace('*', "[^/]*"),
         };
         let expression = text.split('/').map(segment).collect::<Vec<_>>().join("/");
-        // Where it ends a path, it stands for all that follows.
+        // A trailing `*` matches the rest of the path, including slashes.
         expression.strip_suffix("[^/]*").map_or(expression.clone(), |begin| format!("{begin}.*"))
     };
     Some((problem, format!("write path_regex: '{}'", shown(&expression))))
 }
 
-/// Fields or parameters by name. In order of their names, so that two ways to write them are one.
+/// Parses header or query conditions, sorted by name so that equivalent matches compare equal.
 fn conditions(
     field: &Field<'_>,
     name: fn(&str) -> Result<String, Refusal>,
@@ -241,7 +244,7 @@ fn header_name(name: &str) -> Result<String, Refusal> {
     Err((format!("`{}` is not the name of a header field", shown(name)), None))
 }
 
-/// Fields arrive without the spaces around their value.
+/// Validates a header value to match. Surrounding spaces could never match, because HTTP parsing strips them.
 fn header_value(value: &str) -> Result<(), Refusal> {
     if value.trim() != value {
         let suggestion = format!("write \"{}\"", shown(value.trim()));

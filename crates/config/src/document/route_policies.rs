@@ -1,7 +1,7 @@
-//! Which policies a route has: those of its listeners that it does not leave out, and its own.
+//! Validates a route's own policies together with those inherited from its listeners.
 //!
-//! Invariant: on each of its listeners, a route's policies fit together: a kind that does not add up occurs once, and no two
-//! logins need the same header field.
+//! On each listener, a non-repeatable policy kind may occur only once, and no two authentication policies may
+//! read the same header.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -10,23 +10,24 @@ use http::HeaderName;
 use super::{
     super::{
         field::{Field, Section, listed},
-        kind::{By, List, NAME, list},
+        kind::{FnParser, List, NAME, list},
     },
     listener::Listener,
     policy::{Policy, PolicyKind},
     values::undeclared,
 };
 
-pub(super) const POLICIES: List<By<String>> = list("names of policies", NAME);
+pub(super) const POLICIES: List<FnParser<String>> = list("names of policies", NAME);
 
-/// Policies of one listener: they are compared with those of each of its routes.
+/// Maximum number of policies on a listener, because they are compared with those of every route.
 const INHERITED_MAX: usize = 32;
 
 type Declared = BTreeMap<String, Policy>;
 
-/// What the policies so far take up, each with its policy and the listener that this comes from.
+/// The policy kinds and credential headers already in use, each with its policy and the listener that it is
+/// inherited from.
 #[derive(Default)]
-struct Taken<'a> {
+struct ConflictChecker<'a> {
     kinds: HashMap<&'static str, (&'a str, Option<&'a str>)>,
     fields: HashMap<HeaderName, (&'a str, Option<&'a str>)>,
 }
@@ -38,7 +39,7 @@ pub(super) fn read_for_listeners(
     declared: &Declared,
 ) {
     for (name, listener) in listeners {
-        let field = top.get("listeners").and_then(|all| all.exactly(name)?.exactly("policies"));
+        let field = top.get("listeners").and_then(|all| all.child_exact(name)?.child_exact("policies"));
         let Some(field) = field.filter(|field| !field.is_null()) else { continue };
         let items = named(&field, declared);
         if !listener.is_http() && !items.is_empty() {
@@ -47,7 +48,7 @@ pub(super) fn read_for_listeners(
         } else if items.len() > INHERITED_MAX {
             field.problem(format!("{} policies are more than {INHERITED_MAX}", items.len()), None);
         } else {
-            let mut taken = Taken::default();
+            let mut taken = ConflictChecker::default();
             for (item, name) in &items {
                 taken.add(name, None, declared, Some(item));
             }
@@ -56,7 +57,8 @@ pub(super) fn read_for_listeners(
     }
 }
 
-/// Reads `policies` and `without` of a route. `inherited`: the lists of its listeners, each with the name of one.
+/// Parses a route's `policies` and `without`. `inherited` maps each inherited policy list to a listener that
+/// has it.
 pub(super) fn read_for_route(
     section: &Section<'_>,
     inherited: &BTreeMap<&[String], &str>,
@@ -81,14 +83,14 @@ pub(super) fn read_for_route(
     let before = section.field.report.len();
     let alone = inherited.is_empty().then_some((&[][..], ""));
     for (list, listener) in inherited.iter().map(|(list, listener)| (*list, *listener)).chain(alone) {
-        let mut taken = Taken::default();
+        let mut taken = ConflictChecker::default();
         for name in list.iter().filter(|name| !has(&without, name)) {
             taken.add(name, Some(listener), declared, None);
         }
         for (item, name) in own.iter().filter(|(_, name)| !list.iter().any(|known| known == name)) {
             taken.add(name, None, declared, Some(item));
         }
-        // The next listener would repeat it.
+        // Stop here, so that the same conflict is not reported for every listener.
         if section.field.report.len() != before {
             break;
         }
@@ -97,7 +99,7 @@ pub(super) fn read_for_route(
     (names(own), names(without))
 }
 
-/// The policies that a list names: each is declared, and there once.
+/// Parses a list of policy names, and reports undeclared and duplicate names.
 fn named<'a>(field: &Field<'a>, declared: &Declared) -> Vec<(Field<'a>, &'a str)> {
     let mut items: Vec<(Field<'a>, &str)> = Vec::new();
     for item in POLICIES.items(field).unwrap_or_default() {
@@ -113,10 +115,8 @@ fn named<'a>(field: &Field<'a>, declared: &Declared) -> Vec<(Field<'a>, &'a str)
     items
 }
 
-// === impl Taken ===
-
-impl<'a> Taken<'a> {
-    /// Adds a policy; what it does not fit with is reported at `item`, if there is one.
+impl<'a> ConflictChecker<'a> {
+    /// Adds a policy. If `item` is given, conflicts with earlier policies are reported there.
     fn add(
         &mut self,
         name: &'a str,
@@ -136,7 +136,7 @@ impl<'a> Taken<'a> {
                 (Some(item), Some(other), _) => {
                     let is_login = !fields.is_empty() || matches!(kind, PolicyKind::ForwardAuth(_));
                     let suggestion = match is_login {
-                        true => either(other.0, name, declared),
+                        true => suggest_any_of(other.0, name, declared),
                         false => "a route has it once: keep one of them".to_owned(),
                     };
                     item.problem(
@@ -148,16 +148,16 @@ impl<'a> Taken<'a> {
                         leave_out(other).or(Some(suggestion)),
                     );
                 }
-                (Some(item), None, Some((field, other))) if other.0 == name => item.mistake(
+                (Some(item), None, Some((field, other))) if other.0 == name => item.problem_unless_stored(
                     format!("`{name}` has two logins that read `{field}`, and no request can satisfy both"),
                     Some("make a policy of each, and one with any_of: that names both".into()),
                 ),
-                (Some(item), None, Some((field, other))) => item.mistake(
+                (Some(item), None, Some((field, other))) => item.problem_unless_stored(
                     format!(
                         "`{name}` and `{}` both read `{field}`, and no request can satisfy both",
                         other.0
                     ),
-                    leave_out(other).or_else(|| Some(either(other.0, name, declared))),
+                    leave_out(other).or_else(|| Some(suggest_any_of(other.0, name, declared))),
                 ),
                 (None, ..) | (Some(_), None, None) => {}
             }
@@ -166,7 +166,7 @@ impl<'a> Taken<'a> {
     }
 }
 
-fn either(one: &str, other: &str, declared: &Declared) -> String {
+fn suggest_any_of(one: &str, other: &str, declared: &Declared) -> String {
     let has_members =
         |name: &str| declared[name].kinds.iter().any(|kind| matches!(kind, PolicyKind::AnyOf(_)));
     if has_members(one) || has_members(other) {

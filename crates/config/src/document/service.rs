@@ -1,4 +1,4 @@
-//! `services`: what requests are sent to.
+//! The `services` section, which defines upstream endpoints and how to connect to them.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -13,8 +13,8 @@ use super::{
         address,
         field::{Field, Section},
         kind::{
-            ADDRESS, BOOLEAN, By, Kind, TIMEOUT, accept, address_schema, by, either, inner, judged,
-            named_schema, or_null, text_schema, time, whole, words,
+            ADDRESS, BOOLEAN, FnParser, Kind, TIMEOUT, accept, address_schema, by, either, inner,
+            named_schema, or_null, text_schema, time, validated, whole, words,
         },
         problem::shown,
         table::{Shorthand, Table, also, open, section},
@@ -29,24 +29,24 @@ use super::{
 };
 
 section! {
-    /// What requests are sent to.
+    /// An upstream service.
     pub struct Service: Default => ServiceSpec {
         /// How an endpoint is selected.
         balance: Balance as Option<String> = open(words(&BALANCE)).or("round_robin"),
-        /// The key for `balance: consistent_hash`, which has it once the section is read.
+        /// The hash key for `balance: consistent_hash`.
         hash_on: Option<HashOn> as Option<String> = open(by(hash_key, hash_on_schema)),
         /// Fixed addresses, in addition to the instances registered under the service's name.
         endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(by(endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
         /// Finds endpoints by DNS.
-        discover: Option<DnsName> as Option<DiscoverSpec> = open(judged(discover)),
+        discover: Option<DnsName> as Option<DiscoverSpec> = open(validated(discover)),
         /// Endpoints with the next priority are used while fewer than this percentage are available.
         min_healthy_percent: u32 = open(whole(1, 100)).or("50"),
         /// How long each step of a request may take.
         timeouts: Timeouts = open(inner()).or_empty(),
-        /// Connections to endpoints, for each worker.
+        /// Connection pool limits, per endpoint and worker.
         pool: Pool = open(inner()).or_empty(),
         /// Probes endpoints.
-        health_check: Option<HealthCheck> = open(judged(health_check)),
+        health_check: Option<HealthCheck> = open(validated(health_check)),
         /// Ejects endpoints that keep failing.
         outlier: Option<Outlier> = open(inner()),
         /// Pauses requests to a failing endpoint.
@@ -55,19 +55,19 @@ section! {
         slow_start: Option<Duration> = open(TIMEOUT),
         /// Sends a client to the same endpoint each time.
         sticky: Option<Sticky> = open(inner()),
-        /// What endpoints speak: `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS.
+        /// The upstream protocol; `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS.
         protocol: ServiceProtocol as Option<String> = open(words(&PROTOCOL).or_hint(protocol_hint)).or("http1"),
         /// Connects by TLS.
-        tls: Option<ServiceTls> = open(judged(service_tls)),
+        tls: Option<ServiceTls> = open(validated(service_tls)),
         /// Connections begin with a PROXY header of this version, with the client's address.
         send_proxy_protocol: Option<ProxyProtocol> as Option<String> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
         /// Lets tokens with the role `register` register loopback and link-local addresses, and those of nodes.
         allow_loopback: bool = open(BOOLEAN).or("false"),
         /// Which of the registered instances are endpoints; by default all.
         subset: Option<Subset> as Option<super::subset::SubsetSpec> = open(SUBSET),
-        /// The part of the document that it belongs to; by default `default`.
+        /// The document part that owns this service; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
-        /// Lets tokens of other parts use it.
+        /// Allows admin tokens of other parts to reference this service.
         shared: () as Option<bool> = open(SHARED).or_empty(),
     }
 }
@@ -75,14 +75,15 @@ section! {
 section! {
     /// How long each step of a request may take.
     pub struct Timeouts: Default => TimeoutsSpec {
-        /// To connect to an endpoint.
+        /// Timeout for connecting to an endpoint.
         connect: Duration = open(TIMEOUT).or("2s"),
-        /// From the end of the request to the head of the response.
+        /// Timeout from the end of the request until the response headers arrive.
         request: Duration = open(TIMEOUT).or("60s"),
-        /// Without progress while a body is sent or received, or on a stream.
+        /// Idle timeout while a body is transferred, or on a TCP stream.
         idle: Duration = open(TIMEOUT).or("60s"),
     } also {
-        /// The same on a stream or an upgraded connection, where the default for bodies would be too short.
+        /// Idle timeout of TCP streams and upgraded connections. It is set by `idle` but has a longer
+        /// default.
         stream: Duration = also("idle", TIMEOUT, Duration::from_secs(3600)),
     }
 }
@@ -90,14 +91,14 @@ section! {
 section! {
     /// The bounds of a pool of connections to one endpoint.
     pub struct Pool: Default => PoolSpec {
-        /// Idle connections that are kept.
+        /// Maximum number of idle connections.
         max_idle: usize = open(whole(0, 1_000_000)).or("128"),
         /// How long an idle connection is kept.
         idle_timeout: Duration = open(TIMEOUT).or("60s"),
-        /// Connections, idle ones included.
+        /// Maximum number of connections, including idle ones.
         max_connections: usize = open(whole(1, 1_000_000)).or("1024"),
     } also {
-        /// TCP streams, which are unlimited by default.
+        /// Maximum number of TCP streams. It is set by `max_connections` but is unlimited by default.
         max_streams: usize = also("max_connections", whole(1, 1_000_000), usize::MAX),
     }
 }
@@ -105,9 +106,9 @@ section! {
 section! {
     /// The keys of an endpoint.
     struct EndpointKeys => EndpointSpec {
-        /// `host:port`.
+        /// The endpoint's address, as `host:port`.
         address: String = open(ADDRESS).required("add address: \"10.0.0.1:9000\""),
-        /// Its share of the requests.
+        /// The endpoint's relative share of the requests.
         weight: u32 = open(whole(1, 65_535)).or("1"),
         /// 0 is used first, higher numbers are backups.
         priority: u16 = open(whole(0, 65_535)).or("0"),
@@ -143,11 +144,11 @@ section! {
     pub struct CircuitBreaker: Default => CircuitBreakerSpec {
         /// Failures within `window` that open the circuit breaker.
         failures: u32 = open(whole(1, 1_000_000)).or("5"),
-        /// They open it only if they are at least this share of the requests within `window`.
+        /// Minimum percentage of failed requests within `window` for the circuit breaker to open.
         share: u32 as Option<String> = open(by(percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
         /// The time in which failures are counted.
         window: Duration = open(TIMEOUT).or("10s"),
-        /// Successful requests, one at a time, that close it again.
+        /// Successful trial requests, sent one at a time, that close the circuit breaker.
         successes: u32 = open(whole(1, 1_000_000)).or("1"),
         /// How long the endpoint gets no requests.
         open_for: Duration = open(TIMEOUT).or("30s"),
@@ -155,46 +156,46 @@ section! {
 }
 
 section! {
-    /// Keeps a client's requests at one endpoint.
+    /// Settings for cookie-based session affinity.
     pub struct Sticky => StickySpec {
         /// The name of the cookie that identifies the endpoint.
         cookie: String = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema))
             .required("add cookie: gogate_sid"),
         /// How long the client keeps the cookie; by default until the browser is closed.
         ttl: Option<Duration> = open(time(Duration::from_secs(1), TTL_MAX)),
-        /// With which requests of other sites' pages browsers send the cookie.
+        /// The cookie's `SameSite` attribute.
         same_site: SameSite as Option<String> = open(words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
-        /// Whether browsers send it over HTTPS alone; `auto`: if it was set over HTTPS.
+        /// The cookie's `Secure` attribute; `auto` sets it for HTTPS requests.
         secure: Secure as Option<bool> = open(by(secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
     }
 }
 
-/// Whether browsers send a cookie over HTTPS alone.
+/// The setting for a cookie's `Secure` attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Secure {
-    /// If it was set over HTTPS.
+    /// Sets the attribute if the request used HTTPS.
     #[default]
     Auto,
-    /// Always, or never.
+    /// Always or never sets the attribute.
     Fixed(bool),
 }
 
-/// With which requests of other sites' pages browsers send a cookie.
+/// A cookie's `SameSite` attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SameSite {
-    /// With those that open a page.
+    /// Cross-site requests include the cookie only for top-level navigation.
     #[default]
     Lax,
-    /// With none.
+    /// Cross-site requests never include the cookie.
     Strict,
-    /// With all, over HTTPS.
+    /// All cross-site requests over HTTPS include the cookie.
     None,
 }
 
 /// Browsers keep no cookie for longer than 400 days (RFC 6265bis, section 5.5).
 const TTL_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
-/// What endpoints speak.
+/// The HTTP version used to reach endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ServiceProtocol {
     /// HTTP/1.1.
@@ -210,9 +211,9 @@ const PROTOCOL: [(&str, ServiceProtocol); 3] =
 /// A version of the PROXY protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProxyProtocol {
-    /// A line of text.
+    /// Version 1, the text format.
     V1,
-    /// Binary.
+    /// Version 2, the binary format.
     V2,
 }
 
@@ -225,14 +226,14 @@ pub struct Endpoint {
     pub weight: u32,
     /// 0 is used first; see [`Service::min_healthy_percent`].
     pub priority: u16,
-    /// Whether the resolved address is checked before a connection is opened, unless the service has `allow_loopback`:
-    /// true for what callers with the role `register` registered.
+    /// Whether the resolved address must be checked before connecting, unless the service has
+    /// `allow_loopback`. Set for instances registered by a token with the `register` role.
     pub is_checked: bool,
-    /// The latest registration of an instance with this address; 0: there is none.
+    /// The epoch of the latest registration with this address, or 0 if there is none.
     pub epoch: u64,
 }
 
-/// A name by which DNS knows endpoints.
+/// A DNS name that resolves to endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DnsName {
     /// `host:port`: all addresses of the host.
@@ -251,7 +252,7 @@ impl std::fmt::Display for DnsName {
 }
 
 impl Endpoint {
-    /// An endpoint of which only the address is known.
+    /// Creates an endpoint with default weight and priority.
     #[must_use]
     pub fn new(address: String) -> Self {
         Self { address, weight: 1, priority: 0, is_checked: false, epoch: 0 }
@@ -260,7 +261,7 @@ impl Endpoint {
 
 // === reading ===
 
-/// `50%`. A number alone could be meant as a part of 1 or of 100.
+/// Parses a percentage such as `50%`. The sign is required, because a bare number could also be a fraction.
 fn percent(field: &Field<'_>) -> Option<u32> {
     const EXPECTED: &str = "a percentage from 0% to 100%";
     let text = field.scalar_as(EXPECTED)?;
@@ -276,9 +277,9 @@ fn secure(field: &Field<'_>) -> Option<Secure> {
     if field.scalar() == Some("auto") { Some(Secure::Auto) } else { field.boolean().map(Secure::Fixed) }
 }
 
-/// A service by its name; `cart:` alone is one, too. One with a problem is kept, so that what refers to it is not
-/// reported as well.
-pub(crate) const SERVICES: By<BTreeMap<String, Service>> = by(
+/// Parses all services. An empty entry such as `cart:` gets the defaults. So does an invalid entry, so that
+/// references to it cause no further errors.
+pub(crate) const SERVICES: FnParser<BTreeMap<String, Service>> = by(
     |field| {
         let named = field.named()?.into_iter();
         Some(named.map(|(name, field)| (name.to_owned(), service(&field).unwrap_or_default())).collect())
@@ -300,8 +301,8 @@ fn service(field: &Field<'_>) -> Option<Service> {
         }
     };
     match (&mut service.balance, service.hash_on.take()) {
-        (Balance::ConsistentHash(on), Some(key)) => *on = key,
-        (_, Some(_)) if !section.is_wrong("balance") => problem(
+        (Balance::ConsistentHash(on), Some(key)) => *on = key, // After parsing, only `balance` holds the key.
+        (_, Some(_)) if !section.has_problem_at("balance") => problem(
             "hash_on",
             "only `balance: consistent_hash` looks at `hash_on`",
             "write balance: consistent_hash, or remove it",
@@ -320,13 +321,14 @@ fn service(field: &Field<'_>) -> Option<Service> {
         problem("health_check", "gRPC needs HTTP/2", "add protocol: h2c to the service, or h2");
     }
     if service.send_proxy_protocol.is_some() {
-        // A connection that was announced for one client is not another one's.
+        // The PROXY header names one client, so the connection must not be reused for another.
         service.pool.max_idle = 0;
     }
     Some(service)
 }
 
-/// What other gateways call it, where the most similar word is another protocol.
+/// Suggests a fix for protocol names of other gateways, for which the closest spelling would be the wrong
+/// protocol.
 fn protocol_hint(word: &str) -> Option<&'static str> {
     match word {
         "https" => Some("remove it, and add tls: {}"),
@@ -335,7 +337,7 @@ fn protocol_hint(word: &str) -> Option<&'static str> {
     }
 }
 
-/// Addresses alone, or with more. Each once.
+/// Parses endpoints, each an address or a mapping, and reports duplicates.
 fn endpoints(field: &Field<'_>) -> Option<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     let mut lines: HashMap<String, usize> = HashMap::new();
@@ -365,7 +367,7 @@ fn endpoints_schema() -> Value {
     json!({ "type": "array", "items": either(address_schema(), EndpointKeys::schema()) })
 }
 
-/// `{ dns: api.internal, port: 9000 }` or `{ srv: _http._tcp.api.internal }`
+/// Validates `discover`, which needs either `dns` with `port`, or `srv`.
 fn discover(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
     match (section.get("dns"), section.get("srv")) {
         (Some(_), None) if section.get("port").is_none() => {
@@ -392,7 +394,7 @@ fn discover(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
     }
 }
 
-const DNS_NAME: By<String> = by(dns_name, text_schema);
+const DNS_NAME: FnParser<String> = by(dns_name, text_schema);
 
 fn dns_name(field: &Field<'_>) -> Option<String> {
     let name = accept(field, address::name(field.text_as("a name such as api.internal")?))?;
@@ -404,7 +406,7 @@ fn dns_name(field: &Field<'_>) -> Option<String> {
     Some(name)
 }
 
-/// `name`, which stands in `field`, if a service is declared under it.
+/// Returns `name` if that service is declared, and reports a problem at `field` otherwise.
 pub(super) fn declared_service(
     field: &Field<'_>,
     name: String,

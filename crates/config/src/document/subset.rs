@@ -1,7 +1,7 @@
-//! `subset`: some of a service's registered instances, by their tags and metadata.
+//! The `subset` key, which selects registered instances by tags and metadata.
 //!
-//! A subset that a route names becomes a service of its own, such as `api[v2]`, with the settings of `api` and without its
-//! fixed endpoints. Invariants: no declared service has such a name; different subsets have different names.
+//! Each subset used by a route becomes a service such as `api[v2]`, with the settings of `api` but without
+//! its static endpoints. These names never collide with each other or with a declared service.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::super::{
     field::Field,
-    kind::{By, any_text_schema, by},
+    kind::{FnParser, any_text_schema, by},
     table::{Table, open, section},
 };
 
@@ -23,24 +23,24 @@ section! {
     }
 }
 
-/// Bytes of a tag, a key or a value: no instance has longer ones.
+/// Maximum length of a tag, metadata key or value, as in the registry.
 const LABEL_BYTES_MAX: usize = 255;
-/// Values of one subset.
+/// Maximum number of metadata conditions in a subset.
 const METADATA_MAX: usize = 16;
-/// Subsets that routes name of one service: each has connections and health checks of its own.
+/// Maximum number of subsets per service, because each has its own connections and health checks.
 const SUBSETS_MAX: usize = 64;
 
-/// Which registered instances are endpoints: those that have all of this.
+/// A filter that selects the registered instances with all the given tags and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Subset {
     tags: BTreeSet<String>,
     metadata: BTreeSet<(String, String)>,
 }
 
-/// The subsets that routes name, as they are found.
+/// Collects the subsets that routes use.
 #[derive(Default)]
-pub(super) struct Named {
-    /// By the name of the service that each becomes.
+pub(super) struct SubsetCollector {
+    /// The subsets, keyed by their generated service names.
     pub(super) subsets: BTreeMap<String, Subset>,
     counts: HashMap<String, usize>,
 }
@@ -51,7 +51,7 @@ pub fn declared_name(service: &str) -> &str {
     service.split_once('[').map_or(service, |(name, _)| name)
 }
 
-pub(super) const SUBSET: By<Subset> = by(subset, SubsetKeys::schema).or_section::<SubsetKeys>();
+pub(super) const SUBSET: FnParser<Subset> = by(subset, SubsetKeys::schema).or_section::<SubsetKeys>();
 
 fn subset(field: &Field<'_>) -> Option<Subset> {
     let section = field.section(SubsetKeys::keys())?;
@@ -64,7 +64,7 @@ fn subset(field: &Field<'_>) -> Option<Subset> {
     Some(subset)
 }
 
-/// `2` and `true` are texts here, as instances have them.
+/// Reads any scalar as a string, including `2` and `true`, because instance labels are strings.
 fn label(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a text such as v2")?;
     if text.len() > LABEL_BYTES_MAX {
@@ -83,7 +83,7 @@ fn metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
     Some(pairs.into_iter().filter_map(|(key, field)| Some((key.to_owned(), label(&field)?))).collect())
 }
 
-/// Without what divides the labels of a name, and what logs and header fields would have to quote.
+/// Percent-encodes a label, so that it contains no separators and needs no quoting in logs or headers.
 fn escaped(label: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     label
@@ -95,14 +95,14 @@ fn escaped(label: &str) -> String {
 // === impl Subset ===
 
 impl Subset {
-    /// Whether an instance with these is one of it.
+    /// Returns whether an instance with these tags and metadata belongs to the subset.
     #[must_use]
     pub fn has(&self, tags: &[String], metadata: &BTreeMap<String, String>) -> bool {
         self.tags.iter().all(|tag| tags.contains(tag))
             && self.metadata.iter().all(|(key, value)| metadata.get(key) == Some(value))
     }
 
-    /// Those that are in both.
+    /// Returns the intersection of the two subsets.
     pub(super) fn within(mut self, other: Option<&Self>) -> Self {
         if let Some(other) = other {
             self.tags.extend(other.tags.iter().cloned());
@@ -112,10 +112,8 @@ impl Subset {
     }
 }
 
-// === impl Named ===
-
-impl Named {
-    /// Turns the name of a service into that of its subset, which the route at `field` names.
+impl SubsetCollector {
+    /// Records a subset and replaces `service` with the subset's service name, such as `api[v2]`.
     pub(super) fn add(&mut self, service: &mut String, subset: &Subset, field: &Field<'_>) {
         let metadata =
             subset.metadata.iter().map(|(key, value)| format!("{}={}", escaped(key), escaped(value)));

@@ -1,4 +1,4 @@
-//! `certificates`, and how listeners and services speak TLS.
+//! The `certificates` section, and the TLS settings of listeners and services.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -8,7 +8,7 @@ use super::{
     super::{
         certificates::Certified,
         field::{Field, Section},
-        kind::{BOOLEAN, FILE, NAME, by, judged, list, text_schema, words},
+        kind::{BOOLEAN, FILE, NAME, by, list, text_schema, validated, words},
         problem::shown,
         table::{Table, open, secret, section},
     },
@@ -23,31 +23,32 @@ section! {
     pub(crate) struct CertificateKeys: Default => CertificateSpec {
         /// The certificate, followed by those of its issuers, in PEM. Each node reads its own file.
         cert_file: Option<PathBuf> = open(FILE),
-        /// Its private key, in PEM.
+        /// A file with the certificate's private key, in PEM.
         key_file: Option<PathBuf> = open(FILE),
-        /// The certificate itself.
+        /// The certificate chain as inline PEM text.
         cert: Option<String> = open(by(pem, text_schema)),
-        /// The private key itself.
+        /// The private key as inline PEM text.
         key: Option<Secret> as Option<String> = secret(by(|field| pem(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
-        acme: Option<Acme> = open(judged(acme::of_certificate)),
-        /// The part of the document that it belongs to; by default `default`.
+        acme: Option<Acme> = open(validated(acme::of_certificate)),
+        /// The document part that owns this certificate; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
 section! {
-    /// How a listener speaks TLS.
+    /// The TLS settings of a listener.
     pub struct ListenerTls => ListenerTlsSpec {
-        /// Names of certificates. Each client gets the one for the host that it asks for, and all others the first.
+        /// Names of certificates, selected by SNI. The first is used if none matches.
         certificates: Vec<String> = open(list("names of certificates", NAME)
             .not_empty("the list is empty, so there is nothing to show a client", "name one under `certificates`"))
             .or_empty(),
-        /// Orders a certificate for each host that the listener's routes name, and redirects these hosts from clear text.
-        acme: Option<Acme> = open(judged(acme::of_listener)),
-        /// The oldest version of TLS that clients may speak.
+        /// Orders a certificate for each host in the listener's routes, and redirects these hosts from HTTP
+        /// to HTTPS.
+        acme: Option<Acme> = open(validated(acme::of_listener)),
+        /// The minimum TLS version.
         min_version: TlsVersion as Option<String> = open(words(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
-        /// Whether clients show a certificate.
+        /// Whether clients must present a certificate.
         client_auth: ClientAuth as Option<String> = open(words(&CLIENT_AUTH)).or("none"),
         /// The CAs that clients' certificates must come from, in PEM.
         client_ca_file: Option<PathBuf> = open(FILE),
@@ -57,15 +58,16 @@ section! {
 section! {
     /// How a service's endpoints are verified.
     pub struct ServiceTls: Default => ServiceTlsSpec {
-        /// `false` accepts every certificate: anyone on the way can read and change what is sent.
+        /// Verifies endpoint certificates. With `false`, anyone on the network path can read and modify the
+        /// traffic.
         verify: bool = open(BOOLEAN).or("true"),
         /// The name that the endpoint's certificate must contain, if it is not the host of its address.
         server_name: Option<String> = open(by(server_name, text_schema)),
-        /// The CAs that endpoints' certificates must come from, if they are not those that the system trusts.
+        /// A PEM file of CAs that verify endpoint certificates; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
-        /// The certificate that gogate shows to endpoints, in PEM.
+        /// The client certificate that gogate presents to endpoints, in PEM.
         cert_file: Option<PathBuf> = open(FILE),
-        /// Its private key, in PEM.
+        /// The client certificate's private key, in PEM.
         key_file: Option<PathBuf> = open(FILE),
     }
 }
@@ -73,25 +75,25 @@ section! {
 /// A certificate with its chain, and its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Certificate {
-    /// Read on each node, and again when they change.
+    /// Files that each node loads, and reloads when they change.
     Files {
-        /// In PEM, the owner's first.
+        /// The PEM certificate chain, leaf first.
         cert: PathBuf,
-        /// In PEM.
+        /// The PEM private key.
         key: PathBuf,
     },
-    /// In the document.
+    /// PEM text embedded in the document.
     Inline {
-        /// In PEM, the owner's first.
+        /// The PEM certificate chain, leaf first.
         cert: String,
-        /// In PEM.
+        /// The PEM private key.
         key: Secret,
     },
-    /// Ordered by the cluster.
+    /// A certificate that the cluster obtains automatically.
     Acme {
-        /// For what, and from whom.
+        /// The domains and the CA settings.
         acme: Box<Acme>,
-        /// It is not declared: a listener's route names its host.
+        /// Whether the certificate was derived from a route's host rather than declared.
         is_of_route: bool,
     },
 }
@@ -99,20 +101,20 @@ pub enum Certificate {
 /// A version of TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsVersion {
-    /// RFC 5246.
+    /// TLS 1.2 (RFC 5246).
     V1_2,
-    /// RFC 8446.
+    /// TLS 1.3 (RFC 8446).
     V1_3,
 }
 
-/// Whether a listener's clients show a certificate.
+/// Whether a listener requests client certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// They do not.
+    /// No client certificate is requested.
     None,
-    /// They may.
+    /// A client certificate is requested but not required.
     Optional,
-    /// They must.
+    /// Clients must present a valid certificate.
     Required,
 }
 
@@ -120,7 +122,7 @@ const CLIENT_AUTH: [(&str, ClientAuth); 3] =
     [("none", ClientAuth::None), ("optional", ClientAuth::Optional), ("required", ClientAuth::Required)];
 
 impl ListenerTls {
-    /// Those that it has certificates ordered for, which are named after them.
+    /// Returns the hosts with automatic certificates. Each host is also the name of its certificate.
     #[must_use]
     pub fn hosts(&self) -> &[String] {
         self.acme.as_ref().map_or(&[], |acme| &acme.domains)
@@ -131,7 +133,7 @@ fn pem(field: &Field<'_>) -> Option<String> {
     field.text_as("text that begins with -----BEGIN").map(str::to_owned)
 }
 
-/// One with a problem is left out; listeners that name it are not reported as well.
+/// Parses all certificates. An invalid one maps to `None`, so that references to it cause no further errors.
 pub(crate) fn certificates(top: &Section<'_>) -> BTreeMap<String, Option<Certificate>> {
     let named = top.get("certificates").and_then(Field::named).unwrap_or_default();
     named.into_iter().map(|(name, field)| (name.to_owned(), certificate(&field))).collect()
@@ -182,7 +184,7 @@ fn inline(field: &Field<'_>, cert: String, key: Secret) -> Option<Certificate> {
     }
 }
 
-/// What `tls` of a listener must have together.
+/// Validates the combination of keys in a listener's `tls` section.
 pub(super) fn listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<ListenerTls> {
     if section.get("certificates").is_none() && section.get("acme").is_none() {
         let suggestion =
@@ -203,7 +205,7 @@ pub(super) fn listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<Li
     Some(tls)
 }
 
-/// The certificates that the `tls` in `field` names are there.
+/// Checks that every certificate named in a listener's `tls` section is declared.
 pub(super) fn check_certificates(field: &Field<'_>, certificates: &BTreeMap<String, Option<Certificate>>) {
     let Some(names) = field.child("certificates").filter(|names| !names.is_null()) else { return };
     for item in names.list("names of certificates").unwrap_or_default() {
@@ -215,7 +217,7 @@ pub(super) fn check_certificates(field: &Field<'_>, certificates: &BTreeMap<Stri
     }
 }
 
-/// What `tls` of a service must have together.
+/// Validates the combination of keys in a service's `tls` section.
 pub(super) fn service_tls(tls: ServiceTls, section: &Section<'_>) -> Option<ServiceTls> {
     if let Some(field) = section.get("verify").filter(|_| !tls.verify) {
         let suggestion = "set ca_file to the CA of the endpoints, and server_name if it is for another name";

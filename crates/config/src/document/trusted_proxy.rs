@@ -1,4 +1,4 @@
-//! `trusted_proxies`: whose word about a client is believed, and in which header fields.
+//! The `trusted_proxies` section, which specifies whose forwarding headers are trusted.
 
 use http::{HeaderName, header};
 
@@ -6,7 +6,7 @@ use super::{
     super::{
         address::IpNetwork,
         field::Field,
-        kind::{By, Kind, Shape, by, either, list, text_schema},
+        kind::{FnParser, Kind, Shape, by, either, list, text_schema},
         table::{Table, open, section},
         yaml,
     },
@@ -16,15 +16,16 @@ use super::{
 section! {
     /// Proxies in front of the gateway.
     pub struct TrustedProxy => TrustedProxySpec {
-        /// Their address, or a range of addresses.
+        /// The proxy's IP address, or a CIDR range.
         address: IpNetwork as Option<String> = open(NETWORK).required("add address: 10.0.0.0/8"),
-        /// The `X-Forwarded-*` and `Forwarded` fields that they set beside `X-Forwarded-For`; by default all are believed.
+        /// The `X-Forwarded-*` and `Forwarded` headers to trust in addition to `X-Forwarded-For`; by default
+        /// all.
         sets: Option<Vec<HeaderName>> = open(list("names of header fields", by(set_field, text_schema))),
     }
 }
 
-/// An address or a range, alone or with what the proxies there set.
-pub(super) const TRUSTED_PROXY: By<TrustedProxy> =
+/// Parses a trusted proxy, either a bare address or range, or a mapping with `address` and `sets`.
+pub(super) const TRUSTED_PROXY: FnParser<TrustedProxy> =
     by(trusted_proxy, || either(NETWORK.schema(), TrustedProxy::schema())).or_section::<TrustedProxy>();
 
 impl From<IpNetwork> for TrustedProxy {
@@ -36,7 +37,7 @@ impl From<IpNetwork> for TrustedProxy {
 fn trusted_proxy(field: &Field<'_>) -> Option<TrustedProxy> {
     match field.node.value {
         yaml::Value::Map(_) => {
-            if let Some(sets) = field.exactly("sets").filter(Field::is_null) {
+            if let Some(sets) = field.child_exact("sets").filter(Field::is_null) {
                 sets.warning(
                     "without a value all fields are believed",
                     Some("write [] for none, or remove the key".into()),

@@ -1,4 +1,4 @@
-//! What several sections have in common: names that must be declared, header fields, ranges of addresses.
+//! Parsers shared by several sections, for references, headers and address ranges.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use http::{HeaderName, HeaderValue, header};
 use super::super::{
     address::{self, IpNetwork},
     field::Field,
-    kind::{By, accept, by, path_schema, text_schema},
+    kind::{FnParser, accept, by, path_schema, text_schema},
     problem::shown,
 };
 
-/// Fields that frame a message, address it or concern one hop only: the gateway's alone.
-const NOT_TO_BE_EDITED: [HeaderName; 12] = [
+/// Framing, addressing and hop-by-hop headers, which only the gateway may set.
+const RESERVED_HEADERS: [HeaderName; 12] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
     header::EXPECT,
@@ -27,22 +27,22 @@ const NOT_TO_BE_EDITED: [HeaderName; 12] = [
     header::UPGRADE,
 ];
 
-/// An address or a range of them.
-pub(super) const NETWORK: By<IpNetwork> = by(
+/// Parses an IP address or CIDR range.
+pub(super) const NETWORK: FnParser<IpNetwork> = by(
     |field| accept(field, address::network(field.scalar_as("an IP address or a range such as 10.0.0.0/8")?)),
     text_schema,
 );
 
-/// The name of any header field.
-pub(super) const HEADER: By<HeaderName> =
+/// Parses any header name.
+pub(super) const HEADER: FnParser<HeaderName> =
     by(|field| header_name(field, field.text_as("the name of a header field")?), text_schema);
 
-/// The name of a header field that policies may touch.
-pub(super) const EDITABLE_HEADER: By<HeaderName> =
+/// Parses the name of a header that policies may edit.
+pub(super) const EDITABLE_HEADER: FnParser<HeaderName> =
     by(|field| editable(field, field.text_as("the name of a header field")?, &[]), text_schema);
 
-/// A path in normal form.
-pub(super) const PATH: By<String> = by(
+/// Parses a path, which must be normalized.
+pub(super) const PATH: FnParser<String> = by(
     |field| {
         let text = field.scalar_as("a path such as /v1")?;
         accept(field, address::path(text, false)).map(|()| text.to_owned())
@@ -50,7 +50,7 @@ pub(super) const PATH: By<String> = by(
     path_schema,
 );
 
-/// Says that there is no such thing, and which of the declared ones was probably meant; `otherwise` what to do.
+/// Reports an undeclared name. Suggests the closest declared name, or `otherwise` if none is close.
 pub(super) fn undeclared<T>(
     field: &Field<'_>,
     what: &str,
@@ -63,16 +63,16 @@ pub(super) fn undeclared<T>(
     field.problem(format!("there is no {what} `{}`", shown(name)), Some(suggestion));
 }
 
-/// RFC 9110 section 5.6.2.
+/// Returns whether `text` is an HTTP token (RFC 9110, section 5.6.2).
 pub(super) fn is_token(text: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     !text.is_empty() && text.bytes().all(allowed)
 }
 
-/// The name of a header field that policies may touch, or that is one of `may`.
-pub(super) fn editable(field: &Field<'_>, text: &str, may: &[HeaderName]) -> Option<HeaderName> {
+/// Parses a header name, and rejects reserved headers that are not in `exceptions`.
+pub(super) fn editable(field: &Field<'_>, text: &str, exceptions: &[HeaderName]) -> Option<HeaderName> {
     let name = header_name(field, text)?;
-    if NOT_TO_BE_EDITED.contains(&name) && !may.contains(&name) {
+    if RESERVED_HEADERS.contains(&name) && !exceptions.contains(&name) {
         field.problem(
             format!("`{name}` frames or addresses the message and is the gateway's alone"),
             Some("remove it".into()),
@@ -82,17 +82,19 @@ pub(super) fn editable(field: &Field<'_>, text: &str, may: &[HeaderName]) -> Opt
     Some(name)
 }
 
-/// A mapping from names of header fields to their values; `may` are the gateway's, and may be set all the same: there is
-/// one of them afterwards as well.
-pub(super) fn header_fields(field: &Field<'_>, may: &[HeaderName]) -> Option<Vec<(HeaderName, HeaderValue)>> {
+/// Parses a mapping from header names to values. `exceptions` lists reserved headers that may be overwritten.
+pub(super) fn header_fields(
+    field: &Field<'_>,
+    exceptions: &[HeaderName],
+) -> Option<Vec<(HeaderName, HeaderValue)>> {
     let mut fields = Vec::new();
     for (name, field) in field.texts("a mapping from header fields to values")? {
         let Some(text) = field.text_as("the value of a header field") else { continue };
-        let Some(name) = editable(&field, name, may) else { continue };
+        let Some(name) = editable(&field, name, exceptions) else { continue };
         match HeaderValue::from_str(text) {
             Ok(value) => fields.push((name, value)),
             Err(_) => field.problem(
-                // Not shown: it may be a credential, and problems are logged.
+                // Do not quote the value, because it may be a credential and problems are logged.
                 "cannot be the value of a header field",
                 Some("use visible ASCII characters, spaces and tabs".into()),
             ),

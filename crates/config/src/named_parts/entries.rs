@@ -1,6 +1,7 @@
-//! A document as its entries, each with the part that it belongs to.
+//! Splits a document into its entries, each with its owning part.
 //!
-//! Invariants: nothing but the outline is judged here; values and their order stay, comments and anchors do not.
+//! Only the top-level structure is validated. Values and their order are preserved, but comments and anchors
+//! are not.
 
 use std::{
     borrow::Cow,
@@ -18,16 +19,17 @@ use crate::{
     yaml::{self, Node, Style, Value},
 };
 
-/// The sections whose entries have names, and so owners.
+/// The sections whose entries are named and can belong to a part.
 const SECTIONS: [&str; 6] = ["listeners", "certificates", "services", "routes", "policies", "budgets"];
 
 /// The entries of a document.
 #[derive(Debug, Clone, Default)]
 pub struct Entries {
     pub(super) all: Vec<Entry>,
-    /// What has no name, such as `limits`, and is the default part's. Also `listeners: {}`, which differs from none.
+    /// Global settings such as `limits`, owned by the default part. Includes `listeners: {}`, because that
+    /// differs from omitting the key.
     pub(super) settings: Vec<(&'static str, Node)>,
-    /// Programs that wrote JSON expect to read it.
+    /// Whether the source was JSON, in which case the output is JSON too.
     pub(super) is_json: bool,
 }
 
@@ -36,9 +38,9 @@ pub struct Entries {
 pub(super) struct Entry {
     pub(super) section: &'static str,
     pub(super) name: String,
-    /// None: it names no part.
+    /// The value of the entry's `part` key, if present.
     pub(super) part: Option<String>,
-    /// Without `part`.
+    /// The entry's YAML value, with the `part` key removed.
     pub(super) node: Node,
 }
 
@@ -48,10 +50,11 @@ pub fn has_named_parts(text: &str) -> bool {
     text.contains("part") && Entries::parse(text).is_ok_and(|entries| entries.has_named_parts())
 }
 
-/// One part of a document as a text of its own. A document without named parts is its default part, as it was written.
+/// Extracts one part as a standalone text. If there are no named parts, the default part is the unchanged
+/// document.
 ///
 /// # Errors
-/// When `whole` is no document.
+/// Fails if `whole` cannot be parsed.
 pub fn text_of_part<'a>(whole: &'a str, part: &str) -> Result<Cow<'a, str>, Problem> {
     if part == DEFAULT_PART && !has_named_parts(whole) {
         return Ok(Cow::Borrowed(whole));
@@ -59,31 +62,31 @@ pub fn text_of_part<'a>(whole: &'a str, part: &str) -> Result<Cow<'a, str>, Prob
     Ok(Cow::Owned(Entries::parse(whole)?.text_of(part)))
 }
 
-fn word(text: &str, place: Place) -> Node {
+fn string_node(text: &str, place: Place) -> Node {
     Node { place, value: Value::Scalar { text: text.to_owned(), style: Style::Quoted } }
 }
 
-fn forget_places(node: &mut Node) {
+fn clear_positions(node: &mut Node) {
     node.place = Place::default();
     match &mut node.value {
         Value::Scalar { .. } => {}
-        Value::List(items) => items.iter_mut().for_each(forget_places),
-        Value::Map(pairs) => pairs.iter_mut().flat_map(|(key, value)| [key, value]).for_each(forget_places),
+        Value::List(items) => items.iter_mut().for_each(clear_positions),
+        Value::Map(pairs) => pairs.iter_mut().flat_map(|(key, value)| [key, value]).for_each(clear_positions),
     }
 }
 
 // === impl Entries ===
 
 impl Entries {
-    /// Takes a document apart; an empty text has no entries.
+    /// Splits a document into entries. An empty text has none.
     ///
     /// # Errors
-    /// The first thing that keeps the text from having the outline of a document.
+    /// Returns the first problem with the syntax or top-level structure.
     pub fn parse(text: &str) -> Result<Self, Problem> {
         Self::read(text).map_err(|mut problems| problems.swap_remove(0))
     }
 
-    /// The same with all problems, of which there is one at least.
+    /// Like [`Self::parse`], but returns all problems. The error list is never empty.
     pub(super) fn read(text: &str) -> Result<Self, Vec<Problem>> {
         let mut entries = Self { is_json: text.trim_start().starts_with('{'), ..Self::default() };
         let root = yaml::parse(text).map_err(|problem| vec![problem])?;
@@ -104,7 +107,7 @@ impl Entries {
             self.settings.push((section, field.node.clone()));
         } else if section == "routes" {
             for item in field.list("routes").unwrap_or_default() {
-                let name = item.exactly("name").and_then(|name| name.scalar()).unwrap_or_default();
+                let name = item.child_exact("name").and_then(|name| name.scalar()).unwrap_or_default();
                 self.all.push(Entry::of(section, name, &item));
             }
         } else {
@@ -113,13 +116,13 @@ impl Entries {
         }
     }
 
-    /// The part that has the entry of this name in a section such as `services`; none: there is no such entry.
+    /// Returns the part that owns the entry `name` in `section`, or `None` if there is no such entry.
     #[must_use]
     pub fn owner(&self, section: &str, name: &str) -> Option<&str> {
         self.all.iter().find(|entry| entry.section == section && entry.name == name).map(Entry::owner)
     }
 
-    /// The parts that have anything, each with the number of its entries.
+    /// Returns the non-empty parts with their entry counts.
     #[must_use]
     pub fn parts(&self) -> BTreeMap<&str, usize> {
         let mut parts = BTreeMap::new();
@@ -138,31 +141,31 @@ impl Entries {
         self.all.iter().any(|entry| entry.owner() != DEFAULT_PART)
     }
 
-    /// A part as a document of its own, with its secrets and without `part`.
+    /// Serializes one part, including its secrets but without `part` keys.
     #[must_use]
     pub fn text_of(&self, part: &str) -> String {
         text::write(&self.tree(Some(part)), self.is_json)
     }
 
-    /// The same as a value, which is equal for parts that say the same.
+    /// Returns one part as JSON, for comparisons that ignore formatting.
     #[must_use]
     pub fn json_of(&self, part: &str) -> serde_json::Value {
         merge::json(&self.tree(Some(part)))
     }
 
-    /// The whole document.
+    /// Serializes the whole document.
     pub(super) fn text(&self) -> String {
         let mut tree = self.tree(None);
-        // `{}` is refused: templates make it of a value that is missing.
+        // Write `services: {}` for an empty document, because validation rejects a bare `{}`.
         if let Value::Map(pairs) = &mut tree.value
             && pairs.is_empty()
         {
-            pairs.push((word("services", tree.place), map(tree.place)));
+            pairs.push((string_node("services", tree.place), map(tree.place)));
         }
         text::write(&tree, self.is_json)
     }
 
-    /// Of one part; or of all, in which entries say whose they are.
+    /// Builds the YAML tree of one part. For `None`, builds the whole document with `part` keys.
     pub(super) fn tree(&self, part: Option<&str>) -> Node {
         let nowhere = Place::default();
         let has = |owner: &str| part.is_none_or(|part| part == owner);
@@ -176,11 +179,12 @@ impl Entries {
             } else if key.name == "routes" {
                 Some(Node { place: nowhere, value: Value::List(entries.into_iter().map(node).collect()) })
             } else {
-                let pairs =
-                    entries.into_iter().map(|entry| (word(&entry.name, entry.node.place), node(entry)));
+                let pairs = entries
+                    .into_iter()
+                    .map(|entry| (string_node(&entry.name, entry.node.place), node(entry)));
                 Some(Node { place: nowhere, value: Value::Map(pairs.collect()) })
             };
-            sections.extend(value.map(|value| (word(key.name, nowhere), value)));
+            sections.extend(value.map(|value| (string_node(key.name, nowhere), value)));
         }
         Node { place: nowhere, value: Value::Map(sections) }
     }
@@ -189,19 +193,19 @@ impl Entries {
         self.all.iter().filter(move |entry| entry.section == section)
     }
 
-    /// By section and name.
+    /// Indexes the entries by section and name.
     pub(super) fn by_name(&self) -> HashMap<(&str, &str), &Entry> {
         self.all.iter().map(|entry| ((entry.section, entry.name.as_str()), entry)).collect()
     }
 
-    /// From now on, what is wrong with these is on no line: lines are those of the text that replaces a part.
-    pub(super) fn forget_places(&mut self) {
-        self.all.iter_mut().for_each(|entry| forget_places(&mut entry.node));
-        self.settings.iter_mut().for_each(|(_, node)| forget_places(node));
+    /// Clears all source positions, so that line numbers in errors refer only to the submitted part.
+    pub(super) fn clear_positions(&mut self) {
+        self.all.iter_mut().for_each(|entry| clear_positions(&mut entry.node));
+        self.settings.iter_mut().for_each(|(_, node)| clear_positions(node));
     }
 
-    /// These, with `new` in place of the entries of `part`. They take the places of the old ones in turn, so that the same
-    /// text again changes no order.
+    /// Returns a copy with the entries of `part` replaced by `new`. New entries reuse the old positions, so
+    /// that reapplying a part does not change the order.
     pub(super) fn with_part(&self, part: &str, new: &Self) -> Self {
         let own = |entry: &Entry| Entry { part: Some(part.to_owned()), ..entry.clone() };
         let mut all = Vec::with_capacity(self.all.len() + new.all.len());
@@ -228,8 +232,8 @@ impl Entries {
 
 impl Entry {
     fn of(section: &'static str, name: &str, field: &Field<'_>) -> Self {
-        let part = field.exactly("part").filter(|part| !part.is_null()).and_then(|part| part.name());
-        // `cart:` alone is a service, too.
+        let part = field.child_exact("part").filter(|part| !part.is_null()).and_then(|part| part.name());
+        // A service with a null value, such as `cart:`, is valid.
         let is_bare = section == "services" && field.is_null();
         let mut node = if is_bare { map(field.node.place) } else { field.node.clone() };
         if let Value::Map(pairs) = &mut node.value {
@@ -242,19 +246,19 @@ impl Entry {
         self.part.as_deref().unwrap_or(DEFAULT_PART)
     }
 
-    /// Whether it says `shared: true`.
+    /// Returns whether the entry has `shared: true`.
     pub(super) fn is_shared(&self) -> bool {
         let value = child(&self.node, "shared").map(|shared| &shared.value);
         matches!(value, Some(Value::Scalar { text, .. }) if text.eq_ignore_ascii_case("true"))
     }
 
-    /// `service `api``
+    /// Returns the entry's type and name, for error messages.
     pub(super) fn title(&self) -> String {
         let kind = if self.section == "policies" { "policy" } else { self.section.trim_end_matches('s') };
         format!("{kind} `{}`", self.name)
     }
 
-    /// A problem with it; `index`: which of its text's routes it is.
+    /// Creates a problem located at this entry. For a route, `index` is its position in the submitted list.
     pub(super) fn problem(&self, index: usize, problem: String, suggestion: &str) -> Problem {
         let path = match self.section {
             "routes" => format!("routes[{index}]"),
@@ -269,9 +273,9 @@ impl Entry {
         if let Value::Map(pairs) = &mut node.value
             && self.owner() != DEFAULT_PART
         {
-            // Behind a route's name, where a reader looks first.
+            // Insert `part` first, or after the name in a route, so that it is easy to find.
             let index = usize::from(self.section == "routes").min(pairs.len());
-            pairs.insert(index, (word("part", node.place), word(self.owner(), node.place)));
+            pairs.insert(index, (string_node("part", node.place), string_node(self.owner(), node.place)));
         }
         node
     }

@@ -1,7 +1,7 @@
-//! A new text of one part: the document that results, or what is wrong with it.
+//! Replaces one part of a document and validates the result.
 //!
-//! Invariants: the entries of other parts stay as they are; what is judged is the text that will be stored; a problem has
-//! the line and the path that it has in the part's own text, or names the part that it would break.
+//! Other parts stay unchanged, and validation runs on the exact text that will be stored. A problem either
+//! points into the submitted text or names the other part that would break.
 
 use std::borrow::Cow;
 
@@ -18,10 +18,11 @@ use crate::{
     yaml::{self, Value},
 };
 
-/// The document `current` with `text` in place of the entries of `part`, as text and as read; none: it says what it said.
+/// Replaces `part` in `current` with `text`. Returns the new document as text and parsed, or `None` if
+/// nothing changes.
 ///
 /// # Errors
-/// Every problem of the first kind that there is: the outline, what is another part's, the document, the `rights`.
+/// Returns the problems of the first stage that fails: structure, ownership, validation, then `rights`.
 pub fn replace_part(
     current: &str,
     part: &str,
@@ -30,8 +31,8 @@ pub fn replace_part(
 ) -> Result<Option<(String, Document)>, Vec<Problem>> {
     let new = Entries::read(text)?;
     let mut before = Entries::read(current)?;
-    before.forget_places();
-    refuse(not_its_own(&before, part, &new))?;
+    before.clear_positions();
+    refuse(ownership_problems(&before, part, &new))?;
     let after = before.with_part(part, &new);
     if merge::json(&after.tree(None)) == merge::json(&before.tree(None)) {
         return Ok(None);
@@ -40,13 +41,14 @@ pub fn replace_part(
     let document = match check::document(&whole) {
         Ok(document) => document,
         Err(_) => {
-            let mut problems = located(&after, part);
-            // What an older release accepted of another part is no reason to refuse this one.
-            let known = located(&before, part);
+            let mut problems = problems_for_part(&after, part);
+            // Ignore existing problems that an older release accepted, so that other parts cannot block this
+            // change.
+            let known = problems_for_part(&before, part);
             problems.retain(|problem| !known.contains(problem));
             refuse(problems)?;
             check::stored_document(&whole)
-                .map_err(|problems| problems.into_iter().map(nowhere).collect::<Vec<_>>())?
+                .map_err(|problems| problems.into_iter().map(without_position).collect::<Vec<_>>())?
                 .0
         }
     };
@@ -54,7 +56,7 @@ pub fn replace_part(
     Ok(Some((whole, document)))
 }
 
-/// A whole document in which entries that name no part keep the one that they have in `current`.
+/// Gives each entry of `text` that has no `part` key the owner that it has in `current`.
 #[must_use]
 pub fn keep_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     if !has_named_parts(current) {
@@ -73,7 +75,8 @@ pub fn keep_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     if is_changed { Cow::Owned(new.text()) } else { Cow::Borrowed(text) }
 }
 
-/// The document `text`, with the named parts of `current` that it does not name. A name that both have is there twice, which no check accepts.
+/// Adds to `text` the named parts of `current` that `text` does not mention. Name collisions are left for
+/// validation to reject.
 #[must_use]
 pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     let (Ok(mut new), Ok(before)) = (Entries::read(text), Entries::read(current)) else {
@@ -89,10 +92,10 @@ pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     Cow::Owned(new.text())
 }
 
-/// Templates make an empty text of a value that is missing, and it would take all routes of a part away.
+/// Guards against an empty template output deleting all routes of a part.
 ///
 /// # Errors
-/// When the text says nothing.
+/// Fails if `text` is empty, null, `{}` or not valid YAML.
 pub fn refuse_empty(text: &str) -> Result<(), Problem> {
     let root = yaml::parse(text)?.filter(|root| !is_null(root));
     match root.map(|root| root.value) {
@@ -111,12 +114,12 @@ fn refuse(mut problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// Its line is one of a text that the caller has never seen.
-fn nowhere(problem: Problem) -> Problem {
+/// Removes a position that refers to the merged document, which the caller has not seen.
+fn without_position(problem: Problem) -> Problem {
     Problem { line: 0, column: 0, ..problem }
 }
 
-fn not_its_own(before: &Entries, part: &str, new: &Entries) -> Vec<Problem> {
+fn ownership_problems(before: &Entries, part: &str, new: &Entries) -> Vec<Problem> {
     let before = before.by_name();
     let mut problems = Vec::new();
     for (index, entry) in numbered(new) {
@@ -142,8 +145,8 @@ fn not_its_own(before: &Entries, part: &str, new: &Entries) -> Vec<Problem> {
     problems
 }
 
-/// The problems of a document, as whoever wrote `part` can find them.
-fn located(entries: &Entries, part: &str) -> Vec<Problem> {
+/// Validates the merged document, and expresses problems relative to the text of `part`.
+fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
     let routes: Vec<&Entry> = entries.of("routes").collect();
     let locate = |mut problem: Problem| {
         problem.problem = problem.problem.replace(" on line 0", "");
@@ -173,6 +176,6 @@ fn entry_at<'a>(entries: &'a Entries, routes: &[&'a Entry], path: &str) -> Optio
         let rest = path.strip_prefix(&entry.name)?;
         (rest.is_empty() || rest.starts_with('.')).then_some((entry, rest))
     });
-    // Names may have dots.
+    // Prefer the longest matching name, because names may contain dots.
     found.min_by_key(|(_, rest)| rest.len()).map(|(entry, rest)| (entry, rest.to_owned()))
 }

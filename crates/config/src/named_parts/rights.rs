@@ -1,7 +1,7 @@
-//! What a token that is limited to a part may write: nothing that leads round another part's login.
+//! Permission checks that keep a part-scoped token from bypassing another part's authentication.
 //!
-//! Invariants: it is judged before anything is compiled, so no file that it names is opened; an entry that stays as it
-//! is passes, for somebody with more rights may have put it there. Neighbour: `tokens` reads what the token is granted.
+//! The checks run before the document is compiled, so no referenced file is opened. Unchanged entries are
+//! accepted, because a more privileged caller may have created them.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -20,34 +20,34 @@ use crate::{
     yaml::{Node, Value},
 };
 
-const ASK: &str = "ask whoever may write the whole document";
+const ASK_ADMINISTRATOR: &str = "ask whoever may write the whole document";
 
-/// What whoever replaces a part may write into it.
+/// The permissions of a caller who replaces a part.
 pub enum Rights {
-    /// Whatever is no other part's.
+    /// May write any entry that no other part owns.
     All,
-    /// What a token of that part may.
+    /// Restricted by the grant of a part-scoped token.
     Limited(Box<Limited>),
 }
 
-/// A token's grant, and what the node knows beyond the document.
+/// A token's grant, with the runtime state needed to enforce it.
 pub struct Limited {
-    /// From the tokens file.
+    /// The token's permissions from the tokens file.
     pub grant: PartGrant,
     /// The services that have registered instances.
     pub registered: BTreeSet<String>,
-    /// Services and the addresses that they are reached at: registered ones, and what names lead to.
+    /// Pairs of service name and address, from registrations and DNS lookups.
     pub addresses: Vec<(String, String)>,
-    /// Why no caller with few rights may make the gateway connect to an address.
+    /// Returns the reason if unprivileged callers may not use an address as an upstream.
     pub forbidden: Box<Reason>,
 }
 
 type Reason = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
 
-/// What is wrong, and what to do.
+/// Forbidden actions, each with a suggestion.
 type Refusals = Vec<(String, &'static str)>;
 
-/// One change, and what the other parts have.
+/// A proposed change to one part, with indexes of the resources that other parts own.
 struct Change<'a> {
     limited: &'a Limited,
     part: &'a str,
@@ -56,15 +56,15 @@ struct Change<'a> {
     after: HashMap<(&'a str, &'a str), &'a Entry>,
     /// The hosts of other parts, each with its owner.
     hosts: HashMap<&'a HostPattern, &'a str>,
-    /// The domains that those are below.
+    /// The parent domains of other parts' hosts, each with its owner.
     domains: HashMap<&'a str, &'a str>,
     /// Addresses of services that are not this part's, each with its service.
     addresses: HashMap<String, &'a str>,
-    /// The header fields in which logins of other parts say who it is.
+    /// The identity headers set by other parts' authentication policies.
     identities: HashSet<String>,
 }
 
-/// `a.example.com`: `example.com`, `com`.
+/// Yields the parent domains, such as `example.com` and `com` for `a.example.com`.
 fn parents(name: &str) -> impl Iterator<Item = &str> {
     name.match_indices('.').map(|(index, _)| &name[index + 1..])
 }
@@ -76,7 +76,7 @@ fn name_of(host: &HostPattern) -> &str {
     }
 }
 
-/// Whether `wider` takes all that `host` takes.
+/// Returns whether `wider` matches every name that `host` matches.
 fn covers(wider: &HostPattern, host: &HostPattern) -> bool {
     match wider {
         HostPattern::Any => true,
@@ -85,7 +85,7 @@ fn covers(wider: &HostPattern, host: &HostPattern) -> bool {
     }
 }
 
-/// One spelling for the addresses that lead to the same port.
+/// Normalizes an address, so that aliases such as the loopback addresses compare equal.
 fn canonical(address: &str) -> String {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
@@ -95,12 +95,12 @@ fn canonical(address: &str) -> String {
     }
 }
 
-/// Services read `X_User` as `X-User`.
-fn spelled(field: &HeaderName) -> String {
+/// Replaces underscores, because some services treat `X_User` as `X-User`.
+fn canonical_header_name(field: &HeaderName) -> String {
     field.as_str().replace('_', "-")
 }
 
-fn keeps_out(kind: &PolicyKind) -> bool {
+fn is_access_control(kind: &PolicyKind) -> bool {
     use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
     matches!(kind, AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_))
 }
@@ -113,19 +113,21 @@ fn keys(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     })
 }
 
-/// The files of nodes have the keys of others. By the keys' names, so that new ones count, too.
-fn files(entry: &Entry, refusals: &mut Refusals) {
+/// Rejects file references, because files on a node may hold other teams' keys. Matches the `_file` suffix,
+/// so that future settings are covered too.
+fn reject_file_references(entry: &Entry, refusals: &mut Refusals) {
     let inner =
         keys(&entry.node).flat_map(|(_, inner)| keys(inner)).filter(|(key, _)| key.ends_with("_file"));
     for (key, _) in inner.chain(keys(&entry.node).filter(|(key, _)| *key == "error_pages")) {
-        refusals.push((format!("name files of the nodes, as `{key}` does"), ASK));
+        refusals.push((format!("name files of the nodes, as `{key}` does"), ASK_ADMINISTRATOR));
     }
 }
 
 // === impl Rights ===
 
 impl Rights {
-    /// What `new` may not say. `after` and `document` are what it makes of `before`.
+    /// Returns the permission violations in `new`. `after` and `document` are the result of applying `new` to
+    /// `before`.
     pub(super) fn check(
         &self,
         part: &str,
@@ -150,7 +152,7 @@ impl Rights {
             }
             let route = routes.get(&*entry.name).filter(|_| entry.section == "routes");
             if let Some(route) = route.filter(|_| is_new || has_new_policy) {
-                change.identity(route, &mut refusals);
+                change.check_identity_headers(route, &mut refusals);
             }
             match (entry.section, route) {
                 _ if !is_new => {}
@@ -158,7 +160,7 @@ impl Rights {
                 ("services", _) => change.service(entry, &mut refusals),
                 ("policies", _) => change.policy(entry, &mut refusals),
                 ("budgets", _) => {}
-                (section, _) => refusals.push((format!("declare {section}"), ASK)),
+                (section, _) => refusals.push((format!("declare {section}"), ASK_ADMINISTRATOR)),
             }
             problems.extend(refusals.into_iter().map(|(refused, suggestion)| {
                 entry.problem(index, format!("a token of the part `{part}` may not {refused}"), suggestion)
@@ -186,8 +188,8 @@ impl<'a> Change<'a> {
         let mut hosts = HashMap::new();
         for route in &document.routes {
             let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
-            let has_guard = policies.flat_map(|policy| &policy.kinds).any(keeps_out);
-            // An open route for all hosts is what remains for those that nobody has.
+            let has_guard = policies.flat_map(|policy| &policy.kinds).any(is_access_control);
+            // An unprotected catch-all route is only a fallback and claims no hosts.
             if route.matches.host != HostPattern::Any || has_guard {
                 hosts.extend(other("routes", &route.name).map(|owner| (&route.matches.host, owner)));
             }
@@ -217,7 +219,7 @@ impl<'a> Change<'a> {
         let addresses = addresses.map(|(service, address)| (canonical(address), service)).collect();
         let policies = document.policies.iter().filter(|(name, _)| other("policies", name).is_some());
         let kinds = policies.flat_map(|(_, policy)| &policy.kinds);
-        let identities = kinds.flat_map(PolicyKind::identity_fields).map(spelled).collect();
+        let identities = kinds.flat_map(PolicyKind::identity_fields).map(canonical_header_name).collect();
         Self { limited, part, document, before, after, hosts, domains, addresses, identities }
     }
 
@@ -230,8 +232,8 @@ impl<'a> Change<'a> {
         self.after.get(&(section, name)).is_some_and(|entry| entry.owner() == self.part)
     }
 
-    /// Refuses what is another part's, and not shared.
-    fn uses(&self, section: &str, name: &str, refusals: &mut Refusals) {
+    /// Rejects a reference to another part's entry unless it is shared.
+    fn check_reference(&self, section: &str, name: &str, refusals: &mut Refusals) {
         let entry = self.after.get(&(section, name));
         if let Some(entry) = entry.filter(|entry| entry.owner() != self.part && !entry.is_shared()) {
             let suggestion = match section {
@@ -245,13 +247,13 @@ impl<'a> Change<'a> {
     fn route(&self, route: &Route, refusals: &mut Refusals) {
         refusals.extend(self.host(&route.matches.host));
         for service in route.services() {
-            self.uses("services", declared_name(service), refusals);
+            self.check_reference("services", declared_name(service), refusals);
         }
         for policy in &route.policies {
-            self.uses("policies", policy, refusals);
+            self.check_reference("policies", policy, refusals);
         }
         for policy in route.without.iter().filter(|policy| !self.is_own("policies", policy)) {
-            refusals.push((format!("leave out the policy `{policy}` of a listener"), ASK));
+            refusals.push((format!("leave out the policy `{policy}` of a listener"), ASK_ADMINISTRATOR));
         }
     }
 
@@ -263,7 +265,7 @@ impl<'a> Change<'a> {
         let below = match host {
             HostPattern::Any => return Some(("have a route for all hosts".into(), "add match: { host: … }")),
             HostPattern::Exact(_) => None,
-            // Requests that the other part's routes leave would come here.
+            // A wildcard would capture unmatched requests for another part's subdomains.
             HostPattern::Wildcard(_) => self.domains.get(name),
         };
         if let Some(owner) = self.hosts.get(host).or(below) {
@@ -273,19 +275,20 @@ impl<'a> Change<'a> {
         if !granted.is_empty() && grants.peek().is_none() {
             return Some(("name this host".into(), GRANT));
         }
-        // This route would come before theirs.
+        // This host would take precedence over another part's wildcard or catch-all route.
         let wider = parents(name).map(|parent| HostPattern::Wildcard(parent.into()));
         let (wider, owner) =
             wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
-        // Only a grant of less than they have is meant as an exception.
+        // Only a grant narrower than the other part's pattern counts as a deliberate exception.
         if grants.any(|granted| granted != *wider && covers(wider, granted)) {
             return None;
         }
         Some((format!("{}, which has a wildcard for it or a login for all hosts", of(owner)), GRANT))
     }
 
-    /// Another part's service believes what the gateway tells it in header fields.
-    fn identity(&self, route: &Route, refusals: &mut Refusals) {
+    /// Rejects policies that could forge headers for another part's service, which trusts the gateway's
+    /// headers.
+    fn check_identity_headers(&self, route: &Route, refusals: &mut Refusals) {
         let policies = &self.document.policies;
         let named = route.policies.iter().filter_map(|name| policies.get_key_value(name));
         let kinds = named.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
@@ -301,7 +304,7 @@ impl<'a> Change<'a> {
             let mut fields = read.chain(kind.identity_fields().into_iter().cloned());
             let sets = match kind {
                 PolicyKind::RequestHeaders(edit) => edit.set.len() + edit.add.len() + edit.replace.len() > 0,
-                _ => fields.any(|field| self.identities.contains(&spelled(&field))),
+                _ => fields.any(|field| self.identities.contains(&canonical_header_name(&field))),
             };
             if sets {
                 let refused = format!(
@@ -314,11 +317,11 @@ impl<'a> Change<'a> {
 
     fn service(&self, entry: &Entry, refusals: &mut Refusals) {
         let Some(service) = self.document.services.get(&entry.name) else { return };
-        files(entry, refusals);
+        reject_file_references(entry, refusals);
         if service.allow_loopback {
-            refusals.push(("set `allow_loopback`".into(), ASK));
+            refusals.push(("set `allow_loopback`".into(), ASK_ADMINISTRATOR));
         }
-        // Instances that were registered under the name join it, whoever they are.
+        // Declaring a service would capture any instances that others registered under its name.
         let may_have_name = match &self.limited.grant.services[..] {
             [] => !self.limited.registered.contains(&entry.name),
             granted => granted.iter().any(|pattern| pattern.matches(&entry.name)),
@@ -334,12 +337,15 @@ impl<'a> Change<'a> {
         if let Some(service) = self.addresses.get(&canonical(address)) {
             let owner = self.after.get(&("services", *service)).map(|entry| entry.owner());
             let owner = owner.map(|owner| format!(" of the part `{owner}`")).unwrap_or_default();
-            return Some((format!("connect to `{address}`, which is the service `{service}`{owner}"), ASK));
+            return Some((
+                format!("connect to `{address}`, which is the service `{service}`{owner}"),
+                ASK_ADMINISTRATOR,
+            ));
         }
         if let Some(reason) = (self.limited.forbidden)(address) {
-            return Some((format!("connect to `{address}`, because {reason}"), ASK));
+            return Some((format!("connect to `{address}`, because {reason}"), ASK_ADMINISTRATOR));
         }
-        // Whoever has a name says where it leads.
+        // A host name needs a grant, because its owner can point it at any address.
         let name = HostPattern::Exact(
             address.rsplit_once(':').map_or(address, |(name, _)| name).to_ascii_lowercase(),
         );
@@ -351,15 +357,15 @@ impl<'a> Change<'a> {
     }
 
     fn policy(&self, entry: &Entry, refusals: &mut Refusals) {
-        files(entry, refusals);
+        reject_file_references(entry, refusals);
         for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
             match kind {
-                PolicyKind::ForwardAuth(auth) => self.uses("services", &auth.service, refusals),
+                PolicyKind::ForwardAuth(auth) => self.check_reference("services", &auth.service, refusals),
                 PolicyKind::AnyOf(members) => {
-                    members.iter().for_each(|name| self.uses("policies", name, refusals));
+                    members.iter().for_each(|name| self.check_reference("policies", name, refusals));
                 }
                 PolicyKind::RateLimit(budget) | PolicyKind::InFlightOf(budget) => {
-                    self.uses("budgets", budget, refusals);
+                    self.check_reference("budgets", budget, refusals);
                 }
                 PolicyKind::Jwt(jwt) => {
                     if let JwtKeys::JwksUrl { url, .. } = &jwt.keys {
@@ -372,7 +378,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// What a service says itself of where it is.
+/// Returns a service's static endpoint addresses and DNS discovery names.
 fn addresses(service: &Service) -> impl Iterator<Item = &str> {
     let discovered = service.discover.iter().map(|(DnsName::Host(name) | DnsName::Srv(name))| name.as_str());
     service.endpoints.iter().map(|endpoint| endpoint.address.as_str()).chain(discovered)

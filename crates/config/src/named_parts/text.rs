@@ -1,7 +1,7 @@
-//! A tree as text, YAML or JSON, with a line for each key, so that versions compare well.
+//! Serializes a tree as YAML or JSON with one key per line, for readable diffs.
 //!
-//! Invariants: reading the text gives the same values in the same order, keys that occur twice too; no value can end the
-//! quotes that it stands in. The recursion is bounded as the tree is.
+//! Parsing the output yields the same values in the same order, including duplicate keys. No value can escape
+//! its quotes. Recursion is bounded by the parser's depth limit.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ use crate::{
     yaml::{Node, Style, Value},
 };
 
-/// What some reader of YAML takes for no text.
+/// Words that need quotes, because some YAML parsers read them as booleans or null.
 const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
 
 pub(super) fn write(root: &Node, is_json: bool) -> String {
@@ -25,13 +25,13 @@ pub(super) fn write(root: &Node, is_json: bool) -> String {
     out
 }
 
-/// Writes from where `out` ends, which is the column `indent` if the value takes lines of its own.
+/// Appends `node` as YAML. For a multi-line value, `out` must already end at column `indent`.
 fn yaml(node: &Node, indent: usize, out: &mut String) {
     match &node.value {
         Value::Scalar { .. } if is_null(node) => out.push_str("null"),
         Value::Scalar { text, style: Style::Plain } if is_simple(text) => out.push_str(text),
         Value::Scalar { text, .. } => yaml_text(text, out),
-        Value::List(items) if !takes_lines(node) => {
+        Value::List(items) if !is_multiline(node) => {
             out.push('[');
             for (index, item) in items.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
@@ -56,7 +56,7 @@ fn yaml(node: &Node, indent: usize, out: &mut String) {
                 }
                 yaml_text(key_text(key), out);
                 out.push(':');
-                if takes_lines(value) {
+                if is_multiline(value) {
                     new_line(indent + 2, out);
                 } else {
                     out.push(' ');
@@ -94,7 +94,7 @@ fn json(node: &Node, indent: usize, out: &mut String) {
     out.push(ends[1]);
 }
 
-fn takes_lines(node: &Node) -> bool {
+fn is_multiline(node: &Node) -> bool {
     match &node.value {
         Value::Scalar { .. } => false,
         Value::List(items) => items.iter().any(|item| !matches!(item.value, Value::Scalar { .. })),
@@ -102,7 +102,7 @@ fn takes_lines(node: &Node) -> bool {
     }
 }
 
-/// A key that is no text is refused as an empty one is.
+/// Returns a key's text. A non-scalar key becomes an empty string, which validation rejects.
 fn key_text(key: &Node) -> &str {
     match &key.value {
         Value::Scalar { text, .. } => text,
@@ -115,7 +115,7 @@ fn new_line(indent: usize, out: &mut String) {
     out.extend(std::iter::repeat_n(' ', indent));
 }
 
-/// Whether it is one value without quotes, wherever it stands.
+/// Returns whether `text` parses as a single unquoted scalar in every YAML context.
 fn is_simple(text: &str) -> bool {
     let is_start = |c: char| c.is_ascii_alphanumeric() || "/+.".contains(c);
     text.strip_prefix('-').unwrap_or(text).starts_with(is_start)
@@ -131,7 +131,7 @@ fn yaml_text(text: &str, out: &mut String) {
     }
 }
 
-/// As both JSON and YAML read it.
+/// Appends a quoted string that is valid in both JSON and YAML.
 fn quoted(text: &str, out: &mut String) {
     out.push('"');
     for c in text.chars() {
@@ -141,7 +141,7 @@ fn quoted(text: &str, out: &mut String) {
             _ if c.is_control()
                 || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}') =>
             {
-                write!(out, "\\u{:04x}", u32::from(c)).expect("a string takes anything");
+                write!(out, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail");
             }
             _ => out.push(c),
         }

@@ -9,10 +9,10 @@ use super::super::{
     docker::DockerConfig,
     field::{Field, Section},
     given::{self, Collector, Setting},
-    key::{Inside, Key},
+    key::{Key, NestedKeys},
     kind::{
-        BOOLEAN, By, DAY, FILE, Kind, NAME, Time, accept, address_schema, any_text_schema, by, inner, judged,
-        list, size, text_schema, time, whole, words,
+        BOOLEAN, DAY, FILE, FnParser, Kind, NAME, Time, accept, address_schema, any_text_schema, by, inner,
+        list, size, text_schema, time, validated, whole, words,
     },
     node::{AccessTarget, OtlpProtocol, Role, SampleRatio, TlsFiles},
     problem::{nearest, shown},
@@ -20,73 +20,73 @@ use super::super::{
 };
 
 section! {
-    /// What was written; nothing looked up.
+    /// The parsed node file, before machine-dependent defaults are applied.
     pub(crate) struct NodeFile: Default {
-        /// This node.
+        /// The node's name, data directory and worker threads.
         node: NodeKeys = open(inner()).or_empty(),
         /// The admin API.
         admin: Admin = open(inner()).or_empty(),
-        /// What other nodes connect to.
+        /// Connections between nodes.
         peer: Peer = open(inner()).or_empty(),
         /// How the cluster's private keys are encrypted.
         secrets: Secrets = open(inner()).or_empty(),
-        /// The group to be part of; by default a cluster of one.
+        /// The cluster to form or join; by default a single-node cluster.
         cluster: Option<Cluster> = open(inner()),
-        /// Listeners, and the addresses to open instead of the document's.
+        /// Overrides of the document's listen addresses, by listener name.
         bind: BTreeMap<String, SocketAddr> = open(by(bind, || json!({ "type": "object" }))).or_empty(),
         /// The gateway document's file.
-        gateway: Gateway = open(judged(gateway)).or_empty(),
-        /// How names are looked up.
+        gateway: Gateway = open(validated(gateway)).or_empty(),
+        /// DNS resolution and the built-in DNS server.
         dns: Dns = open(inner()).or_empty(),
-        /// Where services are found.
+        /// Service discovery.
         discovery: Discovery = open(inner()).or_empty(),
-        /// What the node may do to get certificates.
+        /// Local permissions for obtaining certificates.
         acme: Acme = open(inner()).or_empty(),
-        /// How the node stops.
+        /// Graceful shutdown.
         drain: Drain = open(inner()).or_empty(),
-        /// What is logged.
+        /// The log and the access log.
         log: Log = open(inner()).or_empty(),
-        /// Where traces go.
+        /// Trace export.
         telemetry: Telemetry = open(inner()).or_empty(),
     }
 }
 
 section! {
-    /// `node`
+    /// The `node` section.
     pub(crate) struct NodeKeys: Default {
-        /// Unique in the cluster; by default the name of the machine.
+        /// The node's name, unique in the cluster; by default the host name.
         name: Option<String> = open(NAME),
         /// Where the node keeps its data; by default `data/NAME`.
         data_dir: Option<PathBuf> = open(FILE),
-        /// Threads that serve requests; 0: one for each core.
+        /// The number of threads that serve requests; 0 means one per core.
         workers: usize = open(whole(0, 1024)).or("0"),
     }
 }
 
 section! {
-    /// `admin`
+    /// The `admin` section.
     pub(crate) struct Admin: Default {
         /// Where the admin API listens.
         listen: SocketAddr = open(LISTEN).or("127.0.0.1:7070"),
         /// Another address for Consul's HTTP API, such as 127.0.0.1:8500.
         consul_listen: Option<SocketAddr> = open(LISTEN),
-        /// Who may call it.
+        /// A file with the tokens that may call the admin API.
         tokens_file: Option<PathBuf> = open(FILE),
-        /// Host names by which it may be called, beside this node's own.
+        /// Host names that the admin API accepts, in addition to this node's own.
         hosts: Vec<String> = open(list("host names", by(host, text_schema))).or_empty(),
-        /// Serves it over TLS.
-        tls: Option<TlsFiles> = open(judged(admin_tls)),
-        /// Changes of the document and of the cluster each second. More than a cluster takes in.
+        /// Serves the admin API over TLS.
+        tls: Option<TlsFiles> = open(validated(admin_tls)),
+        /// Maximum number of configuration and cluster changes per second and caller.
         change_rate: u32 = open(whole(1, 1_000_000)).or("50"),
     }
 }
 
 section! {
-    /// `admin.tls`
+    /// The `admin.tls` section.
     struct AdminTls {
         /// The certificate, in PEM.
         cert: Option<PathBuf> = open(FILE),
-        /// Its private key, in PEM.
+        /// The certificate's private key, in PEM.
         key: Option<PathBuf> = open(FILE),
         /// The CAs that clients' certificates must come from, in PEM.
         client_ca: Option<PathBuf> = open(FILE),
@@ -94,25 +94,25 @@ section! {
 }
 
 section! {
-    /// `peer`
+    /// The `peer` section.
     pub(crate) struct Peer: Default {
         /// Where the node listens for other nodes.
         listen: SocketAddr = open(LISTEN).or("127.0.0.1:7170"),
-        /// The address at which other nodes reach it; by default `peer.listen`.
+        /// The address at which other nodes reach this node; by default `peer.listen`.
         advertise: Option<String> = open(PEER),
         /// A file with the secret that all nodes share.
         secret_file: Option<PathBuf> = open(FILE),
         /// Encrypts connections between nodes.
-        tls: Option<TlsFiles> = open(judged(peer_tls)),
+        tls: Option<TlsFiles> = open(validated(peer_tls)),
     }
 }
 
 section! {
-    /// `peer.tls`
+    /// The `peer.tls` section.
     struct PeerTls {
         /// This node's certificate, in PEM.
         cert: Option<PathBuf> = open(FILE),
-        /// Its private key, in PEM.
+        /// The certificate's private key, in PEM.
         key: Option<PathBuf> = open(FILE),
         /// The CA of all nodes, in PEM.
         ca: Option<PathBuf> = open(FILE),
@@ -120,9 +120,10 @@ section! {
 }
 
 section! {
-    /// `secrets`
+    /// The `secrets` section.
     pub(crate) struct Secrets: Default {
-        /// A file with a key that all nodes share; by default the peers' secret, or a key that the node makes.
+        /// A file with the encryption key that all nodes share; by default the peer secret or a generated key
+        /// is used.
         key_file: Option<PathBuf> = open(FILE),
         /// A file with former keys, which only decrypt.
         old_key_file: Option<PathBuf> = open(FILE),
@@ -132,47 +133,48 @@ section! {
 }
 
 section! {
-    /// `cluster`
+    /// The `cluster` section.
     pub(crate) struct Cluster {
-        /// The same on all nodes.
+        /// The cluster's name, which must be the same on all nodes.
         name: Option<String> = open(NAME).required("add name: the same on all nodes").or_none(),
         /// How many nodes form the cluster on its first start; by default all peers.
         expect: Option<usize> = open(whole(1, 9)),
-        /// The addresses of the nodes, this one among them or not.
+        /// The addresses of the nodes, optionally including this node's.
         peers: Vec<String> = open(list("addresses", PEER).unique()).or_empty(),
-        /// Voters decide, learners follow and serve.
+        /// The node's Raft role. Learners replicate state and serve traffic, but do not vote.
         role: Role = open(words(&[("voter", Role::Voter), ("learner", Role::Learner)])).or("voter"),
         /// Joins a cluster, and never forms one.
         join: bool = open(BOOLEAN).or("false"),
-        /// Leaves the cluster for good when the node stops.
+        /// Leaves the cluster permanently when the node stops.
         temporary: bool = open(BOOLEAN).or("false"),
     }
 }
 
 section! {
-    /// `gateway`
+    /// The `gateway` section.
     pub(crate) struct Gateway: Default {
         /// The file of the gateway document.
         file: Option<PathBuf> = open(FILE),
-        /// Applies the file when it changes; by default if there is one.
+        /// Applies the file when it changes; enabled by default if `file` is set.
         watch: Option<bool> = open(BOOLEAN),
-        /// Listeners that are opened on all addresses where the document has them on loopback, as a container needs it.
+        /// Listeners whose loopback address is replaced by the wildcard address, as needed in a container.
         expose: Vec<String> = open(list("listeners", NAME)).or_empty(),
     }
 }
 
 section! {
-    /// `dns`
+    /// The `dns` section.
     pub(crate) struct Dns: Default {
         /// DNS servers, in place of those that the system uses.
         servers: Vec<SocketAddr> = open(list("addresses", by(dns_server, text_schema))).or_empty(),
-        /// Where the node answers for `NAME.service.consul`, such as 127.0.0.1:8600.
+        /// The address at which the node answers DNS queries for `NAME.service.consul`, such as
+        /// 127.0.0.1:8600.
         listen: Option<SocketAddr> = open(LISTEN),
     }
 }
 
 section! {
-    /// `discovery`
+    /// The `discovery` section.
     pub(crate) struct Discovery: Default {
         /// Serves the containers of a Docker engine by their labels.
         docker: Option<DockerConfig> = open(inner()),
@@ -180,7 +182,7 @@ section! {
 }
 
 section! {
-    /// `acme`
+    /// The `acme` section.
     pub(crate) struct Acme: Default {
         /// The programs that the gateway document may name as `acme.dns.command`.
         dns_commands: Vec<PathBuf> = open(list("programs", FILE)).or_empty(),
@@ -188,35 +190,35 @@ section! {
 }
 
 section! {
-    /// `drain`
+    /// The `drain` section.
     pub(crate) struct Drain: Default {
-        /// How long a node that stops still accepts requests.
+        /// How long a stopping node keeps accepting requests.
         wait: Duration = open(DURATION).or("5s"),
-        /// How long requests may take after that.
+        /// How long in-flight requests may take to finish after `wait`.
         deadline: Duration = open(DURATION).or("30s"),
     }
 }
 
 section! {
-    /// `log`
+    /// The `log` section.
     pub(crate) struct Log: Default {
-        /// `info`, or a filter such as `gogate=debug,warn`.
+        /// A log level such as `info`, or a filter such as `gogate=debug,warn`.
         level: String = open(by(log_level, text_schema)).or("info"),
         /// The format of the log, and of the access log.
         format: LogFormat = open(words(&[("text", LogFormat::Text), ("json", LogFormat::Json)])).or("text"),
         /// Where requests are logged: `off`, `stdout` or a file.
         access: AccessTarget = open(by(access_target, text_schema)).or("off"),
-        /// Free bytes that the access log leaves on its disk, for the node's data and its next snapshots.
+        /// Disk space that the access log must leave free for the node's data and snapshots.
         disk_reserve: u64 = open(size(0, 1 << 50)).or("512MiB"),
     }
 }
 
 section! {
-    /// `telemetry`
+    /// The `telemetry` section.
     pub(crate) struct Telemetry: Default {
         /// The URL of an OpenTelemetry collector, or its `host:port` for gRPC.
         otlp_endpoint: Option<Collector> = open(by(collector, text_schema)),
-        /// What the collector speaks; by default gRPC on port 4317, HTTP on all others.
+        /// The export protocol; by default gRPC for port 4317 or a bare `host:port`, and HTTP otherwise.
         otlp_protocol: Option<OtlpProtocol> = open(words(&OtlpProtocol::WORDS)),
         /// The CAs that the collector's certificate must come from.
         ca_file: Option<PathBuf> = open(FILE),
@@ -233,30 +235,30 @@ pub(crate) enum LogFormat {
 
 const DURATION: Time = time(Duration::ZERO, DAY);
 
-const LISTEN: By<SocketAddr> = by(
+const LISTEN: FnParser<SocketAddr> = by(
     |field| accept(field, address::listen(field.scalar_as("an address such as 127.0.0.1:7070")?)),
     address_schema,
 );
 
-const PEER: By<String> = by(
+const PEER: FnParser<String> = by(
     |field| accept(field, address::reach(field.scalar_as("an address such as 10.0.0.1:7170")?)),
     address_schema,
 );
 
-/// Every key that holds a value: what a variable or a flag may set, beside `bind.<listener>`.
+/// Lists the keys that a variable or flag may set, other than `bind.<listener>`.
 pub(crate) fn settings() -> Vec<Setting> {
     fn add(path: &str, keys: &[Key], found: &mut Vec<Setting>) {
         for key in keys {
             let path = format!("{path}.{}", key.name);
             match key.inside {
-                Some(Inside::Section(keys) | Inside::Named(keys)) => add(&path, keys, found),
+                Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => add(&path, keys, found),
                 None => found.push(Setting { path, is_list: key.schema["type"] == "array" }),
             }
         }
     }
     let mut found = Vec::new();
     for key in NodeFile::keys() {
-        if let Some(Inside::Section(keys)) = key.inside {
+        if let Some(NestedKeys::Section(keys)) = key.inside {
             add(key.name, keys, &mut found);
         }
     }
@@ -265,7 +267,7 @@ pub(crate) fn settings() -> Vec<Setting> {
 
 // === reading ===
 
-/// Files that belong together; none if all keys of it were left empty.
+/// Collects the files of a TLS section and reports missing ones. Returns `None` for an empty section.
 fn tls_files(
     section: &Section<'_>,
     [cert, key, ca]: [Option<PathBuf>; 3],
@@ -303,7 +305,7 @@ fn host(field: &Field<'_>) -> Option<String> {
     accept(field, address::name(field.scalar_as("a host name such as gogate.internal")?))
 }
 
-/// `10.0.0.2` or `127.0.0.1:8600`
+/// Parses a DNS server's IP address with an optional port, which defaults to 53.
 fn dns_server(field: &Field<'_>) -> Option<SocketAddr> {
     let text = field.scalar_as("an address such as 10.0.0.2 or 127.0.0.1:8600")?;
     let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
@@ -331,7 +333,7 @@ fn bind(field: &Field<'_>) -> Option<BTreeMap<String, SocketAddr>> {
     Some(bind)
 }
 
-/// A level, or directives as `tracing` filters have them: `gogate=debug,warn`.
+/// Parses a log level or a `tracing` filter such as `gogate=debug,warn`.
 fn log_level(field: &Field<'_>) -> Option<String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let text = field.scalar_as("a level such as info, or a filter such as gogate=debug,warn")?;

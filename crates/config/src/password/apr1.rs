@@ -1,11 +1,11 @@
-//! Apache's MD5 hash of passwords, `$apr1$`, which `htpasswd` makes unless it is told otherwise. Nothing else may use MD5.
+//! Apache's `$apr1$` MD5 password hash, the default of `htpasswd`. No other code may use MD5.
 
 use md5::{Digest, Md5};
 
 const ROUNDS: usize = 1000;
 const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// What follows the salt.
+/// Computes the encoded digest, which follows the salt in an `$apr1$` hash.
 pub(super) fn hash(password: &[u8], salt: &[u8]) -> String {
     let mut mixed = Md5::digest([password, salt, password].concat());
     let mut text = [password, b"$apr1$", salt].concat();
@@ -35,8 +35,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_those_of_openssl() {
-        // `openssl passwd -apr1 -salt SALT PASSWORD`
+    fn hashes_match_openssl() {
+        // The expected values come from `openssl passwd -apr1 -salt SALT PASSWORD`.
         for (password, salt, expected) in HASHES {
             assert_eq!(hash(password.as_bytes(), salt.as_bytes()), expected, "{password}");
         }

@@ -1,8 +1,8 @@
-//! A host's expressions as one automaton, which says of a path which of them match it.
+//! Matches a path against all regexes of a host at once.
 //!
-//! Invariants: the same expressions in the same order are built once in a process for as long as a document or a routing table
-//! holds them, so that checking, compiling and the next version share the work; building and searching take time in proportion
-//! to the expressions and to the path. Neighbours: `path_regex` reads an expression, `proxy::routing::route_match` searches.
+//! Automata are cached process-wide while a document or routing table holds them, so that validation, routing
+//! and later versions share one build. Building is linear in the size of the regexes, and searching in the
+//! length of the path.
 
 use std::{
     collections::HashMap,
@@ -22,33 +22,33 @@ use regex_syntax::hir::{Hir, Look};
 
 use crate::sha256::sha256;
 
-/// Bytes that a host's expressions may take together.
+/// Maximum compiled size of all regexes of one host.
 const HOST_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes in which one thread remembers what it has found out about a host's expressions.
+/// Maximum size of the lazy DFA cache, per thread and host.
 const CACHE_BYTES_MAX: usize = 16 << 20;
 
-/// What a search needs of the cache before it remembers anything, for each state of the expressions.
+/// The cache's fixed overhead per NFA state.
 const CACHE_BYTES_PER_STATE: usize = 40;
 
-/// Those that were built, by [`Automaton::key`].
-static BUILT: LazyLock<Mutex<HashMap<Key, Weak<Automaton>>>> = LazyLock::new(Mutex::default);
+/// The cache of compiled automata, by [`Automaton::key`].
+static AUTOMATA: LazyLock<Mutex<HashMap<Key, Weak<Automaton>>>> = LazyLock::new(Mutex::default);
 
-/// Expressions that are searched for together; each is known by its place among them.
+/// A compiled set of regexes, each identified by its index.
 pub struct Automaton {
-    /// The hash of their texts.
+    /// The SHA-256 hash of the regex sources.
     key: Key,
     first: Searcher,
     every: Searcher,
 }
 
-/// Why expressions cannot be built.
+/// An error from compiling regexes.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    /// They take more memory than they may.
+    /// The compiled regexes exceed the size limit.
     #[error("they are too large")]
     TooLarge,
-    /// One is no regular expression.
+    /// A regex has invalid syntax.
     #[error("{0}")]
     Syntax(String),
 }
@@ -57,21 +57,21 @@ type Key = [u8; 32];
 
 type NewCache = Box<dyn Fn() -> Cache + Send + Sync + UnwindSafe + RefUnwindSafe>;
 
-/// A lazy DFA alone: the other engines of `regex` take time or memory in proportion to the square of the number of
-/// expressions. It gives up only at `(?u:\b)` beside what is not ASCII, which no path in normal form has.
+/// A lazy DFA, used directly because the other `regex` engines are quadratic in the number of patterns. It
+/// fails only for `(?u:\b)` on non-ASCII input, which normalized paths never contain.
 struct Searcher {
     dfa: Arc<DFA>,
-    /// Made at a thread's first search.
+    /// Per-thread caches, created on first use.
     caches: Pool<Cache, NewCache>,
 }
 
-/// How all expressions over paths are read.
+/// Returns the syntax options for all path regexes.
 #[must_use]
 pub fn syntax() -> syntax::Config {
     syntax::Config::new().unicode(false).utf8(false)
 }
 
-/// The states of expressions, each of which has to match up to the end.
+/// Compiles regexes into one NFA, each anchored at the end of the input.
 pub(super) fn states<'a>(
     texts: impl IntoIterator<Item = &'a str>,
     bytes_max: usize,
@@ -94,12 +94,12 @@ pub(super) fn states<'a>(
 // === impl Automaton ===
 
 impl Automaton {
-    /// Of these expressions: the one that is there, or a new one.
+    /// Returns the cached automaton for these regexes, or compiles a new one.
     pub fn of(texts: &[impl AsRef<str>]) -> Result<Arc<Self>, BuildError> {
         let texts = || texts.iter().map(|text| text.as_ref());
-        // No text has this byte.
+        // 0xff is a safe separator, because it never occurs in UTF-8.
         let key = sha256(texts().flat_map(|text| text.bytes().chain([0xff])).collect::<Vec<u8>>());
-        let built = || BUILT.lock();
+        let built = || AUTOMATA.lock();
         if let Some(known) = built().get(&key).and_then(Weak::upgrade) {
             return Ok(known);
         }
@@ -114,7 +114,7 @@ impl Automaton {
         Ok(new)
     }
 
-    /// The first expression that matches the whole path.
+    /// Returns the index of the first regex that matches the whole path.
     #[must_use]
     pub fn first(&self, path: &str) -> Option<usize> {
         let Searcher { dfa, caches } = &self.first;
@@ -122,13 +122,13 @@ impl Automaton {
         Some(found.ok()??.pattern().as_usize())
     }
 
-    /// All that do.
+    /// Returns all regexes that match the whole path.
     #[must_use]
     pub fn every(&self, path: &str) -> PatternSet {
         let Searcher { dfa, caches } = &self.every;
         let (input, mut found) =
             (Input::new(path).anchored(Anchored::Yes), PatternSet::new(dfa.pattern_len()));
-        // Where it gives up, nothing matches.
+        // Treat a failed search as no match.
         let _ = dfa.try_which_overlapping_matches(&mut caches.get(), &input, &mut found);
         found
     }
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_expressions_are_built_once_and_go_with_their_last_holder() {
+    fn identical_regex_sets_share_an_automaton_until_it_is_dropped() {
         let held = Automaton::of(&["/once/a", "/once/b"]).unwrap();
         assert!(Arc::ptr_eq(&held, &Automaton::of(&["/once/a", "/once/b"]).unwrap()));
         assert_eq!(Automaton::of(&["/once/b", "/once/a"]).unwrap().first("/once/a"), Some(1));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_expressions_are_told_apart() {
+    fn the_matching_regex_is_found_among_ten_thousand() {
         let mut texts: Vec<String> = (0..10_000).map(|n| format!("/api/s{n}/items/([0-9]+)")).collect();
         texts.push("/api/.*".into());
         let automaton = Automaton::of(&texts).unwrap();
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_may_ask_for_unicode() {
+    fn a_regex_can_enable_unicode() {
         let automaton = Automaton::of(&[r"/(?u:\w+\b)", "/a|/a-b"]).unwrap();
         assert_eq!(["/abc", "/a-b", "/-"].map(|path| automaton.first(path)), [Some(0), Some(1), None]);
     }

@@ -1,36 +1,35 @@
-//! A document that was written from a redacted copy gets its secrets back.
+//! Restores the secrets in a document that was edited from a redacted copy.
 //!
-//! Job: where the new text has a mark at the path at which the current version shows one, it keeps the value. Invariants:
-//! whoever may write a document may not read its secrets, so a value returns to the path that it came from and to no
-//! other one, not even by an alias; what comes out is the new text in all else, which is read again to prove it. Marks
-//! that stand elsewhere stay, and `refuse_marks` names them. Neighbour: the admin API, before it checks a document.
+//! A caller who may write a document may not read its secrets. A secret is therefore restored only at its
+//! original key path, and never reaches another path, even through an alias. The result is parsed again to
+//! verify that nothing else changed. Other placeholders remain, and validation rejects them.
 
 use std::{
     borrow::Cow,
     collections::{BTreeMap, HashMap},
 };
 
-use super::{MARK, Secrecy, Secrets, Written, masked, redact, scalars};
+use super::{MARK, Secrecy, Secrets, SourceScalar, masked, redact, scalars};
 use crate::{
     given::child,
     problem::Place,
     yaml::{self, Node, Value},
 };
 
-/// The values that marks stand for, by the place of the mark; none where it stands for none.
-type Kept<'a> = BTreeMap<Place, Option<&'a Node>>;
+/// The secret to restore at each placeholder's position, or `None` if the placeholder cannot be resolved.
+type Restorations<'a> = BTreeMap<Place, Option<&'a Node>>;
 
-/// `text` with the secrets of `current` where both have the same mark at the same path. A list's item is the same if it
-/// has the same `name`. What was not edited at all is `current` itself, comments too.
+/// Replaces the placeholders in `text` with the secrets at the same key paths in `current`. List items are
+/// matched by `name`. An unedited copy yields `current` itself, including comments.
 #[must_use]
 pub fn keep_secrets<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     match (yaml::joined(text), yaml::joined(current)) {
-        (Cow::Borrowed(text), Cow::Borrowed(current)) => keep(text, current),
-        (text, current) => Cow::Owned(keep(&text, &current).into_owned()),
+        (Cow::Borrowed(text), Cow::Borrowed(current)) => restore(text, current),
+        (text, current) => Cow::Owned(restore(&text, &current).into_owned()),
     }
 }
 
-fn keep<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
+fn restore<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     if !text.contains(MARK) {
         return Cow::Borrowed(text);
     }
@@ -40,41 +39,43 @@ fn keep<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     let (Ok(Some(new)), Ok(Some(old))) = (yaml::parse(text), yaml::parse(current)) else {
         return Cow::Borrowed(text);
     };
-    let kept = kept(&new, &old);
-    // As they were written, if that can be read where they stand now. JSON stays JSON.
+    let restored = find_restorations(&new, &old);
+    // Try the secrets' original source form first, then quoted strings. JSON always needs quoted strings.
     let ways = if text.trim_start().starts_with('{') { &[false][..] } else { &[true, false] };
-    let with_secrets = ways.iter().map(|as_written| put_back(text, current, &kept, *as_written));
+    let with_secrets =
+        ways.iter().map(|as_written| substitute_secrets(text, current, &restored, *as_written));
     let mut good = with_secrets.filter(|text| {
-        yaml::parse(text).is_ok_and(|root| root.is_some_and(|root| is_kept(&new, &root, &kept)))
+        yaml::parse(text)
+            .is_ok_and(|root| root.is_some_and(|root| is_restored_exactly(&new, &root, &restored)))
     });
     good.next().map_or(Cow::Borrowed(text), Cow::Owned)
 }
 
-fn kept<'a>(new: &Node, old: &'a Node) -> Kept<'a> {
-    let (secrets, anew) = (Secrets::of(old), Secrets::of(new));
-    let mut kept = Kept::new();
-    pair(new, Some(old), &mut |node, old| {
+fn find_restorations<'a>(new: &Node, old: &'a Node) -> Restorations<'a> {
+    let (secrets, new_secrets) = (Secrets::of(old), Secrets::of(new));
+    let mut restored = Restorations::new();
+    walk_pairs(new, Some(old), &mut |node, old| {
         let Some(text) = text_of(node).map(str::trim_end).filter(|text| text.contains(MARK)) else { return };
         let is_shown =
             |old: &&Node| secrets.shown.get(&old.place).is_some_and(|shown| text == MARK || text == shown);
-        // A value that was hidden for an alias alone would be shown where that is gone.
+        // A value that was redacted only because of an alias would become visible if the alias were removed.
         let stays_hidden = |old: &&Node| {
-            anew.shown.contains_key(&node.place)
+            new_secrets.shown.contains_key(&node.place)
                 || text_of(old).is_some_and(|text| masked(text, Secrecy::Open).is_some())
         };
         let value = old.filter(is_shown).filter(stays_hidden);
-        // An alias would take the value to another path.
-        let known = kept.entry(node.place).or_insert(value);
+        // Do not restore a value that an alias would copy to another path.
+        let known = restored.entry(node.place).or_insert(value);
         if known.and_then(text_of) != value.and_then(text_of) {
             *known = None;
         }
     });
-    kept
+    restored
 }
 
-/// Visits every single value and key of `new`, with the value that `old` has at the same path. The old one is met once
-/// at most, so that nothing grows by being repeated.
-fn pair<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Node, Option<&'a Node>)) {
+/// Visits every scalar in `new` with the node at the same path in `old`. Each old node is used at most once,
+/// so that repeated keys cannot inflate the output.
+fn walk_pairs<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Node, Option<&'a Node>)) {
     match &new.value {
         Value::Scalar { .. } => visit(new, old),
         Value::List(items) => {
@@ -85,9 +86,9 @@ fn pair<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Node, Opt
             let (mut before, now) = (by_name(before), by_name(items));
             for item in items {
                 let name = name_of(item);
-                // Which of several with one name is gone, nobody can tell.
+                // If the number of items with this name changed, they cannot be matched reliably.
                 let same = before.get_mut(name).filter(|same| same.1 == now[name].1);
-                pair(item, same.and_then(|same| same.0.next()), visit);
+                walk_pairs(item, same.and_then(|same| same.0.next()), visit);
             }
         }
         Value::Map(pairs) => {
@@ -98,14 +99,14 @@ fn pair<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Node, Opt
                 _ => HashMap::new(),
             };
             for (key, value) in pairs {
-                pair(key, None, visit);
-                pair(value, text_of(key).and_then(|key| before.remove(key)), visit);
+                walk_pairs(key, None, visit);
+                walk_pairs(value, text_of(key).and_then(|key| before.remove(key)), visit);
             }
         }
     }
 }
 
-/// The items of each name, and how many they are.
+/// Groups list items by name, with the size of each group.
 fn by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Node>, usize)> {
     let mut named: HashMap<&str, Vec<&Node>> = HashMap::new();
     for item in items {
@@ -129,15 +130,15 @@ fn text_of(node: &Node) -> Option<&str> {
     }
 }
 
-/// `text` with values for marks: `as_written` in `current`, or in quotes.
-fn put_back(text: &str, current: &str, kept: &Kept<'_>, as_written: bool) -> String {
+/// Substitutes secrets for placeholders, in their source form if `as_written` is set and quoted otherwise.
+fn substitute_secrets(text: &str, current: &str, restored: &Restorations<'_>, as_written: bool) -> String {
     let [text, current] = [text, current].map(|text| text.strip_prefix('\u{feff}').unwrap_or(text));
-    let before: BTreeMap<Place, Written<'_>> =
+    let before: BTreeMap<Place, SourceScalar<'_>> =
         scalars(current).map(|written| (written.place, written)).collect();
     let mut out = String::with_capacity(text.len());
     let mut done = 0;
     for mark in scalars(text) {
-        let Some(node) = kept.get(&mark.place).copied().flatten() else { continue };
+        let Some(node) = restored.get(&mark.place).copied().flatten() else { continue };
         let (Some(value), Some(old)) = (text_of(node), before.get(&node.place)) else { continue };
         out.push_str(&text[done..mark.start]);
         done = mark.start + mark.raw.len();
@@ -146,7 +147,7 @@ fn put_back(text: &str, current: &str, kept: &Kept<'_>, as_written: bool) -> Str
                 let line = |place: Place| format!("\n{}", " ".repeat(place.column - 1));
                 mark.with_space(&old.raw.trim_end().replace(&line(old.place), &line(mark.place)))
             }
-            // The anchor is the new text's own: another one could change what an alias stands for.
+            // Keep the new text's anchor, because the old anchor could change what an alias refers to.
             (false, false) if as_written => mark.with_space(&format!("{}{}", mark.parts().0, old.parts().1)),
             _ => mark.quoted(value),
         });
@@ -155,19 +156,21 @@ fn put_back(text: &str, current: &str, kept: &Kept<'_>, as_written: bool) -> Str
     out
 }
 
-/// Whether `root` is `new` with the values in place of the marks, and nothing else.
-fn is_kept(new: &Node, root: &Node, kept: &Kept<'_>) -> bool {
+/// Returns whether `root` differs from `new` only by the restored secrets.
+fn is_restored_exactly(new: &Node, root: &Node, restored: &Restorations<'_>) -> bool {
     match (&new.value, &root.value) {
         (Value::Scalar { text, .. }, Value::Scalar { text: found, .. }) => {
-            let value = kept.get(&new.place).copied().flatten().and_then(text_of);
+            let value = restored.get(&new.place).copied().flatten().and_then(text_of);
             found == value.unwrap_or(text)
         }
         (Value::List(new), Value::List(root)) => {
-            new.len() == root.len() && new.iter().zip(root).all(|(new, root)| is_kept(new, root, kept))
+            new.len() == root.len()
+                && new.iter().zip(root).all(|(new, root)| is_restored_exactly(new, root, restored))
         }
         (Value::Map(new), Value::Map(root)) => {
             let same = |(new, root): (&(Node, Node), &(Node, Node))| {
-                is_kept(&new.0, &root.0, kept) && is_kept(&new.1, &root.1, kept)
+                is_restored_exactly(&new.0, &root.0, restored)
+                    && is_restored_exactly(&new.1, &root.1, restored)
             };
             new.len() == root.len() && new.iter().zip(root).all(same)
         }
@@ -198,7 +201,8 @@ policies:
   h: { request_headers: { set: { X-Id: &id a b, X-Same: *id } } }
 ";
 
-    /// The current document after `edits` of its redacted copy and `expected` edits of itself.
+    /// Applies `edits` to the redacted document and restores its secrets. Asserts that the result equals the
+    /// original with the `expected` edits.
     #[track_caller]
     fn check(edits: &[(&str, &str)], expected: &[(&str, &str)]) {
         let edited = |text: &str, edits: &[(&str, &str)]| {
@@ -212,15 +216,15 @@ policies:
     }
 
     #[test]
-    fn a_copy_that_was_not_edited_is_the_current_version() {
+    fn an_unedited_copy_restores_to_the_current_version() {
         check(&[], &[]);
     }
 
     #[test]
-    fn an_edited_copy_keeps_its_secrets_as_they_were_written() {
+    fn restored_secrets_keep_their_original_formatting() {
         let comment = ("# hunter22 is old", "# ***");
         check(&[("issuer: me", "issuer: you")], &[comment, ("issuer: me", "issuer: you")]);
-        // Another place in the text, and in the list, is the same path.
+        // A list item keeps its secret when its line and index change.
         let ann = "        - { name: ann, sha256: aa11 }\n";
         check(&[("        - { name: ann, sha256: \"***\" }\n", "")], &[comment, (ann, "")]);
         check(
@@ -231,7 +235,7 @@ policies:
     }
 
     #[test]
-    fn a_value_that_cannot_stand_there_as_it_was_written_is_quoted() {
+    fn a_restored_secret_is_quoted_if_its_new_context_requires_it() {
         let current = "policies:\n  h:\n    request_headers:\n      set:\n        X-Key: a, b\n";
         let text =
             r#"{ "policies": { "h": { "request_headers": { "set": { "X-Key": "***", "X-New": "1" } } } } }"#;
@@ -240,9 +244,9 @@ policies:
         assert_eq!(keep_secrets(&text, current), text.replace("***", "a, b"));
     }
 
-    /// Whoever may write may not read: `secret` must not come to where it is sent or shown.
+    /// A writer must not be able to move a secret to a key where it would be displayed or sent.
     #[test]
-    fn a_mark_elsewhere_stays_a_mark() {
+    fn a_placeholder_at_another_path_is_not_restored() {
         for (from, to) in [
             ("  j: { jwt:", "  other: { jwt:"),
             ("name: bob", "name: eve"),
@@ -257,20 +261,20 @@ policies:
             let marks = |text: &str| {
                 text.lines().filter(|line| !line.starts_with('#')).collect::<String>().matches(MARK).count()
             };
-            let kept = keep_secrets(&text, CURRENT);
-            assert_eq!(marks(&kept), 1, "{to}: {kept}");
+            let restored = keep_secrets(&text, CURRENT);
+            assert_eq!(marks(&restored), 1, "{to}: {restored}");
         }
     }
 
     #[test]
-    fn an_anchor_of_the_current_version_names_nothing_in_the_new_one() {
+    fn restoring_a_secret_does_not_restore_its_anchor() {
         let current = "policies: { j: { jwt: { secret: &i hunter22 } } }\n";
         let text = "a: &i open\npolicies: { j: { jwt: { secret: \"***\" } } }\nb: *i\n";
         assert_eq!(keep_secrets(text, current), text.replace("\"***\"", "hunter22"));
     }
 
     #[test]
-    fn a_value_that_only_an_alias_hid_does_not_come_back_without_it() {
+    fn a_value_redacted_through_an_alias_is_not_restored_without_the_alias() {
         let current = "policies: { a: { jwt: { audience: &t \"hunter22\", secret: *t } } }\n";
         let shown = redact(current);
         assert_eq!(shown, "policies: { a: { jwt: { audience: &t \"***\", secret: *t } } }\n");

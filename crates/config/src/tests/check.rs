@@ -1,11 +1,11 @@
-//! One table of inputs and exact messages a rule.
+//! Tests of document validation and its exact error messages.
 
 use std::time::Duration;
 
 use super::{
     super::{
         document::{Action, HostPattern, Limits, Match, PathPattern, Pool, Timeouts, default_listeners},
-        key::{Inside, Key},
+        key::{Key, NestedKeys},
         node_file::NodeFile,
     },
     *,
@@ -14,7 +14,8 @@ use super::{
 #[path = "schema.rs"]
 mod schema;
 
-/// The problems of a document, one a line as `gogate check` prints them; nothing when it is valid.
+/// Asserts the problems of a document, one per line as `gogate check` prints them. An empty `expected` means
+/// that it is valid.
 pub(crate) fn check(text: &str, expected: &str) {
     let problems = match document(text) {
         Ok(_) => {
@@ -27,14 +28,15 @@ pub(crate) fn check(text: &str, expected: &str) {
     assert_eq!(problems, expected, "for the document:\n{text}");
 }
 
-/// The same for a document whose line 1 declares listeners `web` and `secure`, and line 2 services `api` and `cart`.
+/// Asserts the problems of routes in a document with the listeners `web` and `secure` and the services `api`
+/// and `cart`.
 fn check_route(route: &str, expected: &str) {
     let head = "listeners: { web: { address: '0.0.0.0:80' }, secure: { address: '0.0.0.0:81' } }\n\
                 services: { api: {}, cart: {} }\nroutes:\n";
     check(&format!("{head}{route}"), expected);
 }
 
-/// What a document says that is valid for the reader, and for the schema.
+/// Parses a document and asserts that both the validator and the JSON Schema accept it.
 pub(crate) fn valid(text: &str) -> Document {
     let document = document(text).unwrap_or_else(|problems| panic!("{problems:#?}"));
     assert_eq!(schema::refusal(text), None, "for the document:\n{text}");
@@ -42,7 +44,7 @@ pub(crate) fn valid(text: &str) -> Document {
 }
 
 #[test]
-fn a_document_with_every_key_becomes_what_it_says() {
+fn listeners_services_routes_and_limits_are_parsed() {
     let document = valid(
         "listeners:
   web: { address: '0.0.0.0:8080' }
@@ -117,7 +119,7 @@ fn json_is_read_like_yaml() {
 }
 
 #[test]
-fn what_is_left_out_has_its_default() {
+fn omitted_sections_get_their_defaults() {
     let document = valid("services: { api: {} }");
     assert_eq!(document.listeners, default_listeners());
     assert!(document.routes.is_empty());
@@ -132,12 +134,12 @@ fn the_examples_are_valid() {
     assert!(document.routes.len() >= 3);
 }
 
-/// Every key of a section and of those in it, with its path: `services.timeouts.connect`.
+/// Lists all keys recursively, each with a path such as `services.timeouts.connect`.
 fn all_keys(above: &str, keys: &'static [Key]) -> Vec<(String, &'static Key)> {
     let mut all = Vec::new();
     for key in keys {
         let path = format!("{above}{}", key.name);
-        if let Some(Inside::Section(keys) | Inside::Named(keys)) = key.inside {
+        if let Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) = key.inside {
             all.extend(all_keys(&format!("{path}."), keys));
         }
         all.push((path, key));
@@ -145,8 +147,8 @@ fn all_keys(above: &str, keys: &'static [Key]) -> Vec<(String, &'static Key)> {
     all
 }
 
-/// Whether `key:` is in a text, in the words of an operator.
-fn writes(text: &str, key: &str) -> bool {
+/// Returns whether `text` contains `key:` as a whole word.
+fn mentions_key(text: &str, key: &str) -> bool {
     let is_word = |before: char| before.is_ascii_alphanumeric() || before == '_';
     text.match_indices(&format!("{key}:")).any(|(at, _)| !text[..at].ends_with(is_word))
 }
@@ -154,7 +156,7 @@ fn writes(text: &str, key: &str) -> bool {
 #[test]
 fn every_key_is_in_the_documentation_with_its_default() {
     let page = include_str!("../../../../docs/configuration.md");
-    // Of a row that begins with `timeouts.connect`, that name and all cells.
+    // Index each table row by the key names in its first cell.
     let names =
         |cells: &[&str]| cells[1].replace("[]", "").split(", ").map(str::to_owned).collect::<Vec<_>>();
     let mut rows: Vec<(String, Vec<&str>)> = Vec::new();
@@ -164,15 +166,15 @@ fn every_key_is_in_the_documentation_with_its_default() {
     }
     let mut missing = Vec::new();
     for (path, key) in [all_keys("", Document::keys()), all_keys("", NodeFile::keys())].concat() {
-        // A section is where its keys are, and a list has no one way to be written.
+        // Skip list defaults, because they can be formatted in several ways.
         let default = key.default.filter(|text| !text.starts_with('['));
         let is_of_key = |name: &str| path == name || path.ends_with(&format!(".{name}"));
         let mut of_key = rows.iter().filter(|(name, _)| is_of_key(name)).peekable();
-        let is_said = match of_key.peek() {
+        let is_documented = match of_key.peek() {
             Some(_) => of_key.any(|(_, cells)| default.is_none_or(|text| cells.contains(&text))),
-            None => page.contains(&format!("`{}`", key.name)) || writes(page, key.name),
+            None => page.contains(&format!("`{}`", key.name)) || mentions_key(page, key.name),
         };
-        if !is_said && key.inside.is_none() {
+        if !is_documented && key.inside.is_none() {
             missing.push(format!("{path}, default {default:?}"));
         }
     }
@@ -185,22 +187,22 @@ fn the_example_has_every_section() {
     let example = include_str!("../../../../docs/examples/gateway.yaml");
     for (path, _) in all_keys("", Document::keys()).iter().filter(|(_, key)| key.inside.is_some()) {
         let name = path.rsplit('.').next().unwrap();
-        assert!(writes(example, name), "docs/examples/gateway.yaml does not have `{path}`");
+        assert!(mentions_key(example, name), "docs/examples/gateway.yaml does not have `{path}`");
     }
 }
 
 #[test]
-fn every_key_has_a_test_of_what_it_does() {
+fn every_key_appears_in_an_integration_test() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it");
-    // What the tests stand between is no test, and its fields have the keys' names.
+    // Skip the mock upstream, because its struct fields would be mistaken for configuration keys.
     let tests = std::fs::read_dir(folder)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|rs| rs == "rs") && !path.ends_with("upstream.rs"));
     let texts: Vec<_> = tests.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     for (path, key) in all_keys("", Document::keys()) {
-        let is_tested = texts.iter().any(|text| writes(text, key.name));
-        assert!(is_tested, "no test in tests/it says what `{path}` does");
+        let is_tested = texts.iter().any(|text| mentions_key(text, key.name));
+        assert!(is_tested, "no test in tests/it uses `{path}`");
     }
 }
 
@@ -224,7 +226,7 @@ fn an_empty_document_is_refused_with_an_example() {
 }
 
 #[test]
-fn unknown_keys_name_the_nearest_and_later_ones_say_so() {
+fn unknown_keys_are_rejected_with_a_suggestion() {
     check("route: []", "f:1: route: unknown key `route` (did you mean `routes`?)");
     check(
         "zzz: 1",
@@ -246,7 +248,7 @@ fn unknown_keys_name_the_nearest_and_later_ones_say_so() {
 }
 
 #[test]
-fn wrong_types_say_what_was_expected_and_found() {
+fn type_errors_report_the_expected_and_actual_type() {
     check("services: []", "f:1: services: expected a mapping from names, found a list");
     check(
         "services: { a: 5, b: { pool: true } }",
@@ -278,7 +280,7 @@ fn wrong_types_say_what_was_expected_and_found() {
 }
 
 #[test]
-fn keys_that_occur_twice_name_both_lines() {
+fn duplicate_keys_are_reported_with_both_lines() {
     check(
         "services:\n  a: {}\n  b: {}\n  a: {}\n",
         "f:4: services.a: `a` is here on line 2 and on line 4 (keep one of them)",
@@ -308,7 +310,7 @@ fn aliases_are_followed_and_merge_keys_are_not() {
 }
 
 #[test]
-fn listeners_have_addresses_of_their_own() {
+fn listener_addresses_must_be_valid_and_unique() {
     check(
         "listeners: { a: }",
         "f:1: listeners.a: expected a mapping with the keys `address`, `protocol`, `tls`, `service`, `sni`, `proxy_protocol`, `connections`, `connection_rate`, `budget`, `idle_timeout`, `policies` and `part`, found nothing",
@@ -366,7 +368,7 @@ fn endpoints_are_hosts_with_a_port() {
 }
 
 #[test]
-fn an_endpoint_may_be_its_address_alone() {
+fn an_endpoint_can_be_a_bare_address() {
     let document = valid("services: { a: { endpoints: ['127.0.0.1:9001', { address: 'h:1', weight: 2 }] } }");
     let endpoints = document.services["a"].endpoints.iter().map(|one| (&*one.address, one.weight));
     assert_eq!(endpoints.collect::<Vec<_>>(), [("127.0.0.1:9001", 1), ("h:1", 2)]);
@@ -405,7 +407,7 @@ fn durations_have_units_and_are_never_zero() {
 }
 
 #[test]
-fn durations_are_read_as_go_prints_them() {
+fn durations_accept_go_syntax() {
     for (text, ms) in [
         ("1m30s", 90_000),
         ("1h0m0s", 3_600_000),
@@ -419,7 +421,7 @@ fn durations_are_read_as_go_prints_them() {
 }
 
 #[test]
-fn limits_have_ranges() {
+fn out_of_range_limits_are_rejected() {
     check(
         "limits:\n  header_bytes: 4KiB\n  headers: 0\n  uri_bytes: 1MB\n  body_bytes: 10 mb\n  header_timeout: 0ms\n  connections: -1\n",
         "f:2: limits.header_bytes: `4KiB` is not from 8192 to 1048576 bytes
@@ -436,7 +438,7 @@ fn limits_have_ranges() {
 }
 
 #[test]
-fn routes_are_named_once_and_name_what_is_declared() {
+fn routes_need_unique_names_and_declared_references() {
     check_route(
         "- {}\n- { name: r, service: crat, listeners: [wbe, web, web, x1] }\n- { name: r, service: api, listeners: [] }\n- { name: s, service: payments }\n- 7\n",
         "f:4: routes[0]: `name` is missing (add name: with a name of its own)
@@ -458,7 +460,7 @@ fn routes_are_named_once_and_name_what_is_declared() {
 }
 
 #[test]
-fn two_routes_that_match_the_same_are_refused() {
+fn routes_with_identical_matches_are_rejected() {
     check_route(
         "- { name: a, service: api, listeners: [web, secure], match: { host: A.com, path: /x, methods: [GET, PUT] } }
 - { name: b, service: cart, listeners: [secure, web], match: { host: a.com, path: /x, methods: [PUT, GET] } }
@@ -499,7 +501,7 @@ fn hosts_are_exact_or_begin_with_a_wildcard() {
 }
 
 #[test]
-fn paths_are_written_in_the_form_in_which_requests_are_matched() {
+fn route_paths_must_be_normalized() {
     let normal = "is not in normal form, so that no request would match it";
     for (path, expected) in [
         ("v1", "`v1` does not begin with `/` (write \"/v1\")".to_owned()),
@@ -537,7 +539,7 @@ fn paths_are_written_in_the_form_in_which_requests_are_matched() {
 }
 
 #[test]
-fn methods_are_tokens_in_capitals() {
+fn methods_must_be_upper_case_tokens() {
     check_route(
         "- { name: r, service: api, match: { methods: [get, GET, GET, 'G T', PURGE, 5] } }",
         "f:4: routes[0].match.methods[0]: `get` is not in capitals, and methods are case-sensitive (write GET)
@@ -559,7 +561,7 @@ fn trusted_proxies_are_addresses_and_ranges() {
 }
 
 #[test]
-fn problems_are_json_as_the_api_answers_them() {
+fn problems_serialize_to_the_admin_api_format() {
     let problems = document("routes: []\nroute: []\n").unwrap_err();
     let json = serde_json::to_value(&problems).unwrap();
     let expected = serde_json::json!([{

@@ -1,4 +1,4 @@
-//! One table of policies and exact messages a rule.
+//! Validation tests for the authentication policies.
 
 use std::{path::Path, time::Duration};
 
@@ -17,7 +17,8 @@ fn document_of(policy: &str) -> String {
     format!("policies: {{ p: {{ {policy} }} }}\n{rest}")
 }
 
-/// `expected` follows `f:1: policies.p.`; nothing when it is valid.
+/// Asserts a policy's error message, given without the prefix `f:1: policies.p.`. An empty `expected` means
+/// that it is valid.
 fn check_policy(policy: &str, expected: &str) {
     let expected = if expected.is_empty() { String::new() } else { format!("f:1: policies.p.{expected}") };
     check(&document_of(policy), &expected);
@@ -29,16 +30,16 @@ fn valid(policy: &str) -> PolicyKind {
 }
 
 #[test]
-fn a_jwt_policy_says_how_a_token_is_verified() {
+fn jwt_settings_and_defaults_are_parsed() {
     let PolicyKind::Jwt(jwt) = valid(
         "jwt: { algorithms: [RS256, ES384], jwks_url: 'http://issuer.example:8080/keys?v=1', issuer: me,
         audience: [a, b], clock_skew: 5s, require_exp: false, optional: true, skip_paths: [/health, /public/*],
         forward_claims: { sub: X-User, 'https://x.example/roles': X-Roles }, forward_credential: false, realm: shop }",
     ) else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!(jwt.algorithms, [Algorithm::RS256, Algorithm::ES384]);
-    let JwtKeys::JwksUrl { url, ca_file: None } = jwt.keys else { panic!("other keys") };
+    let JwtKeys::JwksUrl { url, ca_file: None } = jwt.keys else { panic!("unexpected key source") };
     assert_eq!(
         (url.is_secure, &*url.address, &*url.host, &*url.target),
         (false, "issuer.example:8080", "issuer.example:8080", "/keys?v=1")
@@ -54,19 +55,19 @@ fn a_jwt_policy_says_how_a_token_is_verified() {
     let PolicyKind::Jwt(jwt) =
         valid("jwt: { algorithms: [RS256], jwks_url: 'https://issuer.example/keys', ca_file: ca.pem }")
     else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
-    let JwtKeys::JwksUrl { url, ca_file: Some(ca_file) } = jwt.keys else { panic!("other keys") };
+    let JwtKeys::JwksUrl { url, ca_file: Some(ca_file) } = jwt.keys else { panic!("unexpected key source") };
     assert_eq!((url.is_secure, &*url.address, &*url.host), (true, "issuer.example:443", "issuer.example"));
     assert_eq!(ca_file, Path::new("ca.pem"));
 
     let PolicyKind::Jwt(jwt) = valid("jwt: { algorithms: [HS256], secret: 123456 }") else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!(jwt.clock_skew, Duration::from_secs(60));
     assert_eq!((jwt.require_exp, jwt.optional, jwt.forward_credential), (true, false, true));
     assert_eq!(jwt.realm, "gogate");
-    assert!(!format!("{jwt:?}").contains("123456"), "a secret is shown to nobody");
+    assert!(!format!("{jwt:?}").contains("123456"), "Debug output must not contain the secret");
     for keys in ["secret_file: s", "jwks_file: /etc/keys.json"] {
         valid(&format!("jwt: {{ algorithms: [HS512], {keys} }}"));
     }
@@ -76,7 +77,7 @@ fn a_jwt_policy_says_how_a_token_is_verified() {
 }
 
 #[test]
-fn a_token_has_algorithms_and_one_source_of_keys_that_go_together() {
+fn jwt_requires_one_key_source_that_suits_its_algorithms() {
     for (keys, expected) in [
         (
             "secret: s",
@@ -147,7 +148,7 @@ fn a_token_has_algorithms_and_one_source_of_keys_that_go_together() {
 }
 
 #[test]
-fn what_a_jwt_policy_forwards_and_skips_is_well_formed() {
+fn invalid_jwt_options_are_rejected() {
     let head = "algorithms: [HS256], secret: s";
     for (keys, expected) in [
         ("clock_skew: 1h", "jwt.clock_skew: `1h` is not from 0ms to 10m"),
@@ -187,11 +188,11 @@ fn what_a_jwt_policy_forwards_and_skips_is_well_formed() {
 }
 
 #[test]
-fn an_api_key_is_known_by_its_hash_alone() {
+fn api_keys_are_configured_only_as_hashes() {
     let PolicyKind::ApiKey(api_key) =
         valid(&format!("api_key: {{ keys: [{{ name: shop, sha256: {SHA256} }}] }}"))
     else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!((api_key.header.as_str(), api_key.forward_name.as_str()), ("x-api-key", "x-consumer"));
     assert_eq!((api_key.query.as_deref(), api_key.forward_credential), (None, false));
@@ -200,7 +201,7 @@ fn an_api_key_is_known_by_its_hash_alone() {
     let PolicyKind::ApiKey(api_key) = valid(
         "api_key: { header: X-Key, query: key, keys_file: keys, forward_name: X-Who, forward_credential: true }",
     ) else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!((api_key.header.as_str(), api_key.forward_name.as_str()), ("x-key", "x-who"));
     assert_eq!((api_key.query.as_deref(), api_key.forward_credential), (Some("key"), true));
@@ -254,11 +255,11 @@ fn a_file_of_api_keys_is_read_line_by_line() {
 }
 
 #[test]
-fn a_password_is_known_by_its_hash_alone() {
+fn passwords_are_configured_only_as_hashes() {
     let PolicyKind::BasicAuth(basic_auth) =
         valid(&format!("basic_auth: {{ users: {{ 'ada@x.example': {BCRYPT} }} }}"))
     else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!((basic_auth.forward_user.as_str(), basic_auth.forward_credential), ("x-user", false));
     assert!(basic_auth.users["ada@x.example"].verifies(b"secret"));
@@ -294,9 +295,9 @@ fn a_password_is_known_by_its_hash_alone() {
 }
 
 #[test]
-fn another_service_is_asked_as_it_was_declared() {
+fn forward_auth_settings_are_parsed_and_validated() {
     let PolicyKind::ForwardAuth(forward_auth) = valid("forward_auth: { service: auth }") else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!((&*forward_auth.service, &*forward_auth.path), ("auth", "/"));
     assert_eq!((forward_auth.request_headers, forward_auth.timeout), (None, Duration::from_secs(5)));
@@ -304,7 +305,7 @@ fn another_service_is_asked_as_it_was_declared() {
         "forward_auth: { service: auth, path: '/verify?full=1', request_headers: [Authorization, Cookie],
         response_headers: [X-User, Authorization], timeout: 250ms }",
     ) else {
-        panic!("another kind")
+        panic!("unexpected policy kind")
     };
     assert_eq!(forward_auth.path, "/verify?full=1");
     assert_eq!(forward_auth.request_headers.unwrap(), ["authorization", "cookie"]);

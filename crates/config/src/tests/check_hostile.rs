@@ -1,11 +1,11 @@
-//! Documents from people who mean harm.
+//! Tests with malformed and malicious documents.
 
 use super::{
     super::super::{node_file, problem::PROBLEMS_MAX},
     *,
 };
 
-/// The processor's time of this thread: a busy machine must not fail a test of what reading costs.
+/// Measures thread CPU time, so that load on the machine cannot fail a timing test.
 struct CpuTime(Duration);
 
 impl CpuTime {
@@ -19,7 +19,7 @@ impl CpuTime {
     }
 }
 
-/// The one problem of a text that cannot be read.
+/// Asserts that `text` has exactly one problem, and returns it.
 fn only_problem(text: &str) -> String {
     let problems = document(text).unwrap_err();
     assert_eq!(problems.len(), 1, "{problems:?}");
@@ -27,7 +27,7 @@ fn only_problem(text: &str) -> String {
 }
 
 #[test]
-fn broken_text_is_refused_with_its_place() {
+fn control_characters_and_broken_syntax_are_reported_with_a_line() {
     check("a: b\0: c", "f:1: a NUL byte in the text (remove it)");
     let tab = only_problem("services:\n\tapi: {}\n");
     assert!(tab.starts_with("f:2: ") && tab.ends_with("(indent with spaces, not tabs)"), "{tab}");
@@ -37,9 +37,8 @@ fn broken_text_is_refused_with_its_place() {
     check(control, "f:1: services.s.endpoints[0].address: `a\\u{0}\\u{1b}[31m` is not a host name");
 }
 
-/// Each was told in the parser's words, such as "while parsing node, found unknown anchor".
 #[test]
-fn a_slip_in_the_syntax_is_told_in_plain_words() {
+fn common_syntax_errors_get_specific_messages() {
     let head = "services:\n    api: {}\n";
     for (text, expected) in [
         (
@@ -126,7 +125,7 @@ fn deep_nesting_is_refused() {
 }
 
 #[test]
-fn aliases_cannot_make_a_small_text_large_or_deep() {
+fn alias_expansion_is_limited_in_size_and_depth() {
     let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
     let mut chain = format!("a0: &a0 {}x{}\n", "[".repeat(50), "]".repeat(50));
     for level in 1..30 {
@@ -148,7 +147,7 @@ fn an_endless_file_is_not_read_to_its_end() {
 }
 
 #[test]
-fn large_texts_are_read_in_time_or_refused() {
+fn large_documents_are_parsed_or_rejected_in_bounded_time() {
     let begin = CpuTime::now();
     let service = |n: usize| format!("  service-{n}: {{ endpoints: [{{ address: \"10.0.0.1:9000\" }}] }}\n");
     let route = |n: usize| format!("  - {{ name: r{n}, match: {{ path: /p{n} }}, service: service-{n} }}\n");
@@ -170,14 +169,14 @@ fn large_texts_are_read_in_time_or_refused() {
     assert!(begin.elapsed() < Duration::from_secs(30), "took {:?}", begin.elapsed());
 }
 
-/// Pieces of YAML syntax: what a scanner has to look back or ahead for.
-const PIECES: [&str; 24] = [
+/// Fragments of YAML syntax that make the scanner look ahead or back.
+const SYNTAX_FRAGMENTS: [&str; 24] = [
     "{", "}", "[", "]", ":", ": ", "- ", "\n", "\n  ", "\t", "&a ", "*a", "!!str ", "|\n", ">-\n", "\"", "'",
     "#", "? ", "<<: ", "%41", "\u{feff}", "é", "---\n",
 ];
 
 #[test]
-fn one_piece_of_syntax_repeated_takes_time_in_proportion() {
+fn repeated_syntax_fragments_are_rejected_in_bounded_time() {
     let endless = [
         "a: ",
         "a:\n",
@@ -192,7 +191,7 @@ fn one_piece_of_syntax_repeated_takes_time_in_proportion() {
         "# a\n",
         "%TAG ! a\n",
     ];
-    for piece in PIECES.iter().chain(&endless) {
+    for piece in SYNTAX_FRAGMENTS.iter().chain(&endless) {
         for head in ["", "a: ", "[", "{", "\"", "|\n "] {
             let text = format!("{head}{}", piece.repeat((96 << 10) / piece.len()));
             let begin = CpuTime::now();
@@ -202,10 +201,10 @@ fn one_piece_of_syntax_repeated_takes_time_in_proportion() {
     }
 }
 
-/// Numbers from a seed (xorshift), so that a failure can be repeated.
-struct Seeded(u64);
+/// A seeded xorshift generator, so that failures are reproducible.
+struct Xorshift(u64);
 
-impl Seeded {
+impl Xorshift {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -220,7 +219,7 @@ fn no_edit_of_a_valid_document_panics_or_takes_long() {
     let lines: Vec<&str> = original.lines().collect();
     let mut valid_ones = 0;
     for seed in 1..=2_000_u64 {
-        let mut random = Seeded(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut characters: Vec<char> = original.chars().collect();
         for _ in 0..=random.below(4) {
             let at = random.below(characters.len().max(1));
@@ -229,7 +228,7 @@ fn no_edit_of_a_valid_document_panics_or_takes_long() {
                     characters.drain(at..characters.len().min(at + 1));
                 }
                 1 => {
-                    characters.splice(at..at, PIECES[random.below(PIECES.len())].chars());
+                    characters.splice(at..at, SYNTAX_FRAGMENTS[random.below(SYNTAX_FRAGMENTS.len())].chars());
                 }
                 2 => {
                     let line = lines[random.below(lines.len())];
@@ -250,7 +249,7 @@ fn no_edit_of_a_valid_document_panics_or_takes_long() {
 }
 
 #[test]
-fn no_soup_of_syntax_and_keys_panics() {
+fn random_mixes_of_syntax_and_keys_do_not_panic() {
     const KEYS: [&str; 12] = [
         "routes",
         "services",
@@ -266,16 +265,16 @@ fn no_soup_of_syntax_and_keys_panics() {
         "null",
     ];
     for seed in 1..=20_000_u64 {
-        let mut random = Seeded(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let length = 1 + random.below(40);
         let mut text = String::new();
         for _ in 0..length {
             match random.below(2) {
-                0 => text += PIECES[random.below(PIECES.len())],
+                0 => text += SYNTAX_FRAGMENTS[random.below(SYNTAX_FRAGMENTS.len())],
                 _ => text += KEYS[random.below(KEYS.len())],
             }
         }
-        // Whatever they say: that they say it is what is tested.
+        // Ignore the results, because the test only checks for panics.
         let _ = (document(&text).is_ok(), node_file::check(&text).is_ok());
     }
 }

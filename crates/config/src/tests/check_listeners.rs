@@ -1,4 +1,4 @@
-//! `listeners` beyond the address: protocols, names, bounds.
+//! Validation tests for listener protocols, SNI names and limits.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ fn document_of(listeners: &str) -> String {
     format!("services: {{ a: {{}}, b: {{}} }}\nlisteners:\n{listeners}")
 }
 
-/// The problems of a document whose line 1 declares services `a` and `b`, one a line.
+/// Asserts the problems of listeners in a document that declares the services `a` and `b`.
 fn check(listeners: &str, expected: &str) {
     tests::check(&document_of(listeners), expected);
 }
@@ -51,7 +51,7 @@ fn every_key_of_a_listener_is_read() {
 }
 
 #[test]
-fn a_protocol_has_the_keys_that_it_needs_and_no_others() {
+fn listener_keys_must_suit_the_protocol() {
     check(
         "  a: { address: '127.0.0.1:1', protocol: tpc }
   b: { address: '127.0.0.1:2', protocol: tcp }
@@ -70,7 +70,7 @@ fn a_protocol_has_the_keys_that_it_needs_and_no_others() {
 }
 
 #[test]
-fn server_names_are_hosts_and_each_is_there_once() {
+fn sni_names_must_be_unique_host_names() {
     check(
         "  t:
     address: '127.0.0.1:1'
@@ -92,7 +92,7 @@ fn server_names_are_hosts_and_each_is_there_once() {
 }
 
 #[test]
-fn bounds_of_a_listener_have_ranges() {
+fn out_of_range_listener_limits_are_rejected() {
     check(
         "  t: { address: '127.0.0.1:1', connections: 0, connection_rate: { burst: 3 }, idle_timeout: 0s, proxy_protocol: yes }
   u: { address: '127.0.0.1:2', connection_rate: { rate: 0, per: 1s } }
@@ -107,7 +107,7 @@ fn bounds_of_a_listener_have_ranges() {
 }
 
 #[test]
-fn routes_are_for_http_listeners() {
+fn routes_require_an_http_listener() {
     check(
         "  t: { address: '127.0.0.1:1', protocol: tcp, service: a }
 routes: [{ name: r, service: a, listeners: [t] }]
@@ -125,7 +125,7 @@ routes: [{ name: r, service: a, listeners: [w] }, { name: s, service: b }]
 }
 
 #[test]
-fn connections_that_are_announced_are_not_kept_for_others() {
+fn send_proxy_protocol_disables_connection_reuse() {
     let text = "services: { a: { send_proxy_protocol: v1, pool: { max_idle: 9, max_connections: 3 } }, b: { send_proxy_protocol: v2 }, c: {} }";
     let services = document(text).unwrap().services;
     assert_eq!(services["a"].send_proxy_protocol, Some(ProxyProtocol::V1));

@@ -1,4 +1,4 @@
-//! One table of policies and exact messages a rule.
+//! Validation tests for policies and budgets.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use super::{
 };
 use crate::check::tests::{check, valid};
 
-/// A document whose line 1 declares policy `p` and line 2 a route that has it.
+/// Asserts the problems of a policy, declared as `p` on line 1 and used by one route.
 fn check_policy(policy: &str, expected: &str) {
     let rest = "services: { api: {} }\nroutes: [{ name: a, service: api, policies: [p] }]";
     check(&format!("policies: {{ p: {policy} }}\n{rest}"), expected);
 }
 
 #[test]
-fn a_route_names_policies_that_are_there_each_once() {
+fn route_policies_must_be_declared_and_unique() {
     let head = "services: { api: {} }\npolicies: { office: { ip_allow: [10.0.0.0/8] } }\nroutes:\n";
     let route = |policies: &str| format!("{head}  - {{ name: a, service: api, policies: {policies} }}");
     assert_eq!(valid(&route("[office]")).routes[0].policies, ["office"]);
@@ -39,7 +39,7 @@ fn a_route_names_policies_that_are_there_each_once() {
 }
 
 #[test]
-fn a_policy_does_something_that_is_known() {
+fn empty_and_unknown_policies_are_rejected() {
     check_policy("{}", "f:1: policies.p: the policy does nothing (give it a kind, or remove it)");
     check_policy(
         "{ ip_alow: [::1] }",
@@ -48,7 +48,7 @@ fn a_policy_does_something_that_is_known() {
 }
 
 #[test]
-fn address_lists_have_addresses() {
+fn ip_lists_must_be_non_empty_and_valid() {
     check_policy("{ ip_allow: [10.0.0.0/8, '::1'], ip_deny: [10.0.0.7] }", "");
     check_policy(
         "{ ip_deny: [] }",
@@ -61,7 +61,7 @@ fn address_lists_have_addresses() {
 }
 
 #[test]
-fn header_edits_leave_the_framing_alone() {
+fn header_edits_reject_reserved_and_invalid_headers() {
     check_policy(
         "{ request_headers: { set: { X-A: b, Host: internal }, add: { X-B: c }, remove: [Cookie] } }",
         "",
@@ -95,7 +95,7 @@ fn kinds(policy: &str) -> Vec<PolicyKind> {
 }
 
 #[test]
-fn a_kind_that_cannot_add_up_is_once_on_a_route() {
+fn a_non_repeatable_policy_kind_is_rejected_twice_on_a_route() {
     check(
         "services: { api: {} }
 policies: { a: { strip_prefix: /v1, ip_deny: [::1] }, b: { strip_prefix: /v2, ip_deny: [::1] } }
@@ -113,11 +113,7 @@ fn every_key_of_a_budget_is_read() {
         budget("{ rate: 100, per: 1m, burst: 10, key: 'header:X-Key', scope: node }"),
         Budget { per, burst: 10, scope, ..Budget::new(100, key) },
     );
-    assert_eq!(
-        budget("{ rate: 5 }"),
-        Budget::new(5, BudgetKey::Global),
-        "the cluster's, unless it says otherwise"
-    );
+    assert_eq!(budget("{ rate: 5 }"), Budget::new(5, BudgetKey::Global), "the default scope is the cluster");
     assert_eq!(budget("{ rate: 5, key: 'claim:sub', scope: node }").key, BudgetKey::Claim("sub".into()));
     let denied = budget("{ rate: 5, scope: cluster, key: route, on_partition: deny, enforce: false }");
     assert_eq!((denied.on_partition, denied.enforce), (OnPartition::Deny, false));
@@ -125,7 +121,7 @@ fn every_key_of_a_budget_is_read() {
 }
 
 #[test]
-fn what_is_wrong_with_a_budget_is_said() {
+fn invalid_budgets_are_rejected() {
     let budget = |text: &str| format!("budgets: {{ b: {text} }}");
     for (text, expected) in [
         ("{ scope: node }", "budgets.b: `rate` is missing (add rate: 100)"),
@@ -159,7 +155,7 @@ fn what_is_wrong_with_a_budget_is_said() {
 }
 
 #[test]
-fn origins_are_written_as_browsers_write_them() {
+fn cors_origins_must_match_the_origin_header_format() {
     let cors = "{ cors: { allowed_origins: ['https://A.example', 'https://*.b.example:8443'], credentials: true, max_age: 1h } }";
     let [PolicyKind::Cors(cors)] = &kinds(cors)[..] else { panic!() };
     let below = Origin::Below { scheme: "https://".into(), suffix: ".b.example:8443".into() };
@@ -189,7 +185,7 @@ fn origins_are_written_as_browsers_write_them() {
 }
 
 #[test]
-fn paths_are_rewritten_to_paths() {
+fn path_rewrites_are_validated() {
     check_policy(
         "{ strip_prefix: /v1, add_prefix: /api, replace_path: { regex: '^/a(.*)$', with: '/b${1}' } }",
         "",
@@ -217,7 +213,7 @@ fn paths_are_rewritten_to_paths() {
 }
 
 #[test]
-fn ids_and_codings_are_known_ones() {
+fn request_id_compression_and_limit_policies_are_validated() {
     let policy = RequestIdPolicy { header: HeaderName::from_static("x-id"), trust: TrustId::Proxies };
     assert_eq!(kinds("{ request_id: { header: X-Id, trust: proxies } }"), [PolicyKind::RequestId(policy)]);
     assert_eq!(kinds("{ compress: {} }"), [PolicyKind::Compress(Compress::default())]);
@@ -247,7 +243,7 @@ fn ids_and_codings_are_known_ones() {
 }
 
 #[test]
-fn a_guard_whose_last_entry_was_deleted_is_warned_of() {
+fn a_null_ip_allow_list_produces_a_warning() {
     let text = "policies:\n  office:\n    compress: {}\n    ip_allow:\n    # - 127.0.0.1\n";
     let (_, warnings) = crate::check::document_and_warnings(text).unwrap();
     assert_eq!(

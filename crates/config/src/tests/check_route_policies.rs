@@ -1,11 +1,12 @@
-//! One table of policies that come together on a route, and exact messages a rule.
+//! Validation tests for combinations of policies on a route.
 
 use crate::check::{
     document_and_warnings, stored_document,
     tests::{check, valid},
 };
 
-/// Line 1 has listeners `web` and `inner`, the latter with `inherited`; line 2 a route with `keys`; line 3 policy `p`.
+/// Builds a document with `inherited` policies on the listener `inner` (line 1), a route with `keys` (line
+/// 2), and `policy` as `p` (line 3).
 fn text(inherited: &str, keys: &str, policy: &str) -> String {
     let jwt = format!("algorithms: [HS256], secret: {}", "s".repeat(32));
     format!(
@@ -22,7 +23,7 @@ policies: {{ p: {{ {policy} }},
 }
 
 #[test]
-fn a_member_of_any_of_is_a_guard_and_nothing_else() {
+fn any_of_members_must_be_single_access_checks() {
     let members = |members: &str| text("", "policies: [p]", &format!("any_of: [{members}]"));
     valid(&members("office, login, ours, theirs, bearer, key"));
     let open = "accepts requests without a token, by `optional` or `skip_paths` (remove that key, and give open paths a route of their own)";
@@ -47,7 +48,7 @@ fn a_member_of_any_of_is_a_guard_and_nothing_else() {
 }
 
 #[test]
-fn two_logins_that_read_one_field_are_a_mistake_that_a_stored_document_may_have() {
+fn conflicting_credential_headers_are_rejected_except_in_stored_documents() {
     let route = |policies: &str| text("", &format!("policies: [{policies}]"), "any_of: [office, login]");
     valid(&route("ours, key, office"));
     for (one, other) in [("ours", "login"), ("login", "bearer")] {
@@ -80,7 +81,7 @@ fn two_logins_that_read_one_field_are_a_mistake_that_a_stored_document_may_have(
 }
 
 #[test]
-fn a_routes_policies_fit_those_of_its_listeners() {
+fn route_policies_must_not_conflict_with_listener_policies() {
     let with = |inherited, keys| text(inherited, keys, "compress: {}");
     for keys in
         ["policies: [small]", "policies: [large], without: [small]", "policies: [large], listeners: [web]"]
@@ -126,7 +127,7 @@ fn a_routes_policies_fit_those_of_its_listeners() {
 }
 
 #[test]
-fn what_helm_makes_of_a_document_means_the_same() {
+fn keys_rewritten_or_sorted_by_helm_keep_their_meaning() {
     let retries = |key: &str| {
         let text = format!("routes: [{{ name: a, respond: {{}}, retries: {{ {key}: [timeout] }} }}]");
         crate::check::document(&text).unwrap().routes.remove(0).retries
@@ -147,7 +148,7 @@ fn what_helm_makes_of_a_document_means_the_same() {
 }
 
 #[test]
-fn a_proxy_is_believed_in_the_fields_of_proxies_alone() {
+fn trusted_proxy_sets_accepts_only_forwarding_headers() {
     valid("trusted_proxies: ['::1', { address: 10.0.0.0/8, sets: [X-Forwarded-Host, Forwarded] }]");
     assert_eq!(
         document_and_warnings("trusted_proxies: [{ address: '::1', sets: null }]").unwrap().1.len(),

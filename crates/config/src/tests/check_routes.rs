@@ -1,17 +1,17 @@
-//! Routes: what they match, each rule's exact message.
+//! Validation tests for route matches and actions.
 
 use super::{
     super::super::document::{Action, Mirror, Part, PathPattern, Redirect, Share, Wanted},
     check_route, valid,
 };
 
-/// A document with one route that has this match.
+/// Asserts the problems of a single route with the given `match`.
 fn check_match(text: &str, expected: &str) {
     check_route(&format!("- {{ name: r, service: api, match: {{ {text} }} }}\n"), expected);
 }
 
 #[test]
-fn conditions_become_what_they_say() {
+fn match_conditions_are_parsed() {
     let document = valid(
         "services: { api: {} }
 routes:
@@ -30,7 +30,7 @@ routes:
 }
 
 #[test]
-fn header_fields_and_parameters_have_names_and_values() {
+fn invalid_header_and_query_conditions_are_rejected() {
     let at = "f:4: routes[0].match.";
     for (text, expected) in [
         ("headers: []", "headers: expected a mapping from names to values, found a list".to_owned()),
@@ -61,7 +61,7 @@ fn header_fields_and_parameters_have_names_and_values() {
 }
 
 #[test]
-fn expressions_that_cannot_be_built_say_why() {
+fn invalid_path_regexes_are_rejected_with_a_reason() {
     for (text, expected) in [
         ("/a(b", "not a regular expression: unclosed group"),
         ("/a)(b", "not a regular expression: unopened group"),
@@ -84,7 +84,7 @@ fn expressions_that_cannot_be_built_say_why() {
 }
 
 #[test]
-fn a_pattern_is_no_path() {
+fn pattern_syntax_in_a_literal_path_is_rejected() {
     let at = "f:4: routes[0].match.";
     for (key, text, expected) in [
         ("path", "/admin/*", "write path_prefix: /admin"),
@@ -126,7 +126,7 @@ fn an_expression_that_matches_no_path_is_refused() {
 }
 
 #[test]
-fn what_an_older_release_accepted_opens_with_a_warning() {
+fn stored_routes_that_an_older_release_accepted_load_with_warnings() {
     let text = "listeners: { web: { address: '0.0.0.0:80' } }
 services: { api: {} }
 routes:
@@ -142,7 +142,7 @@ routes:
 }
 
 #[test]
-fn a_route_that_others_always_hide_is_refused() {
+fn a_shadowed_route_is_rejected() {
     let hidden = |route: usize, by: &str, line: usize, remedy: &str| {
         format!(
             "f:{}: routes[{route}]: no request reaches this route: route `{by}` on line {line} takes all of them before ({remedy})",
@@ -158,7 +158,7 @@ fn a_route_that_others_always_hide_is_refused() {
     };
     let before = |name: &str| format!("put it before `{name}`, or remove it");
     for (first, second, expected) in [
-        // The guard of an expression, which a prefix goes round.
+        // A prefix route takes precedence over a regex route, and would bypass its authentication.
         ("path_regex: '/api/admin/.*'", "path_prefix: /api", hidden(0, "b", 5, &prefix("b"))),
         ("path_regex: '/api(/.*)?'", "path_prefix: /api", hidden(0, "b", 5, &prefix("b"))),
         ("path_regex: '/api(/.*|x)'", "path_prefix: /api", String::new()),
@@ -213,7 +213,7 @@ fn expressions_of_a_host_that_are_too_large_together_are_refused() {
 }
 
 #[test]
-fn routes_with_other_conditions_are_other_routes() {
+fn routes_with_different_conditions_are_not_duplicates() {
     check_route(
         "- { name: a, service: api, match: { headers: { x: '1', Y: '*' } } }
 - { name: b, service: api, match: { headers: { y: '*', X: '1' } } }
@@ -230,7 +230,7 @@ fn routes_with_other_conditions_are_other_routes() {
 }
 
 #[test]
-fn an_encoded_slash_is_for_routes_that_allow_it() {
+fn an_encoded_slash_requires_allow_encoded_slash() {
     check_match(
         "path: /a%2Fb",
         "f:4: routes[0].match.path: `/a%2Fb` has an encoded slash, which is refused unless `allow_encoded_slash` is true",
@@ -246,13 +246,13 @@ fn an_encoded_slash_is_for_routes_that_allow_it() {
     );
 }
 
-/// A document with one route that does this.
+/// Asserts the problems of a single route with the given action.
 fn check_action(text: &str, expected: &str) {
     check_route(&format!("- {{ name: r, match: {{ path: /x }}, {text} }}\n"), expected);
 }
 
 #[test]
-fn actions_become_what_they_say() {
+fn route_actions_are_parsed() {
     let document = valid(
         "services: { a: {}, b: {} }
 routes:
@@ -280,7 +280,7 @@ routes:
 }
 
 #[test]
-fn a_route_does_one_thing() {
+fn conflicting_actions_and_invalid_mirrors_are_rejected() {
     check_action(
         "service: api, respond: { status: 200 }",
         "f:4: routes[0]: `service` and `respond` cannot both be set (keep one of them)",
@@ -296,7 +296,7 @@ fn a_route_does_one_thing() {
 }
 
 #[test]
-fn a_split_has_weights_that_can_be_kept() {
+fn split_services_and_weights_are_validated() {
     let at = "f:4: routes[0].split";
     for (text, expected) in [
         (
@@ -335,7 +335,7 @@ fn a_split_has_weights_that_can_be_kept() {
 }
 
 #[test]
-fn a_redirect_never_leads_where_a_client_says() {
+fn redirect_templates_reject_open_redirects_and_invalid_urls() {
     let hosts =
         "a client could choose the host, for its own words follow it at once (put a `/` after the host)";
     let starts = "expected http://, https://, {scheme}:// or a path that begins with `/` (write https://{host}{uri} or /new{path})";
@@ -388,7 +388,7 @@ fn a_redirect_never_leads_where_a_client_says() {
 }
 
 #[test]
-fn a_redirect_in_a_circle_is_refused() {
+fn a_redirect_loop_is_rejected() {
     for to in ["{uri}", "{path}", "{path}?{query}", "{scheme}://{host}{uri}", "/x", "/x?{query}"] {
         check_action(
             &format!("redirect: {{ to: '{to}' }}"),
@@ -398,7 +398,7 @@ fn a_redirect_in_a_circle_is_refused() {
 }
 
 #[test]
-fn a_fixed_response_is_whole() {
+fn invalid_fixed_responses_are_rejected() {
     let at = "f:4: routes[0].respond";
     for (text, expected) in [
         ("status: 100", ".status: expected a whole number from 200 to 599, found the number 100"),

@@ -1,4 +1,4 @@
-//! `services`, key by key.
+//! Validation tests for services and retries.
 
 use super::{
     super::super::document::{
@@ -8,7 +8,7 @@ use super::{
     *,
 };
 
-/// The problems of service `a` with these keys; the document is one line.
+/// Asserts the problems of a one-line document whose service `a` has the given keys.
 fn check_service(keys: &str, expected: &str) {
     check(&format!("services: {{ a: {{ {keys} }} }}"), expected);
 }
@@ -18,7 +18,7 @@ fn service(keys: &str) -> Service {
 }
 
 #[test]
-fn every_balancer_has_its_name() {
+fn every_balancer_name_is_parsed() {
     let header = |name| HashOn::Header(http::HeaderName::from_static(name));
     for (keys, expected) in [
         ("", Balance::RoundRobin),
@@ -41,7 +41,7 @@ fn every_balancer_has_its_name() {
 }
 
 #[test]
-fn a_balancer_that_does_not_exist_names_the_nearest() {
+fn invalid_balancer_settings_are_rejected_with_a_suggestion() {
     let words = "`round_robin`, `weighted_round_robin`, `least_connections`, `peak_ewma`, `random` or `consistent_hash`";
     check_service(
         "balance: roundrobin",
@@ -73,7 +73,7 @@ fn a_balancer_that_does_not_exist_names_the_nearest() {
 }
 
 #[test]
-fn a_service_with_every_key_of_its_resilience_becomes_what_it_says() {
+fn service_resilience_settings_are_parsed() {
     let service = service(
         "protocol: http1, slow_start: 30s, sticky: { cookie: sid, ttl: 1h, same_site: none, secure: true },
   health_check: { type: http, path: '/up?full=1', headers: { Host: 'Shop:80', X-Probe: '1' }, expect: [200, 300-399], interval: 1s, timeout: 250ms, unhealthy_after: 4, healthy_after: 1 },
@@ -112,7 +112,7 @@ fn a_service_with_every_key_of_its_resilience_becomes_what_it_says() {
 }
 
 #[test]
-fn sections_of_resilience_have_defaults_and_are_off_unless_written() {
+fn resilience_features_are_opt_in_and_have_defaults() {
     let on = service("health_check: {}, outlier: {}, circuit_breaker: {}, sticky: { cookie: a }");
     assert_eq!(on.health_check, Some(HealthCheck::default()));
     assert_eq!(on.outlier, Some(Outlier::default()));
@@ -128,7 +128,7 @@ fn sections_of_resilience_have_defaults_and_are_off_unless_written() {
 }
 
 #[test]
-fn what_a_service_cannot_have_is_said() {
+fn invalid_service_settings_are_rejected() {
     for (keys, problem) in [
         ("protocol: h2c, tls: {}", "tls: `h2c` is clear text (write protocol: h2, or remove tls)"),
         ("protocol: http", "protocol: expected `http1`, `h2c` or `h2`, found `http` (did you mean `http1`?)"),
@@ -199,7 +199,7 @@ fn what_a_service_cannot_have_is_said() {
 }
 
 #[test]
-fn retries_are_read_with_their_defaults_and_their_words() {
+fn retry_settings_are_parsed_and_validated() {
     let retries = |keys: &str| {
         let text =
             format!("services: {{ a: {{}} }}\nroutes: [{{ name: r, service: a, retries: {{ {keys} }} }}]");

@@ -1,4 +1,4 @@
-//! `certificates`, and `tls` of listeners.
+//! Validation tests for certificates and listener TLS settings.
 
 use crate::{
     check::tests::{check, valid},
@@ -37,7 +37,7 @@ fn every_key_of_a_listeners_tls_is_read() {
 }
 
 #[test]
-fn a_listener_needs_certificates_that_are_there() {
+fn listener_tls_requires_declared_certificates_and_consistent_keys() {
     check(
         "certificates: { shop: { cert_file: a, key_file: b } }
 listeners:
@@ -59,7 +59,7 @@ f:8: listeners.f.tls: `tls_passthrough` leaves TLS to the service (remove it, or
 }
 
 #[test]
-fn a_certificate_is_two_files_or_two_texts() {
+fn certificate_and_key_must_both_be_files_or_both_inline() {
     check(
         "certificates:\n  a: {}\n  b: { cert_file: x }\n  c: { cert_file: x, key: y }\n",
         "f:2: certificates.a: neither `cert_file` nor `cert` is there (add cert_file: and key_file: with the paths of two files in PEM)
@@ -69,10 +69,10 @@ f:4: certificates.c: a certificate and its key are two files or two texts (set `
 }
 
 #[test]
-fn a_certificate_in_the_document_is_judged() {
+fn inline_certificates_are_checked_for_key_mismatch_and_expiry() {
     let ((cert, key), (_, other)) = (pair(false), pair(false));
     let document = valid(&inline(&cert, &key));
-    assert!(!format!("{document:?}").contains("PRIVATE"), "keys are shown to nobody");
+    assert!(!format!("{document:?}").contains("PRIVATE"), "Debug output must not contain keys");
     check(
         &inline(&cert, &other),
         "f:4: certificates.c.cert: the private key does not belong to the certificate",
@@ -83,7 +83,7 @@ fn a_certificate_in_the_document_is_judged() {
 }
 
 #[test]
-fn a_listener_orders_for_the_hosts_of_its_routes_and_local_ones_from_the_internal_ca() {
+fn acme_listeners_cover_route_hosts_and_use_the_internal_ca_for_local_names() {
     let document = valid(
         "listeners:
   web: { address: '127.0.0.1:1' }
@@ -112,7 +112,7 @@ routes:
 }
 
 #[test]
-fn what_no_ca_can_issue_is_refused() {
+fn invalid_acme_settings_are_rejected() {
     check(
         "certificates:
   a: { acme: {} }
@@ -155,7 +155,7 @@ fn dns_01_needs_a_name_server_with_its_key_or_a_command() {
         panic!("{acme:?}")
     };
     assert_eq!((&*server.address, &*server.key_name, &*server.key()), ("[::1]:53", "acme", &b"secret"[..]));
-    assert!(!format!("{document:?}").contains("c2VjcmV0"), "keys are shown to nobody");
+    assert!(!format!("{document:?}").contains("c2VjcmV0"), "Debug output must not contain keys");
     check(
         "certificates:
   a: { acme: { domains: [a], challenge: dns-01 } }

@@ -1,11 +1,12 @@
-//! As much of JSON Schema (draft 2020-12) as the schema of the gateway document and the admin API's OpenAPI document use. A keyword beyond that fails the test that meets it.
+//! A minimal JSON Schema (draft 2020-12) validator for testing the document schema and the OpenAPI
+//! description. It panics on unsupported keywords.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
-/// A schema to hold values to.
+/// A JSON Schema with a cache of its compiled patterns.
 pub struct Schema {
     root: Value,
     patterns: Mutex<BTreeMap<String, regex::Regex>>,
@@ -18,12 +19,12 @@ impl Schema {
         Self { root, patterns: Mutex::default() }
     }
 
-    /// Where a value does not fit, and which keyword says so.
+    /// Describes the first schema violation in `value`, or returns `None` if it is valid.
     pub fn refusal(&self, value: &Value) -> Option<String> {
         self.refusal_at("", &self.root, value)
     }
 
-    /// The same for one schema of several that refer to each other; `path`: where the value is.
+    /// Validates `value` against a subschema. `path` locates the value in error messages.
     pub fn refusal_at(&self, path: &str, schema: &Value, value: &Value) -> Option<String> {
         let rules = match schema {
             Value::Object(rules) => rules,
@@ -97,7 +98,7 @@ impl Schema {
             ("$ref" | "default" | "description" | "format" | "examples", _) => true,
             ("minimum" | "maximum" | "minItems" | "required" | "pattern", _) => true,
             ("maxItems" | "maxProperties" | "minLength" | "maxLength", _) => true,
-            (other, _) => panic!("this does not know the keyword `{other}`"),
+            (other, _) => panic!("unsupported schema keyword `{other}`"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Parts are replaced, and what a token of one may write.
+//! Tests of replacing document parts and of the permissions of part-scoped tokens.
 
 use serde_json::{Value, json};
 
@@ -31,13 +31,13 @@ fn replaced(whole: &str, part: &str, text: &str) -> String {
     replace_part(whole, part, text, &Rights::All).unwrap().unwrap().0
 }
 
-/// The problems, each on a line; empty: there are none.
-fn said(whole: &str, part: &str, text: &str, rights: &Rights) -> String {
+/// Replaces a part and returns the problems, one per line.
+fn replace_errors(whole: &str, part: &str, text: &str, rights: &Rights) -> String {
     let problems = replace_part(whole, part, text, rights).err().unwrap_or_default();
     problems.iter().map(|problem| problem.in_file("f")).collect::<Vec<_>>().join("\n")
 }
 
-/// A token of the part `shop`, with more keys in its entry.
+/// Returns the rights of a token for the part `shop`, with the additional settings `keys`.
 fn token(keys: &str) -> Rights {
     let entry = format!("tokens: [{{ name: t, certificate: t, role: write, part: shop, {keys} }}]");
     Rights::Limited(Box::new(Limited {
@@ -52,12 +52,12 @@ fn route(keys: &str) -> String {
     format!("routes: [{{ name: s, match: {{ host: shop.example.org }}, {keys} }}]\n")
 }
 
-fn at(host: &str) -> String {
+fn route_for_host(host: &str) -> String {
     format!("routes: [{{ name: s, match: {{ host: '{host}', path_prefix: /admin/x }}, respond: {{}} }}]")
 }
 
 #[test]
-fn a_part_is_replaced_and_the_others_stay() {
+fn replacing_a_part_leaves_other_parts_unchanged() {
     let shop = format!("services: {{ cart: }}\n{}", route("service: cart, policies: [login]"));
     let with_shop = replaced(WHOLE, "shop", &shop);
     let (before, after) = (Entries::parse(WHOLE).unwrap(), Entries::parse(&with_shop).unwrap());
@@ -65,7 +65,7 @@ fn a_part_is_replaced_and_the_others_stay() {
     assert!(["blog", "default"].iter().all(|part| before.json_of(part) == after.json_of(part)));
     assert_eq!(value(&with_shop)["services"]["cart"], json!({ "part": "shop" }));
     assert_eq!(after.owner("routes", "s"), Some("shop"));
-    // The same again, and as it is read back, changes nothing; nor does a part whose routes are not side by side.
+    // Reapplying a part is a no-op, even after serialization or if its routes are interleaved with others.
     for (part, text) in
         [("shop", shop), ("shop", after.text_of("shop")), ("default", after.text_of("default"))]
     {
@@ -77,7 +77,7 @@ fn a_part_is_replaced_and_the_others_stay() {
 }
 
 #[test]
-fn any_text_stays_that_text_in_yaml_and_in_json() {
+fn arbitrary_strings_round_trip_through_yaml_and_json() {
     let pieces = [
         "", "a", "1", "1e3", "true", "No", "null", "~", "-", "- ", ": ", " #", "\"", "'", "\\", "\n", "\r\n",
         "\t", "}", "]", ",", "&a", "*a", "|", "%", "é", "😀", "\u{7f}", "\u{85}", "\u{2028}", "\u{feff}",
@@ -95,7 +95,7 @@ fn any_text_stays_that_text_in_yaml_and_in_json() {
 }
 
 #[test]
-fn what_is_another_parts_is_refused_with_its_name_at_the_own_line() {
+fn conflicts_report_the_owning_part_and_the_submitted_line() {
     for (part, text, expected) in [
         ("shop", "\nservices: { blog: {} }", "f:2: services.blog: service `blog` belongs to the part `blog`"),
         ("default", "routes: [{ name: blog }]", "f:1: routes[0]: route `blog` belongs to the part `blog`"),
@@ -128,23 +128,23 @@ fn what_is_another_parts_is_refused_with_its_name_at_the_own_line() {
         ("shop", "servics: {}", "f:1: servics: unknown key `servics`"),
         ("shop", "services: { a: 7 }", "f:1: services.a: expected a mapping"),
     ] {
-        let said = said(WHOLE, part, text, &Rights::All);
-        assert!(said.starts_with(expected) && said.lines().count() == 1, "{text}: {said}");
+        let errors = replace_errors(WHOLE, part, text, &Rights::All);
+        assert!(errors.starts_with(expected) && errors.lines().count() == 1, "{text}: {errors}");
     }
     let used = replaced(WHOLE, "shop", &route("service: blog"));
     assert_eq!(
-        said(&used, "blog", "", &Rights::All),
+        replace_errors(&used, "blog", "", &Rights::All),
         "f: route `s` of the part `shop` would break: there is no service `blog`"
     );
 }
 
 #[test]
-fn an_old_mistake_of_another_part_is_no_reason_to_refuse() {
+fn an_existing_error_in_another_part_does_not_block_a_change() {
     let old = "routes: [{ name: a, match: { path: /a/* }, respond: {} }]";
     assert!(check::document(old).is_err());
-    assert_eq!(said(old, "shop", &route("respond: {}"), &Rights::All), "");
+    assert_eq!(replace_errors(old, "shop", &route("respond: {}"), &Rights::All), "");
     assert!(
-        said(old, "shop", &old.replace("name: a", "name: b").replace("/a/", "/b/"), &Rights::All)
+        replace_errors(old, "shop", &old.replace("name: a", "name: b").replace("/a/", "/b/"), &Rights::All)
             .starts_with("f:1: routes[0]")
     );
 }
@@ -160,18 +160,18 @@ fn entries_of_a_whole_document_keep_their_part_unless_they_name_one() {
 }
 
 #[test]
-fn a_token_of_a_part_does_not_get_round_the_login_of_another() {
+fn a_part_token_cannot_bypass_another_parts_authentication() {
     let service = |keys: &str| format!("services: {{ cart: {{ {keys} }} }}");
     let policy = |keys: &str| format!("policies: {{ p: {{ {keys} }} }}\n");
     let before_search = |keys: &str| policy(keys) + &route("service: search, policies: [p]");
     let key = format!("keys: [{{ name: a, sha256: {} }}]", "ab".repeat(32));
     for (text, expected) in [
-        (at("example.com"), "name a host of the part `default`"),
-        (at("*.com"), "name a host of the part `"),
-        (at("*.example.com"), "name a host of the part `blog`"),
-        (at("*.blog.example.com"), "name a host of the part `blog`"),
-        (at("a.b.blog.example.com"), "name a host of the part `blog`"),
-        (at("vault.example.org"), "name a host of the part `default`"),
+        (route_for_host("example.com"), "name a host of the part `default`"),
+        (route_for_host("*.com"), "name a host of the part `"),
+        (route_for_host("*.example.com"), "name a host of the part `blog`"),
+        (route_for_host("*.blog.example.com"), "name a host of the part `blog`"),
+        (route_for_host("a.b.blog.example.com"), "name a host of the part `blog`"),
+        (route_for_host("vault.example.org"), "name a host of the part `default`"),
         ("routes: [{ name: s, match: { path: /x }, respond: {} }]".into(), "have a route for all hosts"),
         (route("service: admin"), "use service `admin` of the part `default`"),
         (route("service: blog, subset: { tag: v2 }"), "use service `blog` of the part `blog`"),
@@ -212,27 +212,33 @@ fn a_token_of_a_part_does_not_get_round_the_login_of_another() {
         ("listeners: { open: { address: '127.0.0.1:2' } }".into(), "declare listeners"),
         ("certificates: { example.com: { cert_file: /a, key_file: /b } }".into(), "declare certificates"),
     ] {
-        assert_eq!(said(WHOLE, "shop", &text, &Rights::All), "", "{text}");
-        let said = said(WHOLE, "shop", &text, &token(""));
-        assert!(said.contains(&format!("a token of the part `shop` may not {expected}")), "{text}: {said}");
+        assert_eq!(replace_errors(WHOLE, "shop", &text, &Rights::All), "", "{text}");
+        let errors = replace_errors(WHOLE, "shop", &text, &token(""));
+        assert!(
+            errors.contains(&format!("a token of the part `shop` may not {expected}")),
+            "{text}: {errors}"
+        );
     }
 }
 
 #[test]
-fn a_token_of_a_part_writes_what_is_its_own_shared_or_granted() {
+fn a_part_token_may_use_owned_shared_or_granted_resources() {
     let check = |whole: &str, keys: &str, text: &str, is_allowed: bool| {
-        let said = said(whole, "shop", text, &token(keys));
-        assert!(if is_allowed { said.is_empty() } else { said.contains("may not") }, "{keys} {text}: {said}");
+        let errors = replace_errors(whole, "shop", text, &token(keys));
+        assert!(
+            if is_allowed { errors.is_empty() } else { errors.contains("may not") },
+            "{keys} {text}: {errors}"
+        );
     };
     let own = "services: { cart: { endpoints: ['10.0.0.2:80'] } }\npolicies: { p: { request_headers: { set: { A: b } } } }\n";
     check(WHOLE, "", &format!("{own}{}", route("service: cart, policies: [p, office]")), true);
     check(WHOLE, "", &route("service: search, subset: { tag: v2 }"), true);
-    check(WHOLE, "", &at("shop.example.com"), true);
-    check(WHOLE, "hosts: ['*.example.org']", &at("a.example.net"), false);
-    check(WHOLE, "hosts: ['*.example.org']", &at("*.a.example.org"), true);
-    check(WHOLE, "hosts: [a.blog.example.com]", &at("a.blog.example.com"), true);
-    check(WHOLE, "hosts: ['*.example.com']", &at("a.blog.example.com"), false);
-    check(WHOLE, "hosts: [example.com]", &at("example.com"), false);
+    check(WHOLE, "", &route_for_host("shop.example.com"), true);
+    check(WHOLE, "hosts: ['*.example.org']", &route_for_host("a.example.net"), false);
+    check(WHOLE, "hosts: ['*.example.org']", &route_for_host("*.a.example.org"), true);
+    check(WHOLE, "hosts: [a.blog.example.com]", &route_for_host("a.blog.example.com"), true);
+    check(WHOLE, "hosts: ['*.example.com']", &route_for_host("a.blog.example.com"), false);
+    check(WHOLE, "hosts: [example.com]", &route_for_host("example.com"), false);
     check(WHOLE, "services: [bill*]", "services: { billing: }", true);
     check(WHOLE, "services: [bill*]", "services: { cart: }", false);
     check(
@@ -241,16 +247,16 @@ fn a_token_of_a_part_writes_what_is_its_own_shared_or_granted() {
         "services: { a: { endpoints: ['a.shop.internal:80'] } }",
         true,
     );
-    // A login for all hosts is one for this host, too.
+    // An authenticated catch-all route protects this host too.
     let guarded = WHOLE.replace("host: example.com, ", "");
-    check(&guarded, "", &at("shop.example.com"), false);
-    check(&guarded, "hosts: [shop.example.com]", &at("shop.example.com"), true);
-    // What somebody else put there may stay, but not change.
+    check(&guarded, "", &route_for_host("shop.example.com"), false);
+    check(&guarded, "hosts: [shop.example.com]", &route_for_host("shop.example.com"), true);
+    // The token may keep a privileged entry that an administrator added, but may not change it.
     let given = "policies: { p: { basic_auth: { users_file: /users } } }\n";
     let whole = replaced(WHOLE, "shop", given);
     check(&whole, "", &format!("{given}{}", route("respond: {}, policies: [p]")), true);
     check(&whole, "", &given.replace("/users", "/others"), false);
-    // The route stays, and its policy changes.
+    // An unchanged route is checked again when its policy changes.
     let text = format!("policies: {{ p: {{ body_limit: 1 }} }}\n{}", route("service: search, policies: [p]"));
     let whole = replaced(WHOLE, "shop", &text);
     check(&whole, "", &text.replace("body_limit: 1", "request_headers: { set: { X-Who: root } }"), false);

@@ -1,4 +1,4 @@
-//! What wins, what is refused, and where a problem is said to come from.
+//! Tests of the precedence, validation and error locations of node settings.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ struct Input<'a> {
     insecure: bool,
 }
 
-const NOTHING: Input<'static> = Input { file: "", variables: &[], set: &[], insecure: false };
+const EMPTY_INPUT: Input<'static> = Input { file: "", variables: &[], set: &[], insecure: false };
 
 fn load_input(input: &Input<'_>) -> Result<NodeConfig, Vec<Problem>> {
     let folder = tempfile::tempdir().unwrap();
@@ -26,7 +26,7 @@ fn loaded(input: &Input<'_>) -> NodeConfig {
     load_input(input).unwrap_or_else(|problems| panic!("{problems:#?}"))
 }
 
-/// The problems of an input, one a line as they are printed.
+/// Asserts the problems of an input, one per line.
 fn check_input(input: &Input<'_>, expected: &str) {
     let problems = match load_input(input) {
         Ok(_) => String::new(),
@@ -37,11 +37,11 @@ fn check_input(input: &Input<'_>, expected: &str) {
 }
 
 fn check_file(file: &str, expected: &str) {
-    check_input(&Input { file, ..NOTHING }, expected);
+    check_input(&Input { file, ..EMPTY_INPUT }, expected);
 }
 
 #[test]
-fn without_a_file_a_node_is_alone_and_on_loopback() {
+fn the_default_node_is_standalone_and_listens_on_loopback() {
     let node = load(None, [], &[], false).unwrap();
     assert_eq!(node.admin_listen, "127.0.0.1:7070".parse().unwrap());
     assert_eq!(node.peer_listen, "127.0.0.1:7170".parse().unwrap());
@@ -52,11 +52,11 @@ fn without_a_file_a_node_is_alone_and_on_loopback() {
     let log =
         LogConfig { level: "info".into(), json: false, access: AccessTarget::Off, disk_reserve: 512 << 20 };
     assert_eq!(node.log, log);
-    assert_eq!(loaded(&Input { file: "# comments only\n", ..NOTHING }).admin_listen.port(), 7070);
+    assert_eq!(loaded(&Input { file: "# comments only\n", ..EMPTY_INPUT }).admin_listen.port(), 7070);
 }
 
 #[test]
-fn a_file_with_every_key_becomes_what_it_says() {
+fn node_file_settings_are_parsed() {
     let node = loaded(&Input {
         file: "node: { name: n1, data_dir: /var/lib/gogate, workers: 3 }
 admin: { listen: 127.0.0.1:1, hosts: [Gate.example], change_rate: 7 }
@@ -67,7 +67,7 @@ gateway: { file: gateway.yaml, watch: false }
 drain: { wait: 0s, deadline: 1m }
 log: { level: 'gogate=debug,warn', format: json, access: /var/log/gogate/access.log, disk_reserve: 1GiB }
 ",
-        ..NOTHING
+        ..EMPTY_INPUT
     });
     assert_eq!(node.name, "n1");
     assert_eq!(node.data_dir, Path::new("/var/lib/gogate"));
@@ -92,7 +92,7 @@ log: { level: 'gogate=debug,warn', format: json, access: /var/log/gogate/access.
 #[test]
 fn requests_are_logged_to_stdout_a_file_or_not_at_all() {
     let access =
-        |value: &str| loaded(&Input { variables: &[("GOGATE_LOG_ACCESS", value)], ..NOTHING }).log.access;
+        |value: &str| loaded(&Input { variables: &[("GOGATE_LOG_ACCESS", value)], ..EMPTY_INPUT }).log.access;
     assert_eq!(access("off"), AccessTarget::Off);
     assert_eq!(access("stdout"), AccessTarget::Stdout);
     assert_eq!(access("access.log"), AccessTarget::File("access.log".into()));
@@ -112,11 +112,11 @@ fn requests_are_logged_to_stdout_a_file_or_not_at_all() {
 }
 
 #[test]
-fn a_flag_beats_a_variable_that_beats_the_file() {
+fn flags_override_variables_which_override_the_file() {
     let file = "node: { name: file }\nadmin: { listen: 127.0.0.1:1 }\npeer: { listen: 127.0.0.1:2 }\n";
     let variables = [("GOGATE_NODE_NAME", "variable"), ("GOGATE_ADMIN_LISTEN", "127.0.0.1:3")];
     let node =
-        loaded(&Input { file, variables: &variables, set: &["node.name=a", "node.name=b"], ..NOTHING });
+        loaded(&Input { file, variables: &variables, set: &["node.name=a", "node.name=b"], ..EMPTY_INPUT });
     assert_eq!(node.name, "b");
     assert_eq!(node.admin_listen.port(), 3);
     assert_eq!(node.peer_listen.port(), 2);
@@ -150,27 +150,28 @@ fn variables_set_lists_numbers_names_and_binds() {
 }
 
 #[test]
-fn every_key_is_read_and_known_to_the_file_to_variables_and_to_flags() {
+fn every_key_can_be_set_by_file_variable_and_flag() {
     let paths: Vec<String> = settings().into_iter().map(|setting| setting.path).collect();
     assert!(paths.contains(&"cluster.join".to_owned()));
     for path in paths {
-        // No key takes a mapping, so whoever reads this one has something to say of it.
+        // No setting accepts a mapping, so an error proves that the key is parsed.
         let keys: Vec<&str> = path.split('.').collect();
         let file = format!("{}: {{ no: value }}{}", keys.join(": { "), " }".repeat(keys.len() - 1));
-        let said = load_input(&Input { file: &file, ..NOTHING }).expect_err(&file);
-        let is_known = said.iter().all(|problem| !problem.problem.contains("unknown"));
+        let problems = load_input(&Input { file: &file, ..EMPTY_INPUT }).expect_err(&file);
+        let is_known = problems.iter().all(|problem| !problem.problem.contains("unknown"));
         let is_read = |problem: &Problem| problem.path == path || problem.problem.contains("not supported");
-        assert!(is_known && said.iter().any(is_read), "{file}: {said:#?}");
+        assert!(is_known && problems.iter().any(is_read), "{file}: {problems:#?}");
 
         let variable = format!("GOGATE_{}", path.replace('.', "_").to_uppercase());
         let flag = format!("{path}=1");
-        for input in [Input { variables: &[(&variable, "1")], ..NOTHING }, Input { set: &[&flag], ..NOTHING }]
+        for input in
+            [Input { variables: &[(&variable, "1")], ..EMPTY_INPUT }, Input { set: &[&flag], ..EMPTY_INPUT }]
         {
-            let said = load_input(&input).err().unwrap_or_default();
+            let problems = load_input(&input).err().unwrap_or_default();
             let is_known = |problem: &Problem| {
-                !["unknown", "expected a list"].iter().any(|says| problem.problem.contains(says))
+                !["unknown", "expected a list"].iter().any(|fragment| problem.problem.contains(fragment))
             };
-            assert!(said.iter().all(is_known), "{path}: {said:#?}");
+            assert!(problems.iter().all(is_known), "{path}: {problems:#?}");
         }
     }
 }
@@ -192,12 +193,12 @@ fn a_problem_names_the_variable_or_flag_that_it_comes_from() {
 }
 
 #[test]
-fn unknown_variables_and_flags_name_the_nearest() {
+fn unknown_variables_and_flags_are_rejected_with_a_suggestion() {
     check_input(
         &Input {
             variables: &[("GOGATE_NODE_NAM", "x"), ("GOGATE_WHATEVER_ELSE_IT_IS", "x"), ("PATH", "x")],
             set: &["nodename", "admin.lisen=x", "zz=1"],
-            ..NOTHING
+            ..EMPTY_INPUT
         },
         "GOGATE_NODE_NAM: unknown variable (did you mean GOGATE_NODE_NAME?)
          GOGATE_WHATEVER_ELSE_IT_IS: unknown variable (unset it; variables are GOGATE_ and a key's path in capitals, as GOGATE_NODE_NAME)
@@ -208,7 +209,7 @@ fn unknown_variables_and_flags_name_the_nearest() {
 }
 
 #[test]
-fn variables_of_the_command_line_of_kubernetes_and_of_docker_links_are_left_alone() {
+fn cli_kubernetes_and_docker_link_variables_are_ignored() {
     let names = [
         "GOGATE_ADMIN",
         "GOGATE_TOKEN",
@@ -222,7 +223,7 @@ fn variables_of_the_command_line_of_kubernetes_and_of_docker_links_are_left_alon
         "GOGATE_ADMIN_PORT_7070_TCP_PROTO",
     ];
     let variables = names.map(|name| (name, "tcp://10.0.0.1:80"));
-    assert_eq!(loaded(&Input { variables: &variables, ..NOTHING }).admin_listen.port(), 7070);
+    assert_eq!(loaded(&Input { variables: &variables, ..EMPTY_INPUT }).admin_listen.port(), 7070);
     // What `docker run --link gogate --link gogate-node` sets.
     let variables = [
         ("GOGATE_NAME", "/shop/gogate"),
@@ -230,27 +231,27 @@ fn variables_of_the_command_line_of_kubernetes_and_of_docker_links_are_left_alon
         ("GOGATE_ENV_GOGATE_ADMIN_LISTEN", "0.0.0.0:1"),
         ("GOGATE_NODE_ENV_LANG", "C"),
     ];
-    let node = loaded(&Input { file: "node: { name: n1 }", variables: &variables, ..NOTHING });
+    let node = loaded(&Input { file: "node: { name: n1 }", variables: &variables, ..EMPTY_INPUT });
     assert_eq!((node.name.as_str(), node.admin_listen.port()), ("n1", 7070));
 }
 
 #[cfg(not(feature = "bugs"))]
 #[test]
-fn a_build_that_can_have_no_bug_put_in_refuses_the_name_of_one() {
+fn gogate_bug_is_rejected_without_the_bugs_feature() {
     check_input(
-        &Input { variables: &[("GOGATE_BUG", "stale-read")], ..NOTHING },
+        &Input { variables: &[("GOGATE_BUG", "stale-read")], ..EMPTY_INPUT },
         "GOGATE_BUG: unknown variable (did you mean GOGATE_CA?)",
     );
 }
 
 #[cfg(feature = "bugs")]
 #[test]
-fn a_build_that_can_have_a_bug_put_in_takes_the_name_of_one() {
-    loaded(&Input { variables: &[("GOGATE_BUG", "stale-read")], ..NOTHING });
+fn gogate_bug_is_accepted_with_the_bugs_feature() {
+    loaded(&Input { variables: &[("GOGATE_BUG", "stale-read")], ..EMPTY_INPUT });
 }
 
 #[test]
-fn unknown_keys_later_keys_and_documents_are_refused() {
+fn invalid_keys_and_gateway_documents_are_rejected_as_node_files() {
     check_file(
         "nodes: {}\nadmin: { tls: { cert: y }, hosts: ['http://a:1'], change_rate: 0 }\npeer: { tls: }\n",
         "f:1: nodes: unknown key `nodes` (did you mean `node`?)
@@ -269,9 +270,9 @@ fn unknown_keys_later_keys_and_documents_are_refused() {
 }
 
 #[test]
-fn traces_go_where_the_node_file_or_the_standard_variables_say() {
+fn trace_export_follows_the_node_file_and_otel_variables() {
     let traces = |file: &str, variables: &[(&str, &str)]| {
-        let traces = loaded(&Input { file, variables, ..NOTHING }).traces?;
+        let traces = loaded(&Input { file, variables, ..EMPTY_INPUT }).traces?;
         let sampled = (0..100)
             .filter(|place| traces.sample_ratio.has((place << 56) | ((2 * place + 1) * ((1 << 56) / 200))));
         Some((traces.endpoint.to_string(), traces.is_grpc, sampled.count()))
@@ -288,7 +289,7 @@ fn traces_go_where_the_node_file_or_the_standard_variables_say() {
     assert_eq!(
         traces(file, &[standard]),
         Some((collector.clone(), true, 25)),
-        "a variable goes before the file"
+        "a variable overrides the file"
     );
     let ratio = [("OTEL_TRACES_SAMPLER", "parentbased_traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "0.1")];
     let http = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/protobuf");
@@ -296,11 +297,11 @@ fn traces_go_where_the_node_file_or_the_standard_variables_say() {
     let own = ("GOGATE_TELEMETRY_SAMPLE_RATIO", "0");
     assert_eq!(traces("", &[own, standard, ratio[0], ratio[1]]), Some((collector, true, 0)));
     assert_eq!(traces("", &[standard, ("OTEL_SDK_DISABLED", "true")]), None);
-    // For other programs of the machine.
+    // Unsupported values are ignored, because they may be meant for other programs.
     let others = [("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"), ("OTEL_TRACES_SAMPLER_ARG", "lots")];
     assert_eq!(traces("", &[standard, others[0], ratio[0], others[1]]).unwrap().2, 100);
     let ignored = |variables: &[(&str, &str)]| {
-        let node = loaded(&Input { variables, ..NOTHING });
+        let node = loaded(&Input { variables, ..EMPTY_INPUT });
         assert_eq!(node.traces, None);
         node.ignored_variables.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
     };
@@ -312,7 +313,7 @@ OTEL_TRACES_SAMPLER_ARG: `lots` is not supported"
     );
     assert!(!ignored(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:hunter2@b:1")]).contains("hunter2"));
     let is_optional = |file: &str, variable| {
-        loaded(&Input { file, variables: &[variable], ..NOTHING }).traces.unwrap().is_optional
+        loaded(&Input { file, variables: &[variable], ..EMPTY_INPUT }).traces.unwrap().is_optional
     };
     assert!(is_optional("", standard));
     assert!(!is_optional("", ("GOGATE_TELEMETRY_OTLP_ENDPOINT", "http://127.0.0.1:4317")));
@@ -334,13 +335,13 @@ OTEL_TRACES_SAMPLER_ARG: `lots` is not supported"
         "f:1: telemetry.otlp_endpoint: a collector's URL may not have a user name or password (remove it, and set OTEL_EXPORTER_OTLP_HEADERS)",
     );
     check_input(
-        &Input { variables: &[("GOGATE_TELEMETRY_OTLP_ENDPOINT", "ftp://x")], ..NOTHING },
+        &Input { variables: &[("GOGATE_TELEMETRY_OTLP_ENDPOINT", "ftp://x")], ..EMPTY_INPUT },
         "GOGATE_TELEMETRY_OTLP_ENDPOINT: telemetry.otlp_endpoint: `ftp://x` is not an HTTP URL (write it as http://127.0.0.1:4317)",
     );
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn a_missing_node_file_is_reported() {
     let problems = load(Some(Path::new("/nowhere/node.yaml")), [], &[], false).unwrap_err();
     assert!(problems[0].in_file("node.yaml").starts_with("node.yaml: cannot be read: No such file"));
 }
@@ -353,25 +354,25 @@ fn addresses_beyond_loopback_need_credentials() {
         "f:1: admin.listen: 0.0.0.0:7070 is not loopback, and `admin.tokens_file` is missing (add admin.tokens_file (`gogate token new` makes its entries) or admin.tls with client_ca, or pass --insecure)
          f:2: peer.listen: 10.0.0.1:7170 is not loopback, and `peer.secret_file` is missing (add peer.secret_file (a file with the same secret on all nodes) or peer.tls, or pass --insecure)",
     );
-    let node = loaded(&Input { file, insecure: true, ..NOTHING });
+    let node = loaded(&Input { file, insecure: true, ..EMPTY_INPUT });
     assert!(node.insecure && node.peer_secret_file.is_none());
     check_file("peer: { listen: '10.0.0.1:7170', secret_file: /secret }\n", "");
     check_file("admin: { listen: '[::1]:7070' }\npeer: { listen: '127.8.0.1:7170' }\n", "");
 }
 
 #[test]
-fn who_protects_the_admin_api_protects_the_peers_port() {
+fn admin_authentication_requires_peer_authentication_in_a_cluster() {
     let missing = "peer.secret_file: missing: whoever reaches the peers' port gets past the admin API's credentials (add peer.secret_file (a file with the same secret on all nodes) or peer.tls, or pass --insecure)";
     let file = "admin: { tokens_file: /tokens }\ncluster: { name: c }\npeer: { listen: 127.0.0.1:7170 }\n";
     check_file(file, &format!("f:3: {missing}"));
-    loaded(&Input { file, insecure: true, ..NOTHING });
+    loaded(&Input { file, insecure: true, ..EMPTY_INPUT });
     check_file("admin: { tokens_file: /tokens }\ncluster: { name: c }\npeer: { secret_file: /secret }\n", "");
-    // It opens no port for peers.
+    // A standalone node opens no peer port, so it needs no peer secret.
     check_file("admin: { tokens_file: /tokens }\n", "");
 }
 
 #[test]
-fn a_cluster_has_a_name_peers_and_an_address_of_this_node() {
+fn cluster_settings_are_validated() {
     check_file(
         "cluster: { expect: 3, peers: ['a:1', 'a:1', ':1'], role: vote }\npeer:\n  listen: '0.0.0.0:7170'\n  secret_file: /secret\n",
         "f:1: cluster: `name` is missing (add name: the same on all nodes)
@@ -381,7 +382,7 @@ fn a_cluster_has_a_name_peers_and_an_address_of_this_node() {
          f:1: cluster.role: expected `voter` or `learner`, found `vote` (did you mean `voter`?)
          f:3: peer.advertise: missing: other nodes cannot reach this one at 0.0.0.0:7170 (add peer.advertise: this node's own address, as 10.0.0.1:7170)",
     );
-    // It learns its own when it starts.
+    // A learner discovers its own address at startup.
     check_file(
         "cluster: { name: c, peers: ['a:1'], role: learner }\npeer: { listen: '0.0.0.0:1', secret_file: /secret }\n",
         "",
@@ -398,11 +399,15 @@ fn a_cluster_has_a_name_peers_and_an_address_of_this_node() {
 
 #[test]
 fn expect_defaults_to_the_peers_and_this_node() {
-    let expect = |file: &str| loaded(&Input { file, ..NOTHING }).cluster.unwrap().expect;
+    let expect = |file: &str| loaded(&Input { file, ..EMPTY_INPUT }).cluster.unwrap().expect;
     assert_eq!(expect("cluster: { name: c }\n"), 1);
     assert_eq!(expect("cluster: { name: c, peers: ['a:1', 'b:1'] }\n"), 3);
     assert_eq!(expect("cluster: { name: c, peers: ['127.0.0.1:7170', 'b:1'] }\n"), 2);
-    assert_eq!(expect("cluster: { name: c, join: true, role: learner }\n"), 0, "it waits to be added");
+    assert_eq!(
+        expect("cluster: { name: c, join: true, role: learner }\n"),
+        0,
+        "a joining node does not bootstrap"
+    );
     check_file(
         "cluster: { name: c, join: true, expect: 1 }\n",
         "f:1: cluster.expect: a node that joins forms no cluster, so it expects nobody (remove cluster.expect, or cluster.join)",
@@ -410,12 +415,12 @@ fn expect_defaults_to_the_peers_and_this_node() {
 }
 
 #[test]
-fn watching_needs_a_file_and_is_on_with_one() {
+fn gateway_watch_requires_a_file_and_defaults_to_true() {
     check_file(
         "gateway: { watch: true }\n",
         "f:1: gateway.watch: there is no file to watch (add gateway.file, or remove gateway.watch)",
     );
-    assert!(loaded(&Input { file: "gateway: { file: g.yaml }\n", ..NOTHING }).gateway_watch);
+    assert!(loaded(&Input { file: "gateway: { file: g.yaml }\n", ..EMPTY_INPUT }).gateway_watch);
 }
 
 #[test]

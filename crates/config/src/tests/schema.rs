@@ -1,4 +1,4 @@
-//! The schema and the reader, held to each other.
+//! Tests that the JSON Schema and the validator agree.
 
 use std::{
     path::{Path, PathBuf},
@@ -26,13 +26,13 @@ mod json_schema;
 
 static SCHEMA: LazyLock<json_schema::Schema> = LazyLock::new(|| json_schema::Schema::new(schema()));
 
-/// Why the schema does not take a text; none: it does.
+/// Describes the first schema violation in `text`, or returns `None` if it is valid.
 pub(super) fn refusal(text: &str) -> Option<String> {
     let value = merge(text, &json!({})).unwrap();
     SCHEMA.refusal(&serde_json::from_str(&value).unwrap())
 }
 
-/// The files below a path.
+/// Collects all files below `path`.
 fn files(path: &Path, found: &mut Vec<PathBuf>) {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.for_each(|entry| files(&entry.unwrap().path(), found)),
@@ -40,7 +40,7 @@ fn files(path: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// What stands between ```yaml and ```, each with its line.
+/// Extracts the YAML code blocks of a Markdown page, with their line numbers.
 fn examples(page: &str) -> Vec<(usize, String)> {
     let mut examples: Vec<(usize, String)> = Vec::new();
     let mut is_inside = false;
@@ -58,8 +58,8 @@ fn examples(page: &str) -> Vec<(usize, String)> {
     examples
 }
 
-/// Whether a text is one of ours, and not of Docker, Kubernetes or Prometheus.
-fn is_ours(text: &str) -> bool {
+/// Returns whether a YAML text configures gogate rather than another program.
+fn is_gogate_config(text: &str) -> bool {
     let Ok(Some(yaml::Node { value: yaml::Value::Map(pairs), .. })) = yaml::parse(text) else { return false };
     let is_known = |key: &yaml::Node| match &key.value {
         yaml::Value::Scalar { text, .. } => {
@@ -68,12 +68,12 @@ fn is_ours(text: &str) -> bool {
         }
         yaml::Value::List(_) | yaml::Value::Map(_) => false,
     };
-    // Docker has `services`, too, and theirs have images.
+    // Compose files also have `services`, but can be recognized by `image`.
     pairs.iter().all(|(key, _)| is_known(key)) && !text.contains("\n    image: ")
 }
 
 #[test]
-fn every_example_of_the_project_is_valid_for_the_reader_and_for_the_schema() {
+fn all_examples_pass_the_validator_and_the_schema() {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let mut found = Vec::new();
     ["README.md", "docs", "deploy", "benches", "k6"]
@@ -87,7 +87,7 @@ fn every_example_of_the_project_is_valid_for_the_reader_and_for_the_schema() {
             Some("yaml" | "yml" | "json") => vec![(1, text)],
             _ => continue,
         };
-        for (line, text) in texts.into_iter().filter(|(_, text)| is_ours(text)) {
+        for (line, text) in texts.into_iter().filter(|(_, text)| is_gogate_config(text)) {
             let place = format!("{}:{line}", file.display());
             match kind(&text) {
                 Kind::Document => {
@@ -108,26 +108,26 @@ fn every_example_of_the_project_is_valid_for_the_reader_and_for_the_schema() {
     assert!(documents >= 4, "{documents} were found");
 }
 
-/// Every place in a value.
-fn places(value: &Value, place: String, found: &mut Vec<String>) {
+/// Collects the JSON pointers of all nodes in `value`.
+fn collect_pointers(value: &Value, place: String, found: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
-            fields
-                .iter()
-                .for_each(|(key, value)| places(value, format!("{place}/{}", key.replace('/', "~1")), found));
+            fields.iter().for_each(|(key, value)| {
+                collect_pointers(value, format!("{place}/{}", key.replace('/', "~1")), found)
+            });
         }
         Value::Array(items) => {
             items
                 .iter()
                 .enumerate()
-                .for_each(|(index, value)| places(value, format!("{place}/{index}"), found));
+                .for_each(|(index, value)| collect_pointers(value, format!("{place}/{index}"), found));
         }
         _ => {}
     }
     found.push(place);
 }
 
-/// Small documents that have every key together, each with the section that it is for.
+/// Splits the example document into small documents, each paired with the section that it exercises.
 fn parts() -> Vec<(&'static str, Value)> {
     const SECTIONS: [(&str, &[&str]); 7] = [
         ("listeners", &["services", "budgets"]),
@@ -152,14 +152,14 @@ fn parts() -> Vec<(&'static str, Value)> {
         part["routes"] = json!([route]);
         parts.push(("routes", part));
     }
-    // Only their names matter here, and reading them takes most of the time.
+    // Use trivial policies, because only their names matter here and parsing the real ones is slow.
     for (_, part) in parts.iter_mut().filter(|(_, part)| part.get("listeners").is_some()) {
         part["policies"] = json!({ "office": { "body_limit": 1 }, "inside": { "strip_prefix": "/a" } });
     }
     parts
 }
 
-/// `/routes/0/name` as problems have it: `routes[0].name`.
+/// Converts a JSON pointer such as `/routes/0/name` to a key path such as `routes[0].name`.
 fn path_of(place: &str) -> String {
     place[1..].split('/').fold(String::new(), |path, part| match part.parse::<usize>() {
         Ok(index) => format!("{path}[{index}]"),
@@ -169,7 +169,7 @@ fn path_of(place: &str) -> String {
 }
 
 #[test]
-fn whatever_the_reader_takes_the_schema_takes_and_neither_takes_another_type() {
+fn schema_and_validator_agree_on_value_types() {
     let probes = [
         json!(null),
         json!(true),
@@ -185,7 +185,7 @@ fn whatever_the_reader_takes_the_schema_takes_and_neither_takes_another_type() {
     let (mut taken, mut wrong) = (0, Vec::new());
     for (section, part) in parts() {
         let mut all = Vec::new();
-        places(&part[section], format!("/{section}"), &mut all);
+        collect_pointers(&part[section], format!("/{section}"), &mut all);
         for (place, probe) in all.iter().flat_map(|place| probes.iter().map(move |probe| (place, probe))) {
             let mut changed = part.clone();
             changed.pointer_mut(place).unwrap().clone_from(probe);

@@ -1,12 +1,12 @@
-//! JSON writes characters beyond the basic plane as two escapes, `\ud83d\udea7`; YAML, which is read here, knows no such pair.
+//! Decodes JSON surrogate pair escapes such as `\ud83d\udea7`, which the YAML parser does not support.
 //!
-//! Invariant: only a text that is JSON is changed, where a backslash is always an escape.
+//! Only valid JSON is changed, because in YAML a backslash does not always start an escape.
 
 use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-/// The text with each pair as the character that it stands for.
+/// Replaces each escaped surrogate pair with its character.
 pub(super) fn join(text: &str) -> Cow<'_, str> {
     let has_some = text.contains("\\ud") || text.contains("\\uD");
     if !has_some || serde_json::from_str::<IgnoredAny>(text).is_err() {
@@ -33,7 +33,7 @@ pub(super) fn join(text: &str) -> Cow<'_, str> {
     Cow::Owned(joined)
 }
 
-/// The character of the two escapes at the beginning.
+/// Decodes the escaped surrogate pair at the start of `text`.
 fn pair(text: &str) -> Option<char> {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_become_characters_in_json_and_nowhere_else() {
+    fn surrogate_pairs_are_decoded_only_in_json() {
         for (text, expected) in [
             (r#"{"a": "Closed \ud83d\udea7\n\uD83D\uDEA7"}"#, "{\"a\": \"Closed \u{1f6a7}\\n\u{1f6a7}\"}"),
             (r#"{"a": "\\ud83d\\udea7 \u00e9\u00e8"}"#, r#"{"a": "\\ud83d\\udea7 \u00e9\u00e8"}"#),

@@ -1,14 +1,13 @@
-//! A text that is not YAML: what is wrong with it, in plain words.
+//! Turns YAML parser errors into actionable messages.
 //!
-//! The parser names the rule that is broken and the place where it noticed, which is often a line too late. Here the
-//! lines around it are looked at for the slips that people make; what is none of them is told in the parser's words.
-//! Invariants: no message repeats anything of the text, for it may be a secret; the time grows with the length of the
-//! text. Neighbour: `yaml` parses.
+//! The parser often notices an error one line late, so nearby lines are checked for common mistakes. If none
+//! is found, the parser's message is used. Messages never quote values, which may be secrets, and diagnosis
+//! takes linear time.
 
 use super::super::problem::{Place, Problem};
 
-/// Rules that a wrong indentation breaks, or a line without a colon.
-const OF_LINES: [&str; 6] = [
+/// Parser messages that indicate wrong indentation or a missing colon.
+const LINE_STRUCTURE_ERRORS: [&str; 6] = [
     "did not find expected key",
     "did not find expected '-' indicator",
     "invalid indentation",
@@ -19,8 +18,8 @@ const OF_LINES: [&str; 6] = [
 
 const NOT_CLOSED: &str = "the quote that begins here is not closed";
 
-/// What the parser says and what it means; the first that fits.
-const MEANINGS: [(&str, &str, &str); 6] = [
+/// Maps fragments of parser messages to an explanation and a suggestion. The first match wins.
+const EXPLANATIONS: [(&str, &str, &str); 6] = [
     ("quoted scalar, found unexpected", NOT_CLOSED, "close it"),
     ("invalid indentation in quoted", NOT_CLOSED, "close it"),
     (
@@ -43,48 +42,48 @@ const MEANINGS: [(&str, &str, &str); 6] = [
 
 /// A line that is neither empty nor a comment.
 struct Line<'a> {
-    /// From 1.
+    /// The one-based line number.
     number: usize,
     indent: usize,
-    /// Without the indentation and a comment at its end.
+    /// The line without its indentation and trailing comment.
     content: &'a str,
 }
 
-/// A place, what is wrong there, and what to do.
-type Slip = (Place, String, String);
+/// A source position, an error message and a suggestion.
+type Diagnosis = (Place, String, String);
 
-/// What is wrong where the parser says `info` at `place`, inside the mapping or list that began at `open`.
+/// Explains the parser error `info` at `place`. `open` is the start of the enclosing mapping or list.
 pub(super) fn explain(text: &str, place: Place, info: &str, open: Option<Place>) -> Problem {
-    let slip = tab(text, place, info)
-        .or_else(|| comment(text, place))
-        .or_else(|| fence(text, place))
-        .or_else(|| beginning(text, place, info))
-        .or_else(|| meaning(place, info))
+    let diagnosis = diagnose_tab(text, place, info)
+        .or_else(|| diagnose_slash_comment(text, place))
+        .or_else(|| diagnose_code_fence(text, place))
+        .or_else(|| diagnose_leading_indicator(text, place, info))
+        .or_else(|| look_up_explanation(place, info))
         .or_else(|| bracket(text, place, open?))
         .or_else(|| line(text, place, info));
-    let (place, problem, suggestion) = match slip {
+    let (place, problem, suggestion) = match diagnosis {
         Some((place, problem, suggestion)) => (place, problem, Some(suggestion)),
         None => (place, format!("this is not YAML: {info}"), None),
     };
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
 }
 
-fn tab(text: &str, place: Place, info: &str) -> Option<Slip> {
+fn diagnose_tab(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
     let line = text.lines().nth(place.line.saturating_sub(1)).unwrap_or_default();
     let has_tab = line.chars().take_while(|c| c.is_whitespace()).any(|c| c == '\t') || info.contains("tab");
     has_tab.then(|| (place, "a tab in the indentation".into(), "indent with spaces, not tabs".into()))
 }
 
-/// A comment of JavaScript, which some tools write into JSON.
-fn comment(text: &str, place: Place) -> Option<Slip> {
+/// Detects a `//` comment, which some tools write into JSON.
+fn diagnose_slash_comment(text: &str, place: Place) -> Option<Diagnosis> {
     let line = lines_until(text, place.line).into_iter().find(|line| line.content.starts_with("//"))?;
     let place = Place { line: line.number, column: line.indent + 1 };
     Some((place, "`//` begins no comment".into(), "write `#`, or remove the line".into()))
 }
 
 /// A code fence that was copied from Markdown together with the document.
-fn fence(text: &str, place: Place) -> Option<Slip> {
-    // An indented one on an earlier line may be part of a text.
+fn diagnose_code_fence(text: &str, place: Place) -> Option<Diagnosis> {
+    // An indented fence on an earlier line may belong to a block scalar.
     let is_outside = |line: &Line<'_>| line.indent == 0 || line.number == place.line;
     let lines = lines_until(text, place.line);
     let line = lines.iter().find(|line| line.content.starts_with("```") && is_outside(line))?;
@@ -92,8 +91,8 @@ fn fence(text: &str, place: Place) -> Option<Slip> {
     Some((place, "this line is a code fence of Markdown".into(), "remove the line".into()))
 }
 
-/// A character after a key's colon that looks like a space, but is none in YAML.
-fn false_space(text: &str, number: usize) -> Option<Slip> {
+/// Detects a Unicode space after a key's colon, which YAML does not treat as whitespace.
+fn diagnose_unicode_space(text: &str, number: usize) -> Option<Diagnosis> {
     let (key, value) = text.lines().nth(number.checked_sub(1)?)?.split_once(':')?;
     let space = value.chars().next().filter(|c| c.is_whitespace() && !c.is_ascii())?;
     let name = match space {
@@ -105,8 +104,8 @@ fn false_space(text: &str, number: usize) -> Option<Slip> {
     Some((place, problem, "replace it with an ordinary space".into()))
 }
 
-/// A value that begins with a character of the syntax.
-fn beginning(text: &str, place: Place, info: &str) -> Option<Slip> {
+/// Detects an unquoted value that starts with a YAML indicator such as `*` or `@`.
+fn diagnose_leading_indicator(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
     if !info.contains("anchor") && !info.contains("unexpected character") {
         return None;
     }
@@ -118,13 +117,13 @@ fn beginning(text: &str, place: Place, info: &str) -> Option<Slip> {
     Some((place, problem, format!("quote a value that begins with `{first}`")))
 }
 
-fn meaning(place: Place, info: &str) -> Option<Slip> {
-    let (_, problem, suggestion) = MEANINGS.iter().find(|(rule, ..)| info.contains(rule))?;
+fn look_up_explanation(place: Place, info: &str) -> Option<Diagnosis> {
+    let (_, problem, suggestion) = EXPLANATIONS.iter().find(|(rule, ..)| info.contains(rule))?;
     Some((place, (*problem).into(), (*suggestion).into()))
 }
 
-/// A `[` or `{` that is still open.
-fn bracket(text: &str, place: Place, open: Place) -> Option<Slip> {
+/// Detects an unclosed `[` or `{`.
+fn bracket(text: &str, place: Place, open: Place) -> Option<Diagnosis> {
     let bracket = character_at(text, open).filter(|c| "[{".contains(*c))?;
     let close = if bracket == '[' { ']' } else { '}' };
     if rest(text, place).trim().is_empty() {
@@ -135,14 +134,16 @@ fn bracket(text: &str, place: Place, open: Place) -> Option<Slip> {
     Some((place, problem, suggestion.into()))
 }
 
-/// A line that is not where it belongs, or is none of a mapping or a list.
-fn line(text: &str, place: Place, info: &str) -> Option<Slip> {
-    if !OF_LINES.iter().any(|rule| info.contains(rule)) {
+/// Detects wrong indentation, and missing or extra colons and dashes.
+fn line(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
+    if !LINE_STRUCTURE_ERRORS.iter().any(|rule| info.contains(rule)) {
         return None;
     }
     let lines = lines_until(text, place.line);
-    if let Some(slip) = lines.iter().rev().take(2).find_map(|line| false_space(text, line.number)) {
-        return Some(slip);
+    if let Some(diagnosis) =
+        lines.iter().rev().take(2).find_map(|line| diagnose_unicode_space(text, line.number))
+    {
+        return Some(diagnosis);
     }
     let is_word = |c: char| c.is_alphanumeric() || "_-.\"'".contains(c);
     let is_bare = |line: &&Line<'_>| line.content.chars().all(is_word) && !line.content.starts_with('-');
@@ -176,7 +177,7 @@ fn character_at(text: &str, place: Place) -> Option<char> {
     text.lines().nth(place.line.checked_sub(1)?)?.chars().nth(place.column.checked_sub(1)?)
 }
 
-/// What follows a place.
+/// Returns the text from `place` to the end.
 fn rest(text: &str, place: Place) -> &str {
     let mut start = 0;
     for line in text.split_inclusive('\n').take(place.line.saturating_sub(1)) {
@@ -199,8 +200,7 @@ fn lines_until(text: &str, last: usize) -> Vec<Line<'_>> {
     lines
 }
 
-/// How far line `number` is indented and how far its neighbours are, if no section that is open there begins at its
-/// column.
+/// Returns the actual and expected indentation of line `number`, if it aligns with no open block.
 fn odd_indent(lines: &[Line<'_>], number: usize) -> Option<(usize, usize)> {
     let (last, before) = lines.split_last().filter(|(last, _)| last.number == number)?;
     let mut open: Vec<usize> = Vec::new();
@@ -213,7 +213,7 @@ fn odd_indent(lines: &[Line<'_>], number: usize) -> Option<(usize, usize)> {
             if open.last() != Some(&column) {
                 open.push(column);
             }
-            // What follows a dash is a section of its own.
+            // The content after a list dash starts a new indentation level.
             let Some(item) = content.strip_prefix("- ") else { break };
             column += content.len() - item.trim_start().len();
             content = item.trim_start();

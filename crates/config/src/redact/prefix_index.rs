@@ -1,0 +1,67 @@
+//! Searches comments for many secrets at once, by hashes of the secrets' prefixes.
+//!
+//! The search time does not depend on the number of secrets. No secret of six or more bytes is missed, but
+//! text that only shares a prefix with a secret also matches.
+
+use std::collections::HashSet;
+
+/// The indexed prefix lengths. Each secret uses the longest that fits. Shorter secrets are skipped, because
+/// they would match ordinary words.
+const LENGTHS: [usize; 6] = [6, 8, 12, 20, 32, 64];
+
+/// The multiplier of the rolling hash, which must be odd.
+const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// Hashes of the secrets' prefixes, grouped by prefix length.
+#[derive(Default)]
+pub(super) struct PrefixIndex([HashSet<u64>; LENGTHS.len()]);
+
+impl PrefixIndex {
+    pub(super) fn add(&mut self, text: &str) {
+        if let Some(index) = LENGTHS.iter().rposition(|length| *length <= text.len()) {
+            self.0[index].insert(text.bytes().take(LENGTHS[index]).fold(0, extend_hash));
+        }
+    }
+
+    /// Returns whether `text` contains any indexed prefix.
+    pub(super) fn any_in(&self, text: &str) -> bool {
+        let mut all = LENGTHS.into_iter().zip(&self.0);
+        all.any(|(length, hashes)| !hashes.is_empty() && contains_hash(text.as_bytes(), length, hashes))
+    }
+}
+
+/// Checks each window of `length` bytes against `hashes`, with a Rabin-Karp rolling hash.
+fn contains_hash(text: &[u8], length: usize, hashes: &HashSet<u64>) -> bool {
+    let weight = (0..length).fold(1, |weight: u64, _| weight.wrapping_mul(BASE));
+    let mut hash = 0;
+    for (place, byte) in text.iter().enumerate() {
+        hash = extend_hash(hash, *byte);
+        if let Some(gone) = place.checked_sub(length) {
+            hash = hash.wrapping_sub(extend_hash(0, text[gone]).wrapping_mul(weight));
+        }
+        if place + 1 >= length && hashes.contains(&hash) {
+            return true;
+        }
+    }
+    false
+}
+
+fn extend_hash(hash: u64, byte: u8) -> u64 {
+    hash.wrapping_mul(BASE).wrapping_add(u64::from(byte) + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn a_secret_is_found_at_any_offset(before in "[a-c]{0,80}", text in "[a-c]{6,80}", after in "[a-c]{0,80}") {
+            let mut prefix_index = PrefixIndex::default();
+            prefix_index.add(&text);
+            let whole = format!("{before}{text}{after}");
+            proptest::prop_assert!(prefix_index.any_in(&whole));
+            proptest::prop_assert!(!prefix_index.any_in(&whole.to_uppercase()));
+        }
+    }
+}
