@@ -88,7 +88,7 @@ fn invalid_subsets_are_rejected() {
     let share = "{ service: a, subset: { tag: x }, weight: 1 }";
     for (routes, expected) in [
         ("{ name: r, service: a, subset: {} }".to_owned(), "it selects all instances"),
-        ("{ name: r, respond: {}, subset: { tag: x } }".to_owned(), "`subset` goes with `service`"),
+        ("{ name: r, respond: {}, subset: { tag: x } }".to_owned(), "`subset` requires `service`"),
         ("{ name: r, service: 'a[x]' }".to_owned(), "cannot be a name"),
         (format!("{{ name: r, split: [{share}, {share}] }}"), "in the list already"),
         (many.collect::<Vec<_>>().join(", "), "more than 64 subsets"),

@@ -46,7 +46,7 @@ impl PasswordHash {
         let prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| text.starts_with(prefix));
         if prefix(&["$2a$", "$2b$", "$2y$"]) {
             let parts = bcrypt::HashParts::from_str(text);
-            let cost = parts.map_err(|_| ("this bcrypt hash is not whole".to_owned(), how()))?.get_cost();
+            let cost = parts.map_err(|_| ("this bcrypt hash is malformed".to_owned(), how()))?.get_cost();
             return if (4..=BCRYPT_COST_MAX).contains(&cost) {
                 Ok(Self(text.to_owned()))
             } else {
@@ -61,7 +61,7 @@ impl PasswordHash {
             return if is_whole {
                 Ok(Self(text.to_owned()))
             } else {
-                Err(("this MD5 hash is not whole".into(), how()))
+                Err(("this MD5 hash is malformed".into(), how()))
             };
         }
         if let Some(hash) = text.strip_prefix("{SHA}") {
@@ -69,19 +69,19 @@ impl PasswordHash {
             return if is_whole {
                 Ok(Self(text.to_owned()))
             } else {
-                Err(("this SHA-1 hash is not whole".into(), how()))
+                Err(("this SHA-1 hash is malformed".into(), how()))
             };
         }
         let problem = if prefix(&["$apr1$", "$1$", "$5$", "$6$", "$2x$"]) {
             "this kind of hash is not supported; bcrypt and argon2 are"
         } else {
-            "this is not a hash: passwords are never written down"
+            "this is not a hash: passwords must not be stored in plain text"
         };
         Err((problem.to_owned(), how()))
     }
 
     fn argon2(text: &str) -> Result<Self, Refusal> {
-        let broken = || ("this argon2 hash is not whole".to_owned(), Some(HOW_TO_HASH.to_owned()));
+        let broken = || ("this argon2 hash is malformed".to_owned(), Some(HOW_TO_HASH.to_owned()));
         let hash = phc::PasswordHash::new(text).map_err(|_| broken())?;
         if hash.salt.is_none() || hash.hash.is_none() || !matches!(hash.version, None | Some(0x10 | 0x13)) {
             return Err(broken());
@@ -126,7 +126,8 @@ impl PasswordHash {
     #[must_use]
     pub fn warning(&self) -> Option<Refusal> {
         let is_weak = self.0.starts_with("$apr1$") || self.0.starts_with("{SHA}");
-        is_weak.then(|| ("whoever sees this hash soon has the password".into(), Some(HOW_TO_HASH.into())))
+        is_weak
+            .then(|| ("weak password hash: MD5 and SHA-1 are easy to crack".into(), Some(HOW_TO_HASH.into())))
     }
 
     /// Returns the encoded hash, for use in a cache key.
@@ -211,16 +212,16 @@ mod tests {
     #[test]
     fn invalid_or_expensive_hashes_are_rejected_without_being_quoted() {
         for (text, expected) in [
-            ("hunter2", "this is not a hash: passwords are never written down"),
-            ("$apr1$abc$def", "this MD5 hash is not whole"),
-            ("{SHA}W6ph5Mm5", "this SHA-1 hash is not whole"),
+            ("hunter2", "this is not a hash: passwords must not be stored in plain text"),
+            ("$apr1$abc$def", "this MD5 hash is malformed"),
+            ("{SHA}W6ph5Mm5", "this SHA-1 hash is malformed"),
             ("$6$abc$def", "this kind of hash is not supported; bcrypt and argon2 are"),
-            ("$2b$12$short", "this bcrypt hash is not whole"),
+            ("$2b$12$short", "this bcrypt hash is malformed"),
             (
                 "$2b$31$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO",
                 "the bcrypt cost 31 is not from 4 to 15",
             ),
-            ("$argon2id$v=19$m=65536,t=3,p=4$c2FsdA", "this argon2 hash is not whole"),
+            ("$argon2id$v=19$m=65536,t=3,p=4$c2FsdA", "this argon2 hash is malformed"),
             (
                 "$argon2id$v=19$m=4194304,t=1,p=4$c29tZXNhbHQ$MTIzNDU2Nzg5MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTI",
                 "this argon2 hash costs too much to verify: m=4194304, t=1, p=4",
@@ -241,11 +242,12 @@ mod tests {
         let (users, problems) =
             read(&format!("# people\n\nada:{BCRYPT}\nbob\n grace:{ARGON2} \neve:{APR1}:of sales"));
         assert_eq!(users, ["ada", "eve", "grace"]);
-        let expected = ["line 4: there is no `:`", "line 6: whoever sees this hash soon has the password"];
+        let expected =
+            ["line 4: there is no `:`", "line 6: weak password hash: MD5 and SHA-1 are easy to crack"];
         assert_eq!(problems, expected);
         for (text, expected) in [
             ("ada", "line 1: there is no `:`"),
-            ("\nada:plain", "line 2: this is not a hash: passwords are never written down"),
+            ("\nada:plain", "line 2: this is not a hash: passwords must not be stored in plain text"),
             ("bob pass:word", "line 1: the name cannot be a user's"),
             (&format!("ada:{BCRYPT}\nada:{BCRYPT}"), "line 2: `ada` is a user already"),
         ] {

@@ -210,7 +210,10 @@ fn entry(section: &Section<'_>) -> Option<Credential> {
         }
     }
     match part.as_deref() {
-        Some(DEFAULT_PART) => problem("the default part has what holds for all parts", "name another part"),
+        Some(DEFAULT_PART) => problem(
+            "a token cannot be limited to the default part, which has the global settings",
+            "name another part",
+        ),
         Some(_) if role.is_some_and(|role| role != Role::Write) => {
             problem("`part` limits the role `write` only", "remove it, or choose that role");
         }

@@ -191,7 +191,7 @@ pub(super) fn name_subsets(
         (Action::Service(service), Some((subset, field))) => named.add(service, subset, field),
         (_, Some((_, field))) => {
             field.problem(
-                "`subset` goes with `service`",
+                "`subset` requires `service`",
                 Some("put it beside a `service`, in `split` too".into()),
             );
         }
@@ -363,7 +363,7 @@ fn check_target_host(first: &str, after: &[Part]) -> Result<(), Refusal> {
             Part::Path | Part::Uri if length > 0 => ended = true,
             Part::Path | Part::Uri => break,
             Part::Query | Part::Scheme => {
-                let problem = "a client could choose the host, for its own words follow it at once";
+                let problem = "the client could change the host, because a placeholder directly follows it";
                 return Err((problem.into(), Some("put a `/` after the host".into())));
             }
         }

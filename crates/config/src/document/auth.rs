@@ -334,7 +334,10 @@ fn forwarded_header(field: &Field<'_>) -> Option<HeaderName> {
     let name = editable(field, field.text_as("the name of a header field")?, &[])?;
     if name == header::AUTHORIZATION || name == header::COOKIE {
         // Identity headers are stripped from requests, but other policies and services need these two.
-        field.problem(format!("`{name}` has a meaning of its own"), Some("choose another field".into()));
+        field.problem(
+            format!("`{name}` carries credentials and cannot be used here"),
+            Some("choose another field".into()),
+        );
         return None;
     }
     Some(name)

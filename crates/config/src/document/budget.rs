@@ -169,7 +169,7 @@ fn budget(field: &Field<'_>) -> Option<Budget> {
         field.problem(problem, Some("so many need no limit: leave it out".into()));
     }
     if let Some(field) = section.get("on_partition").filter(|_| budget.scope == BudgetScope::Node) {
-        let problem = "a node that counts for itself is never cut off from its budget";
+        let problem = "`on_partition` has no effect with `scope: node`";
         field.problem(problem, Some("remove it, or write scope: cluster".into()));
     }
     Some(budget)

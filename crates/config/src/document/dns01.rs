@@ -108,7 +108,10 @@ pub(super) fn solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> 
     let given = |key: &&str| section.get(key).is_some();
     let provider = if given(&"command") {
         for field in ["server", "key_name", "key", "algorithm"].iter().filter_map(|key| section.get(key)) {
-            field.problem("a command has no use for it", Some("remove it, or `command`".into()));
+            field.problem(
+                "this key cannot be combined with `command`",
+                Some("remove it, or `command`".into()),
+            );
         }
         DnsProvider::Command(keys.command?)
     } else {

@@ -250,7 +250,7 @@ fn budget(name: Option<String>, section: &Section<'_>, budgets: &BTreeMap<String
     if budgets.get(&name).is_some_and(Budget::is_small) {
         let suggestion = "give it a higher rate, or scope: node";
         field.problem(
-            "a budget that is too small to be divided among nodes is for requests",
+            "the budget's rate is too low to divide among nodes, so it cannot limit connections",
             Some(suggestion.into()),
         );
     }

@@ -187,7 +187,7 @@ fn pattern(text: &str) -> Option<(String, String)> {
     if is_literal(text) && !is_expression {
         return None;
     }
-    let problem = format!("`{}` is a pattern, and here stands one path, character by character", shown(text));
+    let problem = format!("`{}` is a pattern, but this key requires a literal path", shown(text));
     let whole = ["/**", "/.*", "/*"].iter().find_map(|end| text.strip_suffix(end));
     if let Some(prefix) = whole.filter(|prefix| is_literal(prefix) && !is_expression) {
         let prefix = if prefix.is_empty() { "/" } else { prefix };

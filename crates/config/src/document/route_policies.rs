@@ -170,7 +170,7 @@ fn suggest_any_of(one: &str, other: &str, declared: &Declared) -> String {
     let has_members =
         |name: &str| declared[name].kinds.iter().any(|kind| matches!(kind, PolicyKind::AnyOf(_)));
     if has_members(one) || has_members(other) {
-        return "name one policy, whose any_of has all the ways in".to_owned();
+        return "name one policy, whose any_of lists all the alternatives".to_owned();
     }
     format!("to accept either, name one policy with any_of: [{one}, {other}]")
 }

@@ -162,7 +162,7 @@ fn certificate(field: &Field<'_>) -> Option<Certificate> {
             None
         }
         _ => {
-            let problem = "a certificate and its key are two files or two texts";
+            let problem = "a certificate and its key must both be files or both be inline";
             field.problem(problem, Some("set `cert_file` and `key_file`, or `cert` and `key`".into()));
             None
         }

@@ -58,6 +58,7 @@ fn set_field(field: &Field<'_>) -> Option<HeaderName> {
         "x-real-ip" => "remove it: the gateway makes it from X-Forwarded-For",
         _ => "name `Forwarded` and fields that begin with `X-Forwarded-`",
     };
-    field.problem(format!("`{name}` is not a field in which proxies are believed"), Some(suggestion.into()));
+    field
+        .problem(format!("`{name}` is not a forwarding header that can be trusted"), Some(suggestion.into()));
     None
 }

@@ -74,7 +74,7 @@ pub(super) fn editable(field: &Field<'_>, text: &str, exceptions: &[HeaderName])
     let name = header_name(field, text)?;
     if RESERVED_HEADERS.contains(&name) && !exceptions.contains(&name) {
         field.problem(
-            format!("`{name}` frames or addresses the message and is the gateway's alone"),
+            format!("`{name}` is a reserved header that only the gateway may set"),
             Some("remove it".into()),
         );
         return None;

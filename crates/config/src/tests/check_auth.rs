@@ -167,11 +167,11 @@ fn invalid_jwt_options_are_rejected() {
         ),
         (
             "forward_claims: { sub: Host }",
-            "jwt.forward_claims.sub: `host` frames or addresses the message and is the gateway's alone (remove it)",
+            "jwt.forward_claims.sub: `host` is a reserved header that only the gateway may set (remove it)",
         ),
         (
             "forward_claims: { sub: Authorization }",
-            "jwt.forward_claims.sub: `authorization` has a meaning of its own (choose another field)",
+            "jwt.forward_claims.sub: `authorization` carries credentials and cannot be used here (choose another field)",
         ),
         (
             "forward_claims: { sub: X-User, email: x-user }",
@@ -278,12 +278,12 @@ fn passwords_are_configured_only_as_hashes() {
         ),
         (
             "users: { ada: hunter2 }",
-            format!("basic_auth.users.ada: this is not a hash: passwords are never written down {how}"),
+            format!("basic_auth.users.ada: this is not a hash: passwords must not be stored in plain text {how}"),
         ),
-        ("users: { ada: 12345 }", format!("basic_auth.users.ada: this is not a hash: passwords are never written down {how}")),
+        ("users: { ada: 12345 }", format!("basic_auth.users.ada: this is not a hash: passwords must not be stored in plain text {how}")),
         (
             "users: { ada: '$apr1$x$y' }",
-            format!("basic_auth.users.ada: this MD5 hash is not whole {how}"),
+            format!("basic_auth.users.ada: this MD5 hash is malformed {how}"),
         ),
         (
             &format!("users: {{ 'a:b': {BCRYPT} }}"),
@@ -324,7 +324,7 @@ fn forward_auth_settings_are_parsed_and_validated() {
         ("service: auth, path: '/a?b#c'", "forward_auth.path: `/a?b#c` has a query that cannot be sent"),
         (
             "service: auth, response_headers: [Content-Length]",
-            "forward_auth.response_headers[0]: `content-length` frames or addresses the message and is the gateway's alone (remove it)",
+            "forward_auth.response_headers[0]: `content-length` is a reserved header that only the gateway may set (remove it)",
         ),
     ] {
         check_policy(&format!("forward_auth: {{ {keys} }}"), expected);

@@ -72,11 +72,11 @@ fn header_edits_reject_reserved_and_invalid_headers() {
     );
     check_policy(
         "{ request_headers: { set: { Content-Length: '7' } } }",
-        "f:1: policies.p.request_headers.set.Content-Length: `content-length` frames or addresses the message and is the gateway's alone (remove it)",
+        "f:1: policies.p.request_headers.set.Content-Length: `content-length` is a reserved header that only the gateway may set (remove it)",
     );
     check_policy(
         "{ request_headers: { remove: [host] } }",
-        "f:1: policies.p.request_headers.remove[0]: `host` frames or addresses the message and is the gateway's alone (remove it)",
+        "f:1: policies.p.request_headers.remove[0]: `host` is a reserved header that only the gateway may set (remove it)",
     );
     check_policy(
         "{ response_headers: { add: { 'a b': c } } }",
@@ -139,7 +139,7 @@ fn invalid_budgets_are_rejected() {
         ),
         (
             "{ rate: 1, scope: node, on_partition: deny }",
-            "budgets.b.on_partition: a node that counts for itself is never cut off from its budget (remove it, or write scope: cluster)",
+            "budgets.b.on_partition: `on_partition` has no effect with `scope: node` (remove it, or write scope: cluster)",
         ),
     ] {
         check(&budget(text), &format!("f:1: {expected}"));

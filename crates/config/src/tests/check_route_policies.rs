@@ -64,7 +64,7 @@ fn conflicting_credential_headers_are_rejected_except_in_stored_documents() {
     }
     check(
         &route("p, ours"),
-        "f:2: routes[0].policies[1]: `ours` and `p` both read `authorization`, and no request can satisfy both (name one policy, whose any_of has all the ways in)",
+        "f:2: routes[0].policies[1]: `ours` and `p` both read `authorization`, and no request can satisfy both (name one policy, whose any_of lists all the alternatives)",
     );
     check(
         &route("ours, theirs"),
@@ -156,6 +156,6 @@ fn trusted_proxy_sets_accepts_only_forwarding_headers() {
     );
     check(
         "trusted_proxies: [{ address: 10.0.0.0/8, sets: [X-Real-IP] }]",
-        "f:1: trusted_proxies[0].sets[0]: `x-real-ip` is not a field in which proxies are believed (remove it: the gateway makes it from X-Forwarded-For)",
+        "f:1: trusted_proxies[0].sets[0]: `x-real-ip` is not a forwarding header that can be trusted (remove it: the gateway makes it from X-Forwarded-For)",
     );
 }

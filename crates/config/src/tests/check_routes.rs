@@ -100,8 +100,7 @@ fn pattern_syntax_in_a_literal_path_is_rejected() {
         ("path", "^/users/[0-9]+$", "write path_regex: '/users/[0-9]+$'"),
         ("path_prefix", "/(a|b)/.+", "write path_regex: '/(a|b)/.+'"),
     ] {
-        let problem =
-            format!("{key}: `{text}` is a pattern, and here stands one path, character by character");
+        let problem = format!("{key}: `{text}` is a pattern, but this key requires a literal path");
         check_match(&format!("{key}: '{text}'"), &format!("{at}{problem} ({expected})"));
     }
     for path in ["/a:b", "/wiki/A_(b)", "/pages/[id].js", "/c++", "/odata/$metadata"] {
@@ -336,8 +335,7 @@ fn split_services_and_weights_are_validated() {
 
 #[test]
 fn redirect_templates_reject_open_redirects_and_invalid_urls() {
-    let hosts =
-        "a client could choose the host, for its own words follow it at once (put a `/` after the host)";
+    let hosts = "the client could change the host, because a placeholder directly follows it (put a `/` after the host)";
     let starts = "expected http://, https://, {scheme}:// or a path that begins with `/` (write https://{host}{uri} or /new{path})";
     let missing = "the host is missing (write https://{host}{uri})";
     let local = "`//` at the beginning would name another host";

@@ -63,8 +63,8 @@ fn certificate_and_key_must_both_be_files_or_both_inline() {
     check(
         "certificates:\n  a: {}\n  b: { cert_file: x }\n  c: { cert_file: x, key: y }\n",
         "f:2: certificates.a: neither `cert_file` nor `cert` is there (add cert_file: and key_file: with the paths of two files in PEM)
-f:3: certificates.b: a certificate and its key are two files or two texts (set `cert_file` and `key_file`, or `cert` and `key`)
-f:4: certificates.c: a certificate and its key are two files or two texts (set `cert_file` and `key_file`, or `cert` and `key`)",
+f:3: certificates.b: a certificate and its key must both be files or both be inline (set `cert_file` and `key_file`, or `cert` and `key`)
+f:4: certificates.c: a certificate and its key must both be files or both be inline (set `cert_file` and `key_file`, or `cert` and `key`)",
     );
 }
 
@@ -167,7 +167,7 @@ fn dns_01_needs_a_name_server_with_its_key_or_a_command() {
         "f:2: certificates.a.acme: `dns` is missing (add dns: with `server`, `key_name` and `key`, or with `command`)
 f:3: certificates.b.acme.dns: http-01 has no use for it (remove it, or `challenge`)
 f:4: certificates.c.acme.dns: `key_name` is missing (set `server`, `key_name` and `key` for updates by RFC 2136, or `command`)
-f:5: certificates.d.acme.dns.server: a command has no use for it (remove it, or `command`)
+f:5: certificates.d.acme.dns.server: this key cannot be combined with `command` (remove it, or `command`)
 f:6: certificates.e.acme.dns.key_name: `a..b` is not the name of a key (write it like a domain, as the name server has it)
 f:6: certificates.e.acme.dns.key: the key is not in base64 (copy the `secret` from the name server's settings)",
     );
