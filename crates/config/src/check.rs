@@ -37,7 +37,7 @@ pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
     document_and_warnings(text).map(|(document, _)| document)
 }
 
-/// Like [`document`], but also returns warnings about valid but risky settings.
+/// Like [`document()`], but also returns warnings about valid but risky settings.
 ///
 /// # Errors
 /// Returns all problems, in source order.
@@ -97,7 +97,7 @@ fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem
 }
 
 /// Returns the JSON Schema (draft 2020-12) of the gateway document, for editors. Rules that involve several
-/// keys are checked only by [`document`].
+/// keys are checked only by [`document()`].
 #[must_use]
 pub fn schema() -> Value {
     let mut schema = Document::schema();

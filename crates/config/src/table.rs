@@ -1,7 +1,7 @@
 //! The `section!` macro, which derives a section's parser, JSON Schema and redaction rules from one table.
 //!
-//! A section is declared as the struct that it is read into. Each key has a line of documentation, a type, who may see
-//! it, what it may hold (`kind`), and what applies without it:
+//! A section is declared as the struct that it is read into. Each key has a description, a type, a secrecy
+//! level, a parser from `kind`, and an optional default:
 //!
 //! ```text
 //! section! {
@@ -17,8 +17,8 @@
 //! follows from the parsed type. If that is impossible, state it with `as`: `balance: Balance as Option<String> = …`. Fields that have
 //! no key of their own follow in an `also { … }` block.
 //!
-//! Invariant: no key can be declared without saying who may see it: only [`open`], [`secret`] and their like make a rule
-//! of a kind.
+//! Every key must state its secrecy, because only constructors such as [`open`] and [`secret`] turn a
+//! parser into a [`Rule`].
 
 use super::{
     field::{Field, Section},

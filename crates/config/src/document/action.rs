@@ -1,4 +1,4 @@
-//! What a route does with a request.
+//! Route actions: forwarding, splitting, redirecting and fixed responses.
 
 use std::collections::BTreeMap;
 

@@ -47,7 +47,7 @@ section! {
 /// Minimum probe interval, so that probes do not overload an endpoint.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// What a health check does.
+/// The protocol of a health check probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
     /// Opens a connection.

@@ -224,7 +224,7 @@ fn cli_kubernetes_and_docker_link_variables_are_ignored() {
     ];
     let variables = names.map(|name| (name, "tcp://10.0.0.1:80"));
     assert_eq!(loaded(&Input { variables: &variables, ..EMPTY_INPUT }).admin_listen.port(), 7070);
-    // What `docker run --link gogate --link gogate-node` sets.
+    // The variables set by `docker run --link gogate --link gogate-node`.
     let variables = [
         ("GOGATE_NAME", "/shop/gogate"),
         ("GOGATE_NODE_NAME", "/shop/gogate-node"),
