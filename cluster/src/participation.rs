@@ -324,7 +324,7 @@ pub(crate) async fn end(mut tasks: Tasks) {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn raft_is_stopped_when_a_task_panics_but_not_when_it_finishes() {
         let (stop, stopping) = watch::channel(false);
         let (mut sound, mut defective) = (Tasks::new(), Tasks::new());
@@ -337,8 +337,11 @@ mod tests {
         };
         supervise_tasks(defective, stopping.clone(), end_core("ended")).await;
         assert_eq!(*core.borrow(), "ended");
+        let mut supervisor = std::pin::pin!(supervise_tasks(sound, stopping, end_core("ended twice")));
+        // The paused clock advances only when the runtime is idle, so the task finishes before the timeout.
+        assert!(tokio::time::timeout(SHUTDOWN_GRACE, &mut supervisor).await.is_err());
         stop.send_replace(true);
-        supervise_tasks(sound, stopping, end_core("ended twice")).await;
+        supervisor.await;
         assert_eq!(*core.borrow(), "ended");
     }
 }

@@ -246,22 +246,19 @@ routes: [{{ name: other, match: {{ host: x.example }}, service: other }}, {route
 
 #[test]
 fn tcp_check_connects_without_sending_data() {
-    let silent = Upstream::start(|mut peer| {
-        assert!(peer.0.get_ref().set_read_timeout(Some(TIMEOUT)).is_ok());
-        assert!(peer.is_closed(), "the TCP probe sent data");
-    });
+    let (closed, probes) = std::sync::mpsc::channel();
+    let silent = Upstream::start(move |mut peer| _ = closed.send(peer.is_closed()));
     let [up, down] = [silent.address.to_string(), free_address().to_string()];
     let gateway = Gateway::start(&document("type: tcp, interval: 10ms, unhealthy_after: 2", &[&down, &up]));
     await_health(&gateway, &down, 0);
     await_health(&gateway, &up, 1);
     let probed = silent.connections.load(Ordering::SeqCst);
-    eventually("more probes", || {
-        let seen = silent.connections.load(Ordering::SeqCst);
-        if seen > probed + 2 { Ok(()) } else { Err(seen.to_string()) }
-    });
+    for _ in 0..probed + 3 {
+        assert_eq!(probes.recv_timeout(TIMEOUT), Ok(true), "a TCP probe closes without sending data");
+    }
 }
 
-/// Starts a gRPC health server that reports `grpc_health_server.Cart` as serving and any other service as not found.
+/// Starts a gRPC health server that reports `shop.Cart` as serving and any other service as not found.
 fn grpc_health_server(runtime: &Runtime) -> String {
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -68,7 +68,12 @@ fn reload_preserves_connections_and_counters_of_unchanged_services() {
 
 #[test]
 fn a_registered_instance_joins_and_leaves() {
-    let (fixed, instance) = (Upstream::echo(), Upstream::echo());
+    let fixed = Upstream::echo();
+    let instance = Upstream::start(|mut peer| {
+        while peer.request().is_some() {
+            peer.send("HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n");
+        }
+    });
     let gateway = Gateway::start(&document(&[fixed.address]));
     let registered = vec![Endpoint::new(instance.address.to_string())];
     let publish = |registered| {
@@ -77,10 +82,9 @@ fn a_registered_instance_joins_and_leaves() {
     };
     publish(registered);
     let mut client = gateway.client();
-    for _ in 0..4 {
-        assert_eq!(client.get("/").status(), 200);
-    }
-    assert!(instance.connections.load(Ordering::SeqCst) > 0);
+    let statuses: Vec<_> = (0..4).map(|_| client.get("/").status()).collect();
+    assert!(statuses.contains(&202), "the instance receives requests: {statuses:?}");
+    assert!(statuses.iter().all(|status| matches!(status, 200 | 202)), "{statuses:?}");
     publish(Vec::new());
     let before = instance.connections.load(Ordering::SeqCst);
     for _ in 0..4 {

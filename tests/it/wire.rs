@@ -89,12 +89,13 @@ fn extra_bytes_after_a_response_close_the_upstream_connection() {
 fn malformed_response_chunk_truncates_the_response() {
     let (read, is_read) = std::sync::mpsc::channel();
     let is_read = std::sync::Mutex::new(is_read);
+    let (closed, is_closed) = std::sync::mpsc::channel();
     let upstream = Upstream::start(move |mut peer| {
         peer.request();
         peer.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n");
         is_read.lock().unwrap().recv_timeout(TIMEOUT).unwrap();
         peer.send("zz\r\nmore\r\n0\r\n\r\n");
-        assert!(peer.is_closed());
+        closed.send(peer.is_closed()).unwrap();
     });
     let gateway = Gateway::start(&document(&upstream, ""));
     let mut client = gateway.client();
@@ -104,6 +105,7 @@ fn malformed_response_chunk_truncates_the_response() {
     let mut rest = String::new();
     client.0.read_to_string(&mut rest).unwrap();
     assert_eq!(rest, "4\r\nhalf\r\n", "there is no last chunk");
+    assert_eq!(is_closed.recv_timeout(TIMEOUT), Ok(true), "the upstream connection is closed");
 }
 
 #[test]

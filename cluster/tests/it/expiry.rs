@@ -91,17 +91,21 @@ async fn an_instance_without_heartbeats_expires_at_one_index_and_never_early() {
 async fn ticks_continue_with_more_heartbeats_than_fit_in_one_entry() {
     let fixtures = fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
-    let mortal = register_expiring(&node).await;
+    let ttl = TTL + Duration::from_secs(2);
+    let mortal = register_for(&node, ttl).await;
     let mut changes = node.changes();
     // These heartbeats exceed the size limit of one write. Their ids are unknown, so they renew nothing.
     let unregistered = |at| Heartbeat { id: format!("{at:0>250}").into(), epoch: 1, age_ms: 0 };
     let mut heartbeats: Vec<_> = (0..20_000).map(unregistered).collect();
     // Put the valid heartbeat last, so that it goes into the last tick.
     heartbeats.push(mortal);
+    // Let the registration age beyond the grace period plus a tick, so that a lost heartbeat is noticed.
+    let remaining = || node.read(|state| state.expires_in_ms("mortal")).map(Duration::from_millis);
+    eventually("the registration ages", || remaining().filter(|left| *left <= TTL)).await;
     let sent_at = Instant::now();
     send_heartbeats(&node, &heartbeats).await;
     let lived = next_expiry(&mut changes).await.1.duration_since(sent_at);
-    assert!(lived >= TTL, "{lived:?}");
+    assert!(lived >= ttl, "{lived:?}");
     node.shutdown().await;
 }
 
