@@ -4,6 +4,12 @@
 #     curl http://127.0.0.1:8081/hello     through n1; n2 is at 8082, n3 at 8083
 #     curl http://127.0.0.1:7071/v1/cluster
 #
+# The default build compiles quickly, but needs 20 to 45 % more CPU per request on routes with policies. For the fully optimised one:
+#
+#     GOGATE_PROFILE=dist docker-compose up --build
+#
+# Do not export this variable: a gogate node in the same shell would reject it as an unknown setting.
+#
 # With Prometheus at http://127.0.0.1:9090 and Grafana at http://127.0.0.1:3000:
 #
 #     docker-compose --profile monitoring up --build
@@ -41,7 +47,10 @@ services:
   n1:
     <<: *node
     # Built once; the other services use the image.
-    build: { context: ., dockerfile: deploy/Dockerfile }
+    build:
+      context: .
+      dockerfile: deploy/Dockerfile
+      args: { PROFILE: "${GOGATE_PROFILE:-quick}" }
     environment: { <<: *environment, GOGATE_NODE_NAME: n1, GOGATE_PEER_ADVERTISE: "n1:7170" }
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:7071:7070"]
     # The folder, not the file: an editor replaces the file, which a mounted file would not notice.

@@ -4,6 +4,8 @@
 #     docker run --rm gogate version
 
 FROM rust:1-slim-bookworm AS build
+# `dist` is fully optimised. `quick` compiles much faster, but needs 20 to 45 % more CPU per request on routes with policies.
+ARG PROFILE=dist
 WORKDIR /build
 COPY deploy/build deploy/
 COPY deploy/profile deploy/profile
@@ -21,7 +23,7 @@ COPY jepsen-lite/Cargo.toml jepsen-lite/
 RUN for package in . client cluster crates/*; do mkdir -p $package/src && touch $package/src/lib.rs; done \
     && mkdir -p jepsen-lite/src \
     && echo 'fn main() {}' | tee src/main.rs > jepsen-lite/src/main.rs \
-    && deploy/build
+    && deploy/build "--$PROFILE"
 
 COPY client client
 COPY cluster cluster
@@ -29,9 +31,9 @@ COPY crates crates
 COPY src src
 # Newer than the empty crates, whatever time the checkout gave the files.
 RUN find src client cluster crates -name '*.rs' -exec touch {} + \
-    && deploy/build \
+    && deploy/build "--$PROFILE" \
     && mkdir -p /image/data \
-    && cp target/dist/gogate /image/
+    && cp "target/$PROFILE/gogate" /image/
 
 FROM scratch
 COPY --from=build /image/gogate /gogate
