@@ -1,4 +1,4 @@
-# A gateway document with every section; docs/configuration.md has every key, and `gogate config schema` shows them in your editor.
+# A gateway document with every section; docs/reference/ has every key, and `gogate config schema` shows them in your editor.
 # Check it:  gogate check gateway.yaml      Apply it:  gogate config apply gateway.yaml
 
 listeners:

@@ -142,11 +142,11 @@ routes:{ROUTES}",
     assert_eq!(responses.into_iter().collect::<Vec<_>>(), [200, 201, 203, 204, 308, 400, 404, 405, 501]);
 }
 
-/// Checks the example routes in docs/configuration.md against the table of requests that follows them.
+/// Checks the example routes in docs/reference/routes.md against the table of requests that follows them.
 #[test]
 fn documented_example_requests_match_the_documented_routes() {
-    let page = include_str!("../../docs/configuration.md");
-    let (_, section) = page.split_once("#### Which route applies\n").unwrap();
+    let page = include_str!("../../docs/reference/routes.md");
+    let (_, section) = page.split_once("## Which route applies\n").unwrap();
     let (document, table) =
         section.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```\n")).unwrap();
     let cluster = TestCluster::start(1);

@@ -137,11 +137,12 @@ fn every_module_has_a_doc_comment() {
 fn markdown_links_resolve_to_files_and_headings() {
     let link = Regex::new(r"\]\(([^)\s:]+)\)").unwrap();
     let mut broken = Vec::new();
-    let folders = ["", "docs", "client", "benches", "k6", "jepsen-lite"].map(|folder| root().join(folder));
+    let folders = ["", "client", "benches", "k6", "jepsen-lite"].map(|folder| root().join(folder));
     for page in folders
         .iter()
         .flat_map(|folder| std::fs::read_dir(folder).unwrap())
         .map(|entry| entry.unwrap().path())
+        .chain(files_below(&root().join("docs")))
     {
         if page.extension().is_none_or(|extension| extension != "md") {
             continue;
@@ -183,19 +184,29 @@ pub(crate) fn root() -> PathBuf {
 pub(crate) fn sources(folder: impl AsRef<Path>) -> Vec<PathBuf> {
     let folder = root().join(folder);
     let named = folder.with_extension("rs");
-    let mut folders = vec![folder.clone()];
-    let mut files: Vec<PathBuf> = named.exists().then_some(named).into_iter().collect();
+    let mut files = files_below(&folder);
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "rs"));
+    if named.exists() {
+        files.insert(0, named);
+    }
+    assert!(!files.is_empty(), "nothing below {}: the rule checks nothing", folder.display());
+    files
+}
+
+/// Returns the files in `folder` and all of its subdirectories.
+fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let mut folders = vec![folder.to_owned()];
+    let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).unwrap().map(Result::unwrap) {
             let path = entry.path();
             if path.is_dir() {
                 folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
+            } else {
                 files.push(path);
             }
         }
     }
-    assert!(!files.is_empty(), "nothing below {}: the rule checks nothing", folder.display());
     files
 }
 

@@ -243,7 +243,7 @@ fn is_ordered(cases: &[Case]) -> bool {
     cases.iter().all(|case| case.when.path == Path::Any) && cases.windows(2).all(is_next)
 }
 
-/// Returns whether gogate prefers the first route when a request matches both (docs/configuration.md, *Which
+/// Returns whether gogate prefers the first route when a request matches both (docs/reference/routes.md, *Which
 /// route applies*).
 fn precedes(first: (&Match, &PathPattern), second: (&Match, &PathPattern)) -> bool {
     let class = |path: &PathPattern| match path {

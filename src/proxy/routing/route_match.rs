@@ -1,6 +1,6 @@
 //! The index that finds the route for a request.
 //!
-//! Precedence is decided in this order (see docs/configuration.md):
+//! Precedence is decided in this order (see docs/reference/routes.md):
 //!
 //! 1. Host: exact, then the longest wildcard (`one_level` wins a tie), then no host.
 //! 2. Path: exact, then the longest prefix, then regular expressions in order, then no path.

@@ -1,6 +1,6 @@
 //! Tests of document validation and its exact error messages.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use super::{
     super::{
@@ -155,7 +155,23 @@ fn mentions_key(text: &str, key: &str) -> bool {
 
 #[test]
 fn every_key_is_in_the_documentation_with_its_default() {
-    let page = include_str!("../../../../docs/configuration.md");
+    let reference = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference"));
+    let mut pages = Vec::new();
+    schema::files(reference, &mut pages);
+    // These pages do not describe the gateway document, so their keys must not count for it.
+    pages
+        .retain(|page| !["commands.md", "node-file.md", "tokens.md"].iter().any(|name| page.ends_with(name)));
+    let text: String = pages.iter().map(|page| std::fs::read_to_string(page).unwrap()).collect();
+    assert_documented(Document::keys(), &text);
+    assert_documented(NodeFile::keys(), include_str!("../../../../docs/reference/node-file.md"));
+
+    let overview = include_str!("../../../../docs/configuration.md");
+    assert!(overview.contains(EXAMPLE), "docs/configuration.md has another smallest document");
+}
+
+/// Asserts that `page` documents `keys` and all nested keys, with their defaults.
+#[track_caller]
+fn assert_documented(keys: &'static [Key], page: &str) {
     // Index each table row by the key names in its first cell.
     let names =
         |cells: &[&str]| cells[1].replace("[]", "").split(", ").map(str::to_owned).collect::<Vec<_>>();
@@ -165,7 +181,7 @@ fn every_key_is_in_the_documentation_with_its_default() {
         rows.extend(names(&cells).into_iter().map(|name| (name.replace('`', ""), cells.clone())));
     }
     let mut missing = Vec::new();
-    for (path, key) in [all_keys("", Document::keys()), all_keys("", NodeFile::keys())].concat() {
+    for (path, key) in all_keys("", keys) {
         // Skip list defaults, because they can be formatted in several ways.
         let default = key.default.filter(|text| !text.starts_with('['));
         let is_of_key = |name: &str| path == name || path.ends_with(&format!(".{name}"));
@@ -178,8 +194,7 @@ fn every_key_is_in_the_documentation_with_its_default() {
             missing.push(format!("{path}, default {default:?}"));
         }
     }
-    assert!(missing.is_empty(), "docs/configuration.md has no row for:\n{}", missing.join("\n"));
-    assert!(page.contains(EXAMPLE), "docs/configuration.md has another smallest document");
+    assert!(missing.is_empty(), "docs/reference has no row for:\n{}", missing.join("\n"));
 }
 
 #[test]

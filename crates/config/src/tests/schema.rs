@@ -33,7 +33,7 @@ pub(super) fn refusal(text: &str) -> Option<String> {
 }
 
 /// Collects all files below `path`.
-fn files(path: &Path, found: &mut Vec<PathBuf>) {
+pub(super) fn files(path: &Path, found: &mut Vec<PathBuf>) {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.for_each(|entry| files(&entry.unwrap().path(), found)),
         Err(_) => found.push(path.to_owned()),
