@@ -21,6 +21,7 @@ mod certificates;
 mod cli;
 mod client;
 mod cluster_view;
+mod command_reference;
 mod config_apply;
 mod console;
 mod consul;
