@@ -6,7 +6,7 @@
 #
 # The default build compiles quickly, but needs 20 to 45 % more CPU per request on routes with policies. For the fully optimised one:
 #
-#     GOGATE_PROFILE=dist docker-compose up --build
+#     BUILD_PROFILE=dist docker-compose up --build
 #
 # Do not export this variable: a gogate node in the same shell would reject it as an unknown setting.
 #
@@ -50,7 +50,7 @@ services:
     build:
       context: .
       dockerfile: deploy/Dockerfile
-      args: { PROFILE: "${GOGATE_PROFILE:-quick}" }
+      args: { PROFILE: "${BUILD_PROFILE:-quick}" }
     environment: { <<: *environment, GOGATE_NODE_NAME: n1, GOGATE_PEER_ADVERTISE: "n1:7170" }
     ports: ["127.0.0.1:8081:8080", "127.0.0.1:7071:7070"]
     # The folder, not the file: an editor replaces the file, which a mounted file would not notice.

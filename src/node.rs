@@ -414,7 +414,7 @@ fn cluster_config(config: &NodeConfig, cluster_name: String) -> ClusterConfig {
         learner: cluster.is_some_and(|cluster| cluster.role == Role::Learner),
         temporary: cluster.is_some_and(|cluster| cluster.is_temporary),
         listener: None,
-        strangers: Descriptors::get().strangers,
+        unauthenticated_connections_max: Descriptors::get().strangers,
         advertise: config.peer_advertise.clone(),
         admin: String::new(),
         secret: None,

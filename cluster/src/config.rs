@@ -30,7 +30,7 @@ pub struct ClusterConfig {
     pub listener: Option<std::net::TcpListener>,
     /// Maximum number of unauthenticated connections on the peer port. At the limit, a new connection evicts
     /// the oldest.
-    pub strangers: usize,
+    pub unauthenticated_connections_max: usize,
     /// The `host:port` at which peers reach this node.
     pub advertise: String,
     /// The `host:port` of this node's admin API, which appears in the cluster status.

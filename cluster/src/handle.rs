@@ -39,7 +39,7 @@ use crate::{
     platform::{self, Listener},
     profile::{NodeSettings, role_name},
     raft::Links,
-    state::{Change, ChangeKind, Command, Fate, Heartbeat, NodeId, Outcome, PART_BYTES, State},
+    state::{ActivationStatus, Change, ChangeKind, Command, Heartbeat, NodeId, Outcome, PART_BYTES, State},
     storage::{DataDir, Owner},
 };
 
@@ -98,7 +98,7 @@ impl Cluster {
             peers,
             learner,
             temporary,
-            strangers,
+            unauthenticated_connections_max,
             advertise,
             admin,
             format,
@@ -137,7 +137,9 @@ impl Cluster {
         if let Some(listener) = listener {
             let (served, server_stop, tls) = (node_identity.clone(), stopping.clone(), config.tls);
             server.spawn(async move {
-                if let Err(error) = peers::serve(listener, strangers, tls, served, server_stop).await {
+                if let Err(error) =
+                    peers::serve(listener, unauthenticated_connections_max, tls, served, server_stop).await
+                {
                     tracing::error!(error, "the peer server has failed");
                 }
             });
@@ -513,15 +515,15 @@ impl Cluster {
 
     /// Waits until the staged document `version` is activated or refused on this node, or until `timeout`,
     /// and returns its status.
-    pub async fn fate(&self, version: u64, timeout: Duration) -> Fate {
-        let inspect = || self.read(|state| state.documents().fate(version));
+    pub async fn activation_status(&self, version: u64, timeout: Duration) -> ActivationStatus {
+        let inspect = || self.read(|state| state.documents().activation_status(version));
         let mut applied = self.node().replica.applied();
         let decided = async {
             loop {
                 // Keep waiting for an unknown version too, because this replica may not have applied the
                 // entry that staged it.
                 match inspect() {
-                    Fate::Staged | Fate::Unknown => {}
+                    ActivationStatus::Staged | ActivationStatus::Unknown => {}
                     decided => return decided,
                 }
                 if applied.changed().await.is_err() {

@@ -333,7 +333,7 @@ impl Testbed {
     /// Forms the cluster like [`Self::form_cluster`], and registers the nodes' processes with their links.
     fn form_with_links(&mut self, links: &Links) -> io::Result<bool> {
         self.form_cluster(|pids| {
-            pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid))
+            pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid));
         })
     }
 

@@ -11,7 +11,7 @@ use std::{
 use super::certificate_files;
 use crate::{
     config::{self, Kind, Problem, document::Document, named_file, permissions, problem::FileKey},
-    proxy::ways_round,
+    proxy::find_auth_bypasses,
 };
 
 /// The one-line summary of a valid file, and its warnings.
@@ -50,7 +50,7 @@ fn check(file: &Path) -> Result<CheckReport, Vec<Problem>> {
     match config::kind(text) {
         Kind::Document => {
             let (document, mut warnings) = config::check::document_and_warnings(text)?;
-            warnings.extend(ways_round(&document));
+            warnings.extend(find_auth_bypasses(&document));
             let (problems, more) = certificate_files::validate(&document);
             warnings.extend(more);
             warnings.extend(unusable_files(text));

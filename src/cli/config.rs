@@ -19,7 +19,7 @@ use crate::{
         self,
         named_parts::{DEFAULT_PART, Entries, has_named_parts},
     },
-    proxy::ways_round,
+    proxy::find_auth_bypasses,
 };
 
 /// Maximum number of attempts for a change that keeps conflicting with concurrent changes.
@@ -252,7 +252,7 @@ async fn apply(
     };
     let name = file.display().to_string();
     if let Ok((document, mut warnings)) = config::check::document_and_warnings(&content) {
-        warnings.extend(ways_round(&document));
+        warnings.extend(find_auth_bypasses(&document));
         for warning in warnings {
             eprintln!("{}: warning: {}", warning.place_in(&name), warning.message());
         }

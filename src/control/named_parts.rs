@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Command, Fate, NewDocument, Outcome, Refusal, State, Version},
+    state::{ActivationStatus, Command, NewDocument, Outcome, Refusal, State, Version},
 };
 use tokio::time::Instant;
 
@@ -132,10 +132,14 @@ pub async fn replace(
             Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. }) => continue,
             outcome => return Err(unavailable(format!("the cluster responded with {outcome:?}"))),
         };
-        return match cluster.fate(version, remaining(deadline)).await {
-            Fate::Activated => Ok(Replaced { version, changed: true }),
-            Fate::Refused { reason } => Err(ReplaceError::Refused(format!("refused by {reason}"))),
-            Fate::Staged | Fate::Unknown => Err(unavailable(format!("version {version} is not active yet"))),
+        return match cluster.activation_status(version, remaining(deadline)).await {
+            ActivationStatus::Activated => Ok(Replaced { version, changed: true }),
+            ActivationStatus::Refused { reason } => {
+                Err(ReplaceError::Refused(format!("refused by {reason}")))
+            }
+            ActivationStatus::Staged | ActivationStatus::Unknown => {
+                Err(unavailable(format!("version {version} is not active yet")))
+            }
         };
     }
 }
@@ -164,7 +168,7 @@ impl Base {
                 (documents.current().cloned(), documents.staged().map(|staged| staged.version))
             });
             let Some(staged) = staged else { return Ok(Self { current }) };
-            cluster.fate(staged, remaining(deadline)).await;
+            cluster.activation_status(staged, remaining(deadline)).await;
         }
         Err(unavailable(OTHERS_FIRST))
     }

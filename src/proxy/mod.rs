@@ -70,7 +70,7 @@ use self::{
     policy::{Passwords, refresher::FileRefresher},
     routing::tickets::SharedKeys,
     upstream::{backends, health::Prober},
-    worker::gone::Gone,
+    worker::gone::RetainedMetrics,
 };
 use crate::{
     config::document::{Document, Listener},
@@ -105,7 +105,7 @@ pub use self::{
 };
 pub(crate) use self::{
     head::grpc::timeout as grpc_timeout, limiter::client_rates::ClientRates,
-    upstream::health::http2::ask_grpc,
+    upstream::health::http2::check_grpc_health,
 };
 
 /// How long a scrape waits for a worker.
@@ -437,13 +437,13 @@ impl Proxy {
 
     /// Returns the Prometheus metrics, including the counters of recently removed routes and services.
     pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
-        let (mut sum, mut gone) = (self.dropped(), Gone::default());
+        let (mut sum, mut gone) = (self.dropped(), RetainedMetrics::default());
         let add = |(own, own_gone): (Traffic, _)| {
             sum.add(&own);
             gone.add(own_gone);
         };
         self.query_workers(Command::Scrape, add).await;
-        gone.show_in(&mut sum, Instant::now());
+        gone.merge_into(&mut sum, Instant::now());
         let mut families = sum.families();
         let routing = &self.table().routing;
         let streamed = routing.listeners.values().flat_map(Listener::services).map(String::as_str);

@@ -311,7 +311,7 @@ impl State {
         let (mut domains, mut start) = (self.orders[order].domains.clone(), 0);
         match self.misissuance {
             Some(Misissuance::OtherKey) => {
-                key = CsrPublicKey(KeyPair::generate().unwrap().der_bytes().to_vec())
+                key = CsrPublicKey(KeyPair::generate().unwrap().der_bytes().to_vec());
             }
             Some(Misissuance::OtherDomain) => domains = vec!["other.example".into()],
             Some(Misissuance::MoreDomains) => domains.push("other.example".into()),

@@ -55,7 +55,7 @@ impl ClusterSetup {
             learner: false,
             temporary: false,
             listener: Some(listener),
-            strangers: 16,
+            unauthenticated_connections_max: 16,
             advertise: self.peers[index].clone(),
             admin: String::new(),
             secret: None,

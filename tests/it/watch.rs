@@ -309,7 +309,7 @@ async fn installing_a_raft_snapshot_resets_watchers_which_then_resume() {
             learner: false,
             temporary: false,
             listener: Some(listener),
-            strangers: 16,
+            unauthenticated_connections_max: 16,
             advertise: advertise.clone(),
             admin: String::new(),
             secret: None,

@@ -8,7 +8,7 @@ use super::{
     Change, ChangeKind, State,
     check::CheckStatus,
     command::{CheckChange, Heartbeat, Outcome, Refusal, Registrar, Registration},
-    registry::{CheckEffect, Listed, PlannedRegistration},
+    registry::{CheckEffect, InstanceHealth, PlannedRegistration},
     types::Instance,
 };
 
@@ -37,7 +37,7 @@ impl State {
                 self.register_planned(planned, registrar, now_ms, changes)
             }
             CheckChange::Add { id, registrar, check } => {
-                let Listed { instance, is_checked, .. } = self.listed(&id)?;
+                let InstanceHealth { instance, is_checked, .. } = self.listed(&id)?;
                 let registrar = registrar.map(|registrar| Registrar { is_checked, ..registrar });
                 let registrar = registrar.or_else(|| self.registry.same_registrar(&id));
                 let planned = self.registry.plan(registration_of(&instance), vec![check], true, now_ms)?;
@@ -74,7 +74,7 @@ impl State {
     /// Records the status of a check. For a TTL check, the report also counts as a heartbeat.
     fn report(
         &mut self,
-        listed: &Listed,
+        listed: &InstanceHealth,
         check: &Arc<str>,
         (status, output): (CheckStatus, &str),
         now_ms: u64,
@@ -102,7 +102,7 @@ impl State {
         Ok(())
     }
 
-    fn listed(&self, id: &Arc<str>) -> Result<Listed, Refusal> {
+    fn listed(&self, id: &Arc<str>) -> Result<InstanceHealth, Refusal> {
         self.registry.listed(id).ok_or_else(|| Refusal::UnknownInstance { id: id.clone() })
     }
 

@@ -36,7 +36,7 @@ const REFUSED_MAX: usize = 16;
 
 /// The activation status of a document version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fate {
+pub enum ActivationStatus {
     /// The nodes are checking whether they can run the version.
     Staged,
     /// The version is or was current.
@@ -120,14 +120,14 @@ impl Documents {
 
     /// Returns the activation status of `version`.
     #[must_use]
-    pub fn fate(&self, version: u64) -> Fate {
+    pub fn activation_status(&self, version: u64) -> ActivationStatus {
         if self.staged.as_ref().is_some_and(|staged| staged.version == version) {
-            return Fate::Staged;
+            return ActivationStatus::Staged;
         }
         match self.refused.iter().find(|(refused, _)| *refused == version) {
-            Some((_, reason)) => Fate::Refused { reason: reason.clone() },
-            None if self.get(version).is_some() => Fate::Activated,
-            None => Fate::Unknown,
+            Some((_, reason)) => ActivationStatus::Refused { reason: reason.clone() },
+            None if self.get(version).is_some() => ActivationStatus::Activated,
+            None => ActivationStatus::Unknown,
         }
     }
 

@@ -41,14 +41,14 @@ pub use command::{
     CheckChange, Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration,
     RestoreStep, Seal,
 };
-pub use config::{Documents, Fate, HISTORY};
+pub use config::{ActivationStatus, Documents, HISTORY};
 pub(crate) use contents::DocumentHashes;
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
 pub(crate) use held::Holds;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::HashCheckpoints;
 pub use members::Members;
-pub use registry::{EXPIRY_GRACE_MS, Listed, Registry, SPREAD_MIN, SPREAD_TICKS};
+pub use registry::{EXPIRY_GRACE_MS, InstanceHealth, Registry, SPREAD_MIN, SPREAD_TICKS};
 pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
 use serde::{Deserialize, Serialize};
 pub use types::{Instance, NodeId, Version};
@@ -101,7 +101,7 @@ pub struct State {
     counted: u64,
 }
 
-/// The services and addresses of loopback instances that predate format 6. See [`State::was_there`].
+/// The services and addresses of loopback instances that predate format 6. See [`State::is_legacy_loopback`].
 pub(crate) type LegacyLoopback = BTreeSet<(Arc<str>, Arc<str>)>;
 
 /// Maximum number of loopback instances that are recorded at the upgrade to format 6.
@@ -165,7 +165,7 @@ pub enum ChangeKind {
     Deregistered(Arc<Instance>),
     /// An instance expired because it sent no heartbeat within its TTL.
     Expired(Arc<Instance>),
-    /// Only the health-check view ([`Listed`]) of an instance changed. The instance may already have expired.
+    /// Only the health-check view ([`InstanceHealth`]) of an instance changed. The instance may already have expired.
     Checked(Arc<Instance>),
     /// This document version was activated.
     Document(u64),
@@ -677,7 +677,7 @@ impl State {
     /// Returns whether `service` had an instance at this loopback address before the upgrade that restricted
     /// such registrations. Such an instance may register again.
     #[must_use]
-    pub fn was_there(&self, service: &str, address: &str) -> bool {
+    pub fn is_legacy_loopback(&self, service: &str, address: &str) -> bool {
         !self.legacy_loopback.is_empty() && self.legacy_loopback.contains(&(service.into(), address.into()))
     }
 

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use self::addresses::Addresses;
 pub(crate) use self::checks::ChecksSnapshot;
-pub use self::checks::Listed;
+pub use self::checks::InstanceHealth;
 pub(super) use self::checks::{CheckEffect, PlannedRegistration};
 use super::{
     check::{Checks, checks_bytes},
@@ -195,7 +195,7 @@ impl Registry {
     }
 
     /// Iterates in order over the instances whose ids have the prefix `start`.
-    pub fn beginning_with<'a>(&'a self, start: &'a str) -> impl Iterator<Item = &'a Arc<Instance>> {
+    pub fn with_id_prefix<'a>(&'a self, start: &'a str) -> impl Iterator<Item = &'a Arc<Instance>> {
         let from = self.instances.range(Arc::<str>::from(start)..);
         from.take_while(move |(id, _)| id.starts_with(start)).map(|(_, entry)| &entry.instance)
     }

@@ -104,7 +104,7 @@ impl Sealed {
     /// Returns whether replacing the key would destroy long-lived secrets, meaning those that backups
     /// include.
     #[must_use]
-    pub fn has_lasting_values(&self) -> bool {
+    pub fn has_backed_up_values(&self) -> bool {
         !self.restored.is_empty() || self.values.values().any(|value| value.is_backed_up)
     }
 

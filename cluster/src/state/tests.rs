@@ -277,7 +277,7 @@ fn a_document_is_refused_if_the_expected_version_is_stale() {
 fn a_staged_document_runs_once_it_is_activated_and_never_if_it_is_refused() {
     let mut state = state([put("one", None)]);
     assert_eq!(state.documents().current_version(), 0);
-    assert_eq!(state.documents().fate(1), Fate::Staged);
+    assert_eq!(state.documents().activation_status(1), ActivationStatus::Staged);
     let mut apply = |command| state.apply(command, 0, &mut Vec::new());
     assert_eq!(apply(put("two", None)), Outcome::Refused(Refusal::Staging { version: 1 }));
     let reason = "n2: the port is in use".to_owned();
@@ -288,8 +288,8 @@ fn a_staged_document_runs_once_it_is_activated_and_never_if_it_is_refused() {
     assert_eq!(apply(activate(1)), Outcome::Refused(Refusal::NotStaged { version: 1 }));
     assert_eq!(apply(put("two", Some(0))), Outcome::Staged { version: 2 }, "version numbers are not reused");
     assert_eq!(apply(activate(2)), Outcome::Documented { version: 2, changed: true });
-    assert_eq!(state.documents().fate(1), Fate::Refused { reason });
-    assert_eq!(state.documents().fate(2), Fate::Activated);
+    assert_eq!(state.documents().activation_status(1), ActivationStatus::Refused { reason });
+    assert_eq!(state.documents().activation_status(2), ActivationStatus::Activated);
     assert_eq!(state.documents().current_version(), 2);
 }
 
@@ -358,9 +358,9 @@ fn loopback_instances_from_before_the_upgrade_may_register_again() {
     let name = state.registry().get("far").unwrap().name.clone();
     let state = crate::storage::codec::decode_state(&crate::storage::codec::encode_state(&state.freeze()));
     let state = state.unwrap();
-    assert!(near.iter().all(|address| state.was_there(&name, address)));
-    assert!(!["10.0.0.1:1", "127.0.0.1:2"].iter().any(|address| state.was_there(&name, address)));
-    assert!(!state.was_there("another", near[0]));
+    assert!(near.iter().all(|address| state.is_legacy_loopback(&name, address)));
+    assert!(!["10.0.0.1:1", "127.0.0.1:2"].iter().any(|address| state.is_legacy_loopback(&name, address)));
+    assert!(!state.is_legacy_loopback("another", near[0]));
 }
 
 #[test]

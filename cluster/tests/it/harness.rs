@@ -85,7 +85,7 @@ impl NodeFixture {
             learner: false,
             temporary: false,
             listener: Some(listener),
-            strangers: UNAUTHENTICATED_CONNECTIONS_MAX,
+            unauthenticated_connections_max: UNAUTHENTICATED_CONNECTIONS_MAX,
             advertise: self.address.clone(),
             admin: String::new(),
             secret: Some(Arc::new(PeerSecret::new("between-us").unwrap())),

@@ -11,9 +11,9 @@ use std::{
 
 use gogate_cluster::{
     state::{
-        Change, ChangeKind, Command, ELAPSED_MS_MAX, FORMAT, Fate, HISTORY, Heartbeat, HoldReason, Instance,
-        NewDocument, NewNode, NodeId, OLDEST, Outcome, Refusal, Registrar, Registration, RestoreStep, State,
-        Version,
+        ActivationStatus, Change, ChangeKind, Command, ELAPSED_MS_MAX, FORMAT, HISTORY, Heartbeat,
+        HoldReason, Instance, NewDocument, NewNode, NodeId, OLDEST, Outcome, Refusal, Registrar,
+        Registration, RestoreStep, State, Version,
     },
     storage::codec::{decode_state, encode_state, format_of},
 };
@@ -794,12 +794,12 @@ fn invariant_documents_match_the_model(state: &State, model: &Model) {
     for version in model.last_version.saturating_sub(3)..=model.last_version {
         let refused = model.refused.iter().find(|(refused, _)| *refused == version);
         let expected = match refused {
-            _ if model.staged == Some(version) => Fate::Staged,
-            Some((_, reason)) => Fate::Refused { reason: (*reason).to_owned() },
-            None if versions.contains(&version) => Fate::Activated,
-            None => Fate::Unknown,
+            _ if model.staged == Some(version) => ActivationStatus::Staged,
+            Some((_, reason)) => ActivationStatus::Refused { reason: (*reason).to_owned() },
+            None if versions.contains(&version) => ActivationStatus::Activated,
+            None => ActivationStatus::Unknown,
         };
-        assert_eq!(documents.fate(version), expected);
+        assert_eq!(documents.activation_status(version), expected);
     }
 }
 

@@ -142,7 +142,7 @@ impl World {
             learner,
             temporary: false,
             listener: None,
-            strangers: 64,
+            unauthenticated_connections_max: 64,
             advertise: network::address(machine.index),
             admin: String::new(),
             secret: self.plan.has_secret.then(|| Arc::new(PeerSecret::new("secret").unwrap())),

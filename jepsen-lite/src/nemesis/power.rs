@@ -43,7 +43,7 @@ pub(super) fn cut_power(
     match filter {
         SyncFilter::All => {}
         SyncFilter::Full => {
-            drop(probe.send_unrecorded(nodes[0], "POST", "/v1/cluster/snapshot?timeout=50ms", None))
+            drop(probe.send_unrecorded(nodes[0], "POST", "/v1/cluster/snapshot?timeout=50ms", None));
         }
         SyncFilter::Large => {
             // Do not replace the document in the `faults` scenario, whose workloads depend on their own

@@ -134,7 +134,7 @@ fn parse_query_name(name: &str, cluster_name: &str) -> QueryName {
 
 /// Returns the non-critical instances of a service that have the tag. Case is ignored.
 fn healthy(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
-    let name = registry.spelled(name);
+    let name = registry.canonical_service_name(name);
     let has_tag =
         |own: &Arc<Instance>| tag.is_none_or(|tag| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
     let healthy = registry.listed_of(name).filter(|listed| listed.status() != CheckStatus::Critical);

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_cluster::state::{CheckStatus, Listed, Probe, ProbeProtocol};
+use gogate_cluster::state::{CheckStatus, InstanceHealth, Probe, ProbeProtocol};
 use http::{HeaderMap, Request, header};
 use http_body_util::Full;
 use tokio::{
@@ -29,7 +29,7 @@ use super::host_and_port;
 use crate::{
     control::resolver::Resolver,
     http_client::send_over,
-    proxy::{Descriptors, Proxy, ask_grpc},
+    proxy::{Descriptors, Proxy, check_grpc_health},
     tls,
 };
 
@@ -66,7 +66,7 @@ impl From<&str> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        if Descriptors::are_lacking(&error) {
+        if Descriptors::is_exhaustion_error(&error) {
             Self::Local
         } else {
             Self::Instance(format!("no connection: {}", error.kind()))
@@ -80,7 +80,7 @@ impl Prober {
     }
 
     /// Runs one probe. Returns `None` if a problem on this node prevented it.
-    pub(super) async fn run_probe(&self, listed: &Listed, probe: &Probe) -> Option<ProbeResult> {
+    pub(super) async fn run_probe(&self, listed: &InstanceHealth, probe: &Probe) -> Option<ProbeResult> {
         let addresses = self.addresses(host_and_port(&listed.instance.address).0).await?;
         let result = self.connect_and_probe(listed, addresses, probe);
         match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), result).await {
@@ -93,7 +93,7 @@ impl Prober {
 
     async fn connect_and_probe(
         &self,
-        listed: &Listed,
+        listed: &InstanceHealth,
         addresses: Vec<IpAddr>,
         probe: &Probe,
     ) -> Result<ProbeResult, Failure> {
@@ -147,7 +147,7 @@ impl Prober {
     ) -> Result<TcpStream, Failure> {
         let mut failure = Failure::from("its name does not resolve");
         for address in addresses.into_iter().map(|ip| SocketAddr::new(ip, port)) {
-            if is_checked && let Some(reason) = self.proxy.forbidden().reason_now(address).await {
+            if is_checked && let Some(reason) = self.proxy.forbidden().check_resolved(address).await {
                 failure = Failure::Instance(format!("not connected to: {reason}"));
                 continue;
             }
@@ -169,7 +169,7 @@ async fn probe_connection(
         ProbeProtocol::Tcp => Ok((CheckStatus::Passing, "connected".to_owned())),
         ProbeProtocol::Grpc { service } => {
             let scheme = if probe.tls.is_some() { "https" } else { "http" };
-            let result = ask_grpc(stream, scheme, authority, Some(service), &HeaderMap::new()).await;
+            let result = check_grpc_health(stream, scheme, authority, Some(service), &HeaderMap::new()).await;
             result.map_err(|_| "gRPC: not serving")?;
             Ok((CheckStatus::Passing, "gRPC: serving".to_owned()))
         }

@@ -2,7 +2,7 @@
 
 use gogate_cluster::{
     ClusterConfig, Timers,
-    state::{Command, FORMAT, Fate, NewDocument, Outcome, Registration},
+    state::{ActivationStatus, Command, FORMAT, NewDocument, Outcome, Registration},
 };
 use tokio::sync::watch;
 
@@ -31,7 +31,7 @@ async fn cluster_in_format(folder: &tempfile::TempDir, format: u8) -> Cluster {
         learner: false,
         temporary: false,
         listener: None,
-        strangers: 0,
+        unauthenticated_connections_max: 0,
         advertise: "127.0.0.1:1".into(),
         admin: String::new(),
         secret: None,
@@ -83,7 +83,9 @@ async fn a_document_with_a_key_of_a_newer_format_is_refused() {
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
     publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
-    let Fate::Refused { reason } = cluster.fate(1, TIMEOUT).await else { panic!("it was not refused") };
+    let ActivationStatus::Refused { reason } = cluster.activation_status(1, TIMEOUT).await else {
+        panic!("it was not refused")
+    };
     assert!(reason.contains("`limits.streams` requires the storage format 6"), "{reason}");
     cluster.shutdown().await;
 }
@@ -99,7 +101,7 @@ async fn a_document_that_an_older_release_accepted_runs() {
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
     publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
-    assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
+    assert_eq!(cluster.activation_status(1, TIMEOUT).await, ActivationStatus::Activated);
     publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
     assert_eq!(publisher.published.version(), 1);
     cluster.shutdown().await;
@@ -127,7 +129,7 @@ async fn an_instance_registered_during_staging_is_an_endpoint_after_activation()
     };
     cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
 
-    assert_eq!(cluster.fate(1, TIMEOUT).await, Fate::Activated);
+    assert_eq!(cluster.activation_status(1, TIMEOUT).await, ActivationStatus::Activated);
     publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
     let backends = proxy.backends();
     let addresses: Vec<&str> =
@@ -219,7 +221,7 @@ async fn a_new_document_reuses_unchanged_services_and_keeps_the_instances_of_cha
         let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
         cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
         publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
-        assert_eq!(cluster.fate(version, TIMEOUT).await, Fate::Activated);
+        assert_eq!(cluster.activation_status(version, TIMEOUT).await, ActivationStatus::Activated);
         publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
         until_endpoints_are(&proxy, &["127.0.0.1:1", "127.0.0.1:2"]).await;
         plans.push(proxy.table().upstreams[0].clone());

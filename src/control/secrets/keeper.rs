@@ -179,7 +179,7 @@ impl KeyMaintainer {
         let is_current = cluster.linearizable(DEADLINE).await.is_ok();
         let locked = cluster.read(|state| {
             let sealed = state.sealed();
-            self.secrets.key(sealed).is_none().then(|| (sealed.revision(), sealed.has_lasting_values()))
+            self.secrets.key(sealed).is_none().then(|| (sealed.revision(), sealed.has_backed_up_values()))
         });
         let Some((revision, has_lasting)) = locked else { return Ok(()) };
         // Only the leader replaces the key on its own; otherwise nodes with different secrets would keep

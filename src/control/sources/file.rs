@@ -13,7 +13,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Command, Fate, NewDocument, Outcome, Refusal},
+    state::{ActivationStatus, Command, NewDocument, Outcome, Refusal},
 };
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
@@ -253,7 +253,7 @@ impl Reload {
             Ok(Outcome::Documented { .. }) => return Some(String::new()),
             // Another document is staged. Wait for its outcome, and then decide about the file again.
             Ok(Outcome::Refused(Refusal::Staging { version })) => {
-                self.cluster.fate(version, DECISION_TIMEOUT).await;
+                self.cluster.activation_status(version, DECISION_TIMEOUT).await;
                 return None;
             }
             Ok(Outcome::Refused(Refusal::StaleDocument { .. })) => return None,
@@ -266,18 +266,18 @@ impl Reload {
                 return None;
             }
         };
-        match self.cluster.fate(version, DECISION_TIMEOUT).await {
-            Fate::Activated => {
+        match self.cluster.activation_status(version, DECISION_TIMEOUT).await {
+            ActivationStatus::Activated => {
                 info!(%file, why, version, "gateway file activated");
                 Some(String::new())
             }
-            Fate::Refused { reason } => {
+            ActivationStatus::Refused { reason } => {
                 error!(%file, why, version, refused_by = %reason, "the gateway file was refused; keeping the current configuration");
                 Some(format!(
                     "{file} was refused by {reason}; it is tried again each minute, and at once by `gogate config apply {file}`"
                 ))
             }
-            Fate::Staged | Fate::Unknown => {
+            ActivationStatus::Staged | ActivationStatus::Unknown => {
                 warn!(%file, why, version, "gateway file submitted, activation pending");
                 None
             }

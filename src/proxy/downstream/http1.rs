@@ -33,8 +33,8 @@ use crate::{
         head::headers::{self, ClientTls},
         net::{
             io::Io,
-            sending::{Framing, Sending, write_field},
-            socket::Watch,
+            sending::{Framing, MessageWriter, write_field},
+            socket::DisconnectWatch,
         },
         worker::{buffers::Date, deadline::Wait, error::ProxyError, listener_state::ListenerState},
     },
@@ -91,7 +91,7 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
                 }
                 return;
             }
-            Ok(None) => return reader.io.say_end(),
+            Ok(None) => return reader.io.send_close_notify(),
             Err(refusal) => break Some(refusal),
         };
         match exchange.await {
@@ -156,7 +156,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         is_head: parts.method == Method::HEAD,
         takes_trailers: headers::takes_trailers(&parts.headers),
     };
-    let mut watch = Watch::new(reader.io.tcp());
+    let mut watch = DisconnectWatch::new(reader.io.tcp());
     let responded = {
         let mut respond = pin!(respond(client, parts, ClientBody::of(reader)));
         poll_fn(|cx| match respond.as_mut().poll(cx) {
@@ -186,7 +186,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         Delimiter::Chunks => Some((body, Framing::Chunks(Rc::default()))),
     };
     drop(head);
-    let (mut sending, mut wait) = (Sending::new(bytes, body), Wait::default());
+    let (mut sending, mut wait) = (MessageWriter::new(bytes, body), Wait::default());
     sending.ends_connection = !stays_open && tunnel.is_none();
     let is_sent = poll_fn(|cx| {
         if let Poll::Ready(sent) = sending.poll(&reader.io, cx, &buffers.scratch) {
@@ -206,7 +206,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         // Without a length or chunks, only a TCP reset shows the client that the response is truncated.
         let _ = reader.io.tcp().set_zero_linger();
     } else if !stays_open && tunnel.is_none() {
-        reader.io.say_end();
+        reader.io.send_close_notify();
     }
     match tunnel {
         _ if !is_sent => AfterResponse::Close,

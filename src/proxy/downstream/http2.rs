@@ -126,12 +126,12 @@ async fn flush_and_close(client: &Client, io: &Io) {
 impl SessionIo<'_> {
     /// Returns `Ready` once the client has sent its preface or the session has failed.
     fn poll_preface(self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.session.borrow().is_greeted() {
+        if !self.session.borrow().has_received_preface() {
             self.read(cx);
             let _ = self.poll_send(cx, &mut false);
         }
         let session = self.session.borrow();
-        if session.is_greeted() || session.has_failed() { Poll::Ready(()) } else { Poll::Pending }
+        if session.has_received_preface() || session.has_failed() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Reads up to [`READ_BYTES_PER_POLL`]. Returns `true` if data may remain, in which case no waker is
@@ -159,15 +159,15 @@ impl SessionIo<'_> {
         }
     }
 
-    /// Writes pending frames until none are left or the client disconnects. Sets `has_moved` if any bytes
+    /// Writes pending frames until none are left or the client disconnects. Sets `made_progress` if any bytes
     /// were written.
-    fn poll_send(self, cx: &mut Context<'_>, has_moved: &mut bool) -> Poll<()> {
+    fn poll_send(self, cx: &mut Context<'_>, made_progress: &mut bool) -> Poll<()> {
         let mut session = self.session.borrow_mut();
         while let bytes @ [_, ..] = session.unsent() {
             let written = self.io.poll_write(cx, bytes);
             let now = self.client.worker.deadlines.ticked();
-            if self.io.has_moved() || written.is_ready() {
-                *has_moved = true;
+            if self.io.made_progress() || written.is_ready() {
+                *made_progress = true;
                 session.sent(0, now);
             }
             match ready!(written) {
@@ -188,7 +188,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
     fn poll(&mut self, cx: &mut Context<'_>, begin: &impl Fn(Request) -> F) -> Poll<()> {
         let SessionIo { client, session, .. } = self.wire;
         let deadline = &client.deadline;
-        deadline.belongs_to(cx.waker());
+        deadline.set_waker(cx.waker());
         // Check for eviction before accepting streams. GOAWAY names the last accepted stream, so that the
         // client can retry the others.
         if deadline.is_evicted() {
@@ -196,12 +196,12 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
         }
         let has_more = self.wire.read(cx);
         let has_worked = self.accept(begin) | self.advance(cx);
-        if client.worker.is_draining() || client.retires_at.is_some_and(|at| deadline.has_come(at, cx)) {
+        if client.worker.is_draining() || client.retires_at.is_some_and(|at| deadline.is_reached(at, cx)) {
             self.close();
         }
-        let mut has_moved = false;
+        let mut made_progress = false;
         // The end of a response may still be on its way to a slow client.
-        let is_sending = self.wire.poll_send(cx, &mut has_moved).is_pending();
+        let is_sending = self.wire.poll_send(cx, &mut made_progress).is_pending();
         if session.borrow().is_over() {
             // Poll the streams once more, so that the requests of a failed connection record their outcome.
             self.advance(cx);
@@ -216,7 +216,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
             self.is_busy = true;
             return Poll::Pending;
         }
-        if has_worked || (self.is_busy && (has_moved || !is_sending)) {
+        if has_worked || (self.is_busy && (made_progress || !is_sending)) {
             self.is_busy = is_sending;
             self.wait.restart();
             if !is_sending {

@@ -64,7 +64,7 @@ impl Linger {
             } else {
                 (self.time, self.idle_timeout)
             };
-            let is_over = deadline.has_come(began + time, cx) || wait.is_over(deadline, cx, idle_timeout);
+            let is_over = deadline.is_reached(began + time, cx) || wait.is_over(deadline, cx, idle_timeout);
             if is_over || deadline.is_evicted() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;

@@ -174,7 +174,7 @@ pub(super) async fn accept(
                     tracing::warn!(listener = %listener.state.name.borrow(), %error, "cannot accept a connection");
                 }
                 // Errors other than resource exhaustion affect only a single connection (see accept(2)).
-                if Descriptors::are_lacking(&error) {
+                if Descriptors::is_exhaustion_error(&error) {
                     refuse_waiting(&server, &listener.state, &socket, &mut spare);
                 }
                 // Watch `stop` during the backoff. Otherwise the worker could exit first, which would reset

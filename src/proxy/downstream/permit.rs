@@ -17,7 +17,7 @@ use crate::proxy::{
     exchange::server::Server,
     limiter::client_rates::ClientRates,
     worker::{
-        descriptors::{Descriptors, Used},
+        descriptors::{Descriptors, UsedDescriptors},
         error::ProxyError,
         listener_state::ListenerState,
         memory::{self, UsedMemory},
@@ -53,7 +53,7 @@ pub(crate) struct Permit {
     listener: Rc<ListenerState>,
     node: Arc<NodeListener>,
     connections: Arc<AtomicUsize>,
-    _used: Used,
+    _used: UsedDescriptors,
     _memory: UsedMemory,
 }
 
@@ -76,7 +76,7 @@ impl Permit {
         let of_listener = node.open.fetch_add(1, Ordering::Relaxed);
         state.opened();
         let _memory = UsedMemory::new(CLIENT_BYTES);
-        let permit = Self { listener: state, node, connections, _used: Used::new(1), _memory };
+        let permit = Self { listener: state, node, connections, _used: UsedDescriptors::new(1), _memory };
         if of_listener >= listener_max {
             return Err(ProxyError::ListenerFull);
         }

@@ -14,7 +14,7 @@ use crate::{
         downstream::{permit::Permit, postgres},
         exchange::{record::StreamRecord, server::Server},
         framing::{
-            client_hello::{self, Hello},
+            client_hello::{self, ClientHelloResult},
             proxy_protocol::{self, Addresses},
         },
         net::{io::Io, relay::Relay},
@@ -22,7 +22,9 @@ use crate::{
             table::{CompiledListener, Destination},
             view::View,
         },
-        upstream::{EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPlace},
+        upstream::{
+            EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPermit,
+        },
         worker::{
             Worker, buffers::ByteSource, deadline::Deadline, error::ProxyError, listener_state::ListenerState,
         },
@@ -92,7 +94,7 @@ pub(crate) async fn serve(
 
 /// Counts a stream against its endpoint's connection limit and load until it is dropped.
 struct EndpointGuard {
-    _slot: StreamPlace,
+    _slot: StreamPermit,
     _picked: SelectedEndpoint,
 }
 
@@ -134,7 +136,7 @@ impl Stream {
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
         relay.send_first(first);
         if let Some(record) = self.record {
-            relay.count_in(Rc::clone(&record.carried));
+            relay.report_stats_to(Rc::clone(&record.carried));
         }
         Ok(Some((relay, slot)))
     }
@@ -251,9 +253,9 @@ async fn read_sni(client: &Io, bytes: &mut Vec<u8>) -> Result<Option<Option<Stri
             Ok(_) => {}
         }
         wanted = match client_hello::read(bytes) {
-            Hello::More(more) => more,
-            Hello::Name(name) => return Ok(Some(name)),
-            Hello::NotTls => return Err(ProxyError::NotTls),
+            ClientHelloResult::More(more) => more,
+            ClientHelloResult::Name(name) => return Ok(Some(name)),
+            ClientHelloResult::NotTls => return Err(ProxyError::NotTls),
         };
     }
 }

@@ -29,7 +29,8 @@ use crate::{
         exchange::server::{NodeState, Server},
         upstream::backends::SERIES_MAX,
         worker::{
-            Worker, activity::Activity, deadline::TICK, gone::Gone, listener_state::ListenerState, memory,
+            Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
+            memory,
         },
     },
     telemetry::{access_log, failures::FailedRequest, traces, traffic::Traffic},
@@ -69,7 +70,7 @@ pub(crate) enum Command {
     /// Return a snapshot of the metrics.
     Gather(oneshot::Sender<Traffic>),
     /// Return a snapshot of the metrics, including the counters of recently removed routes and services.
-    Scrape(oneshot::Sender<(Traffic, Gone<Traffic>)>),
+    Scrape(oneshot::Sender<(Traffic, RetainedMetrics<Traffic>)>),
     /// Return a few totals, which is cheaper than a snapshot of all metrics.
     Activity(oneshot::Sender<Activity>),
     /// Return the most recent failed requests.
@@ -204,7 +205,7 @@ impl Thread {
                 let _ = reply.send(self.gather());
             }
             Command::Scrape(reply) => {
-                let _ = reply.send((self.gather(), self.server.worker.metrics.copy_gone()));
+                let _ = reply.send((self.gather(), self.server.worker.metrics.copy_retained()));
             }
             Command::Activity(reply) => {
                 let _ = reply.send(self.activity());

@@ -61,7 +61,7 @@ pub(crate) async fn accept(
 ) -> Option<Accepted> {
     let under_way = worker.handshakes.under_way();
     if under_way.count() > HANDSHAKES_MAX {
-        listener.shook_hands("", OVERLOAD);
+        listener.count_handshake("", OVERLOAD);
         return None;
     }
     let deadline = worker.deadlines.add();
@@ -69,7 +69,7 @@ pub(crate) async fn accept(
     let mut challenge_config = None;
     if let Some(answers) = tls.answers() {
         let Some(found) = deadline.within(time, Box::pin(acme_challenge_config(&tcp, &answers))).await else {
-            listener.shook_hands("", TIMEOUT);
+            listener.count_handshake("", TIMEOUT);
             return None;
         };
         challenge_config = found;
@@ -83,7 +83,7 @@ pub(crate) async fn accept(
         Some(Err(_)) => FAILED,
         None => TIMEOUT,
     };
-    listener.shook_hands(stream.version(), result);
+    listener.count_handshake(stream.version(), result);
     if let Some(Err(error)) = &outcome {
         // Log rejected client certificates as warnings, because an operator will need to know why access was
         // denied.
@@ -109,7 +109,7 @@ pub(crate) async fn accept(
     if is_ca {
         // The handshake itself completed the ACME challenge. Serve no requests, because it skipped client
         // authentication.
-        stream.say_end();
+        stream.send_close_notify();
         let _ = tokio::time::timeout(LINGER, linger_close(&stream.tcp)).await;
         return None;
     }

@@ -23,7 +23,7 @@ use crate::proxy::{
         response::{EndpointResponse, Outcome},
         routed::RoutedRequest,
     },
-    framing::response::Part,
+    framing::response::ResponsePart,
     policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::Outgoing, pool::PooledConnection},
@@ -179,12 +179,14 @@ impl Drop for AuthResponseBody {
 fn poll_skip(pooled: &mut PooledConnection, left: &mut usize, cx: &mut Context<'_>) -> Poll<bool> {
     while let Some(connection) = pooled.connection().filter(|connection| !connection.has_ended()) {
         match ready!(connection.poll_part(cx)) {
-            Ok(Some(Part::Body(frame))) => match left.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
-                Some(rest) => *left = rest,
-                None => return Poll::Ready(false),
-            },
+            Ok(Some(ResponsePart::Body(frame))) => {
+                match left.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
+                    Some(rest) => *left = rest,
+                    None => return Poll::Ready(false),
+                }
+            }
             Ok(None) => break,
-            Ok(Some(Part::Head(_) | Part::Hints(_))) | Err(_) => return Poll::Ready(false),
+            Ok(Some(ResponsePart::Head(_) | ResponsePart::Hints(_))) | Err(_) => return Poll::Ready(false),
         }
     }
     Poll::Ready(true)

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::proxy::{
     exchange::{client::Client, upload::Upload},
-    upstream::body::Streamed,
+    upstream::body::StreamingBody,
     worker::{
         deadline::{Limit, Wait},
         error::ProxyError,

@@ -203,7 +203,7 @@ pub(crate) async fn forward(
                     return Err(error);
                 }
                 record.failed_at(address);
-                selected.gave_no_response(&error);
+                selected.failed_before_response(&error);
                 if pooled.is_some() && !retry.may_repeat(reason, outgoing) {
                     return Err(error);
                 }
@@ -304,7 +304,7 @@ impl<'a> RetryState<'a> {
         self.options.retries.is_some_and(replays)
             && match reason {
                 // By listing a gRPC status, the route declares that its calls are safe to repeat.
-                RetryReason::Grpc(_) => outgoing.body.can_begin_again(),
+                RetryReason::Grpc(_) => outgoing.body.is_replayable(),
                 _ => outgoing.is_repeatable(),
             }
     }
@@ -468,7 +468,7 @@ async fn send(
             }
             let is_stale = connection.is_reused() && !connection.has_received() && outgoing.is_repeatable();
             // A failed write may already have consumed part of the client's body.
-            let never_left = !connection.has_left() && outgoing.body.can_begin_again();
+            let never_left = !connection.was_sent() && outgoing.body.is_replayable();
             if never_left && connection.is_refused() {
                 return Attempt::Refused;
             }

@@ -11,7 +11,7 @@ use http::{HeaderMap, Method, Uri};
 
 use crate::proxy::{
     exchange::{client::Client, server::Server},
-    framing::{proxy_protocol, response::Part},
+    framing::{proxy_protocol, response::ResponsePart},
     policy::Credentials,
     upstream::{
         EndpointQuery, LocalUpstream, body::RequestBody, outgoing::Outgoing, pool::PooledConnection,
@@ -166,8 +166,8 @@ impl MirroredRequest {
         while !connection.has_ended() {
             let part = poll_fn(|cx| connection.poll_part(cx)).await;
             match part.map_err(|_| ProxyError::UpstreamReset)? {
-                Some(Part::Body(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
-                Some(Part::Head(_) | Part::Hints(_)) => {}
+                Some(ResponsePart::Body(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
+                Some(ResponsePart::Head(_) | ResponsePart::Hints(_)) => {}
                 // The response has ended, or the connection has switched protocols.
                 None => break,
             }

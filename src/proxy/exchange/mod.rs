@@ -69,7 +69,7 @@ use crate::{
         upstream::{
             LocalUpstream,
             balance::hash_key,
-            body::{RequestBody, Streamed},
+            body::{RequestBody, StreamingBody},
             outgoing::Outgoing,
             sticky,
         },
@@ -155,7 +155,7 @@ async fn exchange(
             upload.mark_responded();
             RequestBody::whole(whole)
         }
-        (Some(upload), _) => RequestBody::Streamed(Rc::clone(upload) as _),
+        (Some(upload), _) => RequestBody::StreamingBody(Rc::clone(upload) as _),
     };
     let mut outgoing = outgoing(client, upstream, parts, &request, context, body);
     let session =

@@ -21,7 +21,7 @@ use crate::{
             http2::frame::PREFACE,
             request::{RequestFraming, RequestHead},
         },
-        net::{io::Io, socket::Watch},
+        net::{io::Io, socket::DisconnectWatch},
         worker::{buffers::Buffers, error::ProxyError},
     },
 };
@@ -136,7 +136,7 @@ impl Reader {
 
     /// Returns whether the client has disconnected. Call this after polling the request, which may itself be
     /// waiting on the socket.
-    pub(crate) fn poll_disconnected(&self, cx: &mut Context<'_>, watch: &mut Watch<'_>) -> bool {
+    pub(crate) fn poll_disconnected(&self, cx: &mut Context<'_>, watch: &mut DisconnectWatch<'_>) -> bool {
         if self.is_body_waiting.replace(false) {
             return false;
         }

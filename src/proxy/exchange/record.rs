@@ -26,13 +26,13 @@ use crate::{
             grpc,
             headers::RequestId,
         },
-        net::relay::Carried,
+        net::relay::RelayStats,
         policy::Credentials,
         routing::view::View,
         upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint},
         worker::{
             Worker,
-            error::{ProxyError, Row},
+            error::{ErrorInfo, ProxyError},
             listener_state::ListenerState,
             metrics::{RouteMetrics, method_label},
         },
@@ -135,7 +135,7 @@ pub(crate) struct StreamRecord {
     attempts: Cell<u32>,
     connect: Cell<Option<Duration>>,
     reason: Cell<&'static str>,
-    pub(crate) carried: Rc<Carried>,
+    pub(crate) carried: Rc<RelayStats>,
 }
 
 impl Record {
@@ -266,7 +266,7 @@ impl Record {
     }
 
     /// Records an error response of the gateway.
-    pub(crate) fn failed(&mut self, row: &Row) {
+    pub(crate) fn failed(&mut self, row: &ErrorInfo) {
         self.status = row.status.as_u16();
         self.reason = row.reason;
         // The endpoint's own result has been counted already.
@@ -300,7 +300,7 @@ impl Record {
     }
 
     /// Records the byte counts and the result of a finished tunnel.
-    pub(crate) fn carried(&mut self, carried: &Carried, ended: &Result<(), ProxyError>) {
+    pub(crate) fn carried(&mut self, carried: &RelayStats, ended: &Result<(), ProxyError>) {
         self.reason = reason_of(carried, ended);
         self.response_bytes += carried.down.get();
         if let Some(log) = &self.log {
@@ -577,7 +577,7 @@ impl Drop for StreamRecord {
 }
 
 /// Returns the reason code for a finished tunnel or TCP stream.
-fn reason_of(carried: &Carried, ended: &Result<(), ProxyError>) -> &'static str {
+fn reason_of(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'static str {
     match ended {
         Err(error) => error.row().reason,
         Ok(()) if carried.reset.get() => RESET,

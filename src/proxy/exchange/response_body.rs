@@ -24,7 +24,7 @@ use crate::proxy::{
         record::{self, Record},
         upload::Upload,
     },
-    framing::{field_lines::FieldLines, local_body::LocalBody, response::Part},
+    framing::{field_lines::FieldLines, local_body::LocalBody, response::ResponsePart},
     head::{grpc, headers},
     policy::{Compressor, ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
@@ -239,7 +239,7 @@ impl ResponseBody {
         };
         wait.restart();
         let frame = match part {
-            Ok(Some(Part::Body(mut frame))) => {
+            Ok(Some(ResponsePart::Body(mut frame))) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     headers::prepare_trailers(trailers);
                 }
@@ -247,7 +247,7 @@ impl ResponseBody {
             }
             // The client's request body failed, so the endpoint is not at fault.
             Err(ResponseError::Body) => return this.abort(cx, ErrorKind::InvalidData),
-            Ok(Some(Part::Head(_) | Part::Hints(_))) | Err(_) => {
+            Ok(Some(ResponsePart::Head(_) | ResponsePart::Hints(_))) | Err(_) => {
                 return this.source_failed(cx, ErrorKind::UnexpectedEof);
             }
             Ok(None) => None,

@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes};
 use crate::proxy::{
     exchange::{client::Client, stream::ClientStream},
     framing::http2::{frame::Code, session::Reset},
-    net::{io::Io, relay::Carried, socket::Watch},
+    net::{io::Io, relay::RelayStats, socket::DisconnectWatch},
     worker::{deadline::Wait, error::ProxyError},
 };
 
@@ -28,7 +28,7 @@ pub(crate) struct StreamRelay<'a> {
     down: Direction,
     /// The number of bytes of the last chunk that are still queued on the stream.
     unsent: usize,
-    pub(crate) carried: Rc<Carried>,
+    pub(crate) carried: Rc<RelayStats>,
 }
 
 #[derive(Default)]
@@ -48,7 +48,7 @@ impl<'a> StreamRelay<'a> {
     /// Relays until both directions have ended, or no bytes are transferred for `idle`.
     pub(crate) async fn run(mut self, idle: Duration) -> Result<(), ProxyError> {
         let mut wait = Wait::default();
-        let mut watch = Watch::new(self.endpoint.tcp());
+        let mut watch = DisconnectWatch::new(self.endpoint.tcp());
         let ended: io::Result<()> = poll_fn(|cx| {
             let carried = self.carried();
             if self.poll(cx)?.is_ready() {

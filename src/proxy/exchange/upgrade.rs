@@ -19,10 +19,10 @@ use crate::proxy::{
     head::protocol::{Capabilities, TunnelMechanism},
     net::{
         io::Io,
-        relay::{Carried, Relay},
+        relay::{Relay, RelayStats},
     },
     policy::ResponsePolicies,
-    upstream::{SelectedEndpoint, pool::StreamPlace},
+    upstream::{SelectedEndpoint, pool::StreamPermit},
     worker::error::ProxyError,
 };
 
@@ -48,7 +48,7 @@ pub(crate) struct UpgradedConnection {
     /// The bytes that arrived together with the endpoint's 101 response.
     early: Bytes,
     /// Holds the pool slot and the endpoint's load count until the tunnel ends.
-    exchange: (StreamPlace, SelectedEndpoint),
+    exchange: (StreamPermit, SelectedEndpoint),
     idle: Duration,
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn open(
     let protocols = requested.and_then(|requested| granted(response, &requested));
     let opened = protocols.and_then(|protocols| Some((protocols, pooled.into_stream()?)));
     let Some((protocols, (endpoint, early, slot))) = opened else {
-        selected.gave_no_response(&ProxyError::UpstreamMalformed);
+        selected.failed_before_response(&ProxyError::UpstreamMalformed);
         return None;
     };
     Some(UpgradedConnection { protocols, endpoint, early, exchange: (slot, selected), idle })
@@ -161,8 +161,8 @@ pub(crate) async fn carry(client: &Client, io: Io, first: Bytes, tunnel: Box<Tun
     let mut relay = Relay::new(worker, listener, Rc::clone(&client.deadline), idle, io, endpoint);
     relay.send_first(first.into());
     relay.send_back_first(early.into());
-    let carried = Rc::new(Carried::default());
-    relay.count_in(Rc::clone(&carried));
+    let carried = Rc::new(RelayStats::default());
+    relay.report_stats_to(Rc::clone(&carried));
     let ended = relay.run().await;
     if let Err(error) = &ended {
         client.worker.metrics.reject(error.row().reason);

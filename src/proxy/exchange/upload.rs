@@ -24,7 +24,7 @@ use crate::{
             record::{LogFields, Record},
         },
         head::headers,
-        upstream::{SelectedEndpoint, body::Streamed, local_endpoint::LocalEndpoint},
+        upstream::{SelectedEndpoint, body::StreamingBody, local_endpoint::LocalEndpoint},
         worker::{
             error::ProxyError,
             memory::{self, UsedMemory},
@@ -232,7 +232,7 @@ impl Upload {
     }
 }
 
-impl Streamed for Upload {
+impl StreamingBody for Upload {
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         if let Some(bytes) = self.take_replay() {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
@@ -317,7 +317,7 @@ impl Streamed for Upload {
         self.ended.get() && self.replay.borrow().as_ref().is_none_or(ReplayBuffer::is_sent)
     }
 
-    fn can_begin_again(&self) -> bool {
+    fn is_replayable(&self) -> bool {
         !self.begun.get() || (self.replay.borrow().is_some() && !self.is_responded.get())
     }
 }

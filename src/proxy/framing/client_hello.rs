@@ -8,7 +8,7 @@ pub(crate) const BYTES_MAX: usize = 16 << 10;
 
 /// The result of parsing the first bytes of a connection as a ClientHello.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Hello {
+pub(crate) enum ClientHelloResult {
     /// An incomplete ClientHello that needs at least this many more bytes.
     More(usize),
     /// A complete ClientHello, with its SNI host name in lower case.
@@ -32,35 +32,37 @@ const NAME_TYPE_HOST: u8 = 0;
 struct Reader<'a>(&'a [u8]);
 
 /// Parses a ClientHello that may be incomplete.
-pub(crate) fn read(bytes: &[u8]) -> Hello {
+pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
     // The handshake message may be fragmented across records at any byte.
     let mut message: Vec<u8> = Vec::new();
     let mut rest = bytes;
     loop {
         if !begins_like_a_record(rest) {
-            return Hello::NotTls;
+            return ClientHelloResult::NotTls;
         }
         let Some((head, content)) = rest.split_at_checked(RECORD_HEAD) else {
-            return Hello::More(RECORD_HEAD - rest.len());
+            return ClientHelloResult::More(RECORD_HEAD - rest.len());
         };
         let length = usize::from(u16::from_be_bytes([head[3], head[4]]));
         if length == 0 || length > RECORD_MAX {
-            return Hello::NotTls;
+            return ClientHelloResult::NotTls;
         }
         let (content, after) = content.split_at(length.min(content.len()));
         message.extend_from_slice(content);
         let whole = match message_length(&message) {
             Ok(whole) => whole,
-            Err(()) => return Hello::NotTls,
+            Err(()) => return ClientHelloResult::NotTls,
         };
         if message.len() >= whole && whole > MESSAGE_HEAD {
             return match server_name(&message[MESSAGE_HEAD..whole]) {
-                Ok(name) => Hello::Name(name),
-                Err(()) => Hello::NotTls,
+                Ok(name) => ClientHelloResult::Name(name),
+                Err(()) => ClientHelloResult::NotTls,
             };
         }
         if content.len() < length {
-            return Hello::More((length - content.len()).min(whole.max(MESSAGE_HEAD) - message.len()));
+            return ClientHelloResult::More(
+                (length - content.len()).min(whole.max(MESSAGE_HEAD) - message.len()),
+            );
         }
         rest = after;
     }
@@ -184,8 +186,8 @@ pub(crate) mod tests {
         records(&message(Some(extensions)), RECORD_MAX)
     }
 
-    fn name(name: &str) -> Hello {
-        Hello::Name(Some(name.to_owned()))
+    fn name(name: &str) -> ClientHelloResult {
+        ClientHelloResult::Name(Some(name.to_owned()))
     }
 
     #[test]
@@ -197,7 +199,9 @@ pub(crate) mod tests {
             assert_eq!(read(&bytes), name("shop.example.com"), "records of {size} bytes");
             for end in 0..bytes.len() {
                 match read(&bytes[..end]) {
-                    Hello::More(more) => assert!(more >= 1 && more <= bytes.len() - end, "{end}: {more}"),
+                    ClientHelloResult::More(more) => {
+                        assert!(more >= 1 && more <= bytes.len() - end, "{end}: {more}")
+                    }
                     other => panic!("{end} of {} bytes in records of {size}: {other:?}", bytes.len()),
                 }
             }
@@ -213,9 +217,9 @@ pub(crate) mod tests {
 
     #[test]
     fn a_client_hello_without_sni_is_accepted() {
-        assert_eq!(read(&records(&message(None), RECORD_MAX)), Hello::Name(None));
-        assert_eq!(read(&with_extensions(&[])), Hello::Name(None));
-        assert_eq!(read(&with_extensions(&extension(16, b"h2"))), Hello::Name(None));
+        assert_eq!(read(&records(&message(None), RECORD_MAX)), ClientHelloResult::Name(None));
+        assert_eq!(read(&with_extensions(&[])), ClientHelloResult::Name(None));
+        assert_eq!(read(&with_extensions(&extension(16, b"h2"))), ClientHelloResult::Name(None));
     }
 
     #[test]
@@ -246,14 +250,14 @@ pub(crate) mod tests {
             ("another type of name", with_extensions(&extension(0, &vector(2, &[1, 0, 1, b'a'])))),
             ("something behind the list", with_extensions(&extension(0, &[0, 4, 0, 0, 1, b'a', 0]))),
         ] {
-            assert_eq!(read(&bytes), Hello::NotTls, "{why}");
+            assert_eq!(read(&bytes), ClientHelloResult::NotTls, "{why}");
         }
     }
 
     #[test]
     fn no_input_panics_and_more_is_asked_for_only_within_the_bound() {
         bolero::check!().for_each(|bytes: &[u8]| {
-            if let Hello::More(more) = read(bytes) {
+            if let ClientHelloResult::More(more) = read(bytes) {
                 assert!((1..=RECORD_MAX).contains(&more));
             }
         });

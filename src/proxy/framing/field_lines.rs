@@ -79,7 +79,7 @@ mod tests {
     use http::{HeaderMap, HeaderName, header};
 
     use super::*;
-    use crate::proxy::framing::response::{Part, ResponseFraming, ResponseKind};
+    use crate::proxy::framing::response::{ResponseFraming, ResponseKind, ResponsePart};
 
     #[test]
     fn control_characters_are_found_at_every_offset() {
@@ -104,7 +104,7 @@ mod tests {
             return false;
         };
         let ((mut head, lines), mut expected) = match (read, usual.next(&mut usual_rest)) {
-            (Ok(read), Ok(Some(Part::Head(expected)))) => (read, expected),
+            (Ok(read), Ok(Some(ResponsePart::Head(expected)))) => (read, expected),
             (read, expected) => {
                 assert_eq!(read.unwrap_err(), expected.unwrap_err());
                 return true;

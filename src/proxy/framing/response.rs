@@ -29,7 +29,7 @@ pub(crate) struct ResponseFraming {
 
 /// A head or body frame returned by the response parser.
 #[derive(Debug)]
-pub(crate) enum Part {
+pub(crate) enum ResponsePart {
     /// A `103 Early Hints` response.
     Hints(response::Parts),
     Head(response::Parts),
@@ -112,14 +112,14 @@ impl ResponseFraming {
 
     /// Consumes and returns the next head or body frame. Returns `None` if the response has ended, the
     /// protocol has switched, or more input is needed.
-    pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Part>, ParseError> {
+    pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<ResponsePart>, ParseError> {
         match self.state {
             ResponseState::Idle | ResponseState::Switched => Ok(None),
             ResponseState::Head(due) => self.next_head(bytes, due),
             ResponseState::Body => {
                 let part = self.body.next(bytes);
                 self.finish_if_body_ended();
-                part.map(|part| part.map(Part::Body))
+                part.map(|part| part.map(ResponsePart::Body))
             }
         }
     }
@@ -131,7 +131,11 @@ impl ResponseFraming {
         self.has_ended()
     }
 
-    fn next_head(&mut self, bytes: &mut Bytes, due: ResponseKind) -> Result<Option<Part>, ParseError> {
+    fn next_head(
+        &mut self,
+        bytes: &mut Bytes,
+        due: ResponseKind,
+    ) -> Result<Option<ResponsePart>, ParseError> {
         let mut rest = &bytes[..];
         let mut head = None;
         while let Some(line) = self.lines.next(&mut rest, HEAD_BYTES_MAX)? {
@@ -145,7 +149,7 @@ impl ResponseFraming {
                 103 => {
                     let taken = bytes.len() - rest.len();
                     bytes.advance(taken);
-                    return Ok(Some(Part::Hints(whole.into_parts()?)));
+                    return Ok(Some(ResponsePart::Hints(whole.into_parts()?)));
                 }
                 100 | 102 | 104..200 => {}
                 _ => {
@@ -164,7 +168,7 @@ impl ResponseFraming {
                 Ok(None)
             };
         };
-        Ok(Some(Part::Head(self.end_head(head, bytes, due)?)))
+        Ok(Some(ResponsePart::Head(self.end_head(head, bytes, due)?)))
     }
 
     /// The fast path of [`Self::next`], for a complete, conventionally formatted 2xx or 3xx head with a body.
@@ -391,7 +395,7 @@ pub(super) fn read(
     for piece in pieces {
         let mut bytes = Bytes::copy_from_slice(piece);
         while let Some(part) = framing.next(&mut bytes)? {
-            if let Part::Body(frame) = part
+            if let ResponsePart::Body(frame) = part
                 && let Some(piece) = frame.data_ref()
             {
                 data.extend_from_slice(piece);
@@ -498,7 +502,7 @@ mod tests {
             let mut framing = ResponseFraming::default();
             framing.begin(ResponseKind::Response);
             let mut bytes = Bytes::copy_from_slice(response.as_bytes());
-            let Ok(Some(Part::Head(head))) = framing.next(&mut bytes) else { panic!("{response}") };
+            let Ok(Some(ResponsePart::Head(head))) = framing.next(&mut bytes) else { panic!("{response}") };
             assert_eq!(
                 (&head.headers["x"], &head.headers["content-length"]),
                 (&"1".parse().unwrap(), &"2".parse().unwrap())
@@ -536,9 +540,9 @@ mod tests {
         let mut bytes = Bytes::from_static(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\naHTTP/1.1 200");
         let mut framing = ResponseFraming::default();
         framing.begin(ResponseKind::Response);
-        assert!(matches!(framing.next(&mut bytes), Ok(Some(Part::Head(_)))));
+        assert!(matches!(framing.next(&mut bytes), Ok(Some(ResponsePart::Head(_)))));
         assert!(
-            matches!(framing.next(&mut bytes), Ok(Some(Part::Body(frame))) if frame.data_ref().unwrap() == "a")
+            matches!(framing.next(&mut bytes), Ok(Some(ResponsePart::Body(frame))) if frame.data_ref().unwrap() == "a")
         );
         assert!(framing.has_ended());
         assert_eq!(bytes, "HTTP/1.1 200");
@@ -560,7 +564,7 @@ mod tests {
         );
         let mut framing = ResponseFraming::default();
         framing.begin(ResponseKind::Response);
-        let Ok(Some(Part::Head(head))) = framing.next(&mut bytes) else { panic!("no head") };
+        let Ok(Some(ResponsePart::Head(head))) = framing.next(&mut bytes) else { panic!("no head") };
         let cookies: Vec<_> = head.headers.get_all("set-cookie").iter().collect();
         assert_eq!(cookies, ["a", "b"]);
         assert_eq!(head.headers["x-odd"].as_bytes(), b"\xff\xfe");

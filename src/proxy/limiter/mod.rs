@@ -152,7 +152,7 @@ impl Limiter {
 
     /// Creates a concurrency limiter. It shares the counters of `before`, so that requests in flight still
     /// count after a configuration change.
-    pub(crate) fn at_a_time(budget: Budget, before: Option<&Limiter>) -> Limiter {
+    pub(crate) fn concurrency(budget: Budget, before: Option<&Limiter>) -> Limiter {
         let slots = match before.map(|before| &before.spent) {
             Some(Usage::InFlight(slots)) => Arc::clone(slots),
             _ => Arc::default(),

@@ -137,9 +137,9 @@ fn requests_in_flight_stay_counted_after_a_budget_change() {
         scope: BudgetScope::Node,
         ..Budget::new(1, BudgetKey::Global)
     };
-    let before = Limiter::at_a_time(budget(2), None);
+    let before = Limiter::concurrency(budget(2), None);
     assert!(before.enter(Instant::now()) && before.enter(Instant::now()));
-    let after = Limiter::at_a_time(budget(3), Some(&before));
+    let after = Limiter::concurrency(budget(3), Some(&before));
     assert!(after.enter(Instant::now()) && !after.enter(Instant::now()));
     before.leave();
     assert!(after.enter(Instant::now()));

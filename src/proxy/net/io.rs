@@ -63,23 +63,23 @@ impl Io {
     }
 
     /// Returns whether a pending TLS write has made progress since the last call.
-    pub(crate) fn has_moved(&self) -> bool {
+    pub(crate) fn made_progress(&self) -> bool {
         match self {
             Self::Tcp(_) => false,
-            Self::Tls(stream) => stream.has_moved(),
+            Self::Tls(stream) => stream.made_progress(),
         }
     }
 
     /// Sends the TLS `close_notify` alert. Does nothing on plain TCP.
-    pub(crate) fn say_end(&self) {
+    pub(crate) fn send_close_notify(&self) {
         if let Self::Tls(stream) = self {
-            stream.say_end();
+            stream.send_close_notify();
         }
     }
 
     /// Sends `close_notify` and shuts down the write half. All earlier writes must be complete.
     pub(crate) fn end(&self) -> io::Result<()> {
-        self.say_end();
+        self.send_close_notify();
         Ok(shutdown(self.tcp(), Shutdown::Write)?)
     }
 }

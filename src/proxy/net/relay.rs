@@ -21,7 +21,7 @@ use tokio::{io::ReadBuf, net::TcpStream};
 use crate::proxy::{
     net::{
         io::Io,
-        socket::{self, Watch},
+        socket::{self, DisconnectWatch},
     },
     worker::{
         Worker,
@@ -44,7 +44,7 @@ const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// The transfer statistics of a relayed connection.
 #[derive(Debug, Default)]
-pub(crate) struct Carried {
+pub(crate) struct RelayStats {
     /// The number of bytes sent to the endpoint.
     pub(crate) up: Cell<u64>,
     /// The number of bytes sent to the client.
@@ -75,7 +75,7 @@ struct RelayState {
     up: Direction,
     down: Direction,
     /// Receives the transfer statistics, if the caller requested them.
-    carried: Option<Rc<Carried>>,
+    carried: Option<Rc<RelayStats>>,
 }
 
 /// The state of one direction of a relay.
@@ -140,7 +140,7 @@ impl Relay {
     }
 
     /// Makes the relay report its transfer statistics to `carried`.
-    pub(crate) fn count_in(&mut self, carried: Rc<Carried>) {
+    pub(crate) fn report_stats_to(&mut self, carried: Rc<RelayStats>) {
         self.state.carried = Some(carried);
     }
 
@@ -158,8 +158,8 @@ impl Relay {
     pub(crate) async fn run(mut self) -> Result<(), ProxyError> {
         // Borrow the fields, because moving them out would store them twice in the future.
         let state = &mut self.state;
-        let mut client = (&self.client, Watch::new(self.client.tcp()));
-        let mut endpoint = (&self.endpoint, Watch::new(self.endpoint.tcp()));
+        let mut client = (&self.client, DisconnectWatch::new(self.client.tcp()));
+        let mut endpoint = (&self.endpoint, DisconnectWatch::new(self.endpoint.tcp()));
         let mut is_first = true;
         std::future::poll_fn(|cx| {
             let polled = state.poll(cx, &mut client, &mut endpoint);
@@ -176,8 +176,8 @@ impl RelayState {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        (client, client_watch): &mut (&Io, Watch<'_>),
-        (endpoint, endpoint_watch): &mut (&Io, Watch<'_>),
+        (client, client_watch): &mut (&Io, DisconnectWatch<'_>),
+        (endpoint, endpoint_watch): &mut (&Io, DisconnectWatch<'_>),
     ) -> Poll<Result<(), ProxyError>> {
         let (copying, listener) = (&self.worker.copying, &*self.listener);
         let up = self.up.advance(cx, client, endpoint, self.down.state, copying, &listener.bytes_in);
@@ -211,7 +211,7 @@ impl RelayState {
             let was_reset = [&self.up, &self.down].iter().any(|way| way.state == DirectionState::Reset);
             return if was_reset { self.reset([client, endpoint]) } else { Poll::Ready(Ok(())) };
         }
-        if self.keep_alive_at.take_if(|at| self.deadline.has_come(*at, cx)).is_some() {
+        if self.keep_alive_at.take_if(|at| self.deadline.is_reached(*at, cx)).is_some() {
             socket::keep_alive(endpoint.tcp());
         }
         if self.wait.is_over(&self.deadline, cx, self.idle) {
@@ -296,7 +296,7 @@ impl Direction {
                 (PendingData::Nothing, DirectionState::Ending) => {
                     if other == DirectionState::Ended {
                         // The relay finishes in this poll, and closing the socket sends the FIN.
-                        to.say_end();
+                        to.send_close_notify();
                     } else {
                         // Ignore errors, because a disconnected receiver needs no FIN.
                         let _ = to.end();

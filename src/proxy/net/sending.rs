@@ -1,6 +1,6 @@
 //! Writes HTTP/1 requests and responses.
 //!
-//! To save system calls, [`Sending`] writes the head together with the first body chunk, and the last chunk
+//! To save system calls, [`MessageWriter`] writes the head together with the first body chunk, and the last chunk
 //! together with the terminator. It holds one chunk at a time, so a body is read no faster than the receiver
 //! accepts it.
 
@@ -27,7 +27,7 @@ const COALESCED_BYTES_MAX: usize = 3 << 10;
 const ANNOUNCED_TRAILERS_MAX: usize = 64;
 
 /// The unwritten remainder of an HTTP/1 message.
-pub(crate) struct Sending<B> {
+pub(crate) struct MessageWriter<B> {
     head: Option<Rc<[u8]>>,
     body: Option<Box<BodyEncoder<B>>>,
     /// The number of bytes already written of the pending head and body chunk.
@@ -89,7 +89,7 @@ impl Framing {
     }
 }
 
-impl<B> Sending<B> {
+impl<B> MessageWriter<B> {
     pub(crate) fn nothing() -> Self {
         Self {
             head: None,
@@ -143,7 +143,7 @@ impl<B> Sending<B> {
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
+impl<B: Body<Data = Bytes> + Unpin> MessageWriter<B> {
     /// Writes as much as possible, and is ready when the message is complete. Small slices are joined in
     /// `scratch`.
     pub(crate) fn poll(
@@ -178,7 +178,7 @@ impl<B: Body<Data = Bytes> + Unpin> Sending<B> {
                 _ => io.poll_write_pieces(cx, &pieces, scratch),
             };
             self.is_blocked = written.is_pending();
-            self.has_progressed |= self.is_blocked && io.has_moved();
+            self.has_progressed |= self.is_blocked && io.made_progress();
             let taken = ready!(written).map_err(|_| SendError::Closed)?;
             self.has_progressed |= taken > 0;
             self.has_begun |= taken > 0;

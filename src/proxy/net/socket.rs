@@ -1,4 +1,4 @@
-//! Socket I/O through shared references, so that a reader, a writer and a disconnect [`Watch`] can use one
+//! Socket I/O through shared references, so that a reader, a writer and a disconnect [`DisconnectWatch`] can use one
 //! socket.
 //!
 //! A short read or write clears the socket's readiness, which saves the system call that would return
@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use crate::proxy::worker::{
-    descriptors::{Descriptors, Used},
+    descriptors::{Descriptors, UsedDescriptors},
     reuse::SharedBuffer,
 };
 
@@ -37,7 +37,7 @@ pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duratio
 
 /// Detects a reset or TCP timeout on a socket that is not being read. It does not detect a clean close.
 /// Nothing is registered or allocated before the first poll.
-pub(crate) struct Watch<'a> {
+pub(crate) struct DisconnectWatch<'a> {
     pub(crate) tcp: &'a TcpStream,
     state: WatchState<'a>,
 }
@@ -48,7 +48,7 @@ enum WatchState<'a> {
     Disconnected(ErrorKind),
 }
 
-impl<'a> Watch<'a> {
+impl<'a> DisconnectWatch<'a> {
     pub(crate) fn new(tcp: &'a TcpStream) -> Self {
         Self { tcp, state: WatchState::Unregistered }
     }
@@ -207,7 +207,7 @@ pub(crate) async fn all_sent(tcp: &TcpStream) {
     if Descriptors::are_scarce() {
         return;
     }
-    let _counted = Used::new(1);
+    let _counted = UsedDescriptors::new(1);
     // With `TCP_NOTSENT_LOWAT` at 1, the socket is writable only when all data is sent. Use a duplicate
     // descriptor, because tokio has cached the original as writable.
     let second = SockRef::from(tcp).set_tcp_notsent_lowat(1).and_then(|()| tcp.as_fd().try_clone_to_owned());

@@ -39,8 +39,8 @@ pub(crate) struct TlsStream {
     session: RefCell<Connection>,
     /// The plaintext length of the write that is encrypted but not completely flushed.
     taken: Cell<usize>,
-    /// Whether bytes were written to the socket since the last call of `has_moved`.
-    has_moved: Cell<bool>,
+    /// Whether bytes were written to the socket since the last call of `made_progress`.
+    made_progress: Cell<bool>,
     received: Cell<RecordPosition>,
     _memory: UsedMemory,
 }
@@ -55,7 +55,7 @@ impl TlsStream {
             tcp,
             session: RefCell::new(session),
             taken: Cell::new(0),
-            has_moved: Cell::new(false),
+            made_progress: Cell::new(false),
             received: Cell::default(),
             _memory: UsedMemory::new(SESSION_BYTES),
         }
@@ -128,12 +128,12 @@ impl TlsStream {
     }
 
     /// Returns whether bytes were written to the socket since the last call.
-    pub(crate) fn has_moved(&self) -> bool {
-        self.has_moved.take()
+    pub(crate) fn made_progress(&self) -> bool {
+        self.made_progress.take()
     }
 
     /// Sends `close_notify`, if that is possible without blocking.
-    pub(crate) fn say_end(&self) {
+    pub(crate) fn send_close_notify(&self) {
         let mut session = self.session.borrow_mut();
         session.send_close_notify();
         while session.wants_write() && matches!(session.write_tls(&mut SocketAdapter(self)), Ok(1..)) {}
@@ -193,7 +193,7 @@ impl TlsStream {
             ready!(self.tcp.poll_write_ready(cx))?;
             match session.write_tls(&mut SocketAdapter(self)) {
                 Ok(0) => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-                Ok(_) => self.has_moved.set(true),
+                Ok(_) => self.made_progress.set(true),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -205,7 +205,7 @@ impl TlsStream {
 impl Reusable for TlsStream {
     /// Consumes records that concern only the session, such as session tickets.
     fn is_reusable(&self) -> bool {
-        let Self { tcp: _, session, taken: unfinished_write, has_moved: _, received, _memory } = self;
+        let Self { tcp: _, session, taken: unfinished_write, made_progress: _, received, _memory } = self;
         let mut session = session.borrow_mut();
         // The session is checked before the socket, because a read may have decrypted more than its caller had room for.
         while session

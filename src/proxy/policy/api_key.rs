@@ -18,7 +18,7 @@ use crate::{
             credential::{
                 Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential, in_query,
             },
-            refresher::{Kept, Watched},
+            refresher::{Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
     },
@@ -37,7 +37,7 @@ pub(super) struct ApiKey {
 #[derive(Debug)]
 enum Keys {
     Fixed(KeyIndex),
-    File(Arc<Watched<KeyIndex>>),
+    File(Arc<WatchedFiles<KeyIndex>>),
 }
 
 /// Key hashes with their names, sorted by hash.
@@ -48,9 +48,9 @@ impl ApiKey {
     pub(super) fn new(policy: &document::ApiKey) -> Result<ApiKey, String> {
         let keys = match &policy.keys_file {
             None => Keys::Fixed(KeyIndex::new(&policy.keys)),
-            Some(path) => {
-                Keys::File(Watched::open(path, |text| parse_api_keys(text).map(|keys| KeyIndex::new(&keys)))?)
-            }
+            Some(path) => Keys::File(WatchedFiles::open(path, |text| {
+                parse_api_keys(text).map(|keys| KeyIndex::new(&keys))
+            })?),
         };
         let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
         Ok(ApiKey {
@@ -60,7 +60,7 @@ impl ApiKey {
         })
     }
 
-    pub(super) fn kept(&self) -> Option<Arc<dyn Kept>> {
+    pub(super) fn kept(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
             Keys::Fixed(_) => None,
             Keys::File(file) => Some(Arc::clone(file) as _),

@@ -28,7 +28,7 @@ use crate::{
                 Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential,
             },
             passwords::{Login, PasswordCache, Passwords},
-            refresher::{Kept, Watched},
+            refresher::{Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
     },
@@ -54,7 +54,7 @@ type Hashes = BTreeMap<String, PasswordHash>;
 #[derive(Debug)]
 enum UserSource {
     Fixed(Hashes),
-    File(Arc<Watched<Hashes>>),
+    File(Arc<WatchedFiles<Hashes>>),
 }
 
 impl BasicAuth {
@@ -75,7 +75,7 @@ impl BasicAuth {
                     was_read.store(true, Ordering::Relaxed);
                     Ok(users)
                 };
-                UserSource::File(Watched::open(path, parse)?)
+                UserSource::File(WatchedFiles::open(path, parse)?)
             }
         };
         Ok(BasicAuth {
@@ -85,7 +85,7 @@ impl BasicAuth {
         })
     }
 
-    pub(super) fn kept(&self) -> Option<Arc<dyn Kept>> {
+    pub(super) fn kept(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.users {
             UserSource::Fixed(_) => None,
             UserSource::File(file) => Some(Arc::clone(file) as _),

@@ -158,7 +158,7 @@ impl<'a> Compiler<'a> {
             || live_limiters.get(&key).and_then(Weak::upgrade).filter(|staged| staged.budget() == budget);
         let limiter = previous.or_else(staged).unwrap_or_else(|| {
             Arc::new(match budget.key {
-                _ if budget.in_flight.is_some() => Limiter::at_a_time(budget.clone(), before.as_deref()),
+                _ if budget.in_flight.is_some() => Limiter::concurrency(budget.clone(), before.as_deref()),
                 BudgetKey::Global | BudgetKey::Route => Limiter::single(budget.clone()),
                 BudgetKey::ClientAddress | BudgetKey::Header(_) | BudgetKey::Claim(_) => {
                     Limiter::keyed(budget.clone())

@@ -18,7 +18,7 @@ use crate::{
     config::document,
     proxy::{
         framing::local_body::{LocalBody, LocalResponse},
-        policy::refresher::{Kept, Watched},
+        policy::refresher::{Refreshable, WatchedFiles},
         worker::{error::ProxyError, html::escape},
     },
 };
@@ -31,14 +31,14 @@ const CHUNK_BYTES: usize = 16 << 10;
 pub(crate) struct ErrorPages {
     pages: Vec<(RangeInclusive<u16>, HeaderValue)>,
     /// The templates, in the same order as `pages`.
-    templates: Arc<Watched<Vec<Bytes>>>,
+    templates: Arc<WatchedFiles<Vec<Bytes>>>,
 }
 
 impl ErrorPages {
     pub(super) fn new(policy: &[document::ErrorPage]) -> Result<Self, String> {
         let files = policy.iter().map(|page| page.file.clone()).collect();
         let pages = policy.iter().map(|page| (page.codes.clone(), page.content_type.clone())).collect();
-        let templates = Watched::open_all(files, |templates| {
+        let templates = WatchedFiles::open_all(files, |templates| {
             if templates.iter().any(|text| text.len() > PAGE_BYTES_MAX) {
                 return Err(("a page is larger than 64 KiB".to_owned(), None));
             }
@@ -47,8 +47,8 @@ impl ErrorPages {
         Ok(Self { pages, templates })
     }
 
-    pub(super) fn kept(&self) -> Arc<dyn Kept> {
-        Arc::clone(&self.templates) as Arc<dyn Kept>
+    pub(super) fn kept(&self) -> Arc<dyn Refreshable> {
+        Arc::clone(&self.templates) as Arc<dyn Refreshable>
     }
 
     /// Replaces the body of `response` if there is a page for its status.

@@ -26,7 +26,7 @@ use crate::{
             credential::{
                 self, Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, credential, in_query,
             },
-            refresher::{Kept, Watched},
+            refresher::{Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
     },
@@ -46,7 +46,7 @@ pub(super) struct Jwt {
 #[derive(Debug)]
 enum Keys {
     Fixed(Arc<KeySet>),
-    File(Arc<Watched<Arc<KeySet>>>),
+    File(Arc<WatchedFiles<Arc<KeySet>>>),
     Fetched(Arc<Jwks>),
 }
 
@@ -65,7 +65,7 @@ impl Jwt {
         Ok(Jwt { keys: Keys::new(name, policy)?, policy: policy.clone() })
     }
 
-    pub(super) fn kept(&self) -> Option<Arc<dyn Kept>> {
+    pub(super) fn kept(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
             Keys::Fixed(_) => None,
             Keys::File(file) => Some(Arc::clone(file) as _),
@@ -193,7 +193,7 @@ impl Keys {
             read.map(|keys| Keys::Fixed(Arc::new(keys))).map_err(|(problem, _)| problem)
         };
         let file = |path: &Path, parse: fn(&str, &[Algorithm]) -> Result<KeySet, crate::config::Refusal>| {
-            Watched::open(path, move |text| parse(text, &algorithms).map(Arc::new)).map(Keys::File)
+            WatchedFiles::open(path, move |text| parse(text, &algorithms).map(Arc::new)).map(Keys::File)
         };
         match &policy.keys {
             JwtKeys::Secret(Secret(secret)) => {

@@ -66,7 +66,7 @@ mod tests {
         let metrics = WorkerMetrics::default();
         for limit in [
             MaxInFlight::Node(2, Arc::default()),
-            MaxInFlight::Budget("b".into(), Arc::new(Limiter::at_a_time(budget, None))),
+            MaxInFlight::Budget("b".into(), Arc::new(Limiter::concurrency(budget, None))),
         ] {
             let enter = || limit.enter(Instant::now(), &metrics);
             let first = enter().unwrap();

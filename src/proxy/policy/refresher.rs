@@ -1,6 +1,6 @@
 //! Reloads changed files and fetches key sets in the background.
 //!
-//! One thread per node, started on demand, runs a task for each [`Kept`] of the active routing table.
+//! One thread per node, started on demand, runs a task for each [`Refreshable`] of the active routing table.
 //! Requests never wait for a file. A failed refresh is logged and leaves the previous value in use.
 
 use std::{
@@ -29,7 +29,7 @@ use crate::config::{
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// A value that a background task refreshes.
-pub(crate) trait Kept: fmt::Debug + Send + Sync {
+pub(crate) trait Refreshable: fmt::Debug + Send + Sync {
     /// Returns the refresh loop, which runs until its task is aborted.
     fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -43,11 +43,11 @@ pub(crate) trait Kept: fmt::Debug + Send + Sync {
 #[derive(Debug)]
 pub(crate) struct FileRefresher {
     /// The current list of values to refresh.
-    all: watch::Sender<Vec<Arc<dyn Kept>>>,
+    all: watch::Sender<Vec<Arc<dyn Refreshable>>>,
 }
 
 /// A group of files and the last value that was parsed from them.
-pub(crate) struct Watched<T> {
+pub(crate) struct WatchedFiles<T> {
     paths: Vec<PathBuf>,
     parse: Box<Parse<T>>,
     value: ArcSwap<T>,
@@ -69,12 +69,12 @@ impl FileRefresher {
     }
 
     /// Replaces the list of values to refresh.
-    pub(crate) fn keep(&self, all: Vec<Arc<dyn Kept>>) {
+    pub(crate) fn keep(&self, all: Vec<Arc<dyn Refreshable>>) {
         self.all.send_replace(all);
     }
 }
 
-async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Kept>>>) {
+async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Refreshable>>>) {
     let mut tasks = JoinSet::new();
     let mut running: HashMap<usize, AbortHandle> = HashMap::new();
     while lists.changed().await.is_ok() {
@@ -92,7 +92,7 @@ async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Kept>>>) {
     }
 }
 
-impl<T: Send + Sync + 'static> Watched<T> {
+impl<T: Send + Sync + 'static> WatchedFiles<T> {
     /// Reads and parses one file.
     pub(crate) fn open(
         path: &Path,
@@ -163,7 +163,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
     }
 }
 
-impl<T: Send + Sync + 'static> Kept for Watched<T> {
+impl<T: Send + Sync + 'static> Refreshable for WatchedFiles<T> {
     fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             loop {
@@ -183,7 +183,7 @@ impl<T: Send + Sync + 'static> Kept for Watched<T> {
     }
 }
 
-impl<T> fmt::Debug for Watched<T> {
+impl<T> fmt::Debug for WatchedFiles<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watched").field("paths", &self.paths).finish_non_exhaustive()
     }
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     /// Polls often enough for a change to settle and be loaded.
-    fn poll_changes<T: Send + Sync + 'static>(watched: &Watched<T>) {
+    fn poll_changes<T: Send + Sync + 'static>(watched: &WatchedFiles<T>) {
         (0..4).for_each(|_| watched.poll_changes());
     }
 
@@ -229,10 +229,10 @@ mod tests {
     fn a_changed_file_is_reloaded_and_an_invalid_change_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("n");
-        let missing = Watched::open(&path, number).unwrap_err();
+        let missing = WatchedFiles::open(&path, number).unwrap_err();
         assert!(missing.starts_with(&format!("cannot read {}: ", path.display())), "{missing}");
         fs::write(&path, "1").unwrap();
-        let watched = Watched::open(&path, number).unwrap();
+        let watched = WatchedFiles::open(&path, number).unwrap();
         let next = |text: &str| {
             fs::write(path.with_extension("new"), text).unwrap();
             fs::rename(path.with_extension("new"), &path).unwrap();
@@ -257,7 +257,7 @@ mod tests {
         // Like a bind mount, an open descriptor still refers to the old file after it is replaced.
         let mount = fs::File::open(&path).unwrap();
         let mounted = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&mount));
-        let watched = Watched::open(Path::new(&mounted), number).unwrap();
+        let watched = WatchedFiles::open(Path::new(&mounted), number).unwrap();
         fs::write(path.with_extension("new"), "2").unwrap();
         fs::rename(path.with_extension("new"), &path).unwrap();
         poll_changes(&watched);
@@ -273,7 +273,7 @@ mod tests {
         let paths: Vec<_> = (0..FILES).map(|file| directory.path().join(file.to_string())).collect();
         let write = |text: &str| paths.iter().for_each(|path| fs::write(path, text).unwrap());
         write("1");
-        let all: Vec<_> = paths.iter().map(|path| Watched::open(path, number).unwrap()).collect();
+        let all: Vec<_> = paths.iter().map(|path| WatchedFiles::open(path, number).unwrap()).collect();
         write("22");
         let together = std::sync::Barrier::new(FILES);
         std::thread::scope(|threads| {

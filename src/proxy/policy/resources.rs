@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf, slice, sync::Arc};
 use crate::{
     config::document::{Document, PolicyKind},
     proxy::policy::{
-        api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages, jwt::Jwt, refresher::Kept,
+        api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages, jwt::Jwt, refresher::Refreshable,
     },
 };
 
@@ -104,7 +104,7 @@ impl PolicyResources {
     }
 
     /// Returns all files and key sets that need periodic refreshing.
-    pub(crate) fn kept(&self) -> Vec<Arc<dyn Kept>> {
+    pub(crate) fn kept(&self) -> Vec<Arc<dyn Refreshable>> {
         self.0.values().flatten().filter_map(|(_, resource)| resource.kept()).collect()
     }
 }
@@ -122,7 +122,7 @@ impl Resource {
         })))
     }
 
-    fn kept(&self) -> Option<Arc<dyn Kept>> {
+    fn kept(&self) -> Option<Arc<dyn Refreshable>> {
         match self {
             Self::CredentialVerifier(CredentialVerifier::Jwt(jwt)) => jwt.kept(),
             Self::CredentialVerifier(CredentialVerifier::ApiKey(api_key)) => api_key.kept(),

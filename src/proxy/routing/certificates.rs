@@ -21,7 +21,7 @@ use crate::{
         document::{Certificate, Document, ListenerTls},
     },
     proxy::{
-        policy::refresher::{Kept, Watched},
+        policy::refresher::{Refreshable, WatchedFiles},
         routing::managed::{ChallengeResponses, Managed},
     },
     telemetry::metrics,
@@ -43,7 +43,7 @@ pub(crate) struct Certificates {
 #[derive(Debug, Clone)]
 pub(crate) enum Source {
     /// A certificate loaded from files or given inline in the document.
-    Given(Arc<Watched<Certified>>),
+    Given(Arc<WatchedFiles<Certified>>),
     Managed(Arc<Managed>),
 }
 
@@ -126,9 +126,9 @@ impl Certificates {
     }
 
     /// Returns the certificates that the file refresher must watch.
-    pub(super) fn kept(&self) -> impl Iterator<Item = Arc<dyn Kept>> {
+    pub(super) fn kept(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
         self.all.values().filter_map(|(_, source)| match source {
-            Source::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Kept>),
+            Source::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Refreshable>),
             Source::Managed(_) => None,
         })
     }
@@ -163,11 +163,11 @@ impl Source {
         match certificate {
             Certificate::Files { cert, key } => {
                 let files = vec![cert.clone(), key.clone()];
-                Watched::open_all(files, |texts| Certified::new(&texts[0], &texts[1])).map(Self::Given)
+                WatchedFiles::open_all(files, |texts| Certified::new(&texts[0], &texts[1])).map(Self::Given)
             }
             Certificate::Inline { cert, key } => {
                 let (cert, key) = (cert.clone(), key.0.clone());
-                Watched::open_all(Vec::new(), move |_| Certified::new(&cert, &key)).map(Self::Given)
+                WatchedFiles::open_all(Vec::new(), move |_| Certified::new(&cert, &key)).map(Self::Given)
             }
             Certificate::Acme { acme, .. } => Ok(Self::Managed(Arc::new(Managed::new(acme)?))),
         }

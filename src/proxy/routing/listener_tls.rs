@@ -10,7 +10,7 @@ use tokio_rustls::rustls::ServerConfig;
 use crate::{
     config::document::{self, ClientAuth, Listener, TlsVersion},
     proxy::{
-        policy::refresher::{Kept, Watched},
+        policy::refresher::{Refreshable, WatchedFiles},
         routing::{
             certificates::{CertificateResolver, Certificates},
             managed::ChallengeResponses,
@@ -25,7 +25,7 @@ pub(crate) struct ListenerTls {
     settings: document::ListenerTls,
     is_http: bool,
     resolver: Arc<CertificateResolver>,
-    config: Arc<Watched<Arc<ServerConfig>>>,
+    config: Arc<WatchedFiles<Arc<ServerConfig>>>,
     ticket_scope: TicketScope,
     answers: Arc<ArcSwap<ChallengeResponses>>,
 }
@@ -55,7 +55,7 @@ impl ListenerTls {
         let shared_resolver = Arc::clone(&resolver);
         let ticket_scope = TicketScope::default();
         let shared_scope = Arc::clone(&ticket_scope);
-        let config = Watched::open_all(files, move |cas| {
+        let config = WatchedFiles::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
             tls::listener(shared_resolver.clone(), clients, is_1_3_only, protocols)
                 .map(|config| Tickets::add(config, &shared_scope, clients))
@@ -86,8 +86,8 @@ impl ListenerTls {
         Arc::clone(&self.config.value())
     }
 
-    fn kept(&self) -> Arc<dyn Kept> {
-        Arc::clone(&self.config) as Arc<dyn Kept>
+    fn kept(&self) -> Arc<dyn Refreshable> {
+        Arc::clone(&self.config) as Arc<dyn Refreshable>
     }
 }
 
@@ -95,6 +95,6 @@ impl ListenerTls {
 pub(super) fn kept<'a>(
     certificates: &Certificates,
     listeners: impl Iterator<Item = &'a Arc<ListenerTls>>,
-) -> Vec<Arc<dyn Kept>> {
+) -> Vec<Arc<dyn Refreshable>> {
     certificates.kept().chain(listeners.map(|listener| listener.kept())).collect()
 }

@@ -22,7 +22,7 @@ use crate::{
         limiter::ClusterBudgets,
         policy::{
             Compiler, Credentials, PolicyCounters, PolicyLoadError, PolicyResources, RateLimit,
-            refresher::Kept,
+            refresher::Refreshable,
         },
         routing::{
             action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler},
@@ -212,7 +212,8 @@ impl RoutingTable {
             }
             let service = document.services.get(name).unwrap_or(&undeclared);
             let before = previous.upstream(name);
-            let kept = before.filter(|before| !registered.contains_key(name) && before.stays_with(service));
+            let kept =
+                before.filter(|before| !registered.contains_key(name) && before.is_up_to_date(service));
             if kept.is_none()
                 && let Some(bad) = Upstream::bad_address(service)
             {
@@ -282,8 +283,8 @@ impl RoutingTable {
     #[must_use]
     pub fn keeps(&self, document: &Document, service: &str) -> bool {
         self.upstream(service).is_some_and(|upstream| match document.services.get(service) {
-            Some(declared) => upstream.stays_with(declared),
-            None => upstream.stays_with(&Service::default()),
+            Some(declared) => upstream.is_up_to_date(declared),
+            None => upstream.is_up_to_date(&Service::default()),
         })
     }
 
@@ -291,8 +292,9 @@ impl RoutingTable {
     #[must_use]
     pub fn differs_from(&self, previous: &RoutingTable, service: &str) -> bool {
         let both = self.upstream(service).zip(previous.upstream(service));
-        !both
-            .is_some_and(|(own, before)| before.stays_with(&own.service) && before.transport == own.transport)
+        !both.is_some_and(|(own, before)| {
+            before.is_up_to_date(&own.service) && before.transport == own.transport
+        })
     }
 
     /// Rebases this table's upstreams on `previous`. `registered` must hold the instances of each service
@@ -495,7 +497,7 @@ impl Routing {
     }
 
     /// Returns the resources that the refresher must reload while this table is active.
-    pub(crate) fn kept(&self) -> Vec<Arc<dyn Kept>> {
+    pub(crate) fn kept(&self) -> Vec<Arc<dyn Refreshable>> {
         let listeners = self.compiled.values().filter_map(|listener| listener.tls.as_ref());
         let mut kept = listener_tls::kept(&self.certificates, listeners);
         kept.extend(self.service_tls.kept());

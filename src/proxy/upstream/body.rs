@@ -15,11 +15,11 @@ pub(crate) enum RequestBody {
     None,
     /// A completely buffered body.
     Whole(Bytes),
-    Streamed(Rc<dyn Streamed>),
+    StreamingBody(Rc<dyn StreamingBody>),
 }
 
 /// A request body that is forwarded while it arrives. All attempts of a request share it.
-pub(crate) trait Streamed: fmt::Debug {
+pub(crate) trait StreamingBody: fmt::Debug {
     /// Polls for the next frame. Yields `None` at the end of the body.
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>>;
 
@@ -30,7 +30,7 @@ pub(crate) trait Streamed: fmt::Debug {
     fn has_ended(&self) -> bool;
 
     /// Returns whether the body can be sent again from the start, for a retry.
-    fn can_begin_again(&self) -> bool;
+    fn is_replayable(&self) -> bool;
 }
 
 impl RequestBody {
@@ -48,15 +48,15 @@ impl RequestBody {
         match self {
             Self::None => Some(0),
             Self::Whole(bytes) => Some(bytes.len() as u64),
-            Self::Streamed(body) => body.length(),
+            Self::StreamingBody(body) => body.length(),
         }
     }
 
     /// Returns whether the body can be sent again from the start, for a retry.
-    pub(crate) fn can_begin_again(&self) -> bool {
+    pub(crate) fn is_replayable(&self) -> bool {
         match self {
             Self::None | Self::Whole(_) => true,
-            Self::Streamed(body) => body.can_begin_again(),
+            Self::StreamingBody(body) => body.is_replayable(),
         }
     }
 }
@@ -73,7 +73,7 @@ impl Body for RequestBody {
                 *self = Self::None;
                 Poll::Ready(Some(Ok(Frame::data(bytes))))
             }
-            Self::Streamed(body) => body.poll_frame(cx),
+            Self::StreamingBody(body) => body.poll_frame(cx),
         }
     }
 
@@ -81,7 +81,7 @@ impl Body for RequestBody {
         match self {
             Self::None => true,
             Self::Whole(_) => false,
-            Self::Streamed(body) => body.has_ended(),
+            Self::StreamingBody(body) => body.has_ended(),
         }
     }
 }

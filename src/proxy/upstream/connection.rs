@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::response;
 
 use crate::proxy::{
-    framing::{field_lines::FieldLines, response::Part},
+    framing::{field_lines::FieldLines, response::ResponsePart},
     net::io::Io,
     upstream::{
         http1::Http1,
@@ -82,10 +82,10 @@ impl Connection {
 
     /// Returns whether the endpoint may have processed the request, because bytes were sent and the stream
     /// was not refused.
-    pub(crate) fn has_left(&self) -> bool {
+    pub(crate) fn was_sent(&self) -> bool {
         match self {
-            Self::Http1(connection) => connection.has_left(),
-            Self::Http2(stream) => stream.has_left(),
+            Self::Http1(connection) => connection.was_sent(),
+            Self::Http2(stream) => stream.was_sent(),
         }
     }
 
@@ -133,11 +133,11 @@ impl Connection {
     ) -> Poll<Result<response::Parts, ResponseError>> {
         loop {
             return Poll::Ready(match ready!(self.poll_part(cx)) {
-                Ok(Some(Part::Hints(head))) => {
+                Ok(Some(ResponsePart::Hints(head))) => {
                     hint(head);
                     continue;
                 }
-                Ok(Some(Part::Head(head))) => Ok(head),
+                Ok(Some(ResponsePart::Head(head))) => Ok(head),
                 Ok(_) => Err(ResponseError::Malformed),
                 Err(failure) => Err(failure),
             });
@@ -151,7 +151,10 @@ impl Connection {
 
     /// Continues sending the request, and polls for the next response head or frame. Yields `None` at the
     /// end.
-    pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
+    pub(crate) fn poll_part(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<ResponsePart>, ResponseError>> {
         match self {
             Self::Http1(connection) => connection.poll_part(cx),
             Self::Http2(stream) => stream.poll_part(cx),

@@ -102,7 +102,7 @@ impl Forbidden {
 
     /// Returns why connecting to `address` is forbidden. Node names are resolved if their port matches, and
     /// ignored if the lookup fails.
-    pub(crate) async fn reason_now(&self, address: SocketAddr) -> Option<&'static str> {
+    pub(crate) async fn check_resolved(&self, address: SocketAddr) -> Option<&'static str> {
         if self.is_internal(address.ip()) {
             return Some(INTERNAL_ADDRESS);
         }
@@ -199,7 +199,11 @@ mod tests {
             "[::ffff:168.63.129.16]:80",
         ] {
             assert_eq!(forbidden.reason(near), Some(INTERNAL_ADDRESS), "{near}");
-            assert_eq!(forbidden.reason_now(near.parse().unwrap()).await, Some(INTERNAL_ADDRESS), "{near}");
+            assert_eq!(
+                forbidden.check_resolved(near.parse().unwrap()).await,
+                Some(INTERNAL_ADDRESS),
+                "{near}"
+            );
         }
         assert_eq!(
             ["localhost:80", "a.localhost:80"].map(|name| forbidden.reason(name)),
@@ -208,10 +212,13 @@ mod tests {
         for node in ["10.0.0.1:7070", "[::ffff:10.0.0.1]:7070", "n2:7170", "n2:8080", "10.0.0.1:8081"] {
             assert_eq!(forbidden.reason(node), Some(NODE_ADDRESS), "{node}");
         }
-        assert_eq!(forbidden.reason_now("[::ffff:10.0.0.1]:7070".parse().unwrap()).await, Some(NODE_ADDRESS));
+        assert_eq!(
+            forbidden.check_resolved("[::ffff:10.0.0.1]:7070".parse().unwrap()).await,
+            Some(NODE_ADDRESS)
+        );
         for good in ["10.0.0.1:7071", "198.51.100.1:7070", "[2001:db8::1]:7070"] {
             assert_eq!(forbidden.reason(good), None, "{good}");
-            assert_eq!(forbidden.reason_now(good.parse().unwrap()).await, None, "{good}");
+            assert_eq!(forbidden.check_resolved(good.parse().unwrap()).await, None, "{good}");
         }
         assert_eq!(["n2:80", "localhosts:80", "api:80"].map(|name| forbidden.reason(name)), [None; 3]);
     }
@@ -234,7 +241,7 @@ mod tests {
         ] {
             assert_eq!(forbidden.reason(address), expected, "{address}");
             if let Ok(address) = address.parse() {
-                assert_eq!(forbidden.reason_now(address).await, expected, "{address}");
+                assert_eq!(forbidden.check_resolved(address).await, expected, "{address}");
             }
         }
     }
@@ -252,7 +259,7 @@ mod tests {
         for (port, expected) in [(7070, Some(NODE_ADDRESS)), (7170, Some(NODE_ADDRESS)), (80, None)] {
             let address = SocketAddr::new(own.ip(), port);
             assert_eq!(forbidden.reason(&address.to_string()), expected, "{address}");
-            assert_eq!(forbidden.reason_now(address).await, expected, "{address}");
+            assert_eq!(forbidden.check_resolved(address).await, expected, "{address}");
         }
         assert_eq!(forbidden.reason("198.51.100.1:7070"), None, "another machine's");
     }

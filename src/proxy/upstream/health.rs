@@ -316,7 +316,7 @@ async fn send_probe(
         Probe::Grpc => {
             let scheme = if transport.tls.is_some() { "https" } else { "http" };
             let service = check.grpc_service.as_deref();
-            http2::ask_grpc(stream, scheme, host, service, &fields(check)).await
+            http2::check_grpc_health(stream, scheme, host, service, &fields(check)).await
         }
         Probe::Http => {
             let path = &check.path;

@@ -18,7 +18,7 @@ use crate::proxy::{
     framing::{
         field_lines::FieldLines,
         line::ParseError,
-        response::{Part, ResponseFraming, ResponseKind},
+        response::{ResponseFraming, ResponseKind, ResponsePart},
     },
     head::{
         connection_login,
@@ -26,7 +26,7 @@ use crate::proxy::{
     },
     net::{
         io::Io,
-        sending::{SendError, Sending},
+        sending::{MessageWriter, SendError},
     },
     upstream::{
         body::RequestBody,
@@ -42,7 +42,7 @@ pub(crate) struct Http1 {
     responses: ResponseFraming,
     /// Received bytes that have not been parsed yet.
     read: Bytes,
-    request: Sending<RequestBody>,
+    request: MessageWriter<RequestBody>,
     /// Whether response headers may be stored as raw lines instead of in the header map.
     keeps_lines: bool,
     pub(crate) lines: Option<FieldLines>,
@@ -68,7 +68,7 @@ impl Http1 {
             buffers: Rc::clone(buffers),
             responses: ResponseFraming::default(),
             read: Bytes::new(),
-            request: Sending::nothing(),
+            request: MessageWriter::nothing(),
             keeps_lines: false,
             lines: None,
             received: false,
@@ -84,7 +84,7 @@ impl Http1 {
     /// Starts a request. Call this before [`Http1::poll_part`].
     pub(crate) fn begin(&mut self, request: &Outgoing, head: &Rc<[u8]>) {
         let body = (!request.body.is_none()).then(|| (request.body.clone(), request.framing.clone()));
-        self.request = Sending::new(Rc::clone(head), body);
+        self.request = MessageWriter::new(Rc::clone(head), body);
         (self.received, self.keeps_lines, self.lines) = (false, request.keeps_lines, None);
         self.is_private |= request.authenticates_connection;
         self.responses.begin(if request.method == Method::HEAD {
@@ -95,7 +95,7 @@ impl Http1 {
     }
 
     /// Returns whether any byte of the request has been written.
-    pub(crate) fn has_left(&self) -> bool {
+    pub(crate) fn was_sent(&self) -> bool {
         self.request.has_begun()
     }
 
@@ -123,7 +123,10 @@ impl Http1 {
 
     /// Continues sending the request, and polls for the next response head or frame. Yields `None` at the
     /// end.
-    pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
+    pub(crate) fn poll_part(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<ResponsePart>, ResponseError>> {
         match self.request.poll(&self.io, cx, &self.buffers.scratch) {
             Poll::Ready(Err(SendError::Closed)) => {
                 self.request.give_up();
@@ -139,7 +142,7 @@ impl Http1 {
             match self.next_part() {
                 Ok(None) if !self.responses.has_ended() && !self.responses.has_switched() => {}
                 Ok(part) => {
-                    if let Some(Part::Head(head)) = &part {
+                    if let Some(ResponsePart::Head(head)) = &part {
                         self.is_private |= connection_login::is_wanted(head.status, &head.headers);
                         self.idle_reuse_limit = idle_reuse_limit(keep_alive_timeout(&head.headers));
                         if self.read.is_empty() && !self.responses.has_ended() {
@@ -173,14 +176,14 @@ impl Http1 {
     }
 
     /// Parses the next head or frame from the buffered input, trying the fast path first.
-    fn next_part(&mut self) -> Result<Option<Part>, ParseError> {
+    fn next_part(&mut self) -> Result<Option<ResponsePart>, ParseError> {
         if self.keeps_lines
             && !self.read.is_empty()
             && let Some(read) = self.responses.next_head_fast(&mut self.read, is_read_in_response)
         {
             let (head, lines) = read?;
             self.lines = Some(lines);
-            return Ok(Some(Part::Head(head)));
+            return Ok(Some(ResponsePart::Head(head)));
         }
         self.responses.next(&mut self.read)
     }

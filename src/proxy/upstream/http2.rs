@@ -25,7 +25,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::task::AbortHandle;
 
 use crate::proxy::{
-    framing::response::{HEAD_BYTES_MAX, Part},
+    framing::response::{HEAD_BYTES_MAX, ResponsePart},
     net::io::Io,
     upstream::{body::RequestBody, coalescing_writer::CoalescingWriter, outgoing::ResponseError},
     worker::memory::{self, UsedMemory},
@@ -244,7 +244,7 @@ impl Http2 {
         self.sending.body = body;
     }
 
-    pub(crate) fn has_left(&self) -> bool {
+    pub(crate) fn was_sent(&self) -> bool {
         self.request.is_none() && !self.is_refused
     }
 
@@ -269,7 +269,10 @@ impl Http2 {
 
     /// Continues sending the request, and polls for the next response head or frame. Yields `None` at the
     /// end.
-    pub(crate) fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ResponseError>> {
+    pub(crate) fn poll_part(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<ResponsePart>, ResponseError>> {
         if let Some(request) = &self.request {
             let mut requests = self.session.requests.clone();
             if ready!(requests.poll_ready(cx)).is_err() {
@@ -287,7 +290,8 @@ impl Http2 {
             return Poll::Ready(Err(ResponseError::Body));
         }
         let response = self.poll_response(cx);
-        let may_buffer = matches!(response, Poll::Ready(Ok(Some(Part::Body(_))))) && !self.has_ended();
+        let may_buffer =
+            matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_))))) && !self.has_ended();
         let bytes = if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window().into()) } else { 0 };
         self.memory.resize(memory::counted(bytes as usize));
         match ready!(response) {
@@ -296,14 +300,14 @@ impl Http2 {
         }
     }
 
-    fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, h2::Error>> {
+    fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<ResponsePart>, h2::Error>> {
         let frame = match &mut self.response {
             Response::None | Response::Ended => return Poll::Ready(Ok(None)),
             Response::Awaited(response) => {
                 while let Poll::Ready(Some(interim)) = response.poll_informational(cx) {
                     let (head, ()) = interim?.into_parts();
                     if head.status == StatusCode::EARLY_HINTS {
-                        return Poll::Ready(Ok(Some(Part::Hints(head))));
+                        return Poll::Ready(Ok(Some(ResponsePart::Hints(head))));
                     }
                 }
                 let (head, body) = ready!(Pin::new(response).poll(cx))?.into_parts();
@@ -312,7 +316,7 @@ impl Http2 {
                 self.left = length.and_then(|length| length.to_str().ok()?.parse().ok());
                 let has_ended = self.is_head || body.is_end_stream();
                 self.response = if has_ended { Response::Ended } else { Response::Body(body) };
-                return Poll::Ready(Ok(Some(Part::Head(head))));
+                return Poll::Ready(Ok(Some(ResponsePart::Head(head))));
             }
             Response::Body(body) => match ready!(body.poll_data(cx)) {
                 Some(data) => {
@@ -333,7 +337,7 @@ impl Http2 {
                 }
             },
         };
-        Poll::Ready(Ok(frame.map(Part::Body)))
+        Poll::Ready(Ok(frame.map(ResponsePart::Body)))
     }
 
     fn failed(&mut self, error: &h2::Error) -> ResponseError {

@@ -207,7 +207,7 @@ impl SelectedEndpoint {
     }
 
     /// Records a failure before the response head, counted under the status that the client would receive.
-    pub(crate) fn gave_no_response(&self, error: &ProxyError) {
+    pub(crate) fn failed_before_response(&self, error: &ProxyError) {
         let detail = error.row().detail;
         match RetryReason::of(error) {
             Some(RetryReason::Connect) => self.refused(detail),

@@ -165,7 +165,7 @@ impl Outgoing {
 
     /// Returns whether the request is idempotent (RFC 9110, section 9.2.2) and its body can be replayed.
     pub(crate) fn is_repeatable(&self) -> bool {
-        self.method.is_idempotent() && self.body.can_begin_again()
+        self.method.is_idempotent() && self.body.is_replayable()
     }
 }
 

@@ -240,7 +240,7 @@ impl Upstream {
 
     /// Returns whether recompiling is unnecessary, because the settings are equal and no DNS names are
     /// involved.
-    pub(crate) fn stays_with(&self, service: &Service) -> bool {
+    pub(crate) fn is_up_to_date(&self, service: &Service) -> bool {
         self.names.is_empty() && (std::ptr::eq(&*self.service, service) || *self.service == *service)
     }
 

@@ -32,7 +32,7 @@ use crate::{
         },
         worker::{
             Worker,
-            descriptors::{Descriptors, Used},
+            descriptors::{Descriptors, UsedDescriptors},
             error::ProxyError,
         },
     },
@@ -57,10 +57,10 @@ pub(crate) struct Pool {
     )]
     idle: RefCell<Vec<Box<Connection>>>,
     /// The number of HTTP connections, idle or in use.
-    open: Used,
+    open: UsedDescriptors,
     waiters: RefCell<VecDeque<Rc<Waiter>>>,
     /// The number of TCP relays and upgraded connections.
-    streams: Used,
+    streams: UsedDescriptors,
     /// The HTTP/2 connections. Each counts once against the connection limit.
     sessions: RefCell<Vec<Rc<Session>>>,
     /// Whether an HTTP/2 connection is being opened or awaits SETTINGS. New requests queue meanwhile.
@@ -76,7 +76,7 @@ pub(crate) struct Pool {
 
 /// A permit for one TCP relay or upgraded connection to the endpoint.
 #[derive(Debug)]
-pub(crate) struct StreamPlace(Rc<Pool>);
+pub(crate) struct StreamPermit(Rc<Pool>);
 
 /// A slot in the pool, with its connection once that is open. Dropping it closes the connection.
 #[derive(Debug)]
@@ -111,9 +111,9 @@ impl Pool {
             target,
             transport,
             idle: RefCell::default(),
-            open: Used::default(),
+            open: UsedDescriptors::default(),
             waiters: RefCell::default(),
-            streams: Used::default(),
+            streams: UsedDescriptors::default(),
             sessions: RefCell::default(),
             is_opening: Cell::new(false),
             open_max: Cell::new(0),
@@ -268,12 +268,12 @@ impl Pool {
     }
 
     /// Returns a permit for a relayed connection, or `None` at `max_streams`.
-    pub(crate) fn stream(self: &Rc<Self>, bounds: &Bounds) -> Option<StreamPlace> {
+    pub(crate) fn stream(self: &Rc<Self>, bounds: &Bounds) -> Option<StreamPermit> {
         if self.streams.get() >= bounds.max_streams {
             return None;
         }
         self.streams.add(1);
-        Some(StreamPlace(Rc::clone(self)))
+        Some(StreamPermit(Rc::clone(self)))
     }
 
     /// Drops idle connections that are closed, expired or surplus. Drops all idle connections if `is_short`
@@ -432,10 +432,10 @@ impl PooledConnection {
     }
 
     /// Detaches the connection for relaying after a 101 response, and releases its pool slot.
-    pub(crate) fn into_stream(mut self) -> Option<(Io, Bytes, StreamPlace)> {
+    pub(crate) fn into_stream(mut self) -> Option<(Io, Bytes, StreamPermit)> {
         let (io, early) = self.connection.take()?.into_tunnel()?;
         self.pool.streams.add(1);
-        Some((io, early, StreamPlace(Rc::clone(&self.pool))))
+        Some((io, early, StreamPermit(Rc::clone(&self.pool))))
     }
 }
 
@@ -467,7 +467,7 @@ impl Drop for SettingsGuard {
     }
 }
 
-impl Drop for StreamPlace {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.0.streams.remove(1);
     }

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{
 };
 
 use crate::proxy::{
-    framing::response::Part,
+    framing::response::ResponsePart,
     net::{io::Io, tls::TlsStream},
     upstream::{
         body::RequestBody, connection::Connection, http1::Http1, outgoing::Outgoing, transport::Transport,
@@ -154,7 +154,7 @@ impl Link {
             yield_now().await;
             while is_reading {
                 match self.gateway.poll_part(&mut Context::from_waker(Waker::noop())) {
-                    Poll::Ready(Ok(Some(Part::Body(frame)))) => {
+                    Poll::Ready(Ok(Some(ResponsePart::Body(frame)))) => {
                         received.extend(frame.into_data().unwrap_or_default());
                     }
                     Poll::Ready(Ok(Some(_))) => {}

@@ -126,7 +126,7 @@ impl Target {
         let mut failure = ConnectError::Name(io::Error::from(io::ErrorKind::NotFound));
         for address in lookup_host(&*self.address).await.map_err(ConnectError::Name)? {
             if self.is_checked
-                && let Some(reason) = forbidden.reason_now(address).await
+                && let Some(reason) = forbidden.check_resolved(address).await
             {
                 debug!(endpoint = %self.address, %address, reason, "registered endpoint resolves to a forbidden address");
                 let reason = format!("{address}: {reason}");
@@ -162,7 +162,7 @@ impl ConnectError {
     /// Returns whether this node ran out of file descriptors or ports, which is not the endpoint's fault.
     pub(crate) fn is_own(&self) -> bool {
         match self {
-            Self::Name(error) | Self::Connection(error) => Descriptors::are_lacking(error),
+            Self::Name(error) | Self::Connection(error) => Descriptors::is_exhaustion_error(error),
             Self::NoLocalPort => true,
         }
     }

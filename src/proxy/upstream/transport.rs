@@ -18,7 +18,7 @@ use crate::{
     },
     proxy::{
         net::{io::Io, tls::TlsStream},
-        policy::refresher::{Kept, Watched},
+        policy::refresher::{Refreshable, WatchedFiles},
         worker::error::ProxyError,
     },
 };
@@ -39,7 +39,7 @@ pub(crate) struct Transport {
 pub(crate) struct Tls {
     settings: document::ServiceTls,
     is_http2: bool,
-    config: Arc<Watched<Arc<ClientConfig>>>,
+    config: Arc<WatchedFiles<Arc<ClientConfig>>>,
 }
 
 /// A failed TLS handshake with an endpoint, with a reason for the log.
@@ -72,8 +72,8 @@ impl ServiceTls {
     }
 
     /// Returns the configurations whose files must be watched for changes.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = Arc<dyn Kept>> {
-        self.0.iter().map(|tls| Arc::clone(&tls.config) as Arc<dyn Kept>)
+    pub(crate) fn kept(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
+        self.0.iter().map(|tls| Arc::clone(&tls.config) as Arc<dyn Refreshable>)
     }
 }
 
@@ -90,7 +90,7 @@ impl Tls {
         let files = [ca_file, cert_file, key_file].into_iter().flatten().cloned().collect();
         let (verify, has_ca, has_own) = (*verify, ca_file.is_some(), cert_file.is_some());
         let protocol = if is_http2 { "h2" } else { "http/1.1" };
-        let config = Watched::open_all(files, move |texts| {
+        let config = WatchedFiles::open_all(files, move |texts| {
             let (ca, rest) = texts.split_at(usize::from(has_ca));
             let own = if has_own { Some(Certified::new(&rest[0], &rest[1])?) } else { None };
             crate::tls::for_service(verify, ca.first().map(String::as_str), own, &[protocol])

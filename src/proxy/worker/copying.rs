@@ -13,7 +13,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 use tokio::{io::Interest, net::TcpStream};
 
 use crate::proxy::worker::{
-    descriptors::{Descriptors, Used},
+    descriptors::{Descriptors, UsedDescriptors},
     memory::{self, UsedMemory},
     reuse::Reusable,
 };
@@ -39,13 +39,13 @@ pub(crate) struct Pipe {
     write: OwnedFd,
     /// The number of bytes in the pipe.
     buffered: usize,
-    _used: Used,
+    _used: UsedDescriptors,
     _memory: UsedMemory,
 }
 
 impl Pipe {
     fn open() -> io::Result<Self> {
-        let used = Used::new(2);
+        let used = UsedDescriptors::new(2);
         if Descriptors::are_scarce() || memory::is_tight() {
             // The relay falls back to copying, which needs no descriptors and less memory.
             return Err(ErrorKind::QuotaExceeded.into());

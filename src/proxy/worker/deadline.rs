@@ -128,7 +128,7 @@ impl Wait {
             let end = deadline.wheel.coarse_now() + time;
             until.map_or(end, |until| until.min(end))
         });
-        deadline.has_come(until, cx)
+        deadline.is_reached(until, cx)
     }
 
     /// Resets the timeout, so that it starts again at the next poll.
@@ -154,7 +154,7 @@ impl Deadline {
     }
 
     /// Returns whether `at` has been reached, and otherwise schedules a wake-up.
-    pub(crate) fn has_come(&self, at: Instant, cx: &Context<'_>) -> bool {
+    pub(crate) fn is_reached(&self, at: Instant, cx: &Context<'_>) -> bool {
         let is_here = at <= self.wheel.now.get();
         if !is_here {
             self.wake_at(at, cx.waker());
@@ -163,12 +163,12 @@ impl Deadline {
     }
 
     /// Sets the task to wake.
-    pub(crate) fn belongs_to(&self, waker: &Waker) {
+    pub(crate) fn set_waker(&self, waker: &Waker) {
         self.waker.borrow_mut().clone_from(waker);
     }
 
     fn wake_at(&self, at: Instant, waker: &Waker) {
-        self.belongs_to(waker);
+        self.set_waker(waker);
         if self.alarm.get().is_some_and(|alarm| alarm <= at) {
             return;
         }

@@ -1,7 +1,7 @@
 //! Divides the process's file descriptor limit, so that a flood of clients cannot starve the admin API,
 //! peers, storage or endpoint connections.
 //!
-//! The proxy counts its sockets and pipes with [`Used`] and stays within its share. Health checks use the
+//! The proxy counts its sockets and pipes with [`UsedDescriptors`] and stays within its share. Health checks use the
 //! reserve, and admin API watchers may borrow what the proxy does not use.
 
 use std::{
@@ -53,7 +53,7 @@ pub struct Descriptors {
 
 /// Counts file descriptors against the proxy's limit until it is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct Used(Cell<usize>);
+pub(crate) struct UsedDescriptors(Cell<usize>);
 
 impl Descriptors {
     /// Raises the open-file limit to its hard limit, and logs the resulting connection limits.
@@ -123,12 +123,12 @@ impl Descriptors {
     }
 
     /// Returns whether `error` means that the process or system has run out of descriptors.
-    pub(crate) fn are_lacking(error: &io::Error) -> bool {
+    pub(crate) fn is_exhaustion_error(error: &io::Error) -> bool {
         matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
     }
 }
 
-impl Used {
+impl UsedDescriptors {
     pub(crate) fn new(count: usize) -> Self {
         let used = Self::default();
         used.add(count);
@@ -150,7 +150,7 @@ impl Used {
     }
 }
 
-impl Drop for Used {
+impl Drop for UsedDescriptors {
     fn drop(&mut self) {
         self.remove(self.get());
     }

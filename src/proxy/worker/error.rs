@@ -129,7 +129,7 @@ pub(crate) enum Blame {
 
 /// Describes how an error is reported to the client and in metrics.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub(crate) struct ErrorInfo {
     pub(crate) status: StatusCode,
     /// The label of `gogate_rejections_total`.
     pub(crate) reason: &'static str,
@@ -182,9 +182,9 @@ impl ProxyError {
     }
 
     /// Returns the status, labels and message of this error.
-    pub(crate) fn row(&self) -> Row {
+    pub(crate) fn row(&self) -> ErrorInfo {
         use Blame::{Client, Gateway, Upstream};
-        let row = |status: u16, reason, token, blame, detail| Row {
+        let row = |status: u16, reason, token, blame, detail| ErrorInfo {
             status: StatusCode::from_u16(status).expect("the table holds valid codes"),
             reason,
             token,
@@ -193,7 +193,7 @@ impl ProxyError {
             retry_after: status == 503,
             close: false,
         };
-        let closing = |row: Row| Row { close: true, ..row };
+        let closing = |row: ErrorInfo| ErrorInfo { close: true, ..row };
         match self {
             Self::Malformed(why) => closing(row(400, "malformed", "http_request_error", Client, why)),
             Self::NoRoute => {
@@ -202,7 +202,7 @@ impl ProxyError {
             Self::Unauthorized(challenge) => {
                 row(401, "unauthorized", "http_request_denied", Client, challenge.reason)
             }
-            Self::AuthDenied(response) => Row {
+            Self::AuthDenied(response) => ErrorInfo {
                 status: response.status,
                 retry_after: false,
                 ..row(403, "auth_denied", "http_request_denied", Client, "this request is not allowed")
@@ -428,7 +428,7 @@ impl ProxyError {
                 Gateway,
                 "this listener has reached its maximum number of connections",
             )),
-            Self::ConnectionRate => closing(Row {
+            Self::ConnectionRate => closing(ErrorInfo {
                 retry_after: true,
                 ..row(
                     429,

@@ -31,15 +31,15 @@ pub(crate) enum Subject {
 
 /// The counters of removed objects, each with its removal time.
 #[derive(Debug)]
-pub(crate) struct Gone<T>(BTreeMap<Subject, (Instant, T)>);
+pub(crate) struct RetainedMetrics<T>(BTreeMap<Subject, (Instant, T)>);
 
-impl<T> Default for Gone<T> {
+impl<T> Default for RetainedMetrics<T> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<T> Gone<T> {
+impl<T> RetainedMetrics<T> {
     pub(crate) fn put(&mut self, subject: Subject, since: Instant, counters: T) {
         self.0.insert(subject, (since, counters));
     }
@@ -64,13 +64,13 @@ impl<T> Gone<T> {
     }
 
     /// Copies this worker's counters for a scrape.
-    pub(crate) fn copy(&self, copy_to: impl Fn(&Subject, &T, &mut Traffic)) -> Gone<Traffic> {
+    pub(crate) fn copy(&self, copy_to: impl Fn(&Subject, &T, &mut Traffic)) -> RetainedMetrics<Traffic> {
         let copies = self.0.iter().map(|(subject, (since, counters))| {
             let mut traffic = Traffic::default();
             copy_to(subject, counters, &mut traffic);
             (subject.clone(), (*since, traffic))
         });
-        Gone(copies.collect())
+        RetainedMetrics(copies.collect())
     }
 
     fn keep_newest(&mut self, time: Duration, now: Instant) {
@@ -87,7 +87,7 @@ impl<T> Gone<T> {
     }
 }
 
-impl Gone<Traffic> {
+impl RetainedMetrics<Traffic> {
     /// Merges the counters of another worker.
     pub(crate) fn add(&mut self, other: Self) {
         for (subject, more) in other.0 {
@@ -99,7 +99,7 @@ impl Gone<Traffic> {
     }
 
     /// Adds the unexpired counters to `traffic`.
-    pub(crate) fn show_in(mut self, traffic: &mut Traffic, now: Instant) {
+    pub(crate) fn merge_into(mut self, traffic: &mut Traffic, now: Instant) {
         self.keep_newest(RETENTION, now);
         self.0.values().for_each(|(_, more)| traffic.add(more));
     }
@@ -111,8 +111,8 @@ mod tests {
 
     /// Returns a worker's metrics with one request for each budget. Budget `n` was removed `n` milliseconds
     /// after `start`.
-    fn worker(budgets: impl Iterator<Item = u64>, start: Instant, now: Instant) -> Gone<Traffic> {
-        let mut gone = Gone::default();
+    fn worker(budgets: impl Iterator<Item = u64>, start: Instant, now: Instant) -> RetainedMetrics<Traffic> {
+        let mut gone = RetainedMetrics::default();
         for number in budgets {
             gone.put(Subject::Budget(number.to_string().into()), start + Duration::from_millis(number), ());
         }
@@ -130,7 +130,7 @@ mod tests {
             let now = start + Duration::from_secs(seconds);
             let (mut sum, mut traffic) = (worker(0..3000, start, now), Traffic::default());
             sum.add(worker((0..3000).step_by(2), start, now));
-            sum.show_in(&mut traffic, now);
+            sum.merge_into(&mut traffic, now);
             let count = |((name, _), count): ((Arc<str>, _), u64)| (name.parse::<u64>().unwrap(), count);
             traffic.decisions.into_iter().map(count).collect::<BTreeMap<_, _>>()
         };

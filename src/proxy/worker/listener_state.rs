@@ -87,7 +87,7 @@ impl ListenerState {
     }
 
     /// Counts a TLS handshake by negotiated version and result.
-    pub(crate) fn shook_hands(&self, version: &'static str, result: &'static str) {
+    pub(crate) fn count_handshake(&self, version: &'static str, result: &'static str) {
         *self.handshakes.borrow_mut().entry((version, result)).or_default() += 1;
     }
 

@@ -15,7 +15,7 @@ use http::Method;
 
 use super::{
     activity::Activity,
-    gone::{Gone, Subject},
+    gone::{RetainedMetrics, Subject},
     refused::RefusedKeys,
 };
 use crate::telemetry::{
@@ -38,7 +38,7 @@ pub(crate) struct WorkerMetrics {
     pub(crate) refused: RefusedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
     budgets: RefCell<BTreeMap<Arc<str>, BudgetMetrics>>,
-    gone: RefCell<Gone<Counters>>,
+    gone: RefCell<RetainedMetrics<Counters>>,
 }
 
 /// The retained counters of a removed route, endpoint, service or budget.
@@ -204,7 +204,7 @@ impl WorkerMetrics {
     }
 
     /// Copies the metrics of removed objects for a scrape.
-    pub(crate) fn copy_gone(&self) -> Gone<Traffic> {
+    pub(crate) fn copy_retained(&self) -> RetainedMetrics<Traffic> {
         self.gone.borrow().copy(|subject, counters, traffic| match (subject, counters) {
             (_, Counters::Route(metrics)) => metrics.copy_to(traffic),
             (Subject::Endpoint(service, address), Counters::Endpoint(metrics)) => {

@@ -1,7 +1,7 @@
 //! The health checks of registered instances, and the expired instances that are retained for their checks.
 //!
 //! An instance has a `CheckFailed` hold exactly while one of its checks is critical. An expired instance with
-//! checks becomes *lapsed*. It is visible only as a [`Listed`], counts towards all limits, and is revived by
+//! checks becomes *lapsed*. It is visible only as a [`InstanceHealth`], counts towards all limits, and is revived by
 //! a healthy report. An id is never both live and lapsed.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const TTL_EXPIRED: &str = "TTL expired";
 
 /// A live or expired instance together with its health checks.
 #[derive(Debug, Clone)]
-pub struct Listed {
+pub struct InstanceHealth {
     /// The instance, in its last state if it has expired.
     pub instance: Arc<Instance>,
     /// Whether the instance has expired.
@@ -65,7 +65,7 @@ fn first_with_ttl(checks: &mut [Check]) -> Option<&mut Check> {
     checks.iter_mut().find(|check| check.definition.ttl_ms().is_some())
 }
 
-impl Listed {
+impl InstanceHealth {
     /// Returns the instance's checks, which may be empty.
     #[must_use]
     pub fn checks(&self) -> &[Check] {
@@ -142,12 +142,12 @@ impl RegistrySnapshot {
 impl Registry {
     /// Returns the live or lapsed instance with this id.
     #[must_use]
-    pub fn listed(&self, id: &str) -> Option<Listed> {
+    pub fn listed(&self, id: &str) -> Option<InstanceHealth> {
         self.alive_or_lapsed(id).map(|entry| self.list(entry))
     }
 
     /// Iterates over the live and then the lapsed instances of one service, each ordered by id.
-    pub fn listed_of(&self, name: &str) -> impl Iterator<Item = Listed> {
+    pub fn listed_of(&self, name: &str) -> impl Iterator<Item = InstanceHealth> {
         let lapsed =
             self.lapsed_services.get(name).into_iter().flatten().filter_map(|id| self.lapsed.get(id));
         self.entries_of(name).chain(lapsed).map(|entry| self.list(entry))
@@ -156,7 +156,7 @@ impl Registry {
     /// Returns the registered service name that matches `name` case-insensitively. Returns `name` itself if
     /// it matches exactly or not at all.
     #[must_use]
-    pub fn spelled<'a>(&'a self, name: &'a str) -> &'a str {
+    pub fn canonical_service_name<'a>(&'a self, name: &'a str) -> &'a str {
         if self.services.contains_key(name) || self.lapsed_services.contains_key(name) {
             return name;
         }
@@ -165,12 +165,12 @@ impl Registry {
     }
 
     /// Iterates over all live and then all lapsed instances, each ordered by id.
-    pub fn all_listed(&self) -> impl Iterator<Item = Listed> {
+    pub fn all_listed(&self) -> impl Iterator<Item = InstanceHealth> {
         self.instances.values().chain(self.lapsed.values()).map(|entry| self.list(entry))
     }
 
     /// Iterates over the instances that have a check with this id.
-    pub fn with_check(&self, check: &str) -> impl Iterator<Item = Listed> {
+    pub fn with_check(&self, check: &str) -> impl Iterator<Item = InstanceHealth> {
         self.check_ids.get(check).into_iter().flatten().filter_map(|id| self.listed(id))
     }
 
@@ -186,9 +186,9 @@ impl Registry {
         self.get(id).is_some_and(|instance| instance.epoch == heartbeat.epoch)
     }
 
-    fn list(&self, entry: &RegistryEntry) -> Listed {
+    fn list(&self, entry: &RegistryEntry) -> InstanceHealth {
         let id = &entry.instance.id;
-        Listed {
+        InstanceHealth {
             instance: entry.instance.clone(),
             is_lapsed: self.lapsed.contains_key(id),
             hold: self.held.of(id).map(|hold| hold.reason),
@@ -228,11 +228,12 @@ impl Registry {
             before.iter().filter(|check| keeps_others && !is_new(check)).cloned().collect();
         for new in new {
             let check = new.definition.id.clone();
-            let has_ttl =
-                |other: &Listed| other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some());
+            let has_ttl = |other: &InstanceHealth| {
+                other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some())
+            };
             // A lapsed instance of the same service is left over from an earlier process, and does not block
             // the check id.
-            let conflicts = |other: &Listed| {
+            let conflicts = |other: &InstanceHealth| {
                 other.instance.id != *id && !(other.is_lapsed && other.instance.name == *name)
             };
             if new.definition.ttl_ms().is_some()

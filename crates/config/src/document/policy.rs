@@ -348,6 +348,13 @@ impl PolicyKind {
                 | Self::ResponseHeaders(_)
         )
     }
+
+    /// Returns whether the policy authenticates clients or filters them by address.
+    #[must_use]
+    pub fn restricts_access(&self) -> bool {
+        use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
+        matches!(self, AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_))
+    }
 }
 
 // === reading ===

@@ -100,11 +100,6 @@ fn canonical_header_name(field: &HeaderName) -> String {
     field.as_str().replace('_', "-")
 }
 
-fn is_access_control(kind: &PolicyKind) -> bool {
-    use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
-    matches!(kind, AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_))
-}
-
 fn keys(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
     pairs.iter().filter_map(|(key, value)| match &key.value {
@@ -188,7 +183,7 @@ impl<'a> Change<'a> {
         let mut hosts = HashMap::new();
         for route in &document.routes {
             let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
-            let has_guard = policies.flat_map(|policy| &policy.kinds).any(is_access_control);
+            let has_guard = policies.flat_map(|policy| &policy.kinds).any(PolicyKind::restricts_access);
             // An unprotected catch-all route is only a fallback and claims no hosts.
             if route.matches.host != HostPattern::Any || has_guard {
                 hosts.extend(other("routes", &route.name).map(|owner| (&route.matches.host, owner)));

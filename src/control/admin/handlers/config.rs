@@ -10,7 +10,7 @@ use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::{
     Member, MemberReport,
-    state::{Command, Fate, NewDocument, Outcome, Refusal, Version},
+    state::{ActivationStatus, Command, NewDocument, Outcome, Refusal, Version},
 };
 use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
@@ -337,7 +337,8 @@ pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<ap
     // earlier.
     let is_activated = match wait {
         Some(version) if version > context.cluster.read(|state| state.documents().current_version()) => {
-            context.cluster.fate(version, time_left(deadline)).await == Fate::Activated
+            context.cluster.activation_status(version, time_left(deadline)).await
+                == ActivationStatus::Activated
         }
         wait => wait.is_some(),
     };
@@ -371,9 +372,9 @@ pub(crate) async fn wait_for_activation(
         outcome => return Err(unexpected(outcome)),
     };
     if staged {
-        match context.cluster.fate(version, time_left(deadline)).await {
-            Fate::Activated => {}
-            Fate::Refused { reason } => {
+        match context.cluster.activation_status(version, time_left(deadline)).await {
+            ActivationStatus::Activated => {}
+            ActivationStatus::Refused { reason } => {
                 let detail = format!(
                     "version {version} was refused by {reason}; nothing was changed: correct the document or that node, then apply it again"
                 );
@@ -386,7 +387,7 @@ pub(crate) async fn wait_for_activation(
                 let nodes = nodes.into_iter().map(|node| (node.name, describe(node.running))).collect();
                 return Err(ApiError::Conflict { detail, nodes });
             }
-            Fate::Staged | Fate::Unknown => {
+            ActivationStatus::Staged | ActivationStatus::Unknown => {
                 let detail = format!(
                     "version {version} is stored, but not every node has reported yet whether it can run it; see `gogate config status` or GET /v1/config/status?wait={version}"
                 );
@@ -414,7 +415,7 @@ pub(crate) async fn stage(
     loop {
         match context.cluster.propose(command.clone(), time_left(deadline)).await? {
             Outcome::Refused(Refusal::Staging { version }) if Instant::now() < deadline => {
-                context.cluster.fate(version, time_left(deadline)).await;
+                context.cluster.activation_status(version, time_left(deadline)).await;
             }
             outcome => return Ok(outcome),
         }

@@ -127,7 +127,7 @@ pub(crate) fn register_as(
     let is_checked = match (reason, renewed) {
         (None, _) => true,
         (Some(_), Some(was)) => was.is_checked,
-        (Some(_), None) if context.cluster.read(|state| state.was_there(name, address)) => false,
+        (Some(_), None) if context.cluster.read(|state| state.is_legacy_loopback(name, address)) => false,
         (Some(reason), None) => {
             return Err(caller.refusal(&format!(
                 "it may not register `{address}`, because {reason}, unless the service has `allow_loopback: true`"

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use gogate_cluster::state::{CheckChange, CheckStatus, Command, Listed, Outcome, Refusal, State};
+use gogate_cluster::state::{CheckChange, CheckStatus, Command, InstanceHealth, Outcome, Refusal, State};
 use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
@@ -137,7 +137,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     let write = WriteRequest::new(&request);
     let check = rest_of_path(write.head, SEGMENTS_BEFORE_ID)?;
     write.context.cluster.linearizable(time_left(write.deadline)).await?;
-    let owners: Vec<Listed> =
+    let owners: Vec<InstanceHealth> =
         write.context.cluster.read(|state| state.registry().with_check(&check).take(2).collect());
     let instance = match &*owners {
         [] => return Err(unknown_check(&check)),
@@ -172,7 +172,7 @@ pub(super) async fn update(request: Request<'_>) -> Result<Response, ApiError> {
 
 /// Rejects changes to the checks of an instance that was registered by gogate's own API and has only an
 /// implied TTL check.
-fn reject_implied_check(listed: &Listed) -> Result<(), ApiError> {
+fn reject_implied_check(listed: &InstanceHealth) -> Result<(), ApiError> {
     if implied_check(listed).is_none() {
         return Ok(());
     }
@@ -199,7 +199,7 @@ impl<'a> WriteRequest<'a> {
 
     /// Looks up an instance with a linearizable read. Fails if the caller may not change the instance's
     /// service.
-    async fn find(&self, id: &str) -> Result<Option<Listed>, ApiError> {
+    async fn find(&self, id: &str) -> Result<Option<InstanceHealth>, ApiError> {
         self.context.cluster.linearizable(time_left(self.deadline)).await?;
         let found = self.context.cluster.read(|state| state.registry().listed(id));
         if let Some(found) = &found {
@@ -261,7 +261,7 @@ impl<'a> WriteRequest<'a> {
                     None => error.into(),
                 })?;
             }
-            let is_own = |listed: &Listed| caller.check_service(&listed.instance.name).is_ok();
+            let is_own = |listed: &InstanceHealth| caller.check_service(&listed.instance.name).is_ok();
             let Some(listed) = self.find_by_ttl_check(&check).filter(|own| !own.is_lapsed && is_own(own))
             else {
                 continue;
@@ -294,9 +294,10 @@ impl<'a> WriteRequest<'a> {
     }
 
     /// Finds the newest instance with this TTL check in the local replica.
-    fn find_by_ttl_check(&self, check: &str) -> Option<Listed> {
-        let has_ttl =
-            |listed: &Listed| listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some());
+    fn find_by_ttl_check(&self, check: &str) -> Option<InstanceHealth> {
+        let has_ttl = |listed: &InstanceHealth| {
+            listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some())
+        };
         self.context.cluster.read(|state| {
             let registry = state.registry();
             let implied = || {

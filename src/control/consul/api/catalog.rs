@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use gogate_cluster::state::{CheckStatus, Listed, Refusal, State};
+use gogate_cluster::state::{CheckStatus, InstanceHealth, Refusal, State};
 use http::{HeaderValue, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -264,16 +264,17 @@ impl<'a> ReadRequest<'a> {
 
     /// Returns the instances that have the requested tags, of all services or of `service`, whose case is
     /// ignored.
-    async fn instances(&mut self, service: Option<&str>) -> Result<Vec<Listed>, ApiError> {
-        let select = |state: &State| -> Vec<Listed> {
+    async fn instances(&mut self, service: Option<&str>) -> Result<Vec<InstanceHealth>, ApiError> {
+        let select = |state: &State| -> Vec<InstanceHealth> {
             let registry = state.registry();
             match service {
-                Some(name) => registry.listed_of(registry.spelled(name)).collect(),
+                Some(name) => registry.listed_of(registry.canonical_service_name(name)).collect(),
                 None => registry.all_listed().collect(),
             }
         };
         let cluster = &self.context.cluster;
-        let watched = service.map(|name| cluster.read(|state| state.registry().spelled(name).to_owned()));
+        let watched = service
+            .map(|name| cluster.read(|state| state.registry().canonical_service_name(name).to_owned()));
         let mut all = self.state(watched.as_deref(), select).await?;
         let tags: BTreeSet<String> = self.parameters.all("tag").filter(|tag| !tag.is_empty()).collect();
         // A `node-meta` filter matches nothing, because nodes have no metadata.
@@ -289,9 +290,9 @@ impl<'a> ReadRequest<'a> {
     /// `key`, an object keyed by that field.
     fn respond(
         mut self,
-        all: Vec<Listed>,
+        all: Vec<InstanceHealth>,
         key: Option<&'static str>,
-        shape: impl Fn(&Listed) -> Vec<Value> + Send + 'static,
+        shape: impl Fn(&InstanceHealth) -> Vec<Value> + Send + 'static,
     ) -> Result<Response, ApiError> {
         let filter = self.filter.take();
         if let Some(filter) = &filter {

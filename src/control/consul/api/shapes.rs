@@ -5,7 +5,7 @@
 
 use gogate_cluster::{
     Member,
-    state::{CheckKind, CheckStatus, HoldReason, Instance, Listed, ProbeProtocol},
+    state::{CheckKind, CheckStatus, HoldReason, Instance, InstanceHealth, ProbeProtocol},
 };
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ pub(super) fn parse_status(text: &str) -> Option<CheckStatus> {
 
 /// Returns the id of the synthetic check that represents the TTL of an instance registered by gogate's own
 /// API.
-pub(super) fn implied_check(listed: &Listed) -> Option<String> {
+pub(super) fn implied_check(listed: &InstanceHealth) -> Option<String> {
     (listed.checks().is_empty() && listed.instance.ttl_ms > 0)
         .then(|| format!("service:{}", listed.instance.id))
 }
@@ -68,7 +68,7 @@ pub(super) fn agent(own: &Member, build: &str) -> Value {
 }
 
 /// Renders an instance for the agent and health APIs.
-pub(super) fn service(listed: &Listed) -> Value {
+pub(super) fn service(listed: &InstanceHealth) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
     json!({
@@ -79,7 +79,7 @@ pub(super) fn service(listed: &Listed) -> Value {
 }
 
 /// Renders an instance for the catalog API.
-pub(super) fn catalog_service(listed: &Listed) -> Value {
+pub(super) fn catalog_service(listed: &InstanceHealth) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
     json!({
@@ -92,7 +92,7 @@ pub(super) fn catalog_service(listed: &Listed) -> Value {
 }
 
 /// Renders an instance with its node and checks. The first check is always the node's `serfHealth`.
-pub(super) fn health(listed: &Listed) -> Value {
+pub(super) fn health(listed: &InstanceHealth) -> Value {
     let (host, _) = host_and_port(&listed.instance.address);
     let mut of_node =
         CheckView::new("serfHealth", "Serf Health Status", "", CheckStatus::Passing).render(listed);
@@ -104,7 +104,7 @@ pub(super) fn health(listed: &Listed) -> Value {
 
 /// Renders an instance's registered checks, plus synthetic checks for its TTL and for any reason why it is
 /// held back.
-pub(super) fn checks(listed: &Listed) -> Vec<Value> {
+pub(super) fn checks(listed: &InstanceHealth) -> Vec<Value> {
     let mut all = Vec::new();
     for check in listed.checks() {
         let definition = &check.definition;
@@ -148,7 +148,7 @@ impl<'a> CheckView<'a> {
         Self { id, name, kind, status, notes: "", output: "" }
     }
 
-    fn render(&self, listed: &Listed) -> Value {
+    fn render(&self, listed: &InstanceHealth) -> Value {
         let Instance { id, name, address, tags, epoch, .. } = &*listed.instance;
         json!({
             "Node": host_and_port(address).0, "CheckID": self.id, "Name": self.name, "Status": status_name(self.status),

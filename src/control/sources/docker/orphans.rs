@@ -70,7 +70,7 @@ fn instances(cluster: &Cluster, engine: &str) -> Vec<Arc<Instance>> {
         let is_ours = |instance: &&Arc<Instance>| {
             reached_by(instance) == names::LOGIN || !registry.is_checked(&instance.id)
         };
-        registry.beginning_with(&start).filter(is_ours).cloned().collect()
+        registry.with_id_prefix(&start).filter(is_ours).cloned().collect()
     })
 }
 
@@ -81,7 +81,7 @@ async fn accepts(instance: &Instance) -> bool {
 impl Orphans {
     async fn clean_up(&mut self, cluster: &Cluster, secrets: &Secrets) {
         let mut engines: BTreeSet<String> = cluster.read(|state| {
-            let instances = state.registry().beginning_with(names::INSTANCES);
+            let instances = state.registry().with_id_prefix(names::INSTANCES);
             let of_instances =
                 instances.filter_map(|instance| instance.metadata.get(names::ENGINE).map(String::as_str));
             let of_records = state.sealed().values().keys().filter_map(|name| Some(records::split(name)?.0));

@@ -296,7 +296,7 @@ impl<'a> Session<'a> {
     fn compare_cluster(&mut self) {
         let start = names::instances_of(&self.engine_id);
         let registered: BTreeSet<Arc<str>> = self.reporter.sink.cluster.read(|state| {
-            state.registry().beginning_with(&start).map(|instance| instance.id.clone()).collect()
+            state.registry().with_id_prefix(&start).map(|instance| instance.id.clone()).collect()
         });
         let (lacking, mut surplus) = self.wanted.compare(registered);
         // Inspect a container before registering it again, because another node may have seen it stop first.

@@ -55,11 +55,6 @@ struct Host {
     is_whole: bool,
 }
 
-fn restricts_access(kind: &PolicyKind) -> bool {
-    use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
-    matches!(kind, IpAllow(_) | IpDeny(_) | Jwt(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | AnyOf(_))
-}
-
 fn is_catch_all(route: &Route) -> bool {
     let matches = &route.matches;
     let is_any_path = match &matches.path {
@@ -103,7 +98,7 @@ impl Surroundings {
             .cloned()
             .collect();
         for (name, policy) in document.policies.iter().filter(|(name, _)| is_theirs("policies", name)) {
-            own.policies.insert(name.clone(), policy.kinds.iter().any(restricts_access));
+            own.policies.insert(name.clone(), policy.kinds.iter().any(PolicyKind::restricts_access));
             for kind in &policy.kinds {
                 if let PolicyKind::ForwardAuth(login) = kind {
                     own.reserved.insert(login.service.clone());
@@ -141,7 +136,7 @@ impl Surroundings {
         let is_to_https =
             written["redirect"]["to"].as_str().is_some_and(|to| to.starts_with("https://{host}"));
         let has_guard = |name: &&String| {
-            document.policies.get(*name).is_some_and(|one| one.kinds.iter().any(restricts_access))
+            document.policies.get(*name).is_some_and(|one| one.kinds.iter().any(PolicyKind::restricts_access))
         };
         for (_, listener) in self.listeners.iter_mut().filter(|(name, _)| route.is_on(name)) {
             listener.redirects |= is_to_https

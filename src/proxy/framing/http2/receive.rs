@@ -95,7 +95,7 @@ impl Session {
             Frame::Settings(settings) => self.handle_settings(settings)?,
             Frame::Ping { payload, is_ack: false } => self.output.write(frame::PING, frame::ACK, 0, payload),
             Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => {
-                self.send_final_goaway()
+                self.send_final_goaway();
             }
             Frame::GoAway if self.phase == Phase::Open => self.phase = Phase::Leaving,
             Frame::WindowUpdate { id, increment } => self.handle_window_update(id, increment)?,

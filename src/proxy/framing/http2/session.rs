@@ -162,7 +162,7 @@ impl Session {
     }
 
     /// Returns whether the complete connection preface has arrived.
-    pub(crate) fn is_greeted(&self) -> bool {
+    pub(crate) fn has_received_preface(&self) -> bool {
         self.input.preface.is_empty()
     }
 

@@ -30,7 +30,7 @@ use crate::{
     config::{document::HttpUrl, jose::Algorithm, sha256},
     http_client::{read_body, root_cause, url_client},
     jose::KeySet,
-    proxy::policy::refresher::Kept,
+    proxy::policy::refresher::Refreshable,
     tls::connector,
 };
 
@@ -190,7 +190,7 @@ impl Jwks {
     }
 }
 
-impl Kept for Jwks {
+impl Refreshable for Jwks {
     /// An HTTPS source counts as a file of size 0, because its CA file is not held in memory.
     fn file_bytes(&self) -> Option<u64> {
         self.url.is_secure.then_some(0)

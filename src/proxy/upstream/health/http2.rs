@@ -33,7 +33,7 @@ pub(super) async fn get(
 
 /// Calls `grpc.health.v1.Health/Check` and succeeds on `SERVING`. Without `service`, it checks the whole
 /// server.
-pub(crate) async fn ask_grpc(
+pub(crate) async fn check_grpc_health(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     scheme: &str,
     authority: &str,
