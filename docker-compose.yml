@@ -8,8 +8,6 @@
 #
 #     BUILD_PROFILE=dist docker-compose up --build
 #
-# Do not export this variable: a gogate node in the same shell would reject it as an unknown setting.
-#
 # With Prometheus at http://127.0.0.1:9090 and Grafana at http://127.0.0.1:3000:
 #
 #     docker-compose --profile monitoring up --build

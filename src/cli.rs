@@ -231,8 +231,6 @@ fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, Cli
     })
 }
 
-// === impl Cli ===
-
 impl Cli {
     fn run(self, environment: Environment) -> Result<ExitCode, CliError> {
         let Self { options, command } = self;
@@ -295,8 +293,6 @@ fn man_page(path: &[String]) -> Result<String, CliError> {
     Ok(String::from_utf8_lossy(&man_page).into_owned())
 }
 
-// === impl GlobalOptions ===
-
 impl GlobalOptions {
     fn client(&self, environment: &Environment) -> Result<Client, CliError> {
         // An empty variable counts as missing.
@@ -320,8 +316,6 @@ impl GlobalOptions {
         Ok(Client::with_tls(addresses, token, tls.map_err(CliError::Failed)?)?)
     }
 }
-
-// === impl CliError ===
 
 impl CliError {
     fn exit_code(&self) -> ExitCode {

@@ -228,8 +228,6 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
     }
 }
 
-// === impl Node ===
-
 impl Node {
     /// Starts all components. Returns `None` if a stop signal arrives before the cluster has formed.
     async fn start(

@@ -89,8 +89,6 @@ pub struct Handover<'a> {
     successor: io::Result<Successor>,
 }
 
-// === impl Binary ===
-
 impl Binary {
     /// Returns the executable of this process, by its path at startup. Returns `None` with `--die-with`,
     /// because a process that is tied to its parent cannot be replaced.
@@ -126,8 +124,6 @@ fn own_identity() -> Option<(u64, u64, i64)> {
     identity(Path::new(OWN_BINARY))
 }
 
-// === impl Sockets ===
-
 impl Sockets {
     /// Returns whether there are no inherited sockets.
     #[must_use]
@@ -142,8 +138,6 @@ impl Sockets {
         self.0.get(&address).into_iter().flatten().filter_map(|socket| socket.try_clone().ok()).collect()
     }
 }
-
-// === impl Predecessor ===
 
 impl Predecessor {
     /// Receives the listening sockets of the old process over standard input.
@@ -180,8 +174,6 @@ fn receive(link: &UnixStream) -> io::Result<TcpListener> {
     });
     received.next().map(TcpListener::from).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
-
-// === impl Successor ===
 
 impl Successor {
     /// Waits for a SIGHUP after the binary was replaced, and returns the new process once it has started.
@@ -289,8 +281,6 @@ impl Successor {
         let _ = self.process.kill();
     }
 }
-
-// === impl Handover ===
 
 impl<'a> Handover<'a> {
     /// Begins a handover with `successor` as the first attempt.

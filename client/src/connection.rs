@@ -29,8 +29,6 @@ pub(super) struct Connection {
     driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-// === impl Connection ===
-
 impl Connection {
     /// Connects to `node`, a `HOST:PORT`.
     pub(super) async fn open(node: &str, tls: Option<&Tls>) -> Result<Self, String> {

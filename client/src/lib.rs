@@ -163,8 +163,6 @@ impl fmt::Debug for Token {
     }
 }
 
-// === impl Client ===
-
 impl Client {
     /// Creates a client for the nodes at `addresses`, each `http://HOST:PORT` or `HOST:PORT`. The client
     /// sends `token` as a bearer token with every call.
@@ -441,8 +439,6 @@ pub fn instance_path(id: &str) -> String {
     format!("/v1/services/{}", encode(id))
 }
 
-// === impl Call ===
-
 impl Call {
     /// Creates a call without a body. Calls with a safe method, such as GET, are repeatable.
     pub fn new(method: Method, path: impl Into<String>) -> Self {
@@ -490,8 +486,6 @@ impl Call {
     }
 }
 
-// === impl Reply ===
-
 impl Reply {
     /// Parses the body as JSON.
     ///
@@ -528,8 +522,6 @@ impl Reply {
         }
     }
 }
-
-// === impl Problem ===
 
 impl Problem {
     /// Returns the last segment of the problem type, such as `not-found`.

@@ -89,8 +89,6 @@ struct HeartbeatTask {
     status: watch::Sender<Result<(), Error>>,
 }
 
-// === impl Instance ===
-
 impl Instance {
     /// Creates an instance of the service `name` at `address` (`host:port`) with a TTL of 30 s. The id is
     /// `NAME-ADDRESS`, so that a process that restarts at the same address replaces its old instance.
@@ -133,8 +131,6 @@ fn read_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::E
     let ttl = number("ms").map(Duration::from_millis).or_else(|| number("s").map(Duration::from_secs));
     ttl.ok_or_else(|| de::Error::custom(format!("`{text}` is not a TTL")))
 }
-
-// === impl Registration ===
 
 impl Registration {
     /// Registers `instance`, then starts the background task that keeps it registered.
@@ -210,8 +206,6 @@ impl Registration {
         }
     }
 }
-
-// === impl HeartbeatTask ===
 
 impl HeartbeatTask {
     fn new(client: &Client, instance: Instance) -> Self {

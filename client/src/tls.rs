@@ -15,8 +15,6 @@ pub(super) struct Tls(pub(super) tokio_rustls::TlsConnector);
 #[derive(Clone)]
 pub(super) enum Tls {}
 
-// === impl Tls ===
-
 #[cfg(feature = "tls")]
 impl Tls {
     /// Performs the TLS handshake with `node` (`HOST:PORT`) and verifies its certificate for that host.

@@ -118,8 +118,6 @@ enum SubscribeError {
     Fatal(Error),
 }
 
-// === impl Event ===
-
 impl Event {
     /// Returns the cluster index at which the event happened.
     #[must_use]
@@ -134,8 +132,6 @@ impl Event {
         }
     }
 }
-
-// === impl Watch ===
 
 impl Watch {
     pub(super) async fn begin(client: &Client, service: Option<&str>) -> Result<Self, Error> {
@@ -252,8 +248,6 @@ impl Watch {
     }
 }
 
-// === impl EventStream ===
-
 impl EventStream {
     /// Reads more data into the buffer. Returns false if the stream has ended, timed out or exceeded the size
     /// limit.
@@ -285,8 +279,6 @@ impl EventStream {
         Some(block)
     }
 }
-
-// === impl SseBlock ===
 
 impl SseBlock {
     fn parse(text: &str) -> Self {

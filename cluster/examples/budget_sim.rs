@@ -138,8 +138,6 @@ fn simulate(count: usize, demand: Demand) {
     );
 }
 
-// === impl Demand, Rng ===
-
 impl Demand {
     /// Picks the node that receives a request.
     fn node(self, nodes: usize, at: f64, random: f64) -> usize {
@@ -164,8 +162,6 @@ impl Rng {
         (self.0 >> 11) as f64 / (1u64 << 53) as f64
     }
 }
-
-// === impl Bucket, Meter ===
 
 impl Bucket {
     fn full(rate: f64, burst: f64) -> Self {
@@ -200,8 +196,6 @@ impl Meter {
     }
 }
 
-// === impl Node ===
-
 impl Node {
     fn spend(&mut self, at: f64) -> bool {
         self.requests += 1;
@@ -227,8 +221,6 @@ impl Node {
         self.questions.ask([(budget.clone(), wanted.saturating_add(wanted / 8))].into(), 1, now)
     }
 }
-
-// === impl Cluster ===
 
 impl Cluster {
     fn new(count: usize) -> Self {

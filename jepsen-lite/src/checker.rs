@@ -181,8 +181,6 @@ pub fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-// === impl CheckResult ===
-
 impl CheckResult {
     pub fn verdict(&self) -> Verdict {
         match (self.violations.is_empty(), self.doubts.is_empty()) {
@@ -304,8 +302,6 @@ fn unexpected_response(operation: &Operation) -> Option<(u16, &str)> {
     };
     (!is_expected).then_some((status, reason.as_str()))
 }
-
-// === impl Call ===
 
 impl Call {
     /// Returns the label under which the report counts this call.

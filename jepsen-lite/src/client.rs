@@ -84,8 +84,6 @@ pub struct Instance {
     pub ttl_ms: u64,
 }
 
-// === impl Client ===
-
 impl Client {
     pub fn new(name: String, nodes: Nodes, recorder: Arc<Recorder>, timeouts: Timeouts) -> Self {
         let sessions = nodes.iter().map(|_| None).collect();
@@ -457,8 +455,6 @@ impl Client {
     }
 }
 
-// === impl Protocol ===
-
 impl Protocol {
     fn open(&self, address: SocketAddr, deadline: Instant) -> Result<Session, HttpError> {
         let connection = match &self.tls {
@@ -472,8 +468,6 @@ impl Protocol {
         })
     }
 }
-
-// === impl Session ===
 
 impl Session {
     fn is_usable(&self) -> bool {
@@ -515,8 +509,6 @@ fn classify_response(
         _ => Outcome::Unknown { status, reason: response.excerpt() },
     }
 }
-
-// === impl Instance ===
 
 impl Instance {
     /// Returns a permanent instance of `service` with an id that no other instance has.

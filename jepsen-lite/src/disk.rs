@@ -81,8 +81,6 @@ enum Power {
     Off,
 }
 
-// === impl Disk ===
-
 impl Disk {
     /// Creates a disk with the contents of `directory`, all marked as synced.
     pub fn load(directory: &Path) -> io::Result<Self> {
@@ -147,8 +145,6 @@ impl Disk {
         self.shared.drive().files.cut_power(rng)
     }
 }
-
-// === impl Shared ===
 
 impl Shared {
     fn drive(&self) -> MutexGuard<'_, DiskState> {

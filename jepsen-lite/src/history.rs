@@ -378,16 +378,12 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
-// === impl Outcome ===
-
 impl Outcome {
     /// Returns whether the operation was acknowledged.
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Ok { .. })
     }
 }
-
-// === impl Recorder ===
 
 impl Recorder {
     /// Creates a recorder that writes to `file`, truncating it if it exists.

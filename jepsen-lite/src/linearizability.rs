@@ -56,8 +56,6 @@ pub struct PartialLinearization {
 /// Memory limit of the search cache. It keeps the whole search below 4 GiB, even while the hash table grows.
 const MEMORY_MAX: usize = 2 << 30;
 
-// === impl Limits ===
-
 impl Limits {
     /// Returns limits with a deadline `time` from now and the default memory limit.
     pub fn within(time: Duration) -> Self {

@@ -107,8 +107,6 @@ struct Connection {
 
 const NOT_POISONED: &str = "no thread panics while it holds the link state's lock";
 
-// === impl Links ===
-
 impl Links {
     /// Starts a relay for each node, given the node's real peer address and the relay's listener.
     pub fn create(ports: Vec<(SocketAddr, TcpListener)>) -> io::Result<Self> {
@@ -250,8 +248,6 @@ impl Drop for Links {
     }
 }
 
-// === impl LinkState ===
-
 impl LinkState {
     fn blocks(&self, connection: &Connection, edge: Edge) -> bool {
         self.cut.contains_key(&edge) || self.firewalls.contains_key(&(connection.from, connection.to))
@@ -266,8 +262,6 @@ impl LinkState {
         }
     }
 }
-
-// === impl Shared ===
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, LinkState> {

@@ -180,8 +180,6 @@ impl Kind {
     }
 }
 
-// === impl Reader ===
-
 impl<M: LogModel> Reader<M> {
     fn add_line(&mut self, number: u64, line: Line) -> Result<(), String> {
         self.seen = true;

@@ -115,8 +115,6 @@ struct Node {
     disk: Option<Disk>,
 }
 
-// === impl Processes ===
-
 impl Processes {
     /// Creates directories and configuration files under `dir` for the initial members, and reserves
     /// addresses for `spares` more nodes. If `links` is true, nodes advertise relay addresses.
@@ -527,8 +525,6 @@ impl Drop for Processes {
         let _ = self.nodes.iter().try_for_each(Node::store_disk);
     }
 }
-
-// === impl Node ===
 
 impl Node {
     fn log(&self) -> PathBuf {

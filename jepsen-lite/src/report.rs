@@ -66,8 +66,6 @@ struct FailoverStats {
     worst_us: Option<u64>,
 }
 
-// === impl Report ===
-
 impl<'a> Report<'a> {
     /// Creates the report for `runs`. If `strict` is true, a slow failover is a violation.
     pub fn new(settings: &Settings, strict: bool, runs: &'a [Run]) -> Self {
@@ -164,8 +162,6 @@ impl Report<'_> {
     }
 }
 
-// === impl ClusterReport ===
-
 impl ClusterReport<'_> {
     fn fmt_violations(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut by_rule: BTreeMap<&str, Vec<&Violation>> = BTreeMap::new();
@@ -241,8 +237,6 @@ impl Display for Operation {
     }
 }
 
-// === impl FailoverReport ===
-
 impl FailoverReport {
     fn new(runs: &[Run]) -> Self {
         let samples: Vec<Failover> = runs.iter().flat_map(|run| run.failovers.iter().cloned()).collect();
@@ -288,8 +282,6 @@ impl Display for FailoverReport {
         writeln!(f, "  all: median {}, worst {} of {kills} kills", figure(*median_us), figure(*worst_us))
     }
 }
-
-// === impl FailoverStats ===
 
 impl FailoverStats {
     fn new(mut took_us: Vec<u64>) -> Self {

@@ -130,8 +130,6 @@ struct Testbed {
     label: String,
 }
 
-// === impl Scenario ===
-
 impl Scenario {
     pub fn supports(self, nemesis: Nemesis) -> bool {
         match self {
@@ -195,8 +193,6 @@ impl Scenario {
         }
     }
 }
-
-// === impl Settings ===
 
 impl Settings {
     /// Returns the minimum activity for a conclusive run of `rounds` rounds. The thresholds are well below
@@ -299,8 +295,6 @@ pub fn check_history(settings: &Settings, rounds: usize, dir: PathBuf, events: V
     };
     Run { dir, events, judgement, failovers }
 }
-
-// === impl Testbed ===
 
 impl Testbed {
     /// Creates a cluster's directories and configuration, without starting any node.

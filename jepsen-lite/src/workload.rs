@@ -116,8 +116,6 @@ struct Writer {
     writes_documents: bool,
 }
 
-// === impl WorkloadKind ===
-
 impl WorkloadKind {
     /// Returns the minimum rate of acknowledged writes, which a cluster should reach even under almost
     /// continuous faults.
@@ -139,8 +137,6 @@ impl WorkloadKind {
         }
     }
 }
-
-// === impl Workload ===
 
 impl Workload {
     /// Starts `clients` writers with disjoint instance ids. Each pauses for up to `pause_ms_max` after every
@@ -218,8 +214,6 @@ impl Drop for Workload {
     }
 }
 
-// === impl WorkloadEnv ===
-
 impl WorkloadEnv {
     fn client(&self, name: &str, timeouts: Timeouts) -> Client {
         Client::new(name.to_owned(), self.admin.clone(), self.recorder.clone(), timeouts)
@@ -278,8 +272,6 @@ fn observer(env: &WorkloadEnv) -> Step {
         LEADER_POLL_INTERVAL
     })
 }
-
-// === impl Writer ===
 
 impl Writer {
     fn new(index: usize, nodes: &Nodes, recorder: &Arc<Recorder>, seed: u64) -> Self {

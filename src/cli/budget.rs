@@ -21,8 +21,6 @@ pub(super) enum Budget {
     },
 }
 
-// === impl Budget ===
-
 impl Budget {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {

@@ -40,8 +40,6 @@ pub(super) enum Certificate {
     Root,
 }
 
-// === impl Certificate ===
-
 impl Certificate {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {

@@ -46,7 +46,7 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
             Err(problem) => eprintln!("{location}: left out: {problem}"),
             Ok(call) => match client.call(&call).await {
                 Err(Error::Refused { status: 422, detail, .. }) => {
-                    eprintln!("{location}: left out: {detail}")
+                    eprintln!("{location}: left out: {detail}");
                 }
                 reply => imported.push(reply?.json()?),
             },

@@ -30,8 +30,6 @@ const NAMES_MAX: usize = 10;
 /// A gateway document as untyped JSON, with its secrets redacted.
 pub(super) struct Outline(Map<String, Value>);
 
-// === impl Outline ===
-
 impl Outline {
     /// Returns `None` if the text is not a YAML or JSON mapping.
     pub(super) fn parse(text: &str) -> Option<Self> {

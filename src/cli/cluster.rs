@@ -107,8 +107,6 @@ pub(super) enum ClusterCommand {
     Drain,
 }
 
-// === impl ClusterCommand ===
-
 impl ClusterCommand {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {

@@ -117,8 +117,6 @@ enum Scope<'a> {
     ByFile,
 }
 
-// === impl Config ===
-
 impl Config {
     pub(super) async fn run(
         self,

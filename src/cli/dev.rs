@@ -106,8 +106,6 @@ struct PortAllocator {
     allocated: BTreeSet<u16>,
 }
 
-// === impl Dev ===
-
 impl Dev {
     pub(super) async fn run(self, environment: Environment) -> Result<(), CliError> {
         let mut stop = StopSignal::listen()?;
@@ -360,8 +358,6 @@ fn guide(
     Ok(text)
 }
 
-// === impl Node ===
-
 impl Node {
     fn read(file: PathBuf, name: String) -> Result<Self, CliError> {
         let config = node_file::load(Some(&file), [], &[], false).map_err(|problems| {
@@ -393,8 +389,6 @@ impl Node {
         std::fs::write(file, content)
     }
 }
-
-// === impl Processes ===
 
 impl Processes {
     /// Starts this program with `args`, its output going to a file in `dir`.
@@ -483,8 +477,6 @@ impl Processes {
         }
     }
 }
-
-// === impl PortAllocator ===
 
 impl PortAllocator {
     /// Returns the lowest free port that is at least `first`.

@@ -28,8 +28,6 @@ pub(super) struct Explain {
     version: Option<u64>,
 }
 
-// === impl Explain ===
-
 impl Explain {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let mut query = Vec::new();

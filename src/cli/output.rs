@@ -56,8 +56,6 @@ pub(super) struct Table {
     rows: Vec<Vec<String>>,
 }
 
-// === impl Table ===
-
 impl Table {
     pub(super) fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }

@@ -49,8 +49,6 @@ pub(super) struct Proxy {
     set: Vec<String>,
 }
 
-// === impl Proxy ===
-
 impl Proxy {
     pub(super) fn run(mut self, environment: Environment) -> Result<(), CliError> {
         for domain in &mut self.from {

@@ -92,8 +92,6 @@ struct Echo<'a> {
     headers: BTreeMap<&'a str, &'a str>,
 }
 
-// === impl Sample ===
-
 impl Sample {
     pub(super) async fn run(self, client: Client) -> Result<(), CliError> {
         if let Some(parent) = self.die_with {
@@ -176,8 +174,6 @@ async fn detect_local_ip(client: &Client) -> IpAddr {
         sleep(RETRY_DELAY).await;
     }
 }
-
-// === impl Service ===
 
 impl Service {
     /// Accepts connections forever and serves each in its own task. Once `stopped` is true, each connection

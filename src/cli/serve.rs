@@ -34,8 +34,6 @@ pub(super) struct Serve {
     take_over: bool,
 }
 
-// === impl Serve ===
-
 impl Serve {
     pub(super) fn run(self, environment: Environment) -> Result<(), CliError> {
         if let Some(parent) = self.die_with {

@@ -109,8 +109,6 @@ pub(super) struct Register {
     meta: Vec<String>,
 }
 
-// === impl Service ===
-
 impl Service {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
@@ -177,8 +175,6 @@ impl Service {
         }
     }
 }
-
-// === impl Register ===
 
 impl Register {
     fn instance(self) -> Result<Instance, CliError> {

@@ -19,8 +19,6 @@ pub(super) struct StopSignal {
     has_terminal: bool,
 }
 
-// === impl StopSignal ===
-
 impl StopSignal {
     pub(super) fn listen() -> Result<Self, CliError> {
         let listen =

@@ -52,8 +52,6 @@ pub(super) enum Token {
     },
 }
 
-// === impl Token ===
-
 impl Token {
     pub(super) fn run(self, output: Format) -> Result<(), CliError> {
         let Self::New { name, role, services, part, hosts, endpoints, file } = self;

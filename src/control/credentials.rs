@@ -132,8 +132,6 @@ pub async fn keep(mut all: Vec<Watched>, mut hangup: Signal) {
     }
 }
 
-// === impl Watched ===
-
 impl Watched {
     /// Watches files that the caller has already loaded once. The callback `load` reads and applies them
     /// after each change.

@@ -27,8 +27,6 @@ pub struct Drain {
     done: watch::Sender<bool>,
 }
 
-// === impl Drain ===
-
 impl Drain {
     /// Creates a drain that waits for [`Drain::begin`].
     #[must_use]

@@ -79,8 +79,6 @@ pub fn channel() -> (Heartbeats, Forwarder) {
     )
 }
 
-// === impl Heartbeats ===
-
 impl Heartbeats {
     /// Sends a heartbeat of `instance` to the leader and waits for the response.
     ///
@@ -119,8 +117,6 @@ impl Heartbeats {
 fn unknown(since: Instant) -> ProposeError {
     ProposeError::Unknown { waited_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX) }
 }
-
-// === impl Forwarder ===
 
 impl Forwarder {
     /// Forwards heartbeats until all [`Heartbeats`] handles are dropped.
@@ -201,8 +197,6 @@ impl Forwarder {
         }
     }
 }
-
-// === impl Waiting ===
 
 impl PendingHeartbeat {
     fn aged(&self, now: Instant) -> Heartbeat {

@@ -153,8 +153,6 @@ fn unavailable(error: impl ToString) -> ReplaceError {
     ReplaceError::Unavailable(error.to_string())
 }
 
-// === impl Base ===
-
 impl Base {
     /// Reads the active version, after waiting for any staged document to be activated or rejected.
     pub(super) async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {

@@ -138,8 +138,6 @@ struct RequestCounters {
     durations: Histogram,
 }
 
-// === impl Fresh ===
-
 impl<T> Default for Fresh<T> {
     fn default() -> Self {
         Self(tokio::sync::Mutex::default())
@@ -160,8 +158,6 @@ impl<T> Fresh<T> {
         value
     }
 }
-
-// === impl Observer ===
 
 impl Observer {
     /// Creates the observer and registers it to respond to the queries of all nodes. Reports are computed on
@@ -312,8 +308,6 @@ fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
     }
 }
 
-// === impl Counted, Requests ===
-
 impl CounterSnapshot {
     fn of(traffic: &Traffic) -> Self {
         let mut counters = Self::default();
@@ -352,8 +346,6 @@ impl RequestCounters {
         }
     }
 }
-
-// === impl Flow ===
 
 impl Flow {
     /// Returns the number of requests since the node started.

@@ -82,8 +82,6 @@ fn placeholder_table() -> RoutingTable {
         .expect("the placeholder document compiles")
 }
 
-// === impl Publisher ===
-
 impl Publisher {
     /// Creates a publisher, which does nothing until [`Self::run`] is called.
     #[must_use]

@@ -79,8 +79,6 @@ pub(super) struct LookupError {
     pub(super) is_gone: bool,
 }
 
-// === impl Resolver ===
-
 impl Resolver {
     /// Reads the system configuration. If `servers` is not empty, it replaces the system's name servers.
     pub(super) fn new(servers: &[SocketAddr]) -> Self {
@@ -319,8 +317,6 @@ pub(super) async fn over_tcp(server: impl ToSocketAddrs, query: &[u8]) -> io::Re
     stream.read_exact(&mut response).await?;
     Ok(response)
 }
-
-// === impl LookupError ===
 
 impl LookupError {
     pub(super) fn new(reason: &str) -> Self {

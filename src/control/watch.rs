@@ -160,8 +160,6 @@ pub enum Refused {
     Stopping,
 }
 
-// === impl Watches ===
-
 impl Watches {
     /// Creates a hub that buffers the changes after `index`.
     #[must_use]
@@ -340,8 +338,6 @@ impl Watches {
     }
 }
 
-// === impl Topics ===
-
 impl Topics {
     fn join(&mut self, service: Option<&Arc<str>>) -> (watch::Receiver<()>, SnapshotCells) {
         let topic = match service {
@@ -402,8 +398,6 @@ impl Topics {
         groups
     }
 }
-
-// === impl Watcher ===
 
 impl Watcher {
     /// Returns the hub that this watcher belongs to.

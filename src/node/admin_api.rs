@@ -23,8 +23,6 @@ pub(super) struct AdminApi {
     ended: mpsc::Receiver<()>,
 }
 
-// === impl AdminApi ===
-
 impl AdminApi {
     /// Starts the admin listener and the optional Consul listener, which report that the node is alive but
     /// not ready. During a takeover, calls wait for readiness instead.

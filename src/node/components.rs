@@ -14,8 +14,6 @@ pub(super) struct Components {
 
 type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-// === impl Components ===
-
 impl Components {
     /// Spawns a task that must run as long as the node, and is aborted at shutdown.
     pub(super) fn start(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {

@@ -56,8 +56,6 @@ pub(super) struct ControlPlane {
     pub(super) hangup: Arc<Notify>,
 }
 
-// === impl ControlPlane ===
-
 impl ControlPlane {
     /// Starts all tasks and opens the admin API. `predecessor` is the old process during an upgrade, and
     /// `credentials` are the files to reload when they change.

@@ -29,8 +29,6 @@ pub(super) struct Credentials {
     pub(super) files: Vec<Watched>,
 }
 
-// === impl Credentials ===
-
 impl Credentials {
     pub(super) fn read(config: &NodeConfig) -> Result<Self, NodeError> {
         let failed = |key| move |problem| NodeError::Credentials { key, problem };

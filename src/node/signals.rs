@@ -14,8 +14,6 @@ pub(super) struct Signals {
     pub(super) hangup: Arc<Notify>,
 }
 
-// === impl Signals ===
-
 impl Signals {
     pub(super) fn new() -> io::Result<Self> {
         // Handle SIGXFSZ, so that exceeding the file size limit fails the write like a full disk instead of

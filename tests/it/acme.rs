@@ -38,8 +38,6 @@ struct ServedCertificate {
     der: Vec<u8>,
 }
 
-// === impl Site ===
-
 impl Site {
     fn start(nodes: usize) -> Self {
         Self::start_with(nodes, |_| String::new())

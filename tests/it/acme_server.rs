@@ -85,8 +85,6 @@ struct Reply(u16, Vec<(&'static str, String)>, String);
 
 struct CsrPublicKey(Vec<u8>);
 
-// === impl AcmeServer ===
-
 impl AcmeServer {
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -171,8 +169,6 @@ fn decoded(text: &Value) -> Vec<u8> {
 fn problem(status: u16, kind: &str) -> Value {
     json!({ "type": format!("urn:ietf:params:acme:error:{kind}"), "detail": format!("it is {kind}"), "status": status })
 }
-
-// === impl State ===
 
 impl State {
     fn time(&self, seconds: i64) -> OffsetDateTime {

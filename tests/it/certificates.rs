@@ -21,8 +21,6 @@ pub struct Authority {
     file: PathBuf,
 }
 
-// === impl Authority ===
-
 impl Authority {
     pub fn new(folder: &std::path::Path, name: &str) -> Self {
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();

@@ -25,8 +25,6 @@ pub fn new_token(file: &str, arguments: &[&str]) -> String {
     token.trim().to_owned()
 }
 
-// === impl SecuredNode ===
-
 impl SecuredNode {
     pub fn start() -> Self {
         Self::start_with(|content| content)

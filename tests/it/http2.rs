@@ -28,8 +28,6 @@ pub struct Client {
     pub requests: SendRequest<Bytes>,
 }
 
-// === impl Client ===
-
 impl Client {
     pub fn connect(address: SocketAddr) -> Client {
         let runtime =

@@ -174,8 +174,6 @@ fn absolute(module: &str, path: &str) -> String {
     full.join("::")
 }
 
-// === impl Names ===
-
 impl Names {
     fn of(source: &str) -> Self {
         let source = source.split("\n#[cfg(test)]\nmod tests {").next().unwrap();

@@ -31,8 +31,6 @@ struct Site {
     key: String,
 }
 
-// === impl Site ===
-
 impl Site {
     fn new(folder: &std::path::Path) -> Self {
         let ca = Authority::new(folder, "ca");

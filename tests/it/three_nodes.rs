@@ -159,8 +159,6 @@ struct Traffic {
     done: AtomicBool,
 }
 
-// === impl Traffic ===
-
 impl Traffic {
     fn run(&self, web: SocketAddr) {
         let mut connection = Connection::open(web).unwrap();

@@ -29,8 +29,6 @@ struct Site {
     upstream: Upstream,
 }
 
-// === impl Site ===
-
 impl Site {
     fn new() -> Site {
         let folder = tempfile::tempdir().unwrap();

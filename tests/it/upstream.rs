@@ -58,8 +58,6 @@ pub struct Gateway {
     pub runtime: tokio::runtime::Runtime,
 }
 
-// === impl Message ===
-
 impl Message {
     pub fn status(&self) -> u16 {
         self.start.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0)
@@ -73,8 +71,6 @@ impl Message {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 }
-
-// === impl Upstream ===
 
 impl Upstream {
     pub fn start(handler: impl Fn(Peer) + Send + Sync + 'static) -> Upstream {
@@ -116,8 +112,6 @@ impl Upstream {
         })
     }
 }
-
-// === impl Peer ===
 
 impl Peer {
     pub fn new(stream: TcpStream) -> Peer {
@@ -259,8 +253,6 @@ impl<S: Read + Write> Peer<S> {
         }
     }
 }
-
-// === impl Gateway ===
 
 impl Gateway {
     /// Starts a two-worker proxy with `document` active.

@@ -243,8 +243,6 @@ struct Gate {
     open: tokio::sync::watch::Sender<bool>,
 }
 
-// === impl Gate ===
-
 impl Gate {
     async fn before(target: SocketAddr) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

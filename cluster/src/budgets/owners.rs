@@ -51,8 +51,6 @@ pub(crate) struct Owners {
     unresponsive: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
-// === impl Owners ===
-
 impl fmt::Debug for Owners {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Owners").field("unresponsive", &self.unresponsive).finish_non_exhaustive()

@@ -120,8 +120,6 @@ pub fn floor(spenders: usize) -> u32 {
     }
 }
 
-// === impl Budgets ===
-
 impl Budgets {
     /// Returns the leases of `node`.
     #[must_use]
@@ -224,8 +222,6 @@ impl Budgets {
     }
 }
 
-// === impl NodeLeases ===
-
 impl NodeLeases {
     fn lease(&self, budget: &str) -> Lease {
         self.leases.get(budget).or_else(|| self.leases.get(ANY_BUDGET)).copied().unwrap_or_default()
@@ -266,8 +262,6 @@ impl NodeLeases {
         self.leases.retain(|budget, lease| is_needed(budget, *lease));
     }
 }
-
-// === impl Lease ===
 
 impl Lease {
     /// Returns the largest share that the node may be using.

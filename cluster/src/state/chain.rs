@@ -11,8 +11,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LogHash(pub(super) u64);
 
-// === impl LogHash ===
-
 impl LogHash {
     pub(super) fn extend(&mut self, entry: &[u8; 32], changes: u64) {
         let link = [&self.0.to_le_bytes()[..], entry, &changes.to_le_bytes()].concat();

@@ -114,8 +114,6 @@ pub struct Check {
     pub(super) deadline_ms: Option<u64>,
 }
 
-// === impl CheckDefinition ===
-
 impl CheckDefinition {
     /// Returns the TTL, or `None` for a probe.
     #[must_use]
@@ -147,8 +145,6 @@ impl CheckDefinition {
         self.id.len() + self.name.len() + self.notes.len() + probe
     }
 }
-
-// === impl Check ===
 
 impl Check {
     /// Creates a check. `before` is the existing check with the same id, whose status the new check may

@@ -20,8 +20,6 @@ pub struct LogClock {
     now_ms: u64,
 }
 
-// === impl LogClock ===
-
 impl LogClock {
     /// The time `since_tick_ms` after the last tick.
     pub(super) fn at(self, since_tick_ms: u64) -> u64 {

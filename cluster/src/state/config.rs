@@ -63,8 +63,6 @@ pub struct Documents {
     contents: DocumentHashes,
 }
 
-// === impl Documents ===
-
 impl Documents {
     /// Returns the active version, if there is one.
     #[must_use]

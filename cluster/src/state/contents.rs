@@ -19,8 +19,6 @@ fn key(sha256: &str) -> Option<u128> {
     u128::from_str_radix(sha256.get(..32)?, 16).ok()
 }
 
-// === impl DocumentHashes ===
-
 impl DocumentHashes {
     /// Records that the content of `version` has the hexadecimal hash `sha256`.
     pub(super) fn note(&mut self, sha256: &str, version: u64) {

@@ -63,8 +63,6 @@ pub(crate) struct Holds {
     next_end_ms: Option<u64>,
 }
 
-// === impl HoldReason ===
-
 impl HoldReason {
     /// Returns the name of the reason in the admin API.
     #[must_use]
@@ -76,8 +74,6 @@ impl HoldReason {
         }
     }
 }
-
-// === impl Holds ===
 
 impl Holds {
     /// Returns the first hold on the instance `id`, which is the one that readers see.

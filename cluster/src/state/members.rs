@@ -26,8 +26,6 @@ struct AdmittedNode {
     incarnation: u64,
 }
 
-// === impl Members ===
-
 impl Members {
     /// The id of the node with this incarnation.
     #[must_use]

@@ -186,8 +186,6 @@ fn next_multiple(number: u64, step: u64) -> u64 {
     (number / step).saturating_add(1).saturating_mul(step)
 }
 
-// === impl State ===
-
 impl State {
     /// Executes one command and appends its visible effects to `changes`. `since_tick_ms` is the time between
     /// the leader's last tick and its receipt of the command, so that a TTL starts at the command and not at
@@ -707,8 +705,6 @@ impl State {
         Some(deadline_ms.saturating_sub(self.clock.at(0)))
     }
 }
-
-// === impl StateSnapshot ===
 
 impl StateSnapshot {
     /// Returns the format in which the snapshot must be encoded.

@@ -65,8 +65,6 @@ fn with_labels(outcome: &Outcome, metadata: BTreeMap<String, String>, tags: Vec<
     Outcome::Registered { instance, created: *created, expires_in_ms: *expires_in_ms }
 }
 
-// === impl OutcomeCache ===
-
 impl OutcomeCache {
     /// Returns the cached outcome for `key`, or a refusal if the key was used for a different request.
     pub(super) fn get(&self, key: &str, fingerprint: [u8; 16]) -> Option<Outcome> {

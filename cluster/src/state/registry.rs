@@ -135,8 +135,6 @@ fn remove_from(ids: &mut IdIndex, key: &str, id: &str) {
     }
 }
 
-// === impl Registry ===
-
 impl Registry {
     /// Returns the number of live instances.
     #[must_use]
@@ -570,8 +568,6 @@ fn count_by_service(instances: &[Arc<Instance>]) -> BTreeMap<&Arc<str>, usize> {
     counts
 }
 
-// === impl RegistryEntry, Instance, QuotaUsage ===
-
 impl RegistryEntry {
     fn is_checked(&self) -> bool {
         self.registered_by.as_ref().is_some_and(|by| by.is_checked)
@@ -616,8 +612,6 @@ impl QuotaUsage {
         self.bytes -= entry.text_bytes();
     }
 }
-
-// === impl RegistrySnapshot ===
 
 impl RegistrySnapshot {
     /// Returns the id and the registrar of each instance that has a registrar.

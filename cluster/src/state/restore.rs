@@ -64,8 +64,6 @@ pub(super) enum RestoreProgress {
     Complete(PendingRestore, u64),
 }
 
-// === impl Restores ===
-
 impl Restores {
     pub(super) fn step(
         &mut self,
@@ -161,8 +159,6 @@ impl Restores {
         }
     }
 }
-
-// === impl PendingRestore ===
 
 impl PendingRestore {
     /// Adds a document version, or appends to the last one if it has the same number.

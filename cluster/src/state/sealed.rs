@@ -69,8 +69,6 @@ pub struct SealedBackup {
     pub values: Vec<(Arc<str>, Bytes)>,
 }
 
-// === impl Sealed ===
-
 impl Sealed {
     /// Returns the revision of the last change, or 0 if there was none.
     #[must_use]

@@ -32,8 +32,6 @@ struct Upload {
     at_ms: u64,
 }
 
-// === impl Uploads ===
-
 impl Uploads {
     pub(super) fn insert(&mut self, id: u64, part: u32, bytes: Bytes, now_ms: u64) {
         let upload = self.by_id.entry(id).or_default();
@@ -58,8 +56,6 @@ impl Uploads {
         self.by_id.retain(|_, upload| upload.at_ms.saturating_add(UPLOAD_TTL_MS) > now_ms);
     }
 }
-
-// === impl Upload ===
 
 impl Upload {
     fn len(&self) -> usize {

@@ -66,8 +66,6 @@ pub struct DataDir {
     _copy: Option<TemporaryDirectory>,
 }
 
-// === impl DataDir ===
-
 impl DataDir {
     /// Opens `path` for `owner`, and creates it on the first start.
     pub fn open(path: &Path, owner: Owner<'_>) -> Result<Self, StorageError> {

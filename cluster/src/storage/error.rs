@@ -33,8 +33,6 @@ pub enum StorageError {
     },
 }
 
-// === impl StorageError ===
-
 impl StorageError {
     /// Converts a decoding error for `path`. An unsupported format is a refusal and not damage, because the
     /// data is intact.

@@ -32,8 +32,6 @@ pub struct Formats {
     recorded: Mutex<u8>,
 }
 
-// === impl Formats ===
-
 impl Formats {
     /// Reads the `format` file, and refuses a directory whose format is newer than `understood` or too old.
     pub fn open(data_dir: &Path, understood: u8) -> Result<Self, StorageError> {

@@ -76,8 +76,6 @@ struct Versioned<T> {
     identity: T,
 }
 
-// === impl Identity ===
-
 impl Identity {
     /// Creates the identity for a new data directory.
     pub(super) fn new(cluster_name: &str, name: &str, learner: bool, temporary: bool) -> Self {

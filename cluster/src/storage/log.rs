@@ -17,8 +17,6 @@ pub enum Meta {
     Purged,
 }
 
-// === impl Meta ===
-
 impl Meta {
     pub(crate) const ALL: [Self; 3] = [Self::Vote, Self::Committed, Self::Purged];
 }

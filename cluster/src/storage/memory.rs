@@ -22,8 +22,6 @@ struct Contents {
     meta: BTreeMap<Meta, Bytes>,
 }
 
-// === impl MemoryLog ===
-
 impl LogStore for MemoryLog {
     fn indexes(&self) -> Range<u64> {
         let contents = self.contents.lock();

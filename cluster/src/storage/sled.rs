@@ -160,8 +160,6 @@ struct Watermark {
     writes: u64,
 }
 
-// === impl SledLog ===
-
 impl SledLog {
     /// Opens the log at `path`. Creates the log if it is missing or if its creation was interrupted.
     pub fn open(path: &Path) -> Result<Self, StorageError> {
@@ -442,8 +440,6 @@ impl LogStore for SledLog {
     }
 }
 
-// === impl Head ===
-
 impl Head {
     /// Frames a record for storage, chained to the checksum of the last record.
     fn seal(&self, index: u64, record: &[u8]) -> Bytes {
@@ -468,8 +464,6 @@ impl Head {
         Ok(frame::previous_checksum(sealed)? == self.chain)
     }
 }
-
-// === impl Watermark ===
 
 impl Watermark {
     fn raise(&mut self, writes: u64) -> io::Result<()> {

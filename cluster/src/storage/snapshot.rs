@@ -50,8 +50,6 @@ pub struct Snapshot {
     pub state: Bytes,
 }
 
-// === impl Snapshots ===
-
 impl Snapshots {
     /// Opens or creates the snapshot directory. Removes unfinished files, and removes older snapshots once
     /// the newest has been verified.
@@ -184,8 +182,6 @@ impl Snapshots {
         self.path.join(format!("{index:020}{SUFFIX}"))
     }
 }
-
-// === impl Snapshot ===
 
 impl Snapshot {
     fn write_to(&self, path: &Path) -> io::Result<()> {

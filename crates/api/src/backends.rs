@@ -61,8 +61,6 @@ pub struct StateGroup<'a> {
     pub state: EndpointState,
 }
 
-// === impl Service ===
-
 impl Service {
     /// Returns the number of working endpoints and the total. Nodes up to 0.2.0 send only the list, without counts.
     pub fn up(&self) -> (usize, usize) {
@@ -77,8 +75,6 @@ impl Service {
         self.routed && self.total == 0
     }
 }
-
-// === impl Endpoint ===
 
 impl Endpoint {
     /// Groups the nodes by the state that they report, failing states first.
@@ -105,8 +101,6 @@ impl Endpoint {
         self.nodes.values().any(EndpointState::is_failing)
     }
 }
-
-// === impl EndpointState ===
 
 impl EndpointState {
     /// Returns whether the endpoint receives fewer requests than its share, or none.

@@ -26,8 +26,6 @@ pub struct Certified {
     is_in_order: bool,
 }
 
-// === impl Certified ===
-
 impl Certified {
     /// Parses a PEM certificate chain and its PEM private key.
     ///

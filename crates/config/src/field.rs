@@ -74,8 +74,6 @@ pub struct Section<'a> {
     problems: usize,
 }
 
-// === impl Field ===
-
 impl<'a> Field<'a> {
     /// Reports an error in this value.
     pub fn problem(&self, problem: impl Into<String>, suggestion: Option<String>) {
@@ -385,8 +383,6 @@ impl<'a> Field<'a> {
         self.problem(format!("expected {expected}, found {}", describe_value(self.node)), None);
     }
 }
-
-// === impl Section ===
 
 impl<'a> Section<'a> {
     /// Creates a section with no keys set.

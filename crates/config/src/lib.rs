@@ -7,7 +7,7 @@
 //!
 //! Programs build a gateway document from the types in [`spec`].
 //!
-//! Each section has one table of its keys, from which the parser, the JSON Schema, the spec type and the reference pages are derived.
+//! Each section has one table of its keys, from which the parser, the JSON Schema and the spec type are derived.
 //! Errors are reported as a [`Problem`] with a line number. This crate does not read the environment; the caller passes the variables in.
 
 #![forbid(unsafe_code)]

@@ -117,8 +117,6 @@ fn stamp_of(data: &Metadata) -> Stamp {
     }
 }
 
-// === impl Stamp ===
-
 impl Stamp {
     /// Returns whether the file's link count dropped to zero, as happens when a bind-mounted file is replaced
     /// outside the container. `before` is needed because some file systems always report zero links.
@@ -127,8 +125,6 @@ impl Stamp {
         before.is_some_and(|before| before.has_name) && now.is_some_and(|now| !now.has_name)
     }
 }
-
-// === impl Changing ===
 
 impl Changing {
     /// Records a poll. Returns whether the files differ from the `used` versions and have stopped changing.

@@ -83,8 +83,6 @@ pub struct NodeConfig {
     pub ignored_variables: Vec<Problem>,
 }
 
-// === impl NodeConfig ===
-
 impl NodeConfig {
     /// Whether the admin API requires authentication.
     #[must_use]
@@ -231,8 +229,6 @@ pub struct SampleRatio {
     /// The exclusive upper bound of sampled 56-bit IDs.
     end: u64,
 }
-
-// === impl OtlpProtocol, SampleRatio ===
 
 impl OtlpProtocol {
     /// The protocol names used in `OTEL_EXPORTER_OTLP_PROTOCOL`.

@@ -34,8 +34,6 @@ const HOW_TO_HASH: &str = "htpasswd -nB NAME makes a bcrypt hash, argon2 SALT -i
 #[derive(Clone, PartialEq, Eq)]
 pub struct PasswordHash(String);
 
-// === impl PasswordHash ===
-
 impl PasswordHash {
     /// Parses a password hash.
     ///

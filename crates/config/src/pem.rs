@@ -121,8 +121,6 @@ fn sections(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
     }
 }
 
-// === impl Section ===
-
 impl Section<'_> {
     fn decode(&self) -> Result<Vec<u8>, Refusal> {
         // Remove escaped line endings from JSON or environment variables. This is safe because base64 has no

@@ -80,8 +80,6 @@ fn is_nowhere(place: &usize) -> bool {
     *place == 0
 }
 
-// === impl Problem ===
-
 impl Problem {
     /// Creates a problem without a source position.
     #[must_use]
@@ -138,8 +136,6 @@ impl fmt::Display for Problem {
         }
     }
 }
-
-// === impl Report ===
 
 impl Report {
     /// Creates a report for a stored document, in which errors that older releases accepted are only

@@ -84,7 +84,7 @@ fn redact_joined(text: &str) -> Cow<'_, str> {
 fn is_fully_redacted(root: &Node) -> bool {
     let mut gone = true;
     walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
-        gone &= is_mark(node, &shown)
+        gone &= is_mark(node, &shown);
     });
     gone
 }
@@ -186,13 +186,11 @@ fn walk(
     }
 }
 
-// === impl Secrets ===
-
 impl Secrets {
     fn of(root: &Node) -> Self {
         let mut secrets = Self::default();
         walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
-            secrets.add(node, shown)
+            secrets.add(node, shown);
         });
         secrets
     }

@@ -17,8 +17,6 @@ use super::problem::shown;
 #[derive(Debug)]
 pub struct StrictJson(pub Value);
 
-// === impl StrictJson ===
-
 impl<'de> Deserialize<'de> for StrictJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(StrictVisitor).map(StrictJson)

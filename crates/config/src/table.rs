@@ -101,8 +101,6 @@ pub const fn also<K, T>(key: &'static str, kind: K, default: T) -> DerivedField<
     DerivedField { key, kind, default }
 }
 
-// === impl Optional, Required, RequiredOrNone, WithDefault, OrEmpty, DerivedField ===
-
 impl<K: Shape> Optional<K> {
     /// Sets the default value, as YAML text.
     pub const fn or(self, default: &'static str) -> WithDefault<K> {

@@ -264,8 +264,6 @@ fn service(field: &Field<'_>) -> Option<ServicePattern> {
     pattern
 }
 
-// === impl Role ===
-
 impl Role {
     /// Returns the role's name in the tokens file.
     #[must_use]
@@ -273,8 +271,6 @@ impl Role {
         ROLES.iter().find(|(_, role)| *role == self).map_or("", |(word, _)| word)
     }
 }
-
-// === impl ServicePattern ===
 
 impl ServicePattern {
     /// Parses a pattern. Returns `None` if it cannot match a valid service name.

@@ -189,8 +189,6 @@ fn problem_at(place: Place, problem: String, suggestion: Option<String>) -> Prob
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
 }
 
-// === impl Builder ===
-
 impl Builder {
     fn event(&mut self, event: Event<'_>, span: Span) -> Result<(), Problem> {
         let place = Place { line: span.start.line(), column: span.start.col() + 1 };

@@ -129,8 +129,6 @@ fn check_unique_ids(operations: &[Operation], judgement: &mut CheckResult) {
     }
 }
 
-// === impl ExpectedMembership ===
-
 impl ExpectedMembership {
     fn apply(&mut self, change: &Change, outcome: &Outcome) {
         let id = match outcome {

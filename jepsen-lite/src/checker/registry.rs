@@ -59,8 +59,6 @@ pub(super) fn check(operations: &[Operation], requirements: &Requirements, judge
     }
 }
 
-// === impl PossibleStates ===
-
 impl<'a> PossibleStates<'a> {
     fn may_have_content(&self, content: Option<&str>) -> bool {
         self.acknowledged == content || self.pending.iter().any(|(pending, _)| *pending == content)
@@ -218,8 +216,6 @@ fn final_reads<'a>(
     });
     reads.into_values().collect()
 }
-
-// === impl Call ===
 
 impl Call {
     /// Returns the id of the instance that the call refers to, if any.

@@ -31,8 +31,6 @@ pub struct GrpcEventStream {
     snapshot: BTreeMap<String, String>,
 }
 
-// === impl GrpcEventStream ===
-
 impl GrpcEventStream {
     /// Subscribes to changes after the index `since`, or starting with a snapshot. `deadline` also applies to
     /// all later reads.

@@ -43,8 +43,6 @@ pub struct Connection {
     buffer: Vec<u8>,
 }
 
-// === impl Connection ===
-
 impl Connection {
     pub fn open(address: SocketAddr, deadline: Instant) -> Result<Self, HttpError> {
         let not_sent = |error: io::Error| HttpError::NotSent(format!("cannot connect: {error}"));
@@ -230,8 +228,6 @@ impl Connection {
         Ok(())
     }
 }
-
-// === impl Response ===
 
 impl Response {
     /// Returns the value of the first header called `name`, which must be lowercase.

@@ -49,8 +49,6 @@ pub struct ResponseFrame {
     pub is_last: bool,
 }
 
-// === impl Http2 ===
-
 impl Http2 {
     /// Sends the HTTP/2 preface and settings on a new connection.
     pub fn open(mut connection: Connection, deadline: Instant) -> Result<Self, HttpError> {

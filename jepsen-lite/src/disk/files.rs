@@ -68,8 +68,6 @@ struct Directory {
     earlier: Vec<DirectoryEntries>,
 }
 
-// === impl Files ===
-
 impl Default for Files {
     fn default() -> Self {
         Self { files: BTreeMap::new(), directories: [(ROOT, Directory::default())].into(), last: ROOT }
@@ -232,8 +230,6 @@ impl Files {
     }
 }
 
-// === impl File ===
-
 impl File {
     fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
@@ -262,8 +258,6 @@ impl File {
         lost
     }
 }
-
-// === impl Directory ===
 
 impl Directory {
     /// Reverts a random number of the directory's latest unsynced changes, and returns that number.

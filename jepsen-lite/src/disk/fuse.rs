@@ -57,8 +57,6 @@ pub(super) struct Request<'a> {
     body: &'a [u8],
 }
 
-// === impl Request ===
-
 impl<'a> Request<'a> {
     /// Reads `fuse_in_header`.
     pub(super) fn parse(bytes: &'a [u8]) -> Self {

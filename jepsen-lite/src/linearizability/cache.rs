@@ -51,8 +51,6 @@ pub(super) fn fingerprint(value: &impl Hash) -> u128 {
     half(0) << 64 | half(1)
 }
 
-// === impl UnknownOperationSet ===
-
 impl UnknownOperationSet {
     /// Creates an empty multiset for the given number of operation groups.
     pub(super) fn empty(groups: usize) -> Self {
@@ -83,8 +81,6 @@ impl UnknownOperationSet {
             && self.in_group.iter().zip(&other.in_group).all(|(mine, theirs)| mine <= theirs)
     }
 }
-
-// === impl VisitedStates ===
 
 impl VisitedStates {
     /// Records a visit. Returns false if the state was already reached with a subset of `used`, so that the
@@ -119,8 +115,6 @@ impl VisitedStates {
         self.states.len() * ENTRY_BYTES + self.set_bytes
     }
 }
-
-// === impl FoldingHasher ===
 
 impl Hasher for FoldingHasher {
     fn finish(&self) -> u64 {

@@ -110,8 +110,6 @@ struct LongestOrder {
     common: usize,
 }
 
-// === impl Search ===
-
 impl<'a, M: Model> Search<'a, M> {
     fn new(model: &'a M, history: &'a [Interval<M::Operation>]) -> Self {
         let timeline = Timeline::new(history);
@@ -274,8 +272,6 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-// === impl Cursor ===
-
 impl Cursor {
     fn at(entry: usize) -> Self {
         Self { reads: true, entry, group: 0 }
@@ -297,8 +293,6 @@ struct Entry {
     /// The index of the operation's return entry.
     returns: usize,
 }
-
-// === impl Timeline ===
 
 impl Timeline {
     fn new<O>(history: &[Interval<O>]) -> Self {

@@ -37,8 +37,6 @@ struct Reader<'a> {
     chars: Peekable<CharIndices<'a>>,
 }
 
-// === impl Reader ===
-
 impl Reader<'_> {
     /// Skips whitespace and commas, and peeks at the next character.
     fn next_token(&mut self) -> Option<(usize, char)> {
@@ -120,8 +118,6 @@ impl Reader<'_> {
         Ok(Edn::Map(map))
     }
 }
-
-// === impl Edn ===
 
 /// Formats the value for messages, leaving out the quotes of strings.
 impl Display for Edn {

@@ -22,8 +22,6 @@ struct Polynomial {
     power: u64,
 }
 
-// === impl TextHash ===
-
 impl TextHash {
     /// The hash of the empty string.
     pub const EMPTY: Self = Self([Polynomial { value: 0, power: 1 }; 2]);
@@ -50,8 +48,6 @@ impl From<&str> for TextHash {
         Self::from(text.as_bytes())
     }
 }
-
-// === impl Polynomial ===
 
 impl Polynomial {
     fn concat(self, other: Self) -> Self {

@@ -34,8 +34,6 @@ pub struct FaultContext<'a> {
     pub may_replace_document: bool,
 }
 
-// === impl FaultContext ===
-
 impl FaultContext<'_> {
     /// Returns a client of all nodes, with a short timeout.
     pub fn probe(&self) -> Client {

@@ -130,8 +130,6 @@ const DISK_AGE_MS: std::ops::RangeInclusive<u64> = 100..=3000;
 /// exceed one leader tick.
 const JUMP_PAUSE: Duration = Duration::from_millis(700);
 
-// === impl Nemesis ===
-
 impl Nemesis {
     /// Returns whether the fault skews a clock, which requires libfaketime.
     pub fn skews_clock(self) -> bool {
@@ -376,8 +374,6 @@ fn move_node(context: &mut FaultContext<'_>, node: usize) -> io::Result<ActiveFa
     start_with_links(context, &[node])?;
     Ok(ActiveFault::finished(vec![node]))
 }
-
-// === impl ActiveFault ===
 
 impl ActiveFault {
     /// Returns a fault that has already ended with a restart of these nodes.

@@ -70,8 +70,6 @@ enum Effect {
     SlowDisks(Vec<usize>),
 }
 
-// === impl Impairment ===
-
 impl Impairment {
     /// Returns whether the nodes need simulated disks.
     pub fn slows_disks(self) -> bool {
@@ -163,8 +161,6 @@ impl fmt::Display for Impairment {
     }
 }
 
-// === impl ActiveImpairment ===
-
 impl ActiveImpairment {
     /// Removes the impairment, and restarts the nodes that it killed.
     pub fn repair(self, context: &mut FaultContext<'_>, heal: HealMode) -> io::Result<()> {
@@ -174,8 +170,6 @@ impl ActiveImpairment {
         if self.killed.is_empty() { Ok(()) } else { start_with_links(context, &self.killed) }
     }
 }
-
-// === impl Effect ===
 
 impl Effect {
     fn apply(&self, context: &FaultContext<'_>) -> io::Result<()> {

@@ -98,8 +98,6 @@ pub(super) fn current_leader(testbed: &Testbed) -> Option<usize> {
     testbed.processes.by_name(&reported.max()?.1)
 }
 
-// === impl MembershipDriver ===
-
 impl MembershipDriver {
     /// Reads the initial members from the first node. Returns `None` if the read fails.
     pub(super) fn from_initial_members(testbed: &Testbed, seed: u64) -> Option<Self> {

@@ -35,8 +35,6 @@ fn columns(character: char) -> u16 {
     character.width().unwrap_or(0) as u16
 }
 
-// === impl Styles ===
-
 impl Styles {
     pub(super) fn good(self) -> Style {
         if self.has_colours { "1;32" } else { BOLD }
@@ -50,8 +48,6 @@ impl Styles {
         if self.has_colours { "1;7;31" } else { "1;7" }
     }
 }
-
-// === impl Line ===
 
 impl Line {
     pub(super) fn new(width: u16, base: Style) -> Self {

@@ -34,8 +34,6 @@ pub(super) struct List {
     pub(super) is_sortable: bool,
 }
 
-// === impl List ===
-
 impl List {
     pub(super) fn new(view: &View, snapshot: &Snapshot) -> Self {
         let with_traffic = |own: &[Column]| [own, &TRAFFIC].concat();

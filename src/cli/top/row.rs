@@ -105,8 +105,6 @@ pub(super) fn milliseconds(milliseconds: f64) -> String {
     }
 }
 
-// === impl View ===
-
 impl View {
     /// Returns the view's label in the breadcrumbs.
     pub(super) fn title(&self) -> String {
@@ -123,8 +121,6 @@ impl View {
     }
 }
 
-// === impl Column ===
-
 impl Column {
     pub(super) fn head(self) -> &'static str {
         match self {
@@ -136,8 +132,6 @@ impl Column {
         matches!(self, Self::Number(_))
     }
 }
-
-// === impl Row ===
 
 impl Row {
     pub(super) fn new(id: &str, cells: impl IntoIterator<Item = Cell>, detail: Option<View>) -> Self {
@@ -165,8 +159,6 @@ impl Row {
             || self.cells.iter().any(|cell| cell.text.to_lowercase().contains(text))
     }
 }
-
-// === impl Cell ===
 
 impl Cell {
     pub(super) fn none() -> Self {

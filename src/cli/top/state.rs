@@ -64,8 +64,6 @@ pub(super) struct ViewState {
     selected: (usize, Option<String>),
 }
 
-// === impl TopState ===
-
 impl TopState {
     pub(super) fn new() -> Self {
         Self {
@@ -227,23 +225,17 @@ impl TopState {
     }
 }
 
-// === impl RefreshError ===
-
 impl RefreshError {
     pub(super) fn title(&self) -> &'static str {
         if self.is_refusal { "REFUSED" } else { "NO CONNECTION" }
     }
 }
 
-// === impl ViewState ===
-
 impl ViewState {
     fn new(view: View) -> Self {
         Self { view, filter: String::new(), selected: (0, None) }
     }
 }
-
-// === impl Sort ===
 
 impl Sort {
     pub(super) fn name(self) -> &'static str {

@@ -47,8 +47,6 @@ pub(super) struct Terminal {
     shown: Vec<String>,
 }
 
-// === impl Terminal ===
-
 impl Terminal {
     pub(super) fn open() -> io::Result<Self> {
         let original = tcgetattr(stdin())?;

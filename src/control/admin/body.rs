@@ -33,8 +33,6 @@ pub(crate) const SMALL_BODY_MAX: usize = 4096;
 /// Maximum number of unknown keys that are reported for one body.
 const UNKNOWN_KEYS_MAX: usize = 20;
 
-// === impl Incoming ===
-
 impl http_body::Body for Incoming {
     type Data = Bytes;
     type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -109,8 +107,6 @@ pub(crate) struct Fields {
     problems: Vec<Problem>,
 }
 
-// === impl Fields ===
-
 impl Fields {
     /// Parses a JSON object whose allowed keys are `known`. Invalid JSON is an immediate error, while other
     /// problems are collected.
@@ -119,7 +115,7 @@ impl Fields {
         match parse(body)? {
             Value::Object(map) => fields.fields = map,
             other => {
-                fields.add_problem("", format!("expected an object, not {}", describe_json_type(&other)), "")
+                fields.add_problem("", format!("expected an object, not {}", describe_json_type(&other)), "");
             }
         }
         let unknown: Vec<String> =

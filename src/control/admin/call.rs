@@ -163,8 +163,6 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
     path.trim_start_matches('/').split('/')
 }
 
-// === impl Call ===
-
 impl Call {
     const fn new(method: &'static str, path: &'static str, role: Option<Role>, handler: Handler) -> Self {
         Self {
@@ -277,15 +275,11 @@ impl Call {
     }
 }
 
-// === impl Success ===
-
 impl SuccessResponse {
     pub(crate) const fn with_headers(self, headers: &'static [(&'static str, &'static str)]) -> Self {
         Self { headers, ..self }
     }
 }
-
-// === impl Request ===
 
 impl<'a> Request<'a> {
     /// Returns the decoded path parameter. An id longer than [`TEXT_MAX`] is rejected before it can reach the
@@ -305,8 +299,6 @@ impl<'a> Request<'a> {
         self.head.method == Method::HEAD
     }
 }
-
-// === impl GrpcRequest ===
 
 impl<'a> GrpcRequest<'a> {
     pub(crate) fn message<M: Message + Default>(&self) -> Result<M, ApiError> {

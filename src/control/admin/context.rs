@@ -87,8 +87,6 @@ pub type Starting = Arc<Start>;
 /// Maximum time that calls wait while one process takes over from another.
 const TAKEOVER_MAX: Duration = Duration::from_secs(10);
 
-// === impl Start ===
-
 impl Start {
     /// Creates the startup state. If this process `takes_over` from a running process, calls wait for
     /// readiness instead of failing, so that clients do not notice the restart.
@@ -112,8 +110,6 @@ impl Start {
         self.context.get()
     }
 }
-
-// === impl Context ===
 
 impl Context {
     /// Creates the counter for [`Context::responses`].

@@ -22,8 +22,6 @@ pub(crate) struct IdempotencyKey {
     fingerprint: [u8; 16],
 }
 
-// === impl IdempotencyKey ===
-
 impl IdempotencyKey {
     /// Returns the key of a request with this head and body, or `None` if the request has no key.
     pub(crate) fn of(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {

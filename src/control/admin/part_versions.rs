@@ -31,8 +31,6 @@ type Digests = BTreeMap<String, ([u8; 32], usize)>;
 
 type Versions = Vec<Arc<Version>>;
 
-// === impl PartVersions ===
-
 impl PartVersions {
     /// Returns the parts of the newest version, each with the version of its last change and its number of
     /// entries.
@@ -107,8 +105,6 @@ impl PartVersions {
         blocking("the parts could not be read", move || work(&mut cache)).await
     }
 }
-
-// === impl Known ===
 
 impl DigestCache {
     fn digests(&mut self, version: &Arc<Version>) -> Arc<Digests> {

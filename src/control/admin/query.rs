@@ -93,8 +93,6 @@ pub(crate) const fn in_path(name: &'static str, description: &'static str) -> Pa
 /// A query string whose parameter names have been validated.
 pub(crate) struct Query<'a>(&'a str);
 
-// === impl Parameter ===
-
 impl Parameter {
     /// Replaces the parameter's JSON Schema.
     pub(crate) const fn with_schema(self, schema: &'static str) -> Self {
@@ -114,8 +112,6 @@ impl Parameter {
         self.schema == BOOLEAN_SCHEMA
     }
 }
-
-// === impl Query ===
 
 impl<'a> Query<'a> {
     /// Validates `query` against the declared `parameters`. A call without parameters, such as `/metrics`,

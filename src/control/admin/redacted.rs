@@ -30,8 +30,6 @@ pub(crate) struct RedactedDocument {
     pub(crate) sha256: Arc<str>,
 }
 
-// === impl Redacted ===
-
 impl Redacted {
     pub(crate) async fn text(&self, document: &Arc<Version>) -> Result<Bytes, ApiError> {
         Ok(self.get(document).await?.text)

@@ -32,8 +32,6 @@ pub(crate) const VERSION: HeaderName = HeaderName::from_static("x-gogate-version
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WatchMarker;
 
-// === impl Body ===
-
 impl From<Full<Bytes>> for Body {
     fn from(body: Full<Bytes>) -> Self {
         Self::Whole(body)

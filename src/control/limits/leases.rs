@@ -87,8 +87,6 @@ fn is_divided(budget: &ClusterBudget) -> bool {
     !budget.is_by_key() && !budget.budget().is_small()
 }
 
-// === impl FirstLeases ===
-
 impl Default for FirstLeases {
     fn default() -> Self {
         Self { staged: Mutex::default(), wanted: Notify::new(), rounds: watch::Sender::new(0) }
@@ -117,8 +115,6 @@ impl FirstLeases {
         new.iter().for_each(|budget| budget.set_unspent(false));
     }
 }
-
-// === impl LeaseKeeper ===
 
 impl LeaseKeeper {
     /// Creates the task. `owners` is the queue that `ask_owners` reads. `weight` sets this node's relative
@@ -233,8 +229,6 @@ impl LeaseKeeper {
         }
     }
 }
-
-// === impl Usage ===
 
 impl Usage {
     /// Rebuilds the list of budgets, keeping the measurements of those whose name is unchanged.

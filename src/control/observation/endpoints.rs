@@ -109,15 +109,11 @@ enum Endpoints {
     Remote(Vec<SeenBackend>),
 }
 
-// === impl Selection ===
-
 impl Default for Selection {
     fn default() -> Self {
         Self { service: None, search: String::new(), limit: ENDPOINTS_MAX, first: Addresses::new() }
     }
 }
-
-// === impl SeenBackend ===
 
 impl SeenBackend {
     fn new(service: &Arc<str>, endpoint: &Backend) -> Self {
@@ -144,8 +140,6 @@ impl SeenBackend {
             || self.breaker.as_deref().is_some_and(|breaker| breaker != "closed")
     }
 }
-
-// === impl AllEndpoints ===
 
 impl AllEndpoints {
     /// Collects the current services and endpoints of this node.
@@ -226,8 +220,6 @@ impl AllEndpoints {
         selected
     }
 }
-
-// === impl Endpoints ===
 
 impl Endpoints {
     fn address(&self, index: usize) -> &str {

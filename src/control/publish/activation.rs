@@ -33,8 +33,6 @@ pub(super) struct PreparedDocument {
     base: Arc<RoutingTable>,
 }
 
-// === impl Ready ===
-
 impl PreparedDocument {
     /// Parses `content` unless `parsed` is given, compiles the document and reserves its ports.
     pub(super) async fn prepare(

@@ -87,8 +87,6 @@ pub(super) fn retry_timer() -> Interval {
     retry_timer
 }
 
-// === impl Pending ===
-
 impl PendingChanges {
     fn add(&self, change: &ChangeKind) {
         let (active, staged) = match change {

@@ -148,8 +148,6 @@ pub(super) fn describe_all(parts: &[FailedPart]) -> String {
     parts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-// === impl FailedPart, Unfit ===
-
 impl fmt::Display for FailedPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.part, self.reason)

@@ -40,8 +40,6 @@ pub(super) struct ChangedServices {
     repeated: Vec<Arc<Instance>>,
 }
 
-// === impl Changed ===
-
 impl ChangedServices {
     pub(super) fn add(&mut self, change: &ChangeKind) {
         match change {
@@ -82,8 +80,6 @@ fn with_subsets<'a>(
     let subsets = services.range(prefix.clone()..).take_while(move |subset| subset.starts_with(&prefix));
     services.get(name).into_iter().chain(subsets)
 }
-
-// === impl Endpoints ===
 
 impl Endpoints {
     pub(super) fn new(cluster: Cluster, proxy: Arc<Proxy>, discovery: Discovery) -> Self {

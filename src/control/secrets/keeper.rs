@@ -60,8 +60,6 @@ pub async fn keep(secrets: Secrets, may_start_over: bool) {
     tokio::join!(notify, keeper.run());
 }
 
-// === impl Keeper ===
-
 impl KeyMaintainer {
     async fn run(&mut self) {
         let mut changes = self.secrets.changes();

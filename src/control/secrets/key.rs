@@ -22,8 +22,6 @@ pub(super) struct Key {
     bytes: [u8; KEY_BYTES],
 }
 
-// === impl Key ===
-
 impl Key {
     pub(super) fn generate() -> Self {
         Self { id: rand::random(), bytes: rand::random() }

@@ -47,8 +47,6 @@ pub struct KeyFiles {
     pub(super) changed: Notify,
 }
 
-// === impl KeyFiles ===
-
 impl KeyFiles {
     /// Loads the node's generated secret from the data directory, if there is one.
     #[must_use]

@@ -59,8 +59,6 @@ pub enum SecretError {
     NotDone(String),
 }
 
-// === impl Secrets ===
-
 impl Secrets {
     /// Creates the handle. The caller must also run the [`keep`](super::keep) task.
     #[must_use]

@@ -67,8 +67,6 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
     }
 }
 
-// === impl Keys ===
-
 impl Keys {
     /// Returns the next set of keys, or `None` if no rotation is due.
     fn rotated(keys: Option<Self>, now_ms: u64) -> Option<Self> {

@@ -157,8 +157,6 @@ pub fn channel(servers: Vec<SocketAddr>) -> (Discovery, Lookups) {
     (Discovery { commands, names, errors }, lookups)
 }
 
-// === impl Discovery ===
-
 impl Discovery {
     /// Returns the current addresses of all names.
     #[must_use]
@@ -199,8 +197,6 @@ impl Discovery {
         self.errors.lock().clone()
     }
 }
-
-// === impl Lookups ===
 
 impl Source for Lookups {
     /// DNS may give each node different addresses, so they go to this node's publisher and are not replicated.
@@ -433,8 +429,6 @@ impl Lookups {
         }
     }
 }
-
-// === impl Known ===
 
 impl CachedLookup {
     fn new(now: Instant) -> Self {

@@ -87,8 +87,6 @@ impl Source for GatewayFile {
     }
 }
 
-// === impl Reload ===
-
 impl Reload {
     /// Proposes the file at startup and after changes, until the task is dropped.
     pub async fn run(self) {

@@ -70,8 +70,6 @@ enum Audience {
     Checks,
 }
 
-// === impl Form ===
-
 impl Form {
     pub(super) const COUNT: usize = 2;
 
@@ -82,8 +80,6 @@ impl Form {
         }
     }
 }
-
-// === impl EventKind ===
 
 impl EventKind {
     /// Returns the event's name in the admin API.
@@ -98,8 +94,6 @@ impl EventKind {
         }
     }
 }
-
-// === impl Event ===
 
 impl Event {
     /// Converts a change to events. There are several if an instance moves between services, and none if the

@@ -59,8 +59,6 @@ pub(super) enum ReadOutcome {
     Lagged,
 }
 
-// === impl Ring ===
-
 impl Ring {
     /// Creates an empty ring for the changes after `index`.
     pub(super) fn new(index: u64) -> Self {

@@ -200,7 +200,7 @@ pub(crate) mod tests {
             for end in 0..bytes.len() {
                 match read(&bytes[..end]) {
                     ClientHelloResult::More(more) => {
-                        assert!(more >= 1 && more <= bytes.len() - end, "{end}: {more}")
+                        assert!(more >= 1 && more <= bytes.len() - end, "{end}: {more}");
                     }
                     other => panic!("{end} of {} bytes in records of {size}: {other:?}", bytes.len()),
                 }

@@ -53,8 +53,6 @@ pub fn json(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, 
     (response.status, response.json())
 }
 
-// === impl Connection ===
-
 impl Connection {
     pub fn open(address: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
@@ -125,8 +123,6 @@ impl Connection {
         Ok(response)
     }
 }
-
-// === impl Response ===
 
 impl Response {
     /// Returns the value of the first header called `name`, which must be lowercase.

@@ -71,8 +71,6 @@ pub fn free_address() -> SocketAddr {
     }
 }
 
-// === impl TestCluster ===
-
 impl TestCluster {
     /// Starts `count` nodes, without a document, and waits until they are ready and have a leader.
     pub fn start(count: usize) -> Self {
@@ -394,8 +392,6 @@ impl Drop for TestCluster {
     }
 }
 
-// === impl Node ===
-
 impl Node {
     fn prepare(dir: &Path, index: usize, peers: &[String]) -> Self {
         let (expect, list) = (peers.len(), peers.join(", "));
@@ -421,8 +417,6 @@ impl Node {
         Self { name, admin, web, peer: peer.to_owned(), file, process: None }
     }
 }
-
-// === impl Program ===
 
 impl Program {
     /// Starts `command` and owns the process.

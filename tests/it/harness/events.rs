@@ -30,8 +30,6 @@ pub struct Events {
     pub comments: Vec<String>,
 }
 
-// === impl Events ===
-
 impl Events {
     /// Opens an event stream at `path`. Panics if the response is not an event stream.
     #[track_caller]

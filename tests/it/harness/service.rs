@@ -15,8 +15,6 @@ pub struct TestService {
     stopped: Arc<AtomicBool>,
 }
 
-// === impl TestService ===
-
 impl TestService {
     pub fn start(name: &'static str) -> Self {
         Self::start_at("127.0.0.1:0".parse().unwrap(), name)

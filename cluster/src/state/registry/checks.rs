@@ -137,8 +137,6 @@ impl RegistrySnapshot {
     }
 }
 
-// === impl Registry: reading ===
-
 impl Registry {
     /// Returns the live or lapsed instance with this id.
     #[must_use]
@@ -206,8 +204,6 @@ impl Registry {
         self.instances.get(id).or_else(|| self.lapsed.get(id))
     }
 }
-
-// === impl Registry: changing ===
 
 impl Registry {
     /// Merges `new` checks into a registration. If the instance already exists at this address, checks with

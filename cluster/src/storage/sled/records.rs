@@ -50,8 +50,6 @@ pub(super) struct Records<'a> {
     chunks: Peekable<sled::Iter>,
 }
 
-// === impl Records ===
-
 impl<'a> Records<'a> {
     pub(super) fn new(db: &sled::Db, path: &'a Path, range: Range<u64>) -> Self {
         let chunks = db.range(record_key(range.start, 0)..record_key(range.end, 0)).peekable();

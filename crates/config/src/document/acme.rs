@@ -84,8 +84,6 @@ const DOMAINS_MAX: usize = 100;
 const LOCAL_ENDINGS: [&str; 7] =
     [".localhost", ".local", ".internal", ".home.arpa", ".test", ".example", ".invalid"];
 
-// === impl Acme ===
-
 impl Acme {
     /// The CAs to order from, the preferred one first.
     #[must_use]
@@ -125,8 +123,6 @@ impl Acme {
 fn is_local(domain: &str) -> bool {
     !domain.contains('.') || LOCAL_ENDINGS.iter().any(|ending| domain.ends_with(ending))
 }
-
-// === impl ExternalAccount, Directory, Challenge ===
 
 impl ExternalAccount {
     /// The bytes of `hmac`.

@@ -114,8 +114,6 @@ pub enum Part {
     Uri,
 }
 
-// === impl Action ===
-
 impl Action {
     /// Returns the status code of an action that always responds with the same status.
     #[must_use]
@@ -136,8 +134,6 @@ impl Action {
         one.into_iter().chain(several.iter().map(|share| &share.service))
     }
 }
-
-// === impl Part ===
 
 impl Part {
     /// The placeholder names, without braces.

@@ -124,8 +124,6 @@ pub enum CredentialPlace {
     Query(String),
 }
 
-// === impl CredentialPlace ===
-
 impl CredentialPlace {
     /// Returns the header that the credential occupies. No other policy of the route can use that header.
     #[must_use]
@@ -137,8 +135,6 @@ impl CredentialPlace {
         }
     }
 }
-
-// === impl Secret ===
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

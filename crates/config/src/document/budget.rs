@@ -103,8 +103,6 @@ pub enum BudgetKey {
     Route,
 }
 
-// === impl BudgetKey ===
-
 impl BudgetKey {
     /// Returns whether the key identifies the client by a header or claim.
     #[must_use]
@@ -112,8 +110,6 @@ impl BudgetKey {
         matches!(self, Self::Header(_) | Self::Claim(_))
     }
 }
-
-// === impl Budget ===
 
 impl Budget {
     /// Creates a budget of `rate` requests per second with default settings.

@@ -34,8 +34,6 @@ pub enum Coding {
     Zstd,
 }
 
-// === impl Coding ===
-
 impl Coding {
     /// Returns the name used in `Content-Encoding`.
     #[must_use]

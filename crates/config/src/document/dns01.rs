@@ -83,8 +83,6 @@ const ALGORITHMS: [(&str, TsigAlgorithm); 3] = [
 
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-// === impl DnsServer, TsigAlgorithm ===
-
 impl DnsServer {
     /// The bytes of the key.
     #[must_use]

@@ -164,8 +164,6 @@ pub enum SkipPath {
     Below(String),
 }
 
-// === impl SkipPath ===
-
 impl SkipPath {
     /// Returns whether the normalized `path` is exempt.
     #[must_use]

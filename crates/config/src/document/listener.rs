@@ -128,8 +128,6 @@ pub struct ConnectionRate {
     pub burst: u32,
 }
 
-// === impl Listener ===
-
 impl Listener {
     /// A listener for HTTP with nothing else set.
     #[must_use]

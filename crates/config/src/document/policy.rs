@@ -252,8 +252,6 @@ pub enum TrustId {
 const TRUST: [(&str, TrustId); 3] =
     [("anyone", TrustId::Anyone), ("proxies", TrustId::Proxies), ("nobody", TrustId::Nobody)];
 
-// === impl PolicyKind ===
-
 impl PolicyKind {
     /// Returns the configuration key of this policy kind.
     #[must_use]

@@ -45,8 +45,6 @@ pub struct RetryOn {
     pub grpc: u32,
 }
 
-// === impl RetryOn ===
-
 impl RetryOn {
     const NOTHING: Self = Self {
         connect: false,

@@ -100,8 +100,6 @@ pub struct Route {
     pub retries: Option<Retries>,
 }
 
-// === impl Route ===
-
 impl Route {
     /// Returns whether the route applies on the named HTTP listener.
     #[must_use]

@@ -242,8 +242,6 @@ pub enum DnsName {
     Srv(String),
 }
 
-// === impl DnsName, Endpoint ===
-
 impl std::fmt::Display for DnsName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (Self::Host(name) | Self::Srv(name)) = self;

@@ -92,8 +92,6 @@ fn escaped(label: &str) -> String {
         .collect()
 }
 
-// === impl Subset ===
-
 impl Subset {
     /// Returns whether an instance with these tags and metadata belongs to the subset.
     #[must_use]

@@ -75,8 +75,6 @@ fn clear_positions(node: &mut Node) {
     }
 }
 
-// === impl Entries ===
-
 impl Entries {
     /// Splits a document into entries. An empty text has none.
     ///
@@ -227,8 +225,6 @@ impl Entries {
         Self { all, settings: settings.clone(), is_json: if is_first { new.is_json } else { self.is_json } }
     }
 }
-
-// === impl Entry ===
 
 impl Entry {
     fn of(section: &'static str, name: &str, field: &Field<'_>) -> Self {

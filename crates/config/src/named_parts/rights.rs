@@ -118,8 +118,6 @@ fn reject_file_references(entry: &Entry, refusals: &mut Refusals) {
     }
 }
 
-// === impl Rights ===
-
 impl Rights {
     /// Returns the permission violations in `new`. `after` and `document` are the result of applying `new` to
     /// `before`.
@@ -164,8 +162,6 @@ impl Rights {
         problems
     }
 }
-
-// === impl Change ===
 
 impl<'a> Change<'a> {
     fn new(

@@ -91,8 +91,6 @@ pub(super) fn states<'a>(
     })
 }
 
-// === impl Automaton ===
-
 impl Automaton {
     /// Returns the cached automaton for these regexes, or compiles a new one.
     pub fn of(texts: &[impl AsRef<str>]) -> Result<Arc<Self>, BuildError> {
@@ -147,8 +145,6 @@ impl fmt::Debug for Automaton {
         write!(formatter, "Automaton({} expressions)", self.first.dfa.pattern_len())
     }
 }
-
-// === impl Searcher ===
 
 impl Searcher {
     fn new(states: NFA, kind: MatchKind) -> Result<Self, BuildError> {

@@ -12,8 +12,6 @@ pub struct Schema {
     patterns: Mutex<BTreeMap<String, regex::Regex>>,
 }
 
-// === impl Schema ===
-
 impl Schema {
     pub fn new(root: Value) -> Self {
         Self { root, patterns: Mutex::default() }

@@ -113,7 +113,7 @@ fn collect_pointers(value: &Value, place: String, found: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
             fields.iter().for_each(|(key, value)| {
-                collect_pointers(value, format!("{place}/{}", key.replace('/', "~1")), found)
+                collect_pointers(value, format!("{place}/{}", key.replace('/', "~1")), found);
             });
         }
         Value::Array(items) => {

@@ -154,8 +154,6 @@ fn count_failing(endpoints: &[EndpointReports<'_>]) -> usize {
     endpoints.iter().filter(|endpoint| endpoint.is_failing()).count()
 }
 
-// === impl SeenByAll ===
-
 impl EndpointReports<'_> {
     fn is_failing(&self) -> bool {
         self.nodes.iter().any(|(_, seen)| seen.is_failing())

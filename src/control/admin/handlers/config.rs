@@ -460,8 +460,6 @@ fn describe_states(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
     nodes.into_iter().map(|node| (node.name, node.running.text())).collect()
 }
 
-// === impl Running ===
-
 impl ActivationState {
     fn of(version: u64, report: &MemberReport) -> Self {
         match refusal_of(version, &report.config_error) {
@@ -500,8 +498,6 @@ impl ActivationState {
         api::NodeConfig { state: state.into(), version, error, file_error }
     }
 }
-
-// === impl DocumentText ===
 
 impl DocumentText {
     /// Adds the version headers. If the text includes secrets, also marks the response for the audit log.

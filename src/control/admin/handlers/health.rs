@@ -126,8 +126,6 @@ pub(crate) fn is_ready(context: &Context) -> bool {
     ReadinessConditions::of(context).are_met()
 }
 
-// === impl Conditions ===
-
 impl ReadinessConditions {
     fn of(context: &Context) -> Self {
         let (version, error) = (context.published.version(), context.published.error());

@@ -196,8 +196,6 @@ fn api_error(error: ReplaceError) -> ApiError {
     }
 }
 
-// === impl WritablePart ===
-
 impl WritablePart {
     pub(crate) fn new(caller: &Caller, name: &str) -> Result<Self, ApiError> {
         let part = part_name(name)?;
@@ -205,8 +203,6 @@ impl WritablePart {
         Ok(Self(part))
     }
 }
-
-// === impl Change ===
 
 impl PartChange {
     /// Merges the part into the current document and proposes the result, retrying after a concurrent change.
@@ -319,8 +315,6 @@ impl PartChange {
         ApiError::Stale { current, detail }
     }
 }
-
-// === impl NewText ===
 
 impl PartSource {
     fn resolve(&self, current: &str, part: &str) -> Result<String, Problem> {

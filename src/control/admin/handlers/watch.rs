@@ -219,8 +219,6 @@ async fn render_snapshot(cluster: Cluster, service: Option<Arc<str>>, form: Form
     (index, instances::render_list(count, render).await)
 }
 
-// === impl Sending ===
-
 impl WatchStream {
     /// Builds the streaming response. `index` is the index of the initial snapshot, or the index at which the
     /// client resumes.

@@ -36,8 +36,6 @@ pub(crate) struct ReceivedCall<'a> {
     is_logged: bool,
 }
 
-// === impl ReceivedCall ===
-
 impl<'a> ReceivedCall<'a> {
     pub(crate) fn new(access: &'a Access, origin: &'a Origin, head: Parts) -> Self {
         Self { access, origin, head, call: None, caller: None, is_logged: false }

@@ -117,8 +117,6 @@ struct Failures {
     refusals: u32,
 }
 
-// === impl Access ===
-
 impl Access {
     /// Creates the access control.
     ///
@@ -316,8 +314,6 @@ fn bearer(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     }
 }
 
-// === impl Known ===
-
 impl AuthMode {
     /// Builds the list of credentials. Unchanged entries of `before` are reused, so that their calls in
     /// flight are not revoked.
@@ -342,8 +338,6 @@ impl AuthMode {
     }
 }
 
-// === impl Validity ===
-
 impl RevocationWatch {
     /// Returns an error if the credential has been revoked.
     pub(crate) fn check(&self) -> Result<(), ApiError> {
@@ -366,8 +360,6 @@ impl RevocationWatch {
         std::future::pending::<()>().await;
     }
 }
-
-// === impl Refused ===
 
 impl FailureTracker {
     /// Returns the remaining throttling time if the address has sent too many invalid tokens.
@@ -418,8 +410,6 @@ fn network(address: IpAddr) -> IpAddr {
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
     }
 }
-
-// === impl Caller ===
 
 impl Caller {
     /// Returns the anonymous caller of a call that requires no credential.

@@ -211,8 +211,6 @@ async fn is_http2(stream: &TcpStream, slot: &Slot) -> io::Result<bool> {
     }
 }
 
-// === impl Connection ===
-
 impl Connection {
     fn new(access: Arc<Access>, start: Starting, peer: SocketAddr) -> Self {
         let origin = Origin { address: peer, names: Arc::default() };
@@ -340,8 +338,6 @@ impl Connection {
         Ok(call.respond(if is_http2 && is_head { response::without_body(response) } else { response }))
     }
 }
-
-// === impl Connections ===
 
 impl Connections {
     fn serve(

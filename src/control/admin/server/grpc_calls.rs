@@ -43,8 +43,6 @@ fn all() -> impl Iterator<Item = GrpcCall> {
     CALLS.iter().filter_map(|call| Some(GrpcCall { call, rpc: call.grpc.as_ref()? }))
 }
 
-// === impl GrpcCall ===
-
 impl GrpcCall {
     /// Finds the method that `head` names. Sets the HTTP method and path of its call in `head`, because the access check
     /// and the audit log identify calls by them.

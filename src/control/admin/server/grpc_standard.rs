@@ -50,8 +50,6 @@ pub(crate) enum StandardCall {
     Reflect(Box<Parts>),
 }
 
-// === impl StandardCall ===
-
 impl StandardCall {
     /// Recognizes a health or reflection call, and rewrites `head` to the HTTP call whose access rules apply.
     pub(crate) fn find(head: &mut Parts) -> Option<Self> {

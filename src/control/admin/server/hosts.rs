@@ -27,8 +27,6 @@ pub struct Hosts {
     permitted: Vec<String>,
 }
 
-// === impl Hosts ===
-
 impl Hosts {
     /// Combines this node's `own` names with the names `permitted` by `admin.hosts`.
     #[must_use]

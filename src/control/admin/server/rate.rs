@@ -42,8 +42,6 @@ pub(crate) struct RateExceeded {
     pub(crate) wait: Duration,
 }
 
-// === impl ChangeRate ===
-
 impl ChangeRate {
     /// Creates the limiter. A rate of 0 is treated as 1.
     pub(crate) fn new(per_second: u32) -> Self {

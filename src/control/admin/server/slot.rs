@@ -92,8 +92,6 @@ pub(crate) struct TrackedBody {
     call: CallGuard,
 }
 
-// === impl Slot ===
-
 impl Slot {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
@@ -158,8 +156,6 @@ impl Slot {
     }
 }
 
-// === impl Activity ===
-
 impl Activity {
     fn is_evictable(&self) -> bool {
         self.waiting == 0 && (self.calls == 0 || self.since.elapsed() >= BUSY_EVICTION_DELAY)
@@ -195,8 +191,6 @@ impl Activity {
         change(&mut self.streams, streams.into());
     }
 }
-
-// === impl Tracked ===
 
 impl CallGuard {
     pub(crate) fn new(slot: &Arc<Slot>, has_body: bool) -> Self {
@@ -250,8 +244,6 @@ impl Drop for CallGuard {
         Self::count(&self.slot, Some(self.stage), None);
     }
 }
-
-// === impl TrackedBody ===
 
 impl http_body::Body for TrackedBody {
     type Data = Bytes;

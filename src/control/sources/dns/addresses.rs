@@ -23,8 +23,6 @@ pub(super) struct Addresses {
     missing: Vec<(Found, Instant)>,
 }
 
-// === impl Addresses ===
-
 impl Addresses {
     /// Records a response, which must be sorted by address.
     pub(super) fn record(&mut self, response: Vec<Found>, ttl: Duration, now: Instant) {

@@ -63,8 +63,6 @@ fn signal_number(signal: &str) -> &str {
     SIGNALS.iter().find(|(known, _)| *known == name).map_or(name, |(_, number)| number)
 }
 
-// === impl Container ===
-
 impl Container {
     pub(super) fn of(id: &str, json: &Value) -> Self {
         let (config, state, settings) = (&json["Config"], &json["State"], &json["NetworkSettings"]);
@@ -125,8 +123,6 @@ fn is_gateway(json: &Value) -> bool {
     let runs_ours = is_ours(text(&config["Image"])) || words.first().is_some_and(|program| is_ours(program));
     runs_ours && !words.contains(&"sample")
 }
-
-// === impl Network ===
 
 impl Network {
     fn of(json: &Value) -> Option<Self> {

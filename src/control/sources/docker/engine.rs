@@ -59,8 +59,6 @@ pub(super) struct Events {
     _tasks: JoinSet<()>,
 }
 
-// === impl Engine ===
-
 impl Engine {
     /// Returns an id for the engine that is the same on all nodes. It includes the engine's name, because
     /// cloned machines share Docker's id. If a socket proxy blocks `/info`, the id is derived from the node's
@@ -187,8 +185,6 @@ async fn forward(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>
     }
     "the stream of events has ended".to_owned()
 }
-
-// === impl Event ===
 
 impl Event {
     /// Parses an event. Returns `None` if it does not affect routing.

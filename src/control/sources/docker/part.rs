@@ -249,8 +249,6 @@ impl Builder<'_> {
     }
 }
 
-// === impl Part ===
-
 impl Part {
     /// Adds a translated route, and copies the services, policies and budgets that it uses from `source`.
     fn add_route(

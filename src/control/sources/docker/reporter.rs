@@ -92,8 +92,6 @@ struct Session<'a> {
     failure: Option<String>,
 }
 
-// === impl Reporter ===
-
 impl Reporter {
     /// Returns `None` if the node has no `discovery.docker` section.
     #[must_use]
@@ -210,8 +208,6 @@ impl Reporter {
         self.sink.cluster.read(|state| state.registry().get(id).cloned())
     }
 }
-
-// === impl Session ===
 
 impl<'a> Session<'a> {
     async fn begin(

@@ -103,8 +103,6 @@ struct Planner {
     notices: BTreeSet<Notice>,
 }
 
-// === impl Writer ===
-
 impl Writer {
     /// Updates the part while this node is the leader. Runs until dropped.
     pub async fn run(self) {
@@ -283,8 +281,6 @@ impl LeaderState {
         }
     }
 }
-
-// === impl Planner ===
 
 impl Planner {
     fn read(&mut self, whole: &str) -> Result<(), String> {

@@ -95,8 +95,6 @@ impl DesiredInstance {
     }
 }
 
-// === impl Wanted ===
-
 impl<'a> DesiredState<'a> {
     pub(super) fn new(config: &'a DockerConfig, engine_id: String, location: NodeLocation) -> Self {
         let (containers, groups, notices, pending) = Default::default();
