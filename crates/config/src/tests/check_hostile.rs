@@ -142,7 +142,7 @@ fn alias_expansion_is_limited_in_size_and_depth() {
 
 #[test]
 fn an_endless_file_is_not_read_to_its_end() {
-    let problem = yaml::read(new("/dev/zero")).unwrap_err();
+    let problem = yaml::read(Path::new("/dev/zero")).unwrap_err();
     assert_eq!(problem.to_string(), "the file has more than 8388608 bytes");
 }
 
