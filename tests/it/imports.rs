@@ -203,7 +203,8 @@ fn expand<'a>(prefix: &str, tokens: &mut impl Iterator<Item = &'a str>, paths: &
             "}" => return,
             "{" => expand(&paths.pop().unwrap(), tokens, paths),
             "," => {}
-            // `Thing as Other` also yields `as` and `Other`, which is harmless because they name no module.
+            // An alias is no path. Taken for one, a re-export would resolve to itself for ever.
+            "as" => drop(tokens.next()),
             name => paths.push(format!("{prefix}{name}")),
         }
     }
