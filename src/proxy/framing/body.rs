@@ -15,7 +15,7 @@ pub(super) struct BodyReader {
     body: Body,
     /// The trailer lines received so far.
     trailers: Vec<u8>,
-    /// Whether some frames have not been returned to the caller yet.
+    /// Whether the body still has data or trailer frames that have not been returned to the caller.
     open: bool,
 }
 
@@ -132,7 +132,8 @@ impl BodyReader {
     /// Consumes and returns the next frame. Returns `None` if the body has ended or more input is needed.
     pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ParseError> {
         if self.body.left == Remaining::Length(bytes.len() as u64) {
-            // Move the whole buffer out, because sharing it would cost an allocation.
+            // The buffer holds exactly the rest of the body. Move it out, because slicing it would cost an
+            // allocation.
             self.begin(Remaining::Nothing);
             return Ok(Some(Frame::data(std::mem::take(bytes))));
         }
@@ -215,7 +216,8 @@ impl Body {
         }
     }
 
-    /// Consumes a prefix of `bytes`, which must not be empty, and returns the rest.
+    /// Validates a prefix of `bytes` as part of the body, and returns the unconsumed rest. `bytes` must not
+    /// be empty.
     pub(super) fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         match self.left {
             Remaining::Nothing => Ok(bytes),

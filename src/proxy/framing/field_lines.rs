@@ -60,8 +60,8 @@ impl FieldLines {
 /// Returns the index of the first ASCII control character, scanning eight bytes at a time.
 fn first_control(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
-    // The subtraction underflows in the lowest byte that is less than `bound`, which sets that byte's top
-    // bit.
+    // Tests eight bytes at once for a value below `bound`. Subtracting `bound` from each byte underflows in
+    // the first such byte, which sets that byte's top bit.
     let below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES << 7);
     let (words, rest) = bytes.as_chunks();
     for (index, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {

@@ -63,7 +63,7 @@ impl rt::Write for MockSocket {
     }
 }
 
-// === requests ===
+// === Fuzzing the request parser ===
 
 fn requests(pieces: &mut dyn Iterator<Item = &[u8]>) -> Result<(u64, bool), u16> {
     request::read(pieces, Limits { headers: 20, ..Limits::default() })
@@ -180,7 +180,7 @@ fn request_tokens_parse_consistently() {
     });
 }
 
-// === responses ===
+// === Fuzzing the response parser ===
 
 fn check_responses(bytes: &[u8], due: ResponseKind) {
     let whole = read(&mut [bytes].into_iter(), due);

@@ -100,7 +100,8 @@ pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
     if name.is_empty() || !name.iter().all(|byte| is_token(*byte)) {
         return Err(ParseError::Malformed("a field's name is not a token"));
     }
-    // A fold has no early exit, so the compiler can vectorize it.
+    // Search for control characters with `fold` instead of `any`, because a loop without an early exit can be
+    // vectorized.
     let control =
         value.iter().fold(false, |bad, byte| bad | (*byte < 0x20) & (*byte != b'\t') | (*byte == 0x7f));
     if control {

@@ -49,7 +49,7 @@ const V2_TCP6: u8 = 0x21;
 /// The address families other than TCP: UDP over IPv4 and IPv6, and UNIX sockets.
 const V2_NON_TCP_FAMILIES: [u8; 4] = [0x12, 0x22, 0x31, 0x32];
 
-// === reading ===
+// === Parsing PROXY headers ===
 
 /// Reads a header from the first bytes of a connection.
 pub(crate) fn read(bytes: &[u8]) -> Header {
@@ -148,7 +148,7 @@ where
     })
 }
 
-// === writing ===
+// === Writing PROXY headers ===
 
 /// Serializes a PROXY protocol header.
 pub(crate) fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {

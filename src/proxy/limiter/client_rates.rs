@@ -20,7 +20,7 @@ const GROUP_SIZE: usize = 8;
 pub(crate) struct ClientRates {
     started: Instant,
     hash: RandomState,
-    /// The hash of a client selects its group.
+    /// The hash table of clients, divided into groups that each have their own lock.
     groups: Box<[Mutex<[Client; GROUP_SIZE]>]>,
 }
 

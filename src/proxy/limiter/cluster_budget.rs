@@ -108,7 +108,8 @@ impl ClusterBudget {
         let Usage::InFlight(slots) = &self.limiter.spent else { return None };
         let now = slots.now.load(Ordering::Acquire);
         let peak = slots.peak.swap(now, Ordering::Relaxed) + slots.rejected.swap(0, Ordering::Relaxed);
-        // Each node is guaranteed one request in addition to its lease.
+        // Exclude the one concurrent request that is reserved for each node, because only the rest of the
+        // limit is leased.
         let shared = self.limiter.burst_ns.saturating_sub(u64::from(places)).max(1);
         let part = |requests: u64| {
             let part = u128::from(requests.saturating_sub(1)) * u128::from(WHOLE);
@@ -134,12 +135,13 @@ impl ClusterBudget {
         self.limiter.change(key, now, |used| used.saturating_add(more))
     }
 
-    /// Raises a key's used burst to the cluster-wide value `used`.
+    /// Raises a key's local token bucket usage to `used`, the usage that was reported for the whole cluster.
     pub fn learn(&self, key: u64, used: u64, now: Instant) {
         self.limiter.change(key, now, |own| own.max(used));
     }
 
-    /// Sets whether no node can have used the budget yet. If so, the first lease starts with a full bucket.
+    /// Marks the rate limit budget as not yet used by any node, or clears the mark. An unused budget starts
+    /// with a full token bucket.
     pub fn set_unspent(&self, is_unspent: bool) {
         self.limiter.is_unspent.store(is_unspent, Ordering::Relaxed);
     }

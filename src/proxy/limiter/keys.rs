@@ -33,11 +33,11 @@ const RECENT_KEYS_MAX: usize = 4096;
 /// Maximum number of slots to probe when recording a recently admitted key.
 const PROBES: usize = 8;
 
-/// The credit that each key has spent. The table is allocated on first use, so an unused budget costs no
-/// memory.
+/// The token bucket state of each rate limit key. The table is allocated on first use, so an unused budget
+/// costs no memory.
 #[derive(Debug)]
 pub(super) struct Keys {
-    /// Whether other nodes count the same keys.
+    /// Whether the rate limit is cluster-wide, so that per-key counts are exchanged with other nodes.
     is_shared: bool,
     pages: usize,
     used: OnceLock<(Table, Option<RecentAdmissions>)>,
@@ -104,7 +104,7 @@ impl Keys {
         self.used().0.hash(key)
     }
 
-    /// Applies `change` to the key's spent credit, which is 0 for a new key.
+    /// Applies `change` to the key's token bucket counter, which is 0 for a new key.
     pub(super) fn update<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
         self.used().0.update(key, change)
     }
@@ -228,8 +228,8 @@ impl RecentAdmissions {
         self.now.load().add(key);
     }
 
-    /// Rotates the generations and returns the counts from before the previous call, which no worker still
-    /// writes to.
+    /// Starts a new counting interval, and returns the per-key admissions of the interval that the previous
+    /// call ended. The delay ensures that no worker still writes to those counts.
     fn take(&self) -> Vec<(u64, u32)> {
         let mut before = self.before.lock();
         let is_used = self.now.load().is_used.load(Ordering::Relaxed);
@@ -244,7 +244,7 @@ impl Slots {
         Arc::new(Self { is_used: AtomicBool::new(false), slots })
     }
 
-    /// Returns a placeholder without slots, for an interval without requests.
+    /// Returns an empty count table that allocates no slots, for an interval without requests.
     fn new_unused() -> Arc<Self> {
         Arc::new(Self { is_used: AtomicBool::new(false), slots: Box::default() })
     }

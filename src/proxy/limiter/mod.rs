@@ -32,10 +32,11 @@ use crate::config::document::{Budget, BudgetScope, OnPartition};
 
 /// Maximum time to fill a bucket, about 146 years, so that the arithmetic cannot overflow.
 const FILL_NS_MAX: u128 = 1 << 62;
-/// Caps a key's debt, in bursts. Debt arises when several nodes each admit a burst before they exchange
-/// counts.
+/// Maximum usage of a key's token bucket, as a multiple of the burst size. A bucket is overdrawn when several
+/// nodes each admit a full burst before they exchange counts.
 const BURSTS_MAX: u64 = 64;
-/// The initial credit, large enough that any burst can be subtracted from it.
+/// The starting value of the token bucket's credit counter, large enough that subtracting a burst cannot
+/// underflow.
 const FIRST_CREDIT: u64 = 1 << 62;
 /// The fixed-point share that represents 100 % of a budget.
 const WHOLE: u32 = 1 << 24;
@@ -48,9 +49,10 @@ pub(crate) struct Limiter {
     epoch: Instant,
     interval_ns: u64,
     burst_ns: u64,
-    /// The rate at which this node gains credit. `None` for a node-local budget.
+    /// The refill schedule for this node's share of a cluster-wide rate limit. `None` for a node-local limit.
     schedule: Option<ArcSwap<CreditSchedule>>,
-    /// Whether no node can have used the budget yet, so that the first lease starts with a full bucket.
+    /// Whether the budget is still unused in the whole cluster, in which case this node starts with a full
+    /// token bucket.
     is_unspent: AtomicBool,
     spent: Usage,
     /// The channel for queries to the owner node of a budget that is too small to divide.
@@ -79,15 +81,17 @@ pub struct BudgetShare {
     pub until: Option<Instant>,
     /// The share that the node may use even without a lease.
     pub floor: u32,
-    /// The number of nodes for which a floor is reserved. It is 1 in a single-node cluster.
+    /// The number of nodes for which a guaranteed minimum share is reserved. It is 1 in a single-node
+    /// cluster.
     pub places: u32,
 }
 
-/// Describes how credit grows from `from_ns` on, during and after a lease.
+/// The refill rates of a token bucket from `from_ns` on, before and after this node's rate limit lease
+/// expires.
 #[derive(Debug, Clone, Copy)]
 struct CreditSchedule {
     from_ns: u64,
-    /// The total credit at `from_ns`.
+    /// The cumulative credit that had been added to the token bucket at time `from_ns`.
     credit: u64,
     lease: Refill,
     until_ns: u64,
@@ -104,7 +108,7 @@ struct Refill {
     burst: u64,
 }
 
-/// The total credit and the refill rate at one instant.
+/// A token bucket's cumulative credit and refill rate at one instant.
 #[derive(Debug, Clone, Copy)]
 struct Credit {
     total: u64,
@@ -118,7 +122,8 @@ enum Usage {
     InFlight(Arc<InFlightCounters>),
 }
 
-/// A query to the owner node of an undivided budget, to admit one request.
+/// A query whether one request may pass, sent to the node that owns a rate limit too small to divide among
+/// nodes.
 #[derive(Debug)]
 pub struct OwnerQuestion {
     /// The [`ClusterBudget::name`] of the budget.
@@ -209,7 +214,8 @@ impl Limiter {
             _ => self.spend_credit(key, schedule.at(now)),
         };
         if !decision.allowed && matches!(self.spent, Usage::One(_)) {
-            // Cap the advertised wait, because the lease will grow with demand.
+            // Cap the retry delay reported to the client, because this node's share of the rate limit will
+            // grow with demand.
             decision.wait = decision.wait.min(self.interval() + Duration::from_secs(1));
         }
         let counter = if decision.allowed { &self.admitted } else { &self.refused };
@@ -283,7 +289,7 @@ impl Limiter {
         }
     }
 
-    /// Applies `change` to the used portion of a key's burst, and returns the new value.
+    /// Applies `change` to the amount that a key has used of its token bucket, and returns the new amount.
     fn change(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
         let (Some(schedule), Usage::ByKey(keys)) = (&self.schedule, &self.spent) else { return 0 };
         let Credit { total, refill } = schedule.load().at(self.ns(now));
@@ -333,8 +339,9 @@ impl Limiter {
             Usage::ByKey(_) => None,
         };
         let Some(spent) = spent else {
-            // Keyed and small budgets are not divided while the cluster is reachable. In a partition, each
-            // key gets an equal share per node, and a small budget admits nothing locally.
+            // Per-key budgets and very small budgets are not divided among nodes, so they normally refill at
+            // the full rate. During a partition, a per-key budget is split equally among the nodes, and a
+            // small budget admits nothing locally.
             let all = Refill { part: WHOLE, burst: self.burst_ns };
             let alone = match self.budget.is_small() {
                 true => Refill { part: 1, burst: 0 },
@@ -355,7 +362,8 @@ impl Limiter {
         if !before.was_leased && is_leased && (is_alone || self.is_unspent.load(Ordering::Relaxed)) {
             spent.store(0, Ordering::Release);
         } else {
-            // Discard the credit beyond the old burst, so that a larger burst does not restore it.
+            // Discard the credit that overflowed the old bucket size. Otherwise enlarging the bucket would
+            // make that credit spendable.
             spent.fetch_max(credit.total - credit.refill.burst.min(credit.total), Ordering::AcqRel);
         }
         schedule.store(Arc::new(CreditSchedule {
@@ -368,8 +376,8 @@ impl Limiter {
         }));
     }
 
-    /// Returns this node's burst: one guaranteed request, plus its share of the burst that is not reserved
-    /// for floors.
+    /// Returns this node's bucket size: one guaranteed request, plus its share of the burst that remains
+    /// after reserving one request per node.
     fn burst_of(&self, part: u32, places: u32) -> u64 {
         if places == 1 {
             return self.burst_ns;

@@ -23,7 +23,8 @@ use crate::proxy::{
 /// Body chunks up to this size are coalesced into one write.
 const SMALL_CHUNK_MAX: usize = 1 << 10;
 const COALESCED_BYTES_MAX: usize = 3 << 10;
-/// Further names in a `Trailer` header are ignored, because a parsed name takes many times the memory of its text.
+/// Maximum number of names parsed from a `Trailer` header. The rest are ignored, because a parsed name takes
+/// many times the memory of its text.
 const ANNOUNCED_TRAILERS_MAX: usize = 64;
 
 /// The unwritten remainder of an HTTP/1 message.
@@ -70,8 +71,8 @@ struct BodyEncoder<B> {
     suffix: &'static [u8],
 }
 
-/// Appends a header line. The calls are not a loop, so that each two-byte constant compiles to one
-/// instruction.
+/// Appends a header line. The four appends are unrolled, so that copying `: ` and CRLF takes one instruction
+/// each.
 pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b": ");

@@ -75,7 +75,7 @@ impl<'a> DisconnectWatch<'a> {
     }
 }
 
-// === opening ===
+// === Opening connections ===
 
 /// Delays the final ACK of the TCP handshake by up to 200 ms, so that it travels with the first data. This
 /// saves a tenth of the cost of a short connection.
@@ -96,7 +96,7 @@ pub(crate) fn keep_alive(tcp: &TcpStream) {
     let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
 }
 
-// === reading and writing ===
+// === Reading from and writing to sockets ===
 
 /// Reads available bytes into `buffer`. Returns 0 at EOF.
 pub(crate) fn poll_read(

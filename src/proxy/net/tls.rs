@@ -203,7 +203,8 @@ impl TlsStream {
 }
 
 impl Reusable for TlsStream {
-    /// Consumes records that concern only the session, such as session tickets.
+    /// Checks that the stream holds no leftover data, after consuming TLS control records such as session
+    /// tickets.
     fn is_reusable(&self) -> bool {
         let Self { tcp: _, session, taken: unfinished_write, made_progress: _, received, _memory } = self;
         let mut session = session.borrow_mut();

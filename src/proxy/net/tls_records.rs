@@ -7,7 +7,8 @@ const HEADER_BYTES: u8 = 5;
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct RecordPosition {
     header_received: u8,
-    /// The last two bytes of the header so far. Once the header is complete, the missing bytes of the payload.
+    /// The number of payload bytes still missing from the current record. While the record header is
+    /// incomplete, this holds the last two header bytes received.
     length: u16,
 }
 

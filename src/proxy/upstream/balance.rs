@@ -21,7 +21,8 @@ use crate::{
     proxy::{head::cookie, upstream::local_endpoint::Candidate},
 };
 
-/// The number of rejected picks after which the balancer scans all candidates.
+/// How many endpoints the algorithm may propose and have rejected before the balancer falls back to scanning
+/// all candidates.
 const PICKS_MAX: usize = 16;
 /// The state of a service's load-balancing algorithm.
 #[derive(Debug)]

@@ -39,7 +39,8 @@ impl Connection {
     pub(crate) fn is_private(&self) -> bool {
         match self {
             Self::Http1(connection) => connection.is_private,
-            // An authenticated HTTP/2 session is retired instead.
+            // An HTTP/2 connection is never bound to a client. After connection-based authentication it
+            // accepts no new requests.
             Self::Http2(_) => false,
         }
     }

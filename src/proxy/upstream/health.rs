@@ -40,10 +40,11 @@ const AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
 
 /// Maximum interval between probes while an endpoint's health is unknown.
 const INTERVAL_NEW: Duration = Duration::from_secs(1);
-/// The number of concurrent probes in each of the node's two permit pools.
+/// Maximum number of concurrent health probes in each of the two node-wide semaphores.
 const POOL_PROBES_MAX: usize = 256;
-/// The permits that one service may hold or await in each pool. It takes eight hanging services to exhaust
-/// the first pool.
+/// Maximum number of health probe permits that one service may hold or await from each of the two node-wide
+/// semaphores. The first limit is low, so that it takes eight hanging services to block other services'
+/// probes.
 const SERVICE_PROBES_MAX: [usize; 2] = [32, POOL_PROBES_MAX];
 /// Maximum number of bytes read to find the status line. A short response is read whole, so that closing the
 /// socket does not send a reset.
@@ -73,7 +74,7 @@ struct CheckTask {
 
 /// Limits the concurrent probes of one service.
 struct ProbePermits {
-    /// The service's own limit in each pool, from [`SERVICE_PROBES_MAX`].
+    /// Limits how many probe permits this service takes from each of the two node-wide semaphores.
     own: [Semaphore; 2],
     pools: Arc<[Semaphore; 2]>,
 }
@@ -193,7 +194,8 @@ impl ProbePermits {
         Arc::new(Self { own: SERVICE_PROBES_MAX.map(Semaphore::new), pools: Arc::clone(pools) })
     }
 
-    /// Acquires a permit from whichever pool has one first. Dropping the result releases the permit.
+    /// Waits for permission to send a health probe, from either node-wide semaphore. Dropping the result
+    /// releases the permit.
     async fn take(&self) -> impl Sized {
         tokio::select! {
             biased;

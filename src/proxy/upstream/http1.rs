@@ -203,13 +203,14 @@ impl Reusable for Http1 {
             request,
             write_closed,
             is_closed,
-            // The worker's buffers are borrowed empty.
+            // The worker's shared buffers need no check for leftover bytes, because they are cleared before
+            // each use.
             buffers: _,
-            // `begin` resets these fields.
+            // These fields do not affect reuse, because `begin` resets them for each request.
             keeps_lines: _,
             lines: _,
             received: _,
-            // The pool checks these fields itself.
+            // The pool checks these fields itself before it reuses the connection.
             is_private: _,
             reused: _,
             idle_since: _,

@@ -78,7 +78,8 @@ pub(crate) struct Http2 {
     left: Option<u64>,
     /// Whether the endpoint refused the stream without processing the request.
     is_refused: bool,
-    /// Counts the stream's window while the client is sent a chunk, because `h2` then buffers what the endpoint sends.
+    /// Counts the stream's receive window against the memory limit while a chunk is being forwarded to the
+    /// client, because `h2` may buffer a full window meanwhile.
     memory: UsedMemory,
 }
 

@@ -53,7 +53,8 @@ pub(crate) struct LocalEndpoint {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SlowStart {
     pub(crate) since: Instant,
-    /// Accumulated credit. The endpoint accepts a request each time this reaches 1.
+    /// The sum of the slow start fractions of recent picks. The endpoint accepts a request each time the sum
+    /// reaches 1.
     pub(crate) earned: f64,
 }
 
@@ -72,7 +73,8 @@ pub(crate) struct Load {
     pub(crate) candidate: Cell<Option<usize>>,
     /// The virtual time that breaks ties in `least_connections`.
     pub(crate) turn: Cell<u64>,
-    /// The endpoint's `weighted_round_robin` balance, saved when the candidates last changed.
+    /// The number of requests by which the endpoint lags behind its `weighted_round_robin` share, saved when
+    /// the candidates last changed.
     pub(crate) owed: Cell<f64>,
     latency_ns: Cell<f64>,
     measured: Cell<Instant>,

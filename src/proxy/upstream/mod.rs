@@ -279,7 +279,8 @@ impl SelectedEndpoint {
             }
         }
         if service.balance == Balance::PeakEwma {
-            // Count at least the connect timeout, so that an endpoint that fails quickly does not look fast.
+            // Record a latency of at least the connect timeout, so that the balancer does not favour an
+            // endpoint that fails quickly.
             let latency = now.saturating_duration_since(self.since);
             self.endpoint.load.measure(latency.max(service.timeouts.connect), now);
         }
@@ -323,8 +324,8 @@ impl EndpointSelector {
     fn change(&mut self, plan: &Arc<Upstream>, metrics: &WorkerMetrics, since: Instant) {
         let before = std::mem::replace(&mut self.plan, Arc::clone(plan));
         if !self.is_used {
-            // Initialize eagerly if slow start must recognize later additions, or if a returning endpoint has
-            // counters to resume.
+            // Endpoint state is normally created on first use. Create it now if slow start must distinguish
+            // these endpoints from those added later, or if a re-added endpoint may have retained metrics.
             if plan.service.slow_start.is_some() || metrics.keeps_endpoints_of(&plan.name) {
                 self.make_endpoints(Some(metrics));
             }

@@ -240,7 +240,7 @@ impl Pool {
                 self.is_opening.set(true);
                 self.open.add(1);
             }
-            // This cannot fail, because the queue is not empty.
+            // Ignore the result, because handing over the stream fails only if no request is queued.
             let _ = self.hand_over(stream, true);
             if is_full {
                 return;
@@ -373,10 +373,11 @@ impl PooledConnection {
     /// Trades this slot for one that another request releases, when the node lacks the resources to connect.
     /// If the new slot is empty, a connection was just closed, so connecting may now succeed.
     pub(crate) async fn replaced(mut self, bounds: &Bounds, error: ProxyError) -> Result<Self, ProxyError> {
-        // This also closes unusable idle connections.
+        // Look for an idle connection first. The search also closes unusable connections, which frees their
+        // descriptors.
         let idle = self.pool.take_idle(bounds, Instant::now(), true);
         if idle.is_none() && self.pool.open.get() == 1 {
-            // No other request has a connection to release.
+            // Waiting would be pointless, because no other request has a connection to release.
             return Err(error);
         }
         // Do not pass the slot to a queued request, which could not connect either.

@@ -212,13 +212,15 @@ fn exchanges(length_max: usize) -> impl Strategy<Value = Vec<Exchange>> {
 }
 
 proptest! {
-    /// Little memory makes reads small. With reads of a few bytes, a response often ends exactly where a read ends.
+    /// Also tests very small reads, as under memory pressure, because a response then often ends exactly at
+    /// the end of a read.
     #[test]
     fn no_client_receives_bytes_of_another_exchange(
         (read_max, exchanges) in prop_oneof![(1..8_usize, exchanges(100)), (4_096..128_usize << 10, exchanges(40_000))],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
-        // The task budget would make a read pending although bytes have arrived.
+        // Disable tokio's cooperative scheduling, which could make a read return `Pending` although bytes
+        // have arrived.
         runtime.block_on(tokio::task::unconstrained(check(read_max, exchanges)));
     }
 }

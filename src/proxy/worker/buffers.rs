@@ -38,7 +38,7 @@ pub(crate) struct Buffers {
     /// A buffer for joining small writes.
     pub(crate) scratch: SharedBuffer,
     block: SharedBuffer<BytesMut>,
-    /// Limits each read, in addition to the limit that the free memory sets.
+    /// Maximum number of bytes per read. Memory pressure can lower the read size further.
     read_max: usize,
     pub(crate) date: Date,
 }
@@ -96,7 +96,7 @@ impl Buffers {
         read: &mut Bytes,
         bytes_max: usize,
     ) -> Poll<io::Result<usize>> {
-        // Even an empty slice would keep its read buffer alive.
+        // Drop the previous chunk, because even an empty `Bytes` slice keeps the underlying allocation alive.
         *read = Bytes::new();
         let mut block = self.block();
         let bytes_max = bytes_max.min(self.read_max).min(memory::read_max());

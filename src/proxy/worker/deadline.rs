@@ -70,7 +70,8 @@ enum Activity {
 pub(crate) struct Deadlines {
     wheel: Rc<Wheel>,
     ticked: Cell<Instant>,
-    /// The idle start times and indexes found by the last scan, with the longest idle last.
+    /// The eviction candidates from the last scan for idle connections, as (idle since, slab index), with the
+    /// longest idle last.
     idle: RefCell<Vec<(Instant, usize)>>,
     /// The number of slots scanned for idle connections in this tick.
     scanned: Cell<usize>,

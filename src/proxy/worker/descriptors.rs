@@ -41,7 +41,8 @@ pub struct Descriptors {
     pub clients: usize,
     /// Maximum number of admin API connections. Watchers may exceed it.
     pub admin: usize,
-    /// The combined limit for watchers and the proxy, when watchers exceed their own share.
+    /// Maximum number of descriptors for the proxy and the admin API's watch streams together, when the watch
+    /// streams borrow from the proxy's share.
     watched_max: usize,
     /// Maximum number of unauthenticated connections on the peer port.
     pub strangers: usize,

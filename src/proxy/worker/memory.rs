@@ -20,7 +20,7 @@ const SHARE: usize = 2;
 const SLOW_CLIENTS: usize = 2_048;
 /// The minimum read size, even when memory is exhausted.
 const READ_MIN: usize = 4 << 10;
-/// The smallest buffer that is counted.
+/// Buffers smaller than this are not counted against the memory limit.
 const COUNTED_MIN: usize = 4 << 10;
 
 /// The bytes that connections hold, across all workers.
@@ -39,7 +39,7 @@ impl UsedMemory {
     /// Changes the number of counted bytes.
     pub(crate) fn resize(&mut self, bytes: usize) {
         if bytes != self.0 {
-            // The addition wraps, so it also subtracts.
+            // If the size shrinks, the difference wraps around, and adding it lowers the total.
             USED.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed);
             self.0 = bytes;
         }

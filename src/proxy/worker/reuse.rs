@@ -11,17 +11,20 @@ use std::{
 use bytes::BytesMut;
 use tokio::net::TcpStream;
 
-/// One layer of a connection, or a pipe, that can hold bytes.
+/// A socket, protocol layer or pipe that can be checked for leftover bytes before another client uses it.
 pub(crate) trait Reusable {
-    /// Returns whether neither this layer nor a layer below it holds a byte, an end or an error in either direction.
+    /// Returns true if this layer and the layers below it have no buffered bytes, EOF or error in either
+    /// direction.
     ///
-    /// The check may consume a leftover byte, so the caller must drop a value that fails it. An implementation destructures
-    /// `self` without `..`, so that a new buffer does not compile until it is checked here.
+    /// The check may consume a leftover byte, so the caller must drop a value that fails it. An
+    /// implementation destructures `self` without `..`, so that a new buffer does not compile until it is
+    /// checked here.
     fn is_reusable(&self) -> bool;
 }
 
 impl Reusable for TcpStream {
-    /// Makes a system call only if the socket was reported as readable.
+    /// Checks that the socket has no unread data, EOF or error. Makes a system call only if the socket was
+    /// reported as readable.
     fn is_reusable(&self) -> bool {
         matches!(self.try_read(&mut [0]), Err(error) if error.kind() == ErrorKind::WouldBlock)
     }

@@ -7,19 +7,20 @@ use std::time::{Duration, Instant};
 
 use crate::proxy::framing::http2::{frame, stream::Stream};
 
-/// The bytes that a connection may send per [`PERIOD`] without earning credit.
+/// The bytes that a client may send per [`PERIOD`], without making any request, before it counts as flooding.
 pub(super) const FREE: usize = 256 << 10;
 const EARNED_MAX: usize = 64 << 20;
-/// How often exhausted credit can be renewed, so that the PINGs of a long-lived connection do not add up to a
-/// flood.
+/// How often a connection's byte allowance can be refilled, so that the PINGs of a long-lived connection do
+/// not add up to a flood.
 pub(super) const PERIOD: Duration = Duration::from_secs(60);
-/// The credit earned per request, in addition to the credit for its headers and body.
+/// The bytes that each request adds to the flood protection allowance, in addition to the size of its headers
+/// and body.
 const CREDIT_PER_REQUEST: usize = 128 << 10;
 
 #[derive(Debug)]
 pub(super) struct Credit {
     left: usize,
-    /// The time at which free credit was last granted.
+    /// The time at which the client was last granted its periodic byte allowance.
     since: Instant,
 }
 
@@ -28,21 +29,21 @@ impl Credit {
         Self { left: FREE, since: now }
     }
 
-    /// Adds credit for a request whose header block is `bytes` long.
+    /// Raises the client's byte allowance for a request whose header block is `bytes` long.
     pub(super) fn count_request(&mut self, bytes: usize) {
         self.earn(CREDIT_PER_REQUEST + bytes);
     }
 
-    /// Adds credit for a DATA frame. The frame header counts too, so that many small messages are not taken
-    /// for a flood.
+    /// Raises the client's byte allowance for a DATA frame. The frame header counts too, so that many small
+    /// messages are not mistaken for a flood.
     pub(super) fn count_data(&mut self, bytes: usize) {
         if bytes > 0 {
             self.earn(2 * (frame::HEAD + bytes));
         }
     }
 
-    /// Adds credit for a stream that we reset, because a full window of its request body may still be in
-    /// flight.
+    /// Raises the client's byte allowance when we reset a stream, because a full window of its request body
+    /// may still be in flight and must not count as a flood.
     pub(super) fn count_reset(&mut self, stream: &Stream) {
         if !stream.has_received_all {
             self.earn(stream.body.credit() as usize);

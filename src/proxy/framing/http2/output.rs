@@ -141,7 +141,7 @@ impl Output {
         self.has_data |= length > 0;
         stream.unsent.advance(length);
         if stream.unsent.is_empty() {
-            // Even an empty slice would keep its read buffer alive.
+            // Drop the sent chunk, because even an empty `Bytes` slice keeps the underlying allocation alive.
             stream.unsent = bytes::Bytes::new();
         }
         stream.window -= length as i64;

@@ -12,7 +12,8 @@ use crate::proxy::worker::memory::{self, UsedMemory};
 pub(super) const INITIAL_WINDOW: u32 = 64 << 10;
 /// The largest window, which allows 40 MiB per second at a round trip of 100 ms.
 pub(super) const WINDOW_MAX: u32 = 4 << 20;
-/// The window is this many times what the service has recently read, so it reaches the maximum in two round trips.
+/// A stream's receive window is this multiple of the bytes that the service has recently read, so a fast
+/// upload reaches the maximum window in two round trips.
 const GROWTH: u32 = 8;
 /// A window grows by at most the spare memory divided by this number, so that later uploads get a share too.
 const SPARE_SHARE: usize = 8;
@@ -22,7 +23,7 @@ const CHUNK_MAX: usize = 32 << 10;
 #[derive(Debug)]
 pub(super) struct RequestBody {
     chunks: VecDeque<Vec<u8>>,
-    /// The bytes in `chunks`.
+    /// The total size of the buffered body chunks, in bytes.
     buffered: u32,
     /// The bytes that the client may still send.
     credit: u32,
@@ -30,14 +31,15 @@ pub(super) struct RequestBody {
     consumed: u32,
     /// The bytes that are still to come, or `None` if the request has no Content-Length and has not ended.
     expected: Option<u64>,
-    /// The consumed bytes, halved every second.
+    /// A decaying count of the body bytes that the service has read, halved every second. It determines the
+    /// window size.
     recent: u32,
     halved_at: Instant,
     memory: UsedMemory,
 }
 
 impl RequestBody {
-    /// `length` is the request's Content-Length.
+    /// Creates an empty body buffer. `length` is the request's Content-Length.
     pub(super) fn new(length: Option<u64>, now: Instant) -> Self {
         Self {
             chunks: VecDeque::new(),
@@ -81,7 +83,8 @@ impl RequestBody {
         }
         let mut rest = data;
         if let Some(chunk) = self.chunks.back_mut() {
-            // Every chunk but the last is filled completely, because unused capacity is not counted.
+            // Fill each chunk completely before starting the next, because the memory accounting does not see
+            // unused capacity.
             let length = CHUNK_MAX.min(chunk.len() + data.len());
             rest = &data[length - chunk.len()..];
             chunk.reserve_exact(length.next_power_of_two() - chunk.len());
@@ -97,7 +100,8 @@ impl RequestBody {
         true
     }
 
-    /// Takes the next chunk for the service. The caller has passed on the previous chunk.
+    /// Removes the next buffered chunk for forwarding. The caller must already have forwarded the previous
+    /// chunk.
     pub(super) fn pop(&mut self) -> Option<Vec<u8>> {
         let chunk = self.chunks.pop_front();
         let length = chunk.as_ref().map_or(0, |chunk| chunk.len() as u32);
@@ -121,18 +125,21 @@ impl RequestBody {
         let affordable = u64::from(window) + (spare() / SPARE_SHARE) as u64;
         let window =
             wanted.min(useful).min(affordable).clamp(INITIAL_WINDOW.into(), WINDOW_MAX.into()) as u32;
-        // Granted credit cannot be taken back, so a window shrinks by not renewing it.
+        // HTTP/2 cannot revoke a granted window, so shrink the window by sending a smaller WINDOW_UPDATE or
+        // none.
         let increment = window.saturating_sub(promised);
         self.credit += increment;
         self.count_memory();
         (increment > 0).then_some(increment)
     }
 
-    /// Moves the consumed bytes into the recent consumption, and returns the recent consumption.
+    /// Adds the bytes read since the last WINDOW_UPDATE to the decaying count of recently read bytes, and
+    /// returns that count.
     fn record_consumption(&mut self, now: Instant) -> u32 {
         let mut consumed = std::mem::take(&mut self.consumed);
         if let seconds @ 1.. = now.saturating_duration_since(self.halved_at).as_secs().min(31) as u32 {
-            // Bytes that trickled in over several seconds must not look like a burst.
+            // Average over the elapsed seconds, so that a slow upload is not mistaken for a fast one and
+            // given a large window.
             (self.recent, consumed, self.halved_at) = (self.recent >> seconds, consumed / seconds, now);
         }
         self.recent = (self.recent + consumed).min(WINDOW_MAX);

@@ -325,8 +325,8 @@ impl Session {
         Ok(stream.unsent.len())
     }
 
-    /// Returns when the connection last sent response data, if this stream waits only for its turn. Returns `None` if the
-    /// client keeps the stream's own window closed.
+    /// Returns when the connection last sent response data, if this stream is queued behind other streams.
+    /// Returns `None` if the stream is blocked by its own flow-control window.
     pub(crate) fn queue_moved_at(&self, id: u32) -> Option<Instant> {
         self.streams.get(&id).filter(|stream| stream.can_send()).map(|_| self.data_sent_at)
     }
@@ -340,7 +340,8 @@ impl Session {
         is_last: bool,
     ) -> Result<(), Reset> {
         live_stream(&mut self.streams, id)?.has_sent_all = is_last;
-        // Hints are optional, and a service may send any number of them to a client that does not read.
+        // Drop `103 Early Hints` while the output buffer is full. They are optional, and would otherwise
+        // accumulate for a client that does not read.
         if status == Some(StatusCode::EARLY_HINTS) && self.output.is_full() {
             return Ok(());
         }

@@ -212,7 +212,8 @@ fn the_connection_window_is_renewed_for_uploads_that_exceed_it() {
 #[test]
 fn an_invalid_header_fails_only_its_request_and_keeps_the_table_intact() {
     let mut pair = TestConnection::new(10);
-    // Both invalid fields enter the table. The last two requests refer to the first of them: whole, and by its name.
+    // The first two requests add invalid headers to the HPACK table. The third refers to the first header by
+    // index, and the fourth reuses only its name.
     let fields: [&[u8]; 4] = [b"\x40\x03x-a\x02a\x1b", b"\x40\x03X-B\x01b", b"\xbf", b"\x0f\x30\x02ok"];
     let heads = [1, 3, 5, 7].into_iter().zip(fields).map(|(id, field)| {
         pair.send(HEADERS, END_HEADERS | END_STREAM, id, &[POST, field].concat()).unwrap();

@@ -6,7 +6,8 @@
 
 use crate::proxy::upstream::local_endpoint::{Candidate, Load};
 
-/// The virtual time that one request costs an endpoint of weight 1.
+/// The stride scheduling step. Each request advances an endpoint's virtual time by this value divided by its
+/// weight.
 const STRIDE: u64 = 1 << 20;
 
 /// A min-heap of candidates, ordered by load.
@@ -15,7 +16,7 @@ pub(crate) struct LeastConnections {
     heap: Vec<usize>,
     /// The heap position of each candidate.
     positions: Vec<usize>,
-    /// The scheduler's current virtual time.
+    /// The current virtual time of the stride scheduler that breaks ties between equally loaded endpoints.
     turn: u64,
 }
 

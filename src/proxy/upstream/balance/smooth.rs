@@ -1,11 +1,11 @@
 //! Smooth weighted round robin, with the same sequence as nginx.
 //!
-//! nginx adds each endpoint's weight to its account, picks the highest account, and subtracts the total
-//! weight from it: weights 5, 1, 1 give a a b a c a a. After `step` picks, an account is
+//! nginx adds each endpoint's weight to its score, picks the highest score, and subtracts the total weight
+//! from it: weights 5, 1, 1 give a a b a c a a. After `step` picks, a score is
 //! `step * weight - total * picked`. Endpoints of equal weight therefore rotate, and a pick compares only one
 //! endpoint per distinct weight.
 //!
-//! Accounts survive changes of the endpoint list, because a sequence that kept restarting would never reach a
+//! Scores survive changes of the endpoint list, because a sequence that kept restarting would never reach a
 //! low-weight endpoint.
 
 use std::{cmp::Reverse, collections::BTreeMap};
@@ -22,7 +22,7 @@ pub(crate) struct SmoothRoundRobin {
 #[derive(Debug)]
 struct Group {
     weight: i64,
-    /// Each endpoint's index and initial account balance, highest balance first.
+    /// Each endpoint's index and initial round-robin score (nginx's `current_weight`), highest score first.
     members: Vec<(usize, i64)>,
     /// The index of the member to pick next.
     next: usize,
@@ -31,11 +31,12 @@ struct Group {
 }
 
 impl SmoothRoundRobin {
-    /// Creates a sequence from each endpoint's weight and the requests that it is [owed](Self::owed).
-    /// `start` offsets the rotation among equal weights.
+    /// Creates a sequence from each endpoint's weight and the number of requests by which it lags behind its
+    /// share. `start` offsets the rotation among equal weights.
     pub(super) fn new(endpoints: impl Iterator<Item = (u32, f64)> + Clone, start: usize) -> Self {
         let total: i64 = endpoints.clone().map(|(weight, _)| i64::from(weight)).sum();
-        // Distribute the balances of removed endpoints by weight, so that all accounts sum to zero.
+        // The endpoints' round-robin scores must sum to zero, so spread the remainder that removed endpoints
+        // leave over the others, by weight.
         let sum: f64 = endpoints.clone().map(|(_, owed)| owed).sum();
         let mut by_weight = BTreeMap::<u32, Vec<(usize, i64)>>::new();
         for (index, (weight, owed)) in endpoints.enumerate() {
@@ -63,7 +64,7 @@ impl SmoothRoundRobin {
     /// Returns the index of the next endpoint. Panics if there are no endpoints.
     pub(super) fn next(&mut self) -> usize {
         if self.step == self.total {
-            // Rebase the counters to prevent overflow. The balances do not change.
+            // Reset the step and round counters to prevent overflow. This does not change the order of picks.
             self.step = 0;
             self.groups.iter_mut().for_each(|group| group.rounds -= group.weight);
         }
@@ -83,7 +84,8 @@ impl SmoothRoundRobin {
 }
 
 impl Group {
-    /// Returns a member's balance. Even a million endpoints of weight 2^16 keep the products below 2^53.
+    /// Returns an endpoint's score (nginx's `current_weight`) after `step` picks. This cannot overflow,
+    /// because even a million endpoints of weight 2^16 keep the products below 2^53.
     fn account(&self, member: usize, step: i64, total: i64) -> i64 {
         let picked = self.rounds + i64::from(member < self.next);
         self.members[member].1 + step * self.weight - total * picked
