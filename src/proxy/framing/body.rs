@@ -73,18 +73,18 @@ pub(super) enum Chunk {
 }
 
 /// Maximum number of spaces after a chunk size, enough for servers that pad sizes to a fixed width.
-const PADDING_MAX: u8 = 32;
+const CHUNK_SIZE_PADDING_MAX: u8 = 32;
 /// Maximum size of one chunk's extension. Extensions are rare, and long ones only waste CPU time.
 const EXTENSION_BYTES_MAX: usize = 256;
 /// Maximum total size of the chunk extensions in a body.
-const EXTENSIONS_BYTES_MAX: usize = 8 << 10;
+const TOTAL_EXTENSION_BYTES_MAX: usize = 8 << 10;
 const TRAILERS_BYTES_MAX: usize = 8 << 10;
 const TRAILERS_MAX: usize = 64;
 
 /// The length of the CRLF that ends the trailer section.
-const END_OF_TRAILERS: usize = 2;
+const FINAL_CRLF_BYTES: usize = 2;
 
-const MALFORMED: ParseError = ParseError::Malformed("a chunk of the body is malformed");
+const MALFORMED_CHUNK: ParseError = ParseError::Malformed("a chunk of the body is malformed");
 
 impl BodyReader {
     pub(super) fn begin(&mut self, left: Remaining) {
@@ -118,7 +118,7 @@ impl BodyReader {
         if matches!(self.body.left, Remaining::Chunk(_)) {
             let (mut trial, mut rest) = (self.body.clone(), bytes);
             while !rest.is_empty() && !trial.has_ended() {
-                rest = trial.take(rest)?;
+                rest = trial.consume(rest)?;
             }
         }
         Ok(())
@@ -144,7 +144,7 @@ impl BodyReader {
             if next_byte_kind == ByteKind::Data && data.is_some() {
                 break;
             }
-            let after = self.body.take(rest)?;
+            let after = self.body.consume(rest)?;
             let taken = &rest[..rest.len() - after.len()];
             match next_byte_kind {
                 ByteKind::Data => data = Some(bytes.slice_ref(taken)),
@@ -158,7 +158,7 @@ impl BodyReader {
         if !self.body.has_ended() {
             return Ok(data.map(Frame::data));
         }
-        if self.trailers.len() <= END_OF_TRAILERS {
+        if self.trailers.len() <= FINAL_CRLF_BYTES {
             self.trailers.clear();
             self.open = false;
             return Ok(data.map(Frame::data));
@@ -218,7 +218,7 @@ impl Body {
 
     /// Validates a prefix of `bytes` as part of the body, and returns the unconsumed rest. `bytes` must not
     /// be empty.
-    pub(super) fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
+    pub(super) fn consume<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         match self.left {
             Remaining::Nothing => Ok(bytes),
             Remaining::UntilClose => Ok(&[]),
@@ -227,11 +227,11 @@ impl Body {
                 self.left = Remaining::length(left);
                 Ok(rest)
             }
-            Remaining::Chunk(chunk) => self.take_chunk(chunk, bytes),
+            Remaining::Chunk(chunk) => self.consume_chunked_bytes(chunk, bytes),
         }
     }
 
-    fn take_chunk<'a>(&mut self, chunk: Chunk, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
+    fn consume_chunked_bytes<'a>(&mut self, chunk: Chunk, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         let (byte, rest) = (bytes[0], &bytes[1..]);
         let next = match (chunk, byte) {
             (Chunk::Size { value, digits }, _) if byte.is_ascii_hexdigit() && digits < 15 => {
@@ -244,7 +244,7 @@ impl Body {
             (Chunk::Size { value, digits: 1.. }, b' ') if self.allows_padding => {
                 Chunk::Padding { value, spaces: 1 }
             }
-            (Chunk::Padding { value, spaces: spaces @ ..PADDING_MAX }, b' ') => {
+            (Chunk::Padding { value, spaces: spaces @ ..CHUNK_SIZE_PADDING_MAX }, b' ') => {
                 Chunk::Padding { value, spaces: spaces + 1 }
             }
             (Chunk::Size { value, digits: 1.. } | Chunk::Padding { value, .. }, b';') => {
@@ -256,7 +256,7 @@ impl Body {
                 self.extension_bytes += 1;
                 self.chunk_extension_bytes += 1;
                 if self.chunk_extension_bytes > EXTENSION_BYTES_MAX
-                    || self.extension_bytes > EXTENSIONS_BYTES_MAX
+                    || self.extension_bytes > TOTAL_EXTENSION_BYTES_MAX
                 {
                     return Err(ParseError::Malformed("the chunk extensions are too long"));
                 }
@@ -276,14 +276,14 @@ impl Body {
             }
             (Chunk::DataCarriageReturn, b'\r') => Chunk::DataLineFeed,
             (Chunk::DataLineFeed, b'\n') => Chunk::Size { value: 0, digits: 0 },
-            (Chunk::Trailers, _) => return self.take_trailers(bytes),
-            _ => return Err(MALFORMED),
+            (Chunk::Trailers, _) => return self.consume_trailers(bytes),
+            _ => return Err(MALFORMED_CHUNK),
         };
         self.left = Remaining::Chunk(next);
         Ok(rest)
     }
 
-    fn take_trailers<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
+    fn consume_trailers<'a>(&mut self, mut bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         if let Some(line) = self.lines.next(&mut bytes, TRAILERS_BYTES_MAX)? {
             let line = strip_line_ending(line)?;
             if line.is_empty() {

@@ -18,12 +18,12 @@ pub(crate) enum ClientHelloResult {
 }
 
 /// The size of a TLS record header: type, version and length.
-const RECORD_HEAD: usize = 5;
+const RECORD_HEADER_BYTES: usize = 5;
 const RECORD_HANDSHAKE: u8 = 22;
 /// Maximum size of a TLS record's content (RFC 8446, section 5.1).
-const RECORD_MAX: usize = 1 << 14;
+const RECORD_BYTES_MAX: usize = 1 << 14;
 /// The size of a handshake message header: type and length.
-const MESSAGE_HEAD: usize = 4;
+const MESSAGE_HEADER_BYTES: usize = 4;
 const MESSAGE_CLIENT_HELLO: u8 = 1;
 const EXTENSION_SERVER_NAME: u16 = 0;
 const NAME_TYPE_HOST: u8 = 0;
@@ -40,11 +40,11 @@ pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
         if !begins_like_a_record(rest) {
             return ClientHelloResult::NotTls;
         }
-        let Some((head, content)) = rest.split_at_checked(RECORD_HEAD) else {
-            return ClientHelloResult::More(RECORD_HEAD - rest.len());
+        let Some((head, content)) = rest.split_at_checked(RECORD_HEADER_BYTES) else {
+            return ClientHelloResult::More(RECORD_HEADER_BYTES - rest.len());
         };
         let length = usize::from(u16::from_be_bytes([head[3], head[4]]));
-        if length == 0 || length > RECORD_MAX {
+        if length == 0 || length > RECORD_BYTES_MAX {
             return ClientHelloResult::NotTls;
         }
         let (content, after) = content.split_at(length.min(content.len()));
@@ -53,15 +53,15 @@ pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
             Ok(whole) => whole,
             Err(()) => return ClientHelloResult::NotTls,
         };
-        if message.len() >= whole && whole > MESSAGE_HEAD {
-            return match server_name(&message[MESSAGE_HEAD..whole]) {
+        if message.len() >= whole && whole > MESSAGE_HEADER_BYTES {
+            return match server_name(&message[MESSAGE_HEADER_BYTES..whole]) {
                 Ok(name) => ClientHelloResult::Name(name),
                 Err(()) => ClientHelloResult::NotTls,
             };
         }
         if content.len() < length {
             return ClientHelloResult::More(
-                (length - content.len()).min(whole.max(MESSAGE_HEAD) - message.len()),
+                (length - content.len()).min(whole.max(MESSAGE_HEADER_BYTES) - message.len()),
             );
         }
         rest = after;
@@ -77,48 +77,48 @@ fn message_length(message: &[u8]) -> Result<usize, ()> {
     if message.first().is_some_and(|kind| *kind != MESSAGE_CLIENT_HELLO) {
         return Err(());
     }
-    let [_, high, middle, low, ..] = *message else { return Ok(MESSAGE_HEAD) };
+    let [_, high, middle, low, ..] = *message else { return Ok(MESSAGE_HEADER_BYTES) };
     let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-    if length == 0 || length > BYTES_MAX { Err(()) } else { Ok(MESSAGE_HEAD + length) }
+    if length == 0 || length > BYTES_MAX { Err(()) } else { Ok(MESSAGE_HEADER_BYTES + length) }
 }
 
 /// Returns the host name in the SNI extension, if the ClientHello has that extension.
 fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
     let mut hello = Reader(hello);
     // Skip the version and the client random.
-    hello.take(2 + 32)?;
+    hello.read_bytes(2 + 32)?;
     // Skip the session id, cipher suites and compression methods.
-    hello.take_vector(1)?;
-    hello.take_vector(2)?;
-    hello.take_vector(1)?;
+    hello.read_length_prefixed(1)?;
+    hello.read_length_prefixed(2)?;
+    hello.read_length_prefixed(1)?;
     if hello.0.is_empty() {
         return Ok(None);
     }
-    let mut extensions = Reader(hello.take_vector(2)?);
+    let mut extensions = Reader(hello.read_length_prefixed(2)?);
     if !hello.0.is_empty() {
         return Err(());
     }
     let mut name = None;
     while !extensions.0.is_empty() {
-        let kind = extensions.number(2)?;
-        let content = extensions.take_vector(2)?;
+        let kind = extensions.read_integer(2)?;
+        let content = extensions.read_length_prefixed(2)?;
         if kind == usize::from(EXTENSION_SERVER_NAME) {
             // An extension must not be repeated (RFC 8446, section 4.2).
             if name.is_some() {
                 return Err(());
             }
-            name = Some(host(content)?);
+            name = Some(parse_server_name_list(content)?);
         }
     }
     Ok(name)
 }
 
 /// Parses a server name list, which must contain exactly one host name.
-fn host(list: &[u8]) -> Result<String, ()> {
+fn parse_server_name_list(list: &[u8]) -> Result<String, ()> {
     let mut whole = Reader(list);
-    let mut names = Reader(whole.take_vector(2)?);
-    let kind = names.number(1)?;
-    let name = names.take_vector(2)?;
+    let mut names = Reader(whole.read_length_prefixed(2)?);
+    let kind = names.read_integer(1)?;
+    let name = names.read_length_prefixed(2)?;
     // RFC 6066 allows one name per type, and defines only the type `host_name`.
     if kind != usize::from(NAME_TYPE_HOST) || !names.0.is_empty() || !whole.0.is_empty() {
         return Err(());
@@ -132,21 +132,21 @@ fn host(list: &[u8]) -> Result<String, ()> {
 }
 
 impl<'a> Reader<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], ()> {
+    fn read_bytes(&mut self, count: usize) -> Result<&'a [u8], ()> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(())?;
         self.0 = rest;
         Ok(taken)
     }
 
     /// Reads a big-endian integer that is `bytes` wide.
-    fn number(&mut self, bytes: usize) -> Result<usize, ()> {
-        Ok(self.take(bytes)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
+    fn read_integer(&mut self, bytes: usize) -> Result<usize, ()> {
+        Ok(self.read_bytes(bytes)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
     /// Reads a byte string whose length prefix is `length_bytes` wide.
-    fn take_vector(&mut self, length_bytes: usize) -> Result<&'a [u8], ()> {
-        let length = self.number(length_bytes)?;
-        self.take(length)
+    fn read_length_prefixed(&mut self, length_bytes: usize) -> Result<&'a [u8], ()> {
+        let length = self.read_integer(length_bytes)?;
+        self.read_bytes(length)
     }
 }
 
@@ -154,49 +154,62 @@ impl<'a> Reader<'a> {
 pub(crate) mod tests {
     use super::*;
 
-    fn vector(length_bytes: usize, content: &[u8]) -> Vec<u8> {
+    fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
         let length = content.len().to_be_bytes();
         [&length[length.len() - length_bytes..], content].concat()
     }
 
-    fn extension(kind: u16, content: &[u8]) -> Vec<u8> {
-        [&kind.to_be_bytes()[..], &vector(2, content)].concat()
+    fn encode_extension(kind: u16, content: &[u8]) -> Vec<u8> {
+        [&kind.to_be_bytes()[..], &length_prefixed(2, content)].concat()
     }
 
-    fn names(hosts: &[&str]) -> Vec<u8> {
+    fn sni_extension(hosts: &[&str]) -> Vec<u8> {
         let names: Vec<u8> =
-            hosts.iter().flat_map(|host| [&[0][..], &vector(2, host.as_bytes())].concat()).collect();
-        extension(0, &vector(2, &names))
+            hosts.iter().flat_map(|host| [&[0][..], &length_prefixed(2, host.as_bytes())].concat()).collect();
+        encode_extension(0, &length_prefixed(2, &names))
     }
 
-    fn message(extensions: Option<&[u8]>) -> Vec<u8> {
-        let mut hello =
-            [&[3, 3][..], &[7; 32], &vector(1, &[1; 32]), &vector(2, &[0x13, 1]), &vector(1, &[0])].concat();
+    fn encode_client_hello(extensions: Option<&[u8]>) -> Vec<u8> {
+        let mut hello = [
+            &[3, 3][..],
+            &[7; 32],
+            &length_prefixed(1, &[1; 32]),
+            &length_prefixed(2, &[0x13, 1]),
+            &length_prefixed(1, &[0]),
+        ]
+        .concat();
         if let Some(extensions) = extensions {
-            hello.extend(vector(2, extensions));
+            hello.extend(length_prefixed(2, extensions));
         }
-        [&[1][..], &vector(3, &hello)].concat()
+        [&[1][..], &length_prefixed(3, &hello)].concat()
     }
 
-    fn records(message: &[u8], size: usize) -> Vec<u8> {
-        message.chunks(size).flat_map(|piece| [&[22, 3, 1][..], &vector(2, piece)].concat()).collect()
+    fn split_into_records(message: &[u8], size: usize) -> Vec<u8> {
+        message
+            .chunks(size)
+            .flat_map(|piece| [&[22, 3, 1][..], &length_prefixed(2, piece)].concat())
+            .collect()
     }
 
-    fn with_extensions(extensions: &[u8]) -> Vec<u8> {
-        records(&message(Some(extensions)), RECORD_MAX)
+    fn hello_with_extensions(extensions: &[u8]) -> Vec<u8> {
+        split_into_records(&encode_client_hello(Some(extensions)), RECORD_BYTES_MAX)
     }
 
-    fn name(name: &str) -> ClientHelloResult {
+    fn result_with_sni(name: &str) -> ClientHelloResult {
         ClientHelloResult::Name(Some(name.to_owned()))
     }
 
     #[test]
     fn sni_is_found_in_a_fragmented_client_hello() {
-        let extensions =
-            [extension(0x2a2a, &[]), names(&["Shop.Example.com."]), extension(16, b"h2")].concat();
-        for size in [1, 2, 3, 4, 5, 7, 50, RECORD_MAX] {
-            let bytes = records(&message(Some(&extensions)), size);
-            assert_eq!(read(&bytes), name("shop.example.com"), "records of {size} bytes");
+        let extensions = [
+            encode_extension(0x2a2a, &[]),
+            sni_extension(&["Shop.Example.com."]),
+            encode_extension(16, b"h2"),
+        ]
+        .concat();
+        for size in [1, 2, 3, 4, 5, 7, 50, RECORD_BYTES_MAX] {
+            let bytes = split_into_records(&encode_client_hello(Some(&extensions)), size);
+            assert_eq!(read(&bytes), result_with_sni("shop.example.com"), "records of {size} bytes");
             for end in 0..bytes.len() {
                 match read(&bytes[..end]) {
                     ClientHelloResult::More(more) => {
@@ -210,21 +223,24 @@ pub(crate) mod tests {
 
     #[test]
     fn bytes_after_the_client_hello_are_ignored() {
-        let mut bytes = with_extensions(&names(&["a.example"]));
+        let mut bytes = hello_with_extensions(&sni_extension(&["a.example"]));
         bytes.extend_from_slice(&[0xff; 99]);
-        assert_eq!(read(&bytes), name("a.example"));
+        assert_eq!(read(&bytes), result_with_sni("a.example"));
     }
 
     #[test]
     fn a_client_hello_without_sni_is_accepted() {
-        assert_eq!(read(&records(&message(None), RECORD_MAX)), ClientHelloResult::Name(None));
-        assert_eq!(read(&with_extensions(&[])), ClientHelloResult::Name(None));
-        assert_eq!(read(&with_extensions(&extension(16, b"h2"))), ClientHelloResult::Name(None));
+        assert_eq!(
+            read(&split_into_records(&encode_client_hello(None), RECORD_BYTES_MAX)),
+            ClientHelloResult::Name(None)
+        );
+        assert_eq!(read(&hello_with_extensions(&[])), ClientHelloResult::Name(None));
+        assert_eq!(read(&hello_with_extensions(&encode_extension(16, b"h2"))), ClientHelloResult::Name(None));
     }
 
     #[test]
     fn invalid_client_hellos_are_rejected_early() {
-        let good = with_extensions(&names(&["a.example"]));
+        let good = hello_with_extensions(&sni_extension(&["a.example"]));
         let changed = |index: usize, byte: u8| {
             let mut bytes = good.clone();
             bytes[index] = byte;
@@ -240,15 +256,29 @@ pub(crate) mod tests {
             ("a server's hello", changed(5, 2)),
             ("a message beyond the bound", changed(6, 1)),
             ("a session id beyond its end", changed(5 + 4 + 34, 255)),
-            ("another record inside", [&records(&message(None), 10)[..15], &[23]].concat()),
-            ("two names", with_extensions(&names(&["a.example", "b.example"]))),
-            ("two lists", with_extensions(&[names(&["a.example"]), names(&["a.example"])].concat())),
-            ("no name in the list", with_extensions(&names(&[]))),
-            ("an empty name", with_extensions(&names(&[""]))),
-            ("a NUL", with_extensions(&names(&["a\0.example"]))),
-            ("a name that is too long", with_extensions(&names(&[&"a".repeat(256)]))),
-            ("another type of name", with_extensions(&extension(0, &vector(2, &[1, 0, 1, b'a'])))),
-            ("something behind the list", with_extensions(&extension(0, &[0, 4, 0, 0, 1, b'a', 0]))),
+            (
+                "another record inside",
+                [&split_into_records(&encode_client_hello(None), 10)[..15], &[23]].concat(),
+            ),
+            ("two names", hello_with_extensions(&sni_extension(&["a.example", "b.example"]))),
+            (
+                "two lists",
+                hello_with_extensions(
+                    &[sni_extension(&["a.example"]), sni_extension(&["a.example"])].concat(),
+                ),
+            ),
+            ("no name in the list", hello_with_extensions(&sni_extension(&[]))),
+            ("an empty name", hello_with_extensions(&sni_extension(&[""]))),
+            ("a NUL", hello_with_extensions(&sni_extension(&["a\0.example"]))),
+            ("a name that is too long", hello_with_extensions(&sni_extension(&[&"a".repeat(256)]))),
+            (
+                "another type of name",
+                hello_with_extensions(&encode_extension(0, &length_prefixed(2, &[1, 0, 1, b'a']))),
+            ),
+            (
+                "something behind the list",
+                hello_with_extensions(&encode_extension(0, &[0, 4, 0, 0, 1, b'a', 0])),
+            ),
         ] {
             assert_eq!(read(&bytes), ClientHelloResult::NotTls, "{why}");
         }
@@ -258,10 +288,10 @@ pub(crate) mod tests {
     fn no_input_panics_and_more_is_asked_for_only_within_the_bound() {
         bolero::check!().for_each(|bytes: &[u8]| {
             if let ClientHelloResult::More(more) = read(bytes) {
-                assert!((1..=RECORD_MAX).contains(&more));
+                assert!((1..=RECORD_BYTES_MAX).contains(&more));
             }
         });
-        let good = with_extensions(&names(&["a.example"]));
+        let good = hello_with_extensions(&sni_extension(&["a.example"]));
         for index in 0..good.len() {
             for byte in 0..=255 {
                 let mut bytes = good.clone();

@@ -31,7 +31,7 @@ impl FieldLines {
                 return Some(Self { bytes: lines, has_date });
             }
             let rest = bytes[colon..].strip_prefix(b": ")?;
-            let (value, rest) = rest.split_at(first_control(rest)?);
+            let (value, rest) = rest.split_at(find_control_character(rest)?);
             let rest = rest.strip_prefix(b"\r\n")?;
             if matches!(value, [b' ', ..] | [.., b' ']) {
                 return None;
@@ -58,14 +58,15 @@ impl FieldLines {
 }
 
 /// Returns the index of the first ASCII control character, scanning eight bytes at a time.
-fn first_control(bytes: &[u8]) -> Option<usize> {
-    const ONES: u64 = u64::from_le_bytes([1; 8]);
+fn find_control_character(bytes: &[u8]) -> Option<usize> {
+    const ONE_IN_EACH_BYTE: u64 = u64::from_le_bytes([1; 8]);
     // Tests eight bytes at once for a value below `bound`. Subtracting `bound` from each byte underflows in
     // the first such byte, which sets that byte's top bit.
-    let below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES << 7);
+    let below =
+        |word: u64, bound: u64| word.wrapping_sub(ONE_IN_EACH_BYTE * bound) & !word & (ONE_IN_EACH_BYTE << 7);
     let (words, rest) = bytes.as_chunks();
     for (index, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {
-        let found = below(word, 0x20) | below(word ^ (ONES * 0x7f), 1);
+        let found = below(word, 0x20) | below(word ^ (ONE_IN_EACH_BYTE * 0x7f), 1);
         if found != 0 {
             return Some(8 * index + found.trailing_zeros() as usize / 8);
         }
@@ -87,7 +88,11 @@ mod tests {
             for others in [b' ', b'~', 0x80, 0xff] {
                 let mut bytes = [others; 20];
                 bytes[index] = byte;
-                assert_eq!(first_control(&bytes), byte.is_ascii_control().then_some(index), "{bytes:?}");
+                assert_eq!(
+                    find_control_character(&bytes),
+                    byte.is_ascii_control().then_some(index),
+                    "{bytes:?}"
+                );
             }
         }
     }
@@ -159,19 +164,20 @@ mod tests {
 
     #[test]
     fn no_input_parses_differently_on_the_fast_path() {
-        const STATUS: [&str; 5] = ["1.1 200 OK", "1.1 302 ", "1.1 304 No", "1.0 200 OK", "1.1 103 Hints"];
-        const NAMES: [&str; 8] =
+        const STATUS_LINES: [&str; 5] =
+            ["1.1 200 OK", "1.1 302 ", "1.1 304 No", "1.0 200 OK", "1.1 103 Hints"];
+        const HEADER_NAMES: [&str; 8] =
             ["Content-Length", "transfer-encoding", "Connection", "Date", "X-Read", "X", "x", ""];
-        const VALUES: [&str; 8] =
+        const HEADER_VALUES: [&str; 8] =
             ["1", "01", "chunked", "close", "Keep-Alive", "x, close", "", "a longer \u{e4} value"];
         bolero::check!().for_each(|choices: &[u8]| {
             let [status, index, byte, fields @ ..] = choices else { return };
-            let mut response = format!("HTTP/{}\r\n", STATUS[usize::from(status % 5)]);
+            let mut response = format!("HTTP/{}\r\n", STATUS_LINES[usize::from(status % 5)]);
             for choice in fields.iter().take(usize::from(status / 40)) {
                 response += &format!(
                     "{}: {}\r\n",
-                    NAMES[usize::from(choice % 8)],
-                    VALUES[usize::from(choice / 8 % 8)]
+                    HEADER_NAMES[usize::from(choice % 8)],
+                    HEADER_VALUES[usize::from(choice / 8 % 8)]
                 );
             }
             let mut response = (response + "\r\n1\r\nx").into_bytes();

@@ -65,14 +65,14 @@ impl rt::Write for MockSocket {
 
 // === Fuzzing the request parser ===
 
-fn requests(pieces: &mut dyn Iterator<Item = &[u8]>) -> Result<(u64, bool), u16> {
+fn parse_requests(pieces: &mut dyn Iterator<Item = &[u8]>) -> Result<(u64, bool), u16> {
     request::read(pieces, Limits { headers: 20, ..Limits::default() })
 }
 
 fn check_requests(bytes: &[u8]) {
-    let whole = requests(&mut [bytes].into_iter());
-    assert_eq!(whole, requests(&mut bytes.chunks(1)), "whole or byte by byte");
-    assert_eq!(whole, requests(&mut bytes.chunks(7)), "whole or in pieces");
+    let whole = parse_requests(&mut [bytes].into_iter());
+    assert_eq!(whole, parse_requests(&mut bytes.chunks(1)), "whole or byte by byte");
+    assert_eq!(whole, parse_requests(&mut bytes.chunks(7)), "whole or in pieces");
     let Ok((expected, true)) = whole else { return };
     let (seen, broken) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
     let closes = Rc::new(Cell::new(false));
@@ -102,7 +102,7 @@ fn check_requests(bytes: &[u8]) {
     }
 }
 
-const TOKENS: [&str; 48] = [
+const HTTP_TOKENS: [&str; 48] = [
     "GET / HTTP/1.1\r\n",
     "POST /a?b HTTP/1.1\r\n",
     "PUT http://a/ HTTP/1.1\r\n",
@@ -155,7 +155,7 @@ const TOKENS: [&str; 48] = [
 
 /// Maps each byte to an HTTP token and concatenates the tokens.
 fn token_sequence(choices: &[u8]) -> Vec<u8> {
-    choices.iter().flat_map(|choice| TOKENS[usize::from(*choice) % TOKENS.len()].bytes()).collect()
+    choices.iter().flat_map(|choice| HTTP_TOKENS[usize::from(*choice) % HTTP_TOKENS.len()].bytes()).collect()
 }
 
 #[test]

@@ -131,10 +131,10 @@ fn trim_whitespace(mut value: &[u8]) -> &[u8] {
 
 /// Returns whether a byte is allowed in a token (RFC 9110, section 5.6.2).
 pub(super) fn is_token(byte: u8) -> bool {
-    TOKEN[usize::from(byte)]
+    IS_TOKEN_BYTE[usize::from(byte)]
 }
 
-const TOKEN: [bool; 256] = {
+const IS_TOKEN_BYTE: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = 0;
     while byte < 128 {

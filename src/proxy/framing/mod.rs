@@ -82,9 +82,11 @@ impl Framing {
         let mut rest = bytes;
         while !rest.is_empty() {
             if !self.body.has_ended() {
-                rest = self.body.take(rest).map_err(|wrong| ProxyError::from(wrong).row().detail)?;
-            } else if let Some(left) =
-                self.head.take(&mut rest, &self.limits, |_| Ok(())).map_err(|error| error.row().detail)?
+                rest = self.body.consume(rest).map_err(|wrong| ProxyError::from(wrong).row().detail)?;
+            } else if let Some(left) = self
+                .head
+                .consume_lines(&mut rest, &self.limits, |_| Ok(()))
+                .map_err(|error| error.row().detail)?
             {
                 self.body.begin(left);
                 self.head = Head::default();
@@ -94,10 +96,10 @@ impl Framing {
     }
 }
 
-const NO_METHOD: ProxyError = ProxyError::Malformed("the method is not a token");
+const INVALID_METHOD: ProxyError = ProxyError::Malformed("the method is not a token");
 const METHOD_BYTES_MAX: usize = 32;
 /// The length of a request line apart from method and target: two spaces, the version and CRLF.
-const VERSION_BYTES: usize = 12;
+const REQUEST_LINE_OVERHEAD_BYTES: usize = 12;
 /// Maximum number of blank lines ignored before a request (RFC 9112, section 2.2). Old clients send one after
 /// a body.
 const EMPTY_LINES_MAX: usize = 2;
@@ -109,7 +111,7 @@ impl Head {
     }
 
     /// Validates lines and passes each to `read`. Returns the body's framing once the head is complete.
-    fn take(
+    fn consume_lines(
         &mut self,
         bytes: &mut &[u8],
         limits: &Limits,
@@ -119,29 +121,29 @@ impl Head {
         while let Some(line) = lines.next(bytes, limits.header_bytes)? {
             let line = strip_line_ending(line)?;
             if !line.is_empty() {
-                read(self.line(line, limits)?)?;
+                read(self.parse_line(line, limits)?)?;
             } else if self.lines > 0 {
-                return self.body().map(Some);
+                return self.body_framing().map(Some);
             } else {
-                self.empty_line()?;
+                self.skip_empty_line()?;
             }
         }
         if self.lines == 0 {
             let unfinished = lines.unfinished();
-            if unfinished.len() > limits.uri_bytes + METHOD_BYTES_MAX + VERSION_BYTES {
+            if unfinished.len() > limits.uri_bytes + METHOD_BYTES_MAX + REQUEST_LINE_OVERHEAD_BYTES {
                 return Err(ProxyError::UriTooLong);
             }
             // Reject other protocols, such as TLS, on the first byte, because such a client waits for a reply
             // and may never send a line feed.
             if unfinished.first().is_some_and(|first| !is_token(*first) && *first != b'\r') {
-                return Err(NO_METHOD);
+                return Err(INVALID_METHOD);
             }
         }
         self.bytes = lines;
         Ok(None)
     }
 
-    fn empty_line(&mut self) -> Result<(), ProxyError> {
+    fn skip_empty_line(&mut self) -> Result<(), ProxyError> {
         self.empty_lines += 1;
         if self.empty_lines > EMPTY_LINES_MAX {
             return Err(ProxyError::Malformed("too many empty lines come before the request"));
@@ -150,40 +152,42 @@ impl Head {
     }
 
     /// Validates one line, given without its CRLF.
-    fn line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
+    fn parse_line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
         self.lines += 1;
         if self.lines == 1 {
-            return self.request_line(line, limits);
+            return self.parse_request_line(line, limits);
         }
         let (name, value) = field(line)?;
-        self.field(name, value, limits.headers)?;
+        self.validate_header(name, value, limits.headers)?;
         Ok(Line::Field { name, value })
     }
 
     /// Applies the count limit and the header-specific rules to a syntactically valid header.
-    fn field(&mut self, name: &[u8], value: &[u8], fields_max: usize) -> Result<(), ProxyError> {
+    fn validate_header(&mut self, name: &[u8], value: &[u8], fields_max: usize) -> Result<(), ProxyError> {
         self.fields += 1;
         if self.fields > fields_max {
             return Err(ProxyError::HeadTooLarge);
         }
         match name.len() {
-            4 if name.eq_ignore_ascii_case(b"host") => self.host(value)?,
-            6 if name.eq_ignore_ascii_case(b"expect") => self.expect(value)?,
-            13 if name.eq_ignore_ascii_case(b"authorization") => self.authorization()?,
+            4 if name.eq_ignore_ascii_case(b"host") => self.validate_host(value)?,
+            6 if name.eq_ignore_ascii_case(b"expect") => self.validate_expect(value)?,
+            13 if name.eq_ignore_ascii_case(b"authorization") => self.reject_duplicate_authorization()?,
             10 if name.eq_ignore_ascii_case(b"connection") => {
                 for token in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
                     self.close |= token.eq_ignore_ascii_case(b"close");
                     self.keep_alive |= token.eq_ignore_ascii_case(b"keep-alive");
                 }
             }
-            14 if name.eq_ignore_ascii_case(b"content-length") => self.content_length(value)?,
-            17 if name.eq_ignore_ascii_case(b"transfer-encoding") => self.transfer_encoding(value)?,
+            14 if name.eq_ignore_ascii_case(b"content-length") => self.validate_content_length(value)?,
+            17 if name.eq_ignore_ascii_case(b"transfer-encoding") => {
+                self.validate_transfer_encoding(value)?
+            }
             _ => {}
         }
         Ok(())
     }
 
-    fn request_line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
+    fn parse_request_line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
         let mut parts = line.split(|byte| *byte == b' ');
         let (Some(method), Some(target), Some(version), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -195,18 +199,18 @@ impl Head {
             b"HTTP/1.0" => false,
             _ => return Err(ProxyError::Malformed("the version is not HTTP/1.1 or HTTP/1.0")),
         };
-        self.target(method, target, limits)?;
+        self.validate_target(method, target, limits)?;
         Ok(Line::Request { method, target })
     }
 
     /// Validates the method and the request target.
-    fn target(&mut self, method: &[u8], target: &[u8], limits: &Limits) -> Result<(), ProxyError> {
+    fn validate_target(&mut self, method: &[u8], target: &[u8], limits: &Limits) -> Result<(), ProxyError> {
         if target.len() > limits.uri_bytes {
             return Err(ProxyError::UriTooLong);
         }
         if method.is_empty() || method.len() > METHOD_BYTES_MAX || !method.iter().all(|byte| is_token(*byte))
         {
-            return Err(NO_METHOD);
+            return Err(INVALID_METHOD);
         }
         match method {
             b"CONNECT" => return Err(ProxyError::NotImplemented("CONNECT is for forward proxies")),
@@ -218,21 +222,21 @@ impl Head {
         Ok(())
     }
 
-    fn host(&mut self, value: &[u8]) -> Result<(), ProxyError> {
+    fn validate_host(&mut self, value: &[u8]) -> Result<(), ProxyError> {
         if std::mem::replace(&mut self.has_host, true) {
             return Err(ProxyError::Malformed("there is more than one Host"));
         }
         if !target::is_host(value) {
             return Err(ProxyError::Malformed("Host is malformed"));
         }
-        if self.authority.as_ref().is_some_and(|authority| !authority.is(value)) {
+        if self.authority.as_ref().is_some_and(|authority| !authority.matches_host(value)) {
             return Err(ProxyError::Malformed("Host and the request target name different hosts"));
         }
         Ok(())
     }
 
     /// Handles the Expect header, which is ignored in HTTP/1.0 (RFC 9110, section 10.1.1).
-    fn expect(&mut self, value: &[u8]) -> Result<(), ProxyError> {
+    fn validate_expect(&mut self, value: &[u8]) -> Result<(), ProxyError> {
         if self.http_11 && !value.eq_ignore_ascii_case(b"100-continue") {
             return Err(ProxyError::ExpectationFailed);
         }
@@ -242,14 +246,14 @@ impl Head {
 
     /// Rejects a second Authorization header, because the gateway could verify one while the service uses the
     /// other.
-    fn authorization(&mut self) -> Result<(), ProxyError> {
+    fn reject_duplicate_authorization(&mut self) -> Result<(), ProxyError> {
         if std::mem::replace(&mut self.has_authorization, true) {
             return Err(ProxyError::Malformed("there is more than one Authorization"));
         }
         Ok(())
     }
 
-    fn content_length(&mut self, value: &[u8]) -> Result<(), ProxyError> {
+    fn validate_content_length(&mut self, value: &[u8]) -> Result<(), ProxyError> {
         if self.content_length.is_some() {
             return Err(ProxyError::Malformed("there is more than one Content-Length"));
         }
@@ -258,7 +262,7 @@ impl Head {
     }
 
     /// Accepts only a single `chunked` coding (RFC 9112, sections 6.1 and 6.3).
-    fn transfer_encoding(&mut self, value: &[u8]) -> Result<(), ProxyError> {
+    fn validate_transfer_encoding(&mut self, value: &[u8]) -> Result<(), ProxyError> {
         if self.chunked || !self.http_11 {
             return Err(ProxyError::Malformed("Transfer-Encoding is repeated or not allowed in HTTP/1.0"));
         }
@@ -277,7 +281,7 @@ impl Head {
     }
 
     /// Validates the complete head and returns how the body is delimited.
-    fn body(&self) -> Result<Remaining, ProxyError> {
+    fn body_framing(&self) -> Result<Remaining, ProxyError> {
         if self.http_11 && !self.has_host {
             return Err(ProxyError::Malformed("there is no Host"));
         }

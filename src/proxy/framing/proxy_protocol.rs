@@ -39,9 +39,9 @@ pub(crate) struct Addresses {
 
 const V1_SIGNATURE: &[u8] = b"PROXY ";
 /// Maximum size of a version 1 header, including CRLF.
-const V1_MAX: usize = 107;
+const V1_HEADER_BYTES_MAX: usize = 107;
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-const V2_HEAD: usize = 16;
+const V2_FIXED_HEADER_BYTES: usize = 16;
 const V2_LOCAL: u8 = 0x20;
 const V2_PROXY: u8 = 0x21;
 const V2_TCP4: u8 = 0x11;
@@ -67,9 +67,9 @@ pub(crate) fn read(bytes: &[u8]) -> Header {
 }
 
 fn read_v1(bytes: &[u8]) -> Header {
-    let bounded = &bytes[..bytes.len().min(V1_MAX)];
+    let bounded = &bytes[..bytes.len().min(V1_HEADER_BYTES_MAX)];
     let Some(end) = memchr::memchr(b'\n', bounded) else {
-        return if bytes.len() < V1_MAX { Header::More } else { Header::Malformed };
+        return if bytes.len() < V1_HEADER_BYTES_MAX { Header::More } else { Header::Malformed };
     };
     let line = bounded[..end].strip_suffix(b"\r").and_then(|line| std::str::from_utf8(line).ok());
     let Some(fields) = line.and_then(|line| line.strip_prefix("PROXY ")) else { return Header::Malformed };
@@ -108,10 +108,10 @@ fn v1_addresses(fields: &str) -> Option<Addresses> {
 }
 
 fn read_v2(bytes: &[u8]) -> Header {
-    let Some((head, content)) = bytes.split_at_checked(V2_HEAD) else { return Header::More };
+    let Some((head, content)) = bytes.split_at_checked(V2_FIXED_HEADER_BYTES) else { return Header::More };
     let (command, family) = (head[12], head[13]);
     let content_length = usize::from(u16::from_be_bytes([head[14], head[15]]));
-    let length = V2_HEAD + content_length;
+    let length = V2_FIXED_HEADER_BYTES + content_length;
     if length > BYTES_MAX || !matches!(command, V2_LOCAL | V2_PROXY) {
         return Header::Malformed;
     }
@@ -160,14 +160,14 @@ pub(crate) fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {
             format!("PROXY TCP4 {from} {to} {} {}\r\n", source.port(), destination.port()).into_bytes()
         }
         (ProxyProtocol::V1, (from, to)) => {
-            let (from, to) = (v6(from), v6(to));
+            let (from, to) = (to_ipv6(from), to_ipv6(to));
             format!("PROXY TCP6 {from} {to} {} {}\r\n", source.port(), destination.port()).into_bytes()
         }
         (ProxyProtocol::V2, (IpAddr::V4(from), IpAddr::V4(to))) => {
             write_v2(V2_TCP4, &[&from.octets()[..], &to.octets(), &ports].concat())
         }
         (ProxyProtocol::V2, (from, to)) => {
-            write_v2(V2_TCP6, &[&v6(from).octets()[..], &v6(to).octets(), &ports].concat())
+            write_v2(V2_TCP6, &[&to_ipv6(from).octets()[..], &to_ipv6(to).octets(), &ports].concat())
         }
     }
 }
@@ -178,7 +178,7 @@ fn write_v2(family: u8, content: &[u8]) -> Vec<u8> {
 }
 
 /// Maps an address to IPv6, because source and destination must have the same family.
-fn v6(ip: IpAddr) -> Ipv6Addr {
+fn to_ipv6(ip: IpAddr) -> Ipv6Addr {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
@@ -189,13 +189,13 @@ fn v6(ip: IpAddr) -> Ipv6Addr {
 mod tests {
     use super::*;
 
-    fn from(source: &str, destination: &str, length: usize) -> Header {
+    fn expected_header(source: &str, destination: &str, length: usize) -> Header {
         let addresses =
             Addresses { source: source.parse().unwrap(), destination: destination.parse().unwrap() };
         Header::Whole { length, addresses: Some(addresses) }
     }
 
-    fn v2(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
+    fn encode_v2_header(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
         let length = u16::try_from(content.len()).unwrap().to_be_bytes();
         [V2_SIGNATURE, &[command, family], &length, content].concat()
     }
@@ -214,11 +214,11 @@ mod tests {
     fn v1_headers_are_parsed() {
         assert_eq!(
             parse_complete(b"PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\r\n"),
-            from("192.0.2.1:56324", "198.51.100.2:443", 45)
+            expected_header("192.0.2.1:56324", "198.51.100.2:443", 45)
         );
         assert_eq!(
             parse_complete(b"PROXY TCP6 2001:db8::1 2001:db8::2 0 65535\r\n"),
-            from("[2001:db8::1]:0", "[2001:db8::2]:65535", 44)
+            expected_header("[2001:db8::1]:0", "[2001:db8::2]:65535", 44)
         );
         for unknown in ["PROXY UNKNOWN\r\n", "PROXY UNKNOWN ffff:: whatever\r\n"] {
             assert_eq!(
@@ -249,19 +249,28 @@ mod tests {
         ] {
             assert_eq!(read(line.as_bytes()), Header::Malformed, "{line:?}");
         }
-        let endless = format!("PROXY UNKNOWN {}", "x".repeat(V1_MAX));
+        let endless = format!("PROXY UNKNOWN {}", "x".repeat(V1_HEADER_BYTES_MAX));
         assert_eq!(read(endless.as_bytes()), Header::Malformed);
     }
 
     #[test]
     fn v2_headers_are_parsed_and_extensions_ignored() {
         let v4 = [192, 0, 2, 1, 198, 51, 100, 2, 0xdc, 4, 1, 187];
-        assert_eq!(parse_complete(&v2(0x21, 0x11, &v4)), from("192.0.2.1:56324", "198.51.100.2:443", 28));
+        assert_eq!(
+            parse_complete(&encode_v2_header(0x21, 0x11, &v4)),
+            expected_header("192.0.2.1:56324", "198.51.100.2:443", 28)
+        );
         let extras = [&v4[..], &[3, 0, 4, 1, 2, 3, 4]].concat();
-        assert_eq!(parse_complete(&v2(0x21, 0x11, &extras)), from("192.0.2.1:56324", "198.51.100.2:443", 35));
+        assert_eq!(
+            parse_complete(&encode_v2_header(0x21, 0x11, &extras)),
+            expected_header("192.0.2.1:56324", "198.51.100.2:443", 35)
+        );
         let mut v6 = [0; 36];
         (v6[15], v6[31], v6[33], v6[35]) = (1, 2, 7, 8);
-        assert_eq!(parse_complete(&v2(0x21, 0x21, &v6)), from("[::1]:7", "[::2]:8", 52));
+        assert_eq!(
+            parse_complete(&encode_v2_header(0x21, 0x21, &v6)),
+            expected_header("[::1]:7", "[::2]:8", 52)
+        );
         for (command, family, content) in [
             (0x20, 0, &[][..]),
             (0x20, 0x11, &v4[..]),
@@ -270,7 +279,7 @@ mod tests {
             (0x21, 0x12, &v4[..]),
             (0x21, 0x31, &[1; 216][..]),
         ] {
-            let header = v2(command, family, content);
+            let header = encode_v2_header(command, family, content);
             assert_eq!(parse_complete(&header), Header::Whole { length: header.len(), addresses: None });
         }
     }
@@ -278,12 +287,12 @@ mod tests {
     #[test]
     fn malformed_v2_headers_are_rejected() {
         for (why, header) in [
-            ("version 1", v2(0x11, 0x11, &[0; 12])),
-            ("no command", v2(0x22, 0x11, &[0; 12])),
-            ("no family", v2(0x21, 0x41, &[0; 216])),
-            ("too short for its addresses", v2(0x21, 0x11, &[0; 11])),
-            ("too short for IPv6", v2(0x21, 0x21, &[0; 35])),
-            ("too long", v2(0x21, 0x11, &[0; BYTES_MAX])),
+            ("version 1", encode_v2_header(0x11, 0x11, &[0; 12])),
+            ("no command", encode_v2_header(0x22, 0x11, &[0; 12])),
+            ("no family", encode_v2_header(0x21, 0x41, &[0; 216])),
+            ("too short for its addresses", encode_v2_header(0x21, 0x11, &[0; 11])),
+            ("too short for IPv6", encode_v2_header(0x21, 0x21, &[0; 35])),
+            ("too long", encode_v2_header(0x21, 0x11, &[0; BYTES_MAX])),
             ("another beginning", b"\r\n\r\n\0\r\nQUIT\r".to_vec()),
         ] {
             assert_eq!(read(&header), Header::Malformed, "{why}");

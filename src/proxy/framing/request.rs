@@ -24,7 +24,7 @@ use crate::{
 /// The header map capacity for a typical request, including the headers that the proxy adds.
 pub(super) const TYPICAL_HEADER_COUNT: usize = 24;
 /// A low estimate of a header line's length, used to allocate a smaller map for a short head.
-const FIELD_BYTES: usize = 16;
+const ESTIMATED_HEADER_LINE_BYTES: usize = 16;
 
 /// The request parser state of one client connection.
 #[derive(Debug)]
@@ -79,13 +79,13 @@ impl RequestFraming {
         let mut rest = &bytes[..];
         let mut read = self.unfinished.take().map_or_else(PartialHead::default, |unfinished| *unfinished);
         let PartialHead { head, method, target, headers } = &mut read;
-        let left = head.take(&mut rest, &self.limits, |line| {
+        let left = head.consume_lines(&mut rest, &self.limits, |line| {
             match line {
                 Line::Request { method: name, target: text } => {
                     *method = Method::from_bytes(name).map_err(|_| BAD_FIELD)?;
                     *target = Uri::from_maybe_shared(shared(text, bytes))
                         .map_err(|_| ParseError::Malformed("the request target is malformed"))?;
-                    headers.reserve((bytes.len() / FIELD_BYTES).min(TYPICAL_HEADER_COUNT));
+                    headers.reserve((bytes.len() / ESTIMATED_HEADER_LINE_BYTES).min(TYPICAL_HEADER_COUNT));
                 }
                 Line::Field { name, value } => {
                     headers.append(parse_name(name)?, parse_value(shared(value, bytes))?);
@@ -154,7 +154,7 @@ mod tests {
     /// Asserts the same result for input fed whole and byte by byte. `Ok(true)` means that the last request
     /// is complete.
     #[track_caller]
-    fn check(bytes: &str, expected: Result<bool, u16>) {
+    fn assert_parse_result(bytes: &str, expected: Result<bool, u16>) {
         let outcome =
             |pieces: &mut dyn Iterator<Item = &[u8]>| read(pieces, limits()).map(|(_, ended)| ended);
         assert_eq!(outcome(&mut [bytes.as_bytes()].into_iter()), expected, "whole: {bytes:?}");
@@ -166,15 +166,15 @@ mod tests {
 
     #[test]
     fn request_boundaries_follow_content_length_and_chunks() {
-        check("GET / HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
-        check("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\nGET / HTTP/1.0\r\n\r\n", Ok(true));
-        check("GET / HTTP/1.1\r\nHost: a\r\n", Ok(false));
-        check("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc", Ok(true));
-        check("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nab", Ok(false));
+        assert_parse_result("GET / HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
+        assert_parse_result("\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\nGET / HTTP/1.0\r\n\r\n", Ok(true));
+        assert_parse_result("GET / HTTP/1.1\r\nHost: a\r\n", Ok(false));
+        assert_parse_result("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc", Ok(true));
+        assert_parse_result("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nab", Ok(false));
         let chunked = "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
-        check(&format!("{chunked}3\r\nabc\r\nA;x=1\r\n0123456789\r\n0\r\n\r\n"), Ok(true));
-        check(&format!("{chunked}0\r\nx-sum: 1\r\n\r\n"), Ok(true));
-        check(&format!("{chunked}3\r\nabc\r\n"), Ok(false));
+        assert_parse_result(&format!("{chunked}3\r\nabc\r\nA;x=1\r\n0123456789\r\n0\r\n\r\n"), Ok(true));
+        assert_parse_result(&format!("{chunked}0\r\nx-sum: 1\r\n\r\n"), Ok(true));
+        assert_parse_result(&format!("{chunked}3\r\nabc\r\n"), Ok(false));
     }
 
     #[test]
@@ -202,18 +202,18 @@ mod tests {
             "Content-Length: 0x3",
             "Authorization: a\r\nAuthorization: b",
         ] {
-            check(&get(fields), Err(400));
+            assert_parse_result(&get(fields), Err(400));
         }
-        check("GET / HTTP/1.1\r\n\r\n", Err(400));
-        check("GET  / HTTP/1.1\r\nHost: a\r\n\r\n", Err(400));
-        check("GET / HTTP/2.0\r\nHost: a\r\n\r\n", Err(400));
-        check("GET / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n", Err(400));
-        check(&get("Transfer-Encoding: gzip, chunked"), Err(501));
+        assert_parse_result("GET / HTTP/1.1\r\n\r\n", Err(400));
+        assert_parse_result("GET  / HTTP/1.1\r\nHost: a\r\n\r\n", Err(400));
+        assert_parse_result("GET / HTTP/2.0\r\nHost: a\r\n\r\n", Err(400));
+        assert_parse_result("GET / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n", Err(400));
+        assert_parse_result(&get("Transfer-Encoding: gzip, chunked"), Err(501));
         let chunked = "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
         for body in
             ["x\r\n", "3\nabc\r\n", "3\r\nabcd\r\n", "\r\n", "0\r\nbad\r\n\r\n", "fffffffffffffffff\r\n"]
         {
-            check(&format!("{chunked}{body}"), Err(400));
+            assert_parse_result(&format!("{chunked}{body}"), Err(400));
         }
     }
 
@@ -229,7 +229,7 @@ mod tests {
             ("https://a.example/", "a.example:443"),
             ("//a/b?c=[1]|{2}", "a"),
         ] {
-            check(&request(target, host), Ok(true));
+            assert_parse_result(&request(target, host), Ok(true));
         }
         for (target, host) in [
             ("/", ""),
@@ -257,18 +257,18 @@ mod tests {
             ("/a\\b", "a"),
             ("/a\u{7f}", "a"),
         ] {
-            check(&request(target, host), Err(400));
+            assert_parse_result(&request(target, host), Err(400));
         }
-        check("OPTIONS * HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
-        check("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n", Err(501));
-        check("TRACE / HTTP/1.1\r\nHost: a\r\n\r\n", Err(501));
+        assert_parse_result("OPTIONS * HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
+        assert_parse_result("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n", Err(501));
+        assert_parse_result("TRACE / HTTP/1.1\r\nHost: a\r\n\r\n", Err(501));
     }
 
     #[test]
     fn expect_supports_only_100_continue() {
-        check("GET / HTTP/1.1\r\nHost: a\r\nExpect: 100-Continue\r\n\r\n", Ok(true));
-        check("GET / HTTP/1.1\r\nHost: a\r\nExpect: more\r\n\r\n", Err(417));
-        check("GET / HTTP/1.0\r\nExpect: more\r\n\r\n", Ok(true));
+        assert_parse_result("GET / HTTP/1.1\r\nHost: a\r\nExpect: 100-Continue\r\n\r\n", Ok(true));
+        assert_parse_result("GET / HTTP/1.1\r\nHost: a\r\nExpect: more\r\n\r\n", Err(417));
+        assert_parse_result("GET / HTTP/1.0\r\nExpect: more\r\n\r\n", Ok(true));
     }
 
     #[test]
@@ -296,22 +296,28 @@ mod tests {
 
     #[test]
     fn oversized_request_heads_are_rejected() {
-        check(&format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(100)), Err(414));
-        check(&"G".repeat(165), Err(414));
-        check(&format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(500)), Err(431));
-        check("GET / HTTP/1.1\r\nHost: a\r\na: 1\r\nb: 1\r\nc: 1\r\nd: 1\r\ne: 1\r\n\r\n", Err(431));
-        check("\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
-        check("\r\n\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", Err(400));
+        assert_parse_result(&format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(100)), Err(414));
+        assert_parse_result(&"G".repeat(165), Err(414));
+        assert_parse_result(
+            &format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(500)),
+            Err(431),
+        );
+        assert_parse_result(
+            "GET / HTTP/1.1\r\nHost: a\r\na: 1\r\nb: 1\r\nc: 1\r\nd: 1\r\ne: 1\r\n\r\n",
+            Err(431),
+        );
+        assert_parse_result("\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
+        assert_parse_result("\r\n\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n", Err(400));
     }
 
     #[test]
     fn oversized_chunk_extensions_and_trailers_are_rejected() {
         let chunked = "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
         let chunk = |extension: usize| format!("1;{}\r\nx\r\n", "e".repeat(extension));
-        check(&format!("{chunked}{}0\r\n\r\n", chunk(256)), Ok(true));
-        check(&format!("{chunked}{}", chunk(257)), Err(400));
-        check(&format!("{chunked}{}", chunk(200).repeat(41)), Err(400));
-        check(&format!("{chunked}0\r\n{}\r\n", "x: 1\r\n".repeat(65)), Err(431));
-        check(&format!("{chunked}0\r\nx: {}\r\n\r\n", "x".repeat(8 << 10)), Err(431));
+        assert_parse_result(&format!("{chunked}{}0\r\n\r\n", chunk(256)), Ok(true));
+        assert_parse_result(&format!("{chunked}{}", chunk(257)), Err(400));
+        assert_parse_result(&format!("{chunked}{}", chunk(200).repeat(41)), Err(400));
+        assert_parse_result(&format!("{chunked}0\r\n{}\r\n", "x: 1\r\n".repeat(65)), Err(431));
+        assert_parse_result(&format!("{chunked}0\r\nx: {}\r\n\r\n", "x".repeat(8 << 10)), Err(431));
     }
 }

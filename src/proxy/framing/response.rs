@@ -74,11 +74,11 @@ struct Head {
 /// Maximum size of a response head, including the interim responses before it.
 pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
 
-const SPEAKS_HTTP2: &str =
+const UNEXPECTED_HTTP2_HINT: &str =
     "the endpoint speaks HTTP/2: write `protocol: h2c` for its service (`h2` with `tls`)";
-const SPEAKS_TLS: &str = "the endpoint speaks TLS: write `tls: {}` for its service";
+const UNEXPECTED_TLS_HINT: &str = "the endpoint speaks TLS: write `tls: {}` for its service";
 
-const DIFFERENT_LENGTHS: ParseError = ParseError::Malformed("there are different Content-Lengths");
+const CONFLICTING_CONTENT_LENGTHS: ParseError = ParseError::Malformed("there are different Content-Lengths");
 
 /// The header map capacity for a typical response, so that the map is allocated only once.
 const TYPICAL_HEADER_COUNT: usize = 12;
@@ -141,7 +141,7 @@ impl ResponseFraming {
         while let Some(line) = self.lines.next(&mut rest, HEAD_BYTES_MAX)? {
             let line = self.head.strip_line_ending(line)?;
             if !line.is_empty() || self.head.lines == 0 {
-                self.head.line(line, bytes)?;
+                self.head.parse_line(line, bytes)?;
                 continue;
             }
             let whole = std::mem::take(&mut self.head);
@@ -187,7 +187,7 @@ impl ResponseFraming {
         let all = &bytes[..bytes.len().min(HEAD_BYTES_MAX)];
         let (status_line, mut rest) = all.split_at(memchr::memchr(b'\n', all)? + 1);
         let mut head = Head::default();
-        head.status_line(status_line.strip_suffix(b"\r\n")?).ok()?;
+        head.parse_status_line(status_line.strip_suffix(b"\r\n")?).ok()?;
         if !head.http_11 || !(200..400).contains(&head.status) || matches!(head.status, 204 | 304) {
             return None;
         }
@@ -241,10 +241,10 @@ impl ResponseFraming {
 
 impl Head {
     /// Parses a line without its line ending. The header value shares memory with `source` where possible.
-    fn line(&mut self, line: &[u8], source: &Bytes) -> Result<(), ParseError> {
+    fn parse_line(&mut self, line: &[u8], source: &Bytes) -> Result<(), ParseError> {
         self.lines += 1;
         if self.lines == 1 {
-            return self.status_line(line);
+            return self.parse_status_line(line);
         }
         let (mut name, value) = split_field(line)?;
         // A proxy must remove whitespace before the colon from responses (RFC 9112, section 5.1).
@@ -261,7 +261,7 @@ impl Head {
             14 if name.eq_ignore_ascii_case(b"content-length") => {
                 let length = parse_length_list(value)?;
                 match self.content_length.replace(length) {
-                    Some(previous) if previous != length => return Err(DIFFERENT_LENGTHS),
+                    Some(previous) if previous != length => return Err(CONFLICTING_CONTENT_LENGTHS),
                     // Drop the duplicate Content-Length.
                     Some(_) => return Ok(()),
                     None if value.contains(&b',') => {
@@ -304,25 +304,26 @@ impl Head {
     }
 
     /// Parses the status line (RFC 9112, section 4). The space before an empty reason may be missing.
-    fn status_line(&mut self, line: &[u8]) -> Result<(), ParseError> {
-        const MALFORMED: ParseError = ParseError::Malformed("the status line is not `HTTP/1.1 200 reason`");
+    fn parse_status_line(&mut self, line: &[u8]) -> Result<(), ParseError> {
+        const MALFORMED_STATUS_LINE: ParseError =
+            ParseError::Malformed("the status line is not `HTTP/1.1 200 reason`");
         reject_other_protocol(line)?;
-        let (version, rest) = line.split_at_checked(9).ok_or(MALFORMED)?;
+        let (version, rest) = line.split_at_checked(9).ok_or(MALFORMED_STATUS_LINE)?;
         self.http_11 = match version {
             b"HTTP/1.1 " => true,
             b"HTTP/1.0 " => false,
-            _ => return Err(MALFORMED),
+            _ => return Err(MALFORMED_STATUS_LINE),
         };
-        let (code, reason) = rest.split_at_checked(3).ok_or(MALFORMED)?;
+        let (code, reason) = rest.split_at_checked(3).ok_or(MALFORMED_STATUS_LINE)?;
         if !code.iter().all(u8::is_ascii_digit) || code[0] == b'0' {
-            return Err(MALFORMED);
+            return Err(MALFORMED_STATUS_LINE);
         }
         self.status = code.iter().fold(0, |status, digit| status * 10 + u16::from(digit - b'0'));
         let is_text = |byte: &u8| *byte >= 0x20 && *byte != 0x7f || *byte == b'\t';
         let reason = match reason {
             [] => reason,
             [b' ', reason @ ..] if reason.iter().all(is_text) => reason,
-            _ => return Err(MALFORMED),
+            _ => return Err(MALFORMED_STATUS_LINE),
         };
         let usual = StatusCode::from_u16(self.status).ok().and_then(|status| status.canonical_reason());
         if usual.is_none_or(|usual| usual.as_bytes() != reason) {
@@ -368,17 +369,17 @@ impl Head {
 fn parse_length_list(value: &[u8]) -> Result<u64, ParseError> {
     let mut lengths =
         value.split(|byte| *byte == b',').map(|length| line::content_length(length.trim_ascii()));
-    let first = lengths.next().unwrap_or(Err(DIFFERENT_LENGTHS))?;
-    if lengths.all(|length| length == Ok(first)) { Ok(first) } else { Err(DIFFERENT_LENGTHS) }
+    let first = lengths.next().unwrap_or(Err(CONFLICTING_CONTENT_LENGTHS))?;
+    if lengths.all(|length| length == Ok(first)) { Ok(first) } else { Err(CONFLICTING_CONTENT_LENGTHS) }
 }
 
 /// Fails with a configuration hint if the response starts like TLS or HTTP/2.
 fn reject_other_protocol(beginning: &[u8]) -> Result<(), ParseError> {
     match beginning {
         // An HTTP/2 server starts with a SETTINGS frame (RFC 9113, section 3.4).
-        [0, 0, _, 4, ..] => Err(ParseError::OtherProtocol(SPEAKS_HTTP2)),
+        [0, 0, _, 4, ..] => Err(ParseError::OtherProtocol(UNEXPECTED_HTTP2_HINT)),
         // A TLS alert or handshake record (RFC 8446, section 5.1).
-        [0x15 | 0x16, 3, ..] => Err(ParseError::OtherProtocol(SPEAKS_TLS)),
+        [0x15 | 0x16, 3, ..] => Err(ParseError::OtherProtocol(UNEXPECTED_TLS_HINT)),
         _ => Ok(()),
     }
 }
@@ -414,7 +415,7 @@ mod tests {
 
     /// Asserts the same result for input fed whole and byte by byte. `Ok(None)` means an incomplete response.
     #[track_caller]
-    fn check(bytes: &[u8], due: ResponseKind, expected: Result<Option<&str>, ()>) {
+    fn assert_parse_result(bytes: &[u8], due: ResponseKind, expected: Result<Option<&str>, ()>) {
         let expected = expected.map(|data| data.map(|data| data.as_bytes().to_vec()));
         let text = String::from_utf8_lossy(bytes);
         let whole = read(&mut [bytes].into_iter(), due).map_err(drop);
@@ -424,8 +425,9 @@ mod tests {
 
     #[test]
     fn response_boundaries_follow_status_length_and_chunks() {
-        let ends =
-            |response: &str, data: &str| check(response.as_bytes(), ResponseKind::Response, Ok(Some(data)));
+        let ends = |response: &str, data: &str| {
+            assert_parse_result(response.as_bytes(), ResponseKind::Response, Ok(Some(data)))
+        };
         ends("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", "abc");
         ends("HTTP/1.1 200\r\nContent-Length: 0\r\n\r\n", "");
         let chunked = "HTTP/1.1 200 \r\nTransfer-Encoding: Chunked\r\n\r\n3;x=y\r\nabc\r\n2\r\nde\r\n0\r\n";
@@ -434,8 +436,13 @@ mod tests {
         ends("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early\r\nLink: a\r\n\r\nHTTP/1.1 204 No\r\n\r\n", "");
         ends("HTTP/1.1 304 Not Modified\r\nContent-Length: 100\r\n\r\n", "");
         ends("HTTP/1.0 999 What\r\nContent-Length: 0\r\n\r\n", "");
-        check(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n", ResponseKind::ResponseToHead, Ok(Some("")));
-        let goes_on = |response: &str| check(response.as_bytes(), ResponseKind::Response, Ok(None));
+        assert_parse_result(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n",
+            ResponseKind::ResponseToHead,
+            Ok(Some("")),
+        );
+        let goes_on =
+            |response: &str| assert_parse_result(response.as_bytes(), ResponseKind::Response, Ok(None));
         goes_on("HTTP/1.1 200 OK\r\n\r\nuntil the end");
         goes_on("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nab");
         goes_on("HTTP/1.1 101 Switching Protocols\r\n\r\n\0any\nthing");
@@ -463,8 +470,8 @@ mod tests {
             "X: a\0b",
             "no colon",
         ] {
-            check(&head(fields), ResponseKind::Response, Err(()));
-            check(&head(fields), ResponseKind::ResponseToHead, Err(()));
+            assert_parse_result(&head(fields), ResponseKind::Response, Err(()));
+            assert_parse_result(&head(fields), ResponseKind::ResponseToHead, Err(()));
         }
         for response in [
             "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n",
@@ -483,9 +490,13 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nabc",
             "HTTP/1.1 204 No Content\r\nContent-Length: 3\r\n\r\nabc",
         ] {
-            check(response.as_bytes(), ResponseKind::Response, Err(()));
+            assert_parse_result(response.as_bytes(), ResponseKind::Response, Err(()));
         }
-        check(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", ResponseKind::ResponseToHead, Err(()));
+        assert_parse_result(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc",
+            ResponseKind::ResponseToHead,
+            Err(()),
+        );
     }
 
     #[test]
@@ -498,7 +509,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nX: 1\r\nContent-Length: 2\r\n\r\nok",
             "HTTP/1.1 200 OK\r\nContent-Length: 2, 2\r\nX: 1\r\n\r\nok",
         ] {
-            check(response.as_bytes(), ResponseKind::Response, Ok(Some("ok")));
+            assert_parse_result(response.as_bytes(), ResponseKind::Response, Ok(Some("ok")));
             let mut framing = ResponseFraming::default();
             framing.begin(ResponseKind::Response);
             let mut bytes = Bytes::copy_from_slice(response.as_bytes());
@@ -510,13 +521,13 @@ mod tests {
             assert_eq!(head.headers.len(), 2, "{response}");
         }
         let chunks = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2   \r\nok\r\n0 \r\n\r\n";
-        check(chunks.as_bytes(), ResponseKind::Response, Ok(Some("ok")));
+        assert_parse_result(chunks.as_bytes(), ResponseKind::Response, Ok(Some("ok")));
         for size in ["2 2", " 2", "2\t", &format!("2{}", " ".repeat(40))] {
             let chunks = chunks.replace("2   ", size);
-            check(chunks.as_bytes(), ResponseKind::Response, Err(()));
+            assert_parse_result(chunks.as_bytes(), ResponseKind::Response, Err(()));
         }
         let many = "Link: </a>\r\n".repeat(1_000);
-        check(
+        assert_parse_result(
             format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 2\r\n\r\nok").as_bytes(),
             ResponseKind::Response,
             Ok(Some("ok")),
@@ -525,9 +536,10 @@ mod tests {
 
     #[test]
     fn tls_and_http2_are_detected_by_their_first_bytes() {
-        for (bytes, expected) in
-            [(&b"\0\0\x12\x04\0\0\0\0\0"[..], SPEAKS_HTTP2), (b"\x15\x03\x01\0\x02\x02\x46", SPEAKS_TLS)]
-        {
+        for (bytes, expected) in [
+            (&b"\0\0\x12\x04\0\0\0\0\0"[..], UNEXPECTED_HTTP2_HINT),
+            (b"\x15\x03\x01\0\x02\x02\x46", UNEXPECTED_TLS_HINT),
+        ] {
             let mut framing = ResponseFraming::default();
             framing.begin(ResponseKind::Response);
             let read = framing.next(&mut Bytes::copy_from_slice(bytes));
@@ -605,10 +617,18 @@ mod tests {
     #[test]
     fn oversized_response_heads_are_rejected() {
         let fields = "X: 1\r\n".repeat(HEAD_BYTES_MAX / 6);
-        check(format!("HTTP/1.1 200 OK\r\n{fields}\r\n").as_bytes(), ResponseKind::Response, Err(()));
+        assert_parse_result(
+            format!("HTTP/1.1 200 OK\r\n{fields}\r\n").as_bytes(),
+            ResponseKind::Response,
+            Err(()),
+        );
         let long = "x".repeat(HEAD_BYTES_MAX);
-        check(format!("HTTP/1.1 200 OK\r\nX: {long}").as_bytes(), ResponseKind::Response, Err(()));
+        assert_parse_result(
+            format!("HTTP/1.1 200 OK\r\nX: {long}").as_bytes(),
+            ResponseKind::Response,
+            Err(()),
+        );
         let interim = "HTTP/1.1 100 Continue\r\n\r\n".repeat(HEAD_BYTES_MAX / 25 + 1);
-        check(interim.as_bytes(), ResponseKind::Response, Err(()));
+        assert_parse_result(interim.as_bytes(), ResponseKind::Response, Err(()));
     }
 }

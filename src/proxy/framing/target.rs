@@ -11,12 +11,12 @@ pub(super) struct Authority {
     default_port: &'static [u8],
 }
 
-const MALFORMED: ParseError = ParseError::Malformed("the request target is malformed");
+const MALFORMED_TARGET: ParseError = ParseError::Malformed("the request target is malformed");
 
 /// Validates a request target (RFC 9112, section 3.2) and returns its authority, if any.
 pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, ParseError> {
     let query = memchr::memchr(b'?', target).unwrap_or(target.len());
-    let is_plain = |byte: &u8| TARGET[usize::from(*byte)];
+    let is_plain = |byte: &u8| IS_TARGET_BYTE[usize::from(*byte)];
     if !target[..query].iter().all(is_plain)
         || !target[query..].iter().all(|byte| is_plain(byte) || *byte == b'\\')
     {
@@ -37,7 +37,7 @@ fn parse_absolute_form(target: &[u8]) -> Result<Authority, ParseError> {
     let (rest, default_port): (_, &[u8]) = match (after(b"http://"), after(b"https://")) {
         (Some(rest), _) => (rest, b":80"),
         (None, Some(rest)) => (rest, b":443"),
-        (None, None) => return Err(MALFORMED),
+        (None, None) => return Err(MALFORMED_TARGET),
     };
     let end = rest.iter().position(|byte| matches!(byte, b'/' | b'?')).unwrap_or(rest.len());
     Authority::new(&rest[..end], default_port == b":443")
@@ -83,7 +83,7 @@ impl Authority {
     /// Returns whether a Host header matches this authority. RFC 9112, section 3.2.2 gives the target
     /// precedence, but a server that prefers the header would serve a different host, so we require both to
     /// agree.
-    pub(super) fn is(&self, host: &[u8]) -> bool {
+    pub(super) fn matches_host(&self, host: &[u8]) -> bool {
         let bare = |host: &'_ [u8]| host.strip_suffix(self.default_port).unwrap_or(host).to_ascii_lowercase();
         bare(&self.host) == bare(host)
     }
@@ -92,7 +92,7 @@ impl Authority {
 /// The bytes allowed in a request target: those of RFC 3986, and those that browsers leave unencoded (WHATWG
 /// URL). `#` is excluded because fragments are never sent. `\` is accepted only in the query, because some
 /// servers treat it as `/`.
-const TARGET: [bool; 256] = {
+const IS_TARGET_BYTE: [bool; 256] = {
     let mut table = [false; 256];
     let mut byte = 0x21;
     while byte < 0x7f {

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 
 /// The number of clients in one group of the hash table.
-const GROUP_SIZE: usize = 8;
+const CLIENTS_PER_GROUP: usize = 8;
 
 /// A fixed-size table of token buckets, one per client.
 #[derive(Debug)]
@@ -21,11 +21,11 @@ pub(crate) struct ClientRates {
     started: Instant,
     hash: RandomState,
     /// The hash table of clients, divided into groups that each have their own lock.
-    groups: Box<[Mutex<[Client; GROUP_SIZE]>]>,
+    groups: Box<[Mutex<[ClientBucket; CLIENTS_PER_GROUP]>]>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Client {
+struct ClientBucket {
     /// A randomly keyed hash of the client, so that attackers cannot choose collisions.
     id: u64,
     /// The time at which the bucket will be full, in nanoseconds since `started`.
@@ -35,7 +35,7 @@ struct Client {
 impl ClientRates {
     /// Creates a table for `clients_max` clients, and at least 8.
     pub(crate) fn new(clients_max: usize, now: Instant) -> Self {
-        let groups = (0..(clients_max / GROUP_SIZE).max(1)).map(|_| Mutex::default()).collect();
+        let groups = (0..(clients_max / CLIENTS_PER_GROUP).max(1)).map(|_| Mutex::default()).collect();
         Self { started: now, hash: RandomState::new(), groups }
     }
 
@@ -65,7 +65,7 @@ impl ClientRates {
         if wait_ns > 0 {
             return Err(Duration::from_nanos(wait_ns));
         }
-        group[index] = Client { id, full_at_ns };
+        group[index] = ClientBucket { id, full_at_ns };
         Ok(())
     }
 }

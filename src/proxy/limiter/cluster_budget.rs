@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use super::{BudgetShare, Limiter, OwnerQuestion, Usage, WHOLE};
+use super::{BudgetShare, FULL_BUDGET_SHARE, Limiter, OwnerQuestion, Usage};
 use crate::config::document::Budget;
 
 /// A handle to this node's limiter for a cluster-wide budget.
@@ -92,11 +92,12 @@ impl ClusterBudget {
     /// admitted. Returns `None` if this node's lease has expired, as in a partition.
     #[must_use]
     pub fn admit(&self, requests: u32, now: Instant) -> Option<u32> {
-        let (schedule, now_ns) = (self.limiter.schedule.as_ref()?.load(), self.limiter.ns(now));
+        let (schedule, now_ns) =
+            (self.limiter.schedule.as_ref()?.load(), self.limiter.nanos_since_epoch(now));
         if now_ns > schedule.until_ns {
             return None;
         }
-        let credit = schedule.at(now_ns);
+        let credit = schedule.credit_at(now_ns);
         let admitted = (0..requests).take_while(|_| self.limiter.spend_credit((), credit).allowed).count();
         Some(u32::try_from(admitted).unwrap_or(requests))
     }
@@ -112,7 +113,7 @@ impl ClusterBudget {
         // limit is leased.
         let shared = self.limiter.burst_ns.saturating_sub(u64::from(places)).max(1);
         let part = |requests: u64| {
-            let part = u128::from(requests.saturating_sub(1)) * u128::from(WHOLE);
+            let part = u128::from(requests.saturating_sub(1)) * u128::from(FULL_BUDGET_SHARE);
             u32::try_from(part.div_ceil(u128::from(shared))).unwrap_or(u32::MAX)
         };
         Some((part(peak), part(now)))
@@ -132,12 +133,12 @@ impl ClusterBudget {
     #[must_use]
     pub fn count(&self, key: u64, requests: u32, now: Instant) -> u64 {
         let more = self.limiter.interval_ns.saturating_mul(u64::from(requests));
-        self.limiter.change(key, now, |used| used.saturating_add(more))
+        self.limiter.update_key_usage(key, now, |used| used.saturating_add(more))
     }
 
     /// Raises a key's local token bucket usage to `used`, the usage that was reported for the whole cluster.
     pub fn learn(&self, key: u64, used: u64, now: Instant) {
-        self.limiter.change(key, now, |own| own.max(used));
+        self.limiter.update_key_usage(key, now, |own| own.max(used));
     }
 
     /// Marks the rate limit budget as not yet used by any node, or clears the mark. An unused budget starts
@@ -162,7 +163,8 @@ impl ClusterBudget {
     /// exceed the whole.
     #[must_use]
     pub fn part_of(&self, requests: u64, time: Duration) -> u32 {
-        let credit = u128::from(requests) * u128::from(self.limiter.interval_ns) * u128::from(WHOLE);
+        let credit =
+            u128::from(requests) * u128::from(self.limiter.interval_ns) * u128::from(FULL_BUDGET_SHARE);
         u32::try_from(credit / time.as_nanos().max(1)).unwrap_or(u32::MAX)
     }
 
@@ -174,20 +176,26 @@ impl ClusterBudget {
             Some(most) => most as f64,
             None => 1e9 / self.limiter.interval_ns as f64,
         };
-        f64::from(part) / f64::from(WHOLE) * whole
+        f64::from(part) / f64::from(FULL_BUDGET_SHARE) * whole
     }
 
     /// Returns this node's current share, out of 2^24. For a keyed budget, the share applies to each key.
     #[must_use]
     pub fn part(&self, now: Instant) -> u32 {
-        let schedule =
-            self.limiter.schedule.as_ref().map(|schedule| schedule.load().at(self.limiter.ns(now)));
-        schedule.map_or(WHOLE, |credit| credit.refill.part)
+        let schedule = self
+            .limiter
+            .schedule
+            .as_ref()
+            .map(|schedule| schedule.load().credit_at(self.limiter.nanos_since_epoch(now)));
+        schedule.map_or(FULL_BUDGET_SHARE, |credit| credit.refill.part)
     }
 
     /// Returns whether this node has no valid lease, so that `on_partition` applies.
     #[must_use]
     pub fn is_on_floor(&self, now: Instant) -> bool {
-        self.limiter.schedule.as_ref().is_some_and(|schedule| schedule.load().until_ns < self.limiter.ns(now))
+        self.limiter
+            .schedule
+            .as_ref()
+            .is_some_and(|schedule| schedule.load().until_ns < self.limiter.nanos_since_epoch(now))
     }
 }

@@ -1,6 +1,6 @@
 //! Per-key state of a rate limiter, in a fixed-size, set-associative table.
 //!
-//! [`Table`] stores the credit that each key has spent, and [`RecentAdmissions`] collects admissions to report to other
+//! [`KeyCounterTable`] stores the credit that each key has spent, and [`RecentAdmissions`] collects admissions to report to other
 //! nodes. Lookups take constant time, and there is no allocation per key. Counters change only by
 //! compare-and-swap, so no update is lost while a key is in the table. A full set evicts the key with the
 //! lowest counter, which has been idle longest.
@@ -18,60 +18,60 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 /// The number of keys in one set of the table.
-const WAYS: usize = 16;
+const KEYS_PER_SET: usize = 16;
 /// The number of sets that are allocated together, about one memory page.
 const SETS_PER_PAGE: usize = 16;
 /// The table has two million slots, so that a million keys fit despite uneven hashing.
-pub(super) const PAGES: usize = (2 << 20) / WAYS / SETS_PER_PAGE;
+pub(super) const KEY_TABLE_PAGES: usize = (2 << 20) / KEYS_PER_SET / SETS_PER_PAGE;
 /// A sentinel counter value that marks an entry whose key is being replaced.
 const BEING_REPLACED: u64 = u64::MAX;
 /// How many times a worker spins on a locked set before it yields its thread.
-const SPINS: u32 = 64;
+const SPINS_BEFORE_YIELD: u32 = 64;
 /// Maximum number of keys in one report to other nodes. Further keys are counted only locally during that
 /// interval.
 const RECENT_KEYS_MAX: usize = 4096;
 /// Maximum number of slots to probe when recording a recently admitted key.
-const PROBES: usize = 8;
+const LINEAR_PROBES_MAX: usize = 8;
 
 /// The token bucket state of each rate limit key. The table is allocated on first use, so an unused budget
 /// costs no memory.
 #[derive(Debug)]
-pub(super) struct Keys {
+pub(super) struct KeyedBuckets {
     /// Whether the rate limit is cluster-wide, so that per-key counts are exchanged with other nodes.
     is_shared: bool,
     pages: usize,
-    used: OnceLock<(Table, Option<RecentAdmissions>)>,
+    used: OnceLock<(KeyCounterTable, Option<RecentAdmissions>)>,
 }
 
 /// Maps key hashes to counters.
 #[derive(Debug)]
-struct Table {
+struct KeyCounterTable {
     /// `None` selects a fixed hasher, so that a key has the same hash on every node.
     hasher: Option<RandomState>,
     /// Pages are allocated on first use.
-    pages: Box<[OnceLock<Box<[Set; SETS_PER_PAGE]>>]>,
+    pages: Box<[OnceLock<Box<[KeyCounterSet; SETS_PER_PAGE]>>]>,
 }
 
 #[derive(Debug, Default)]
-struct Set {
+struct KeyCounterSet {
     /// A spin lock for inserting keys. Updates of existing keys do not take it.
     changing: AtomicBool,
     /// The key hashes. Zero marks an empty entry.
-    keys: [AtomicU64; WAYS],
-    numbers: [AtomicU64; WAYS],
+    keys: [AtomicU64; KEYS_PER_SET],
+    numbers: [AtomicU64; KEYS_PER_SET],
 }
 
 /// Per-key counts of admitted requests that have not been reported yet.
 #[derive(Debug)]
 struct RecentAdmissions {
-    now: ArcSwap<Slots>,
+    now: ArcSwap<AdmissionCounts>,
     /// The previous generation of counts. It is read one interval later, when no worker writes to it any
     /// more.
-    before: Mutex<Arc<Slots>>,
+    before: Mutex<Arc<AdmissionCounts>>,
 }
 
 #[derive(Debug)]
-struct Slots {
+struct AdmissionCounts {
     is_used: AtomicBool,
     slots: Box<[(AtomicU64, AtomicU32)]>,
 }
@@ -89,29 +89,30 @@ pub(super) fn update<T>(number: &AtomicU64, change: impl Fn(u64) -> (Option<u64>
     }
 }
 
-impl Keys {
+impl KeyedBuckets {
     pub(super) fn new(is_shared: bool, pages: usize) -> Self {
         Self { is_shared, pages, used: OnceLock::new() }
     }
 
-    fn used(&self) -> &(Table, Option<RecentAdmissions>) {
-        let make =
-            || (Table::new(self.pages, self.is_shared), self.is_shared.then(RecentAdmissions::default));
+    fn get_or_init_tables(&self) -> &(KeyCounterTable, Option<RecentAdmissions>) {
+        let make = || {
+            (KeyCounterTable::new(self.pages, self.is_shared), self.is_shared.then(RecentAdmissions::default))
+        };
         self.used.get_or_init(make)
     }
 
     pub(super) fn hash(&self, key: impl Hash) -> u64 {
-        self.used().0.hash(key)
+        self.get_or_init_tables().0.hash(key)
     }
 
     /// Applies `change` to the key's token bucket counter, which is 0 for a new key.
     pub(super) fn update<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
-        self.used().0.update(key, change)
+        self.get_or_init_tables().0.update(key, change)
     }
 
     /// Records an admitted request, to be reported to the other nodes.
     pub(super) fn record_admission(&self, key: u64) {
-        if let Some(recent) = &self.used().1 {
+        if let Some(recent) = &self.get_or_init_tables().1 {
             recent.add(key);
         }
     }
@@ -123,12 +124,12 @@ impl Keys {
     }
 }
 
-impl Table {
+impl KeyCounterTable {
     /// Creates a table. Hashing is randomly keyed against collision attacks, unless other nodes must compute
     /// the same hashes.
-    fn new(pages: usize, is_shared: bool) -> Table {
+    fn new(pages: usize, is_shared: bool) -> KeyCounterTable {
         let pages = std::iter::repeat_with(OnceLock::new).take(pages).collect();
-        Table { hasher: (!is_shared).then(RandomState::new), pages }
+        KeyCounterTable { hasher: (!is_shared).then(RandomState::new), pages }
     }
 
     /// Returns the non-zero hash that identifies a key. Colliding keys would share a counter; with a million
@@ -149,7 +150,7 @@ impl Table {
     }
 }
 
-impl Set {
+impl KeyCounterSet {
     fn update<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
         let mut spins = 0;
         loop {
@@ -164,7 +165,7 @@ impl Set {
                 return result;
             }
             spins += 1;
-            if spins % SPINS == 0 {
+            if spins % SPINS_BEFORE_YIELD == 0 {
                 std::thread::yield_now();
             } else {
                 std::hint::spin_loop();
@@ -219,7 +220,7 @@ impl Set {
 
 impl Default for RecentAdmissions {
     fn default() -> Self {
-        Self { now: ArcSwap::new(Slots::new()), before: Mutex::new(Slots::new()) }
+        Self { now: ArcSwap::new(AdmissionCounts::new()), before: Mutex::new(AdmissionCounts::new()) }
     }
 }
 
@@ -233,25 +234,25 @@ impl RecentAdmissions {
     fn take(&self) -> Vec<(u64, u32)> {
         let mut before = self.before.lock();
         let is_used = self.now.load().is_used.load(Ordering::Relaxed);
-        let next = if is_used { self.now.swap(Slots::new()) } else { Slots::new_unused() };
+        let next = if is_used { self.now.swap(AdmissionCounts::new()) } else { AdmissionCounts::empty() };
         mem::replace(&mut *before, next).read()
     }
 }
 
-impl Slots {
+impl AdmissionCounts {
     fn new() -> Arc<Self> {
         let slots = std::iter::repeat_with(Default::default).take(RECENT_KEYS_MAX).collect();
         Arc::new(Self { is_used: AtomicBool::new(false), slots })
     }
 
     /// Returns an empty count table that allocates no slots, for an interval without requests.
-    fn new_unused() -> Arc<Self> {
+    fn empty() -> Arc<Self> {
         Arc::new(Self { is_used: AtomicBool::new(false), slots: Box::default() })
     }
 
     fn add(&self, key: u64) {
         self.is_used.store(true, Ordering::Relaxed);
-        for probe in 0..PROBES {
+        for probe in 0..LINEAR_PROBES_MAX {
             // Use the high bits of the hash, because the low bits select the set in the main table.
             let index = ((key >> 32) as usize + probe) % RECENT_KEYS_MAX;
             let (stored, requests) = &self.slots[index];
@@ -283,18 +284,21 @@ mod tests {
 
     #[test]
     fn the_table_retains_a_million_keys_in_bounded_memory() {
-        let keys = Keys::new(false, PAGES);
+        let keys = KeyedBuckets::new(false, KEY_TABLE_PAGES);
         let add = |key: u64| keys.update(keys.hash(key), add);
         assert!((0..1_000_000).all(|key| add(key) == 0));
         let forgotten = (0..1_000_000).filter(|key| add(*key) == 0).count();
         assert!(forgotten < 2_000, "{forgotten} of a million");
-        assert!(size_of::<Set>() * SETS_PER_PAGE * PAGES <= 36 << 20, "the table is bounded by construction");
+        assert!(
+            size_of::<KeyCounterSet>() * SETS_PER_PAGE * KEY_TABLE_PAGES <= 36 << 20,
+            "the table is bounded by construction"
+        );
     }
 
     #[test]
     fn the_key_with_the_lowest_counter_is_evicted() {
-        let set = Set::default();
-        for key in 1..=WAYS as u64 {
+        let set = KeyCounterSet::default();
+        for key in 1..=KEYS_PER_SET as u64 {
             set.update(key, &|_| (Some(key), ()));
         }
         set.update(1, &|_| (Some(100), ()));

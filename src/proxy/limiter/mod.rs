@@ -27,19 +27,19 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::cluster_budget::{ClusterBudget, ClusterBudgets};
-use self::keys::{Keys, PAGES, update};
+use self::keys::{KEY_TABLE_PAGES, KeyedBuckets, update};
 use crate::config::document::{Budget, BudgetScope, OnPartition};
 
 /// Maximum time to fill a bucket, about 146 years, so that the arithmetic cannot overflow.
-const FILL_NS_MAX: u128 = 1 << 62;
+const BUCKET_FILL_NS_MAX: u128 = 1 << 62;
 /// Maximum usage of a key's token bucket, as a multiple of the burst size. A bucket is overdrawn when several
 /// nodes each admit a full burst before they exchange counts.
-const BURSTS_MAX: u64 = 64;
+const BUCKET_OVERDRAFT_FACTOR_MAX: u64 = 64;
 /// The starting value of the token bucket's credit counter, large enough that subtracting a burst cannot
 /// underflow.
-const FIRST_CREDIT: u64 = 1 << 62;
+const CREDIT_COUNTER_START: u64 = 1 << 62;
 /// The fixed-point share that represents 100 % of a budget.
-const WHOLE: u32 = 1 << 24;
+const FULL_BUDGET_SHARE: u32 = 1 << 24;
 
 /// Enforces one budget on this node.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct Limiter {
     interval_ns: u64,
     burst_ns: u64,
     /// The refill schedule for this node's share of a cluster-wide rate limit. `None` for a node-local limit.
-    schedule: Option<ArcSwap<CreditSchedule>>,
+    schedule: Option<ArcSwap<RefillSchedule>>,
     /// Whether the budget is still unused in the whole cluster, in which case this node starts with a full
     /// token bucket.
     is_unspent: AtomicBool,
@@ -89,7 +89,7 @@ pub struct BudgetShare {
 /// The refill rates of a token bucket from `from_ns` on, before and after this node's rate limit lease
 /// expires.
 #[derive(Debug, Clone, Copy)]
-struct CreditSchedule {
+struct RefillSchedule {
     from_ns: u64,
     /// The cumulative credit that had been added to the token bucket at time `from_ns`.
     credit: u64,
@@ -118,7 +118,7 @@ struct Credit {
 #[derive(Debug)]
 enum Usage {
     One(AtomicU64),
-    ByKey(Keys),
+    ByKey(KeyedBuckets),
     InFlight(Arc<InFlightCounters>),
 }
 
@@ -151,7 +151,7 @@ impl Limiter {
 
     /// Creates a rate limiter with one bucket per key.
     pub(crate) fn keyed(budget: Budget) -> Limiter {
-        let keys = Keys::new(budget.scope == BudgetScope::Cluster, PAGES);
+        let keys = KeyedBuckets::new(budget.scope == BudgetScope::Cluster, KEY_TABLE_PAGES);
         Self::new(budget, Usage::ByKey(keys))
     }
 
@@ -167,15 +167,15 @@ impl Limiter {
 
     fn new(budget: Budget, spent: Usage) -> Limiter {
         let rate = u128::from(budget.rate.max(1));
-        let interval = budget.per.as_nanos().div_ceil(rate).clamp(1, FILL_NS_MAX);
-        let burst = (interval * u128::from(budget.burst.max(1))).min(FILL_NS_MAX);
+        let interval = budget.per.as_nanos().div_ceil(rate).clamp(1, BUCKET_FILL_NS_MAX);
+        let burst = (interval * u128::from(budget.burst.max(1))).min(BUCKET_FILL_NS_MAX);
         let (interval, burst) = budget.in_flight.map_or((interval, burst), |most| (1, most.into()));
         let ns = |ns: u128| u64::try_from(ns).unwrap_or(u64::MAX);
-        let (interval_ns, burst_ns) = (ns(interval), ns(burst));
+        let (interval_ns, burst_ns) = (nanos_since_epoch(interval), nanos_since_epoch(burst));
         let none = Refill { part: 0, burst: 0 };
-        let nothing_yet = || CreditSchedule {
+        let nothing_yet = || RefillSchedule {
             from_ns: 0,
-            credit: FIRST_CREDIT,
+            credit: CREDIT_COUNTER_START,
             lease: none,
             until_ns: 0,
             floor: none,
@@ -202,21 +202,21 @@ impl Limiter {
 
     /// Admits one request if the key has enough credit. A single-bucket limiter ignores the key.
     pub(crate) fn spend(&self, key: impl Hash, at: Instant) -> Decision {
-        let now = self.ns(at);
+        let now = self.nanos_since_epoch(at);
         let Some(schedule) = &self.schedule else {
-            let refill = Refill { part: WHOLE, burst: self.burst_ns };
-            return self.spend_credit(key, Credit { total: FIRST_CREDIT + now, refill });
+            let refill = Refill { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
+            return self.spend_credit(key, Credit { total: CREDIT_COUNTER_START + now, refill });
         };
         let schedule = schedule.load();
         let mut decision = match self.budget.on_partition {
             OnPartition::Allow if now > schedule.until_ns => Decision::ALLOWED,
             OnPartition::Deny if now > schedule.until_ns => Decision::REFUSED,
-            _ => self.spend_credit(key, schedule.at(now)),
+            _ => self.spend_credit(key, schedule.credit_at(now)),
         };
         if !decision.allowed && matches!(self.spent, Usage::One(_)) {
             // Cap the retry delay reported to the client, because this node's share of the rate limit will
             // grow with demand.
-            decision.wait = decision.wait.min(self.interval() + Duration::from_secs(1));
+            decision.wait = decision.wait.min(self.request_interval() + Duration::from_secs(1));
         }
         let counter = if decision.allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -234,24 +234,28 @@ impl Limiter {
         let allowed = admitted.unwrap_or(self.budget.on_partition == OnPartition::Allow);
         let counter = if allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);
-        if allowed { Decision::ALLOWED } else { Decision { wait: self.interval(), ..Decision::REFUSED } }
+        if allowed {
+            Decision::ALLOWED
+        } else {
+            Decision { wait: self.request_interval(), ..Decision::REFUSED }
+        }
     }
 
     /// Returns the time between two requests at the budget's full rate.
-    fn interval(&self) -> Duration {
+    fn request_interval(&self) -> Duration {
         Duration::from_nanos(self.interval_ns)
     }
 
     /// Tries to acquire a concurrency slot. On success, the caller must release it with [`Self::leave`].
     pub(crate) fn enter(&self, at: Instant) -> bool {
         let Usage::InFlight(slots) = &self.spent else { return true };
-        let now = self.ns(at);
+        let now = self.nanos_since_epoch(at);
         let most = match &self.schedule {
             None => self.burst_ns,
             Some(schedule) => match (schedule.load(), self.budget.on_partition) {
                 (schedule, OnPartition::Allow) if now > schedule.until_ns => u64::MAX,
                 (schedule, OnPartition::Deny) if now > schedule.until_ns => 0,
-                (schedule, _) => schedule.at(now).refill.burst,
+                (schedule, _) => schedule.credit_at(now).refill.burst,
             },
         };
         let before = slots.now.fetch_add(1, Ordering::AcqRel);
@@ -290,18 +294,18 @@ impl Limiter {
     }
 
     /// Applies `change` to the amount that a key has used of its token bucket, and returns the new amount.
-    fn change(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
+    fn update_key_usage(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
         let (Some(schedule), Usage::ByKey(keys)) = (&self.schedule, &self.spent) else { return 0 };
-        let Credit { total, refill } = schedule.load().at(self.ns(now));
+        let Credit { total, refill } = schedule.load().credit_at(self.nanos_since_epoch(now));
         let full = total - refill.burst.min(total);
         keys.update(key, |spent| {
-            let used =
-                change(spent.max(full) - full).min(refill.burst.saturating_mul(BURSTS_MAX).min(1 << 62));
+            let used = change(spent.max(full) - full)
+                .min(refill.burst.saturating_mul(BUCKET_OVERDRAFT_FACTOR_MAX).min(1 << 62));
             (Some(full + used), used)
         })
     }
 
-    fn ns(&self, at: Instant) -> u64 {
+    fn nanos_since_epoch(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(0)
     }
 
@@ -311,26 +315,29 @@ impl Limiter {
         let full = total - refill.burst.min(total);
         let next = spent.max(full) + self.interval_ns;
         if next > total {
-            return (None, Decision { allowed: false, remaining: 0, wait: refill.time_for(next - total) });
+            return (
+                None,
+                Decision { allowed: false, remaining: 0, wait: refill.time_to_refill(next - total) },
+            );
         }
         let remaining = (total - next) / self.interval_ns;
-        (Some(next), Decision { allowed: true, remaining, wait: refill.time_for(next - full) })
+        (Some(next), Decision { allowed: true, remaining, wait: refill.time_to_refill(next - full) })
     }
 
     /// Applies this node's new share of the budget.
     fn share(&self, share: BudgetShare, now: Instant) {
         let Some(schedule) = &self.schedule else { return };
-        let now_ns = self.ns(now);
+        let now_ns = self.nanos_since_epoch(now);
         let before = schedule.load();
         let is_alone = share.places == 1;
-        let part = share.part.saturating_add(share.floor).min(WHOLE);
+        let part = share.part.saturating_add(share.floor).min(FULL_BUDGET_SHARE);
         let (leased, until_ns) = match share.until {
-            _ if is_alone => (WHOLE, u64::MAX),
-            Some(until) => (part, self.ns(until)),
+            _ if is_alone => (FULL_BUDGET_SHARE, u64::MAX),
+            Some(until) => (part, self.nanos_since_epoch(until)),
             None => (0, 0),
         };
         let is_leased = is_alone || until_ns > 0 && share.part > 0;
-        let credit = before.at(now_ns);
+        let credit = before.credit_at(now_ns);
         let nothing = AtomicU64::new(0);
         let spent = match &self.spent {
             Usage::One(_) if self.budget.is_small() => None,
@@ -342,14 +349,17 @@ impl Limiter {
             // Per-key budgets and very small budgets are not divided among nodes, so they normally refill at
             // the full rate. During a partition, a per-key budget is split equally among the nodes, and a
             // small budget admits nothing locally.
-            let all = Refill { part: WHOLE, burst: self.burst_ns };
+            let all = Refill { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
             let alone = match self.budget.is_small() {
                 true => Refill { part: 1, burst: 0 },
-                false => Refill { part: WHOLE / share.places, burst: self.burst_of(0, share.places) },
+                false => Refill {
+                    part: FULL_BUDGET_SHARE / share.places,
+                    burst: self.burst_for_share(0, share.places),
+                },
             };
             let (from_ns, credit) = (now_ns, credit.total);
             let was_leased = before.was_leased || until_ns > 0;
-            schedule.store(Arc::new(CreditSchedule {
+            schedule.store(Arc::new(RefillSchedule {
                 from_ns,
                 credit,
                 lease: all,
@@ -366,44 +376,46 @@ impl Limiter {
             // make that credit spendable.
             spent.fetch_max(credit.total - credit.refill.burst.min(credit.total), Ordering::AcqRel);
         }
-        schedule.store(Arc::new(CreditSchedule {
+        schedule.store(Arc::new(RefillSchedule {
             from_ns: now_ns,
             credit: credit.total,
-            lease: Refill { part: leased, burst: self.burst_of(share.part, share.places) },
+            lease: Refill { part: leased, burst: self.burst_for_share(share.part, share.places) },
             until_ns,
-            floor: Refill { part: share.floor, burst: self.burst_of(0, share.places) },
+            floor: Refill { part: share.floor, burst: self.burst_for_share(0, share.places) },
             was_leased: before.was_leased || is_leased,
         }));
     }
 
     /// Returns this node's bucket size: one guaranteed request, plus its share of the burst that remains
     /// after reserving one request per node.
-    fn burst_of(&self, part: u32, places: u32) -> u64 {
+    fn burst_for_share(&self, part: u32, places: u32) -> u64 {
         if places == 1 {
             return self.burst_ns;
         }
         let shared = self.burst_ns.saturating_sub(self.interval_ns.saturating_mul(u64::from(places)));
-        self.interval_ns + scaled(shared, part)
+        self.interval_ns + scale_by_share(shared, part)
     }
 }
 
-fn scaled(credit: u64, part: u32) -> u64 {
-    // The cast cannot truncate, because `part` is at most `WHOLE`.
-    ((u128::from(credit) * u128::from(part)) / u128::from(WHOLE)) as u64
+fn scale_by_share(credit: u64, part: u32) -> u64 {
+    // The cast cannot truncate, because `part` is at most `FULL_BUDGET_SHARE`.
+    ((u128::from(credit) * u128::from(part)) / u128::from(FULL_BUDGET_SHARE)) as u64
 }
 
-impl CreditSchedule {
-    fn at(&self, now_ns: u64) -> Credit {
+impl RefillSchedule {
+    fn credit_at(&self, now_ns: u64) -> Credit {
         let leased_ns = now_ns.min(self.until_ns).saturating_sub(self.from_ns);
         let after_ns = now_ns.saturating_sub(self.until_ns.max(self.from_ns));
-        let total = self.credit + scaled(leased_ns, self.lease.part) + scaled(after_ns, self.floor.part);
+        let total = self.credit
+            + scale_by_share(leased_ns, self.lease.part)
+            + scale_by_share(after_ns, self.floor.part);
         Credit { total, refill: if now_ns <= self.until_ns { self.lease } else { self.floor } }
     }
 }
 
 impl Refill {
-    fn time_for(self, credit: u64) -> Duration {
-        let ns = u128::from(credit) * u128::from(WHOLE) / u128::from(self.part.max(1));
+    fn time_to_refill(self, credit: u64) -> Duration {
+        let ns = u128::from(credit) * u128::from(FULL_BUDGET_SHARE) / u128::from(self.part.max(1));
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
     }
 }

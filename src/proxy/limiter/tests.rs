@@ -18,14 +18,14 @@ fn per_second(rate: u64, burst: u64) -> Budget {
     budget(rate, Duration::from_secs(1), burst)
 }
 
-fn after(limiter: &Limiter, ms: u64) -> Instant {
+fn instant_after_ms(limiter: &Limiter, ms: u64) -> Instant {
     limiter.epoch + Duration::from_millis(ms)
 }
 
 #[test]
 fn a_bucket_starts_full_and_refills_over_time() {
     let limiter = Limiter::single(per_second(10, 3));
-    let ask = |ms| limiter.spend((), after(&limiter, ms));
+    let ask = |ms| limiter.spend((), instant_after_ms(&limiter, ms));
     assert_eq!([0, 0, 0].map(|ms| ask(ms).remaining), [2, 1, 0]);
     let refused = ask(40);
     assert_eq!((refused.allowed, refused.wait), (false, Duration::from_millis(60)));
@@ -37,7 +37,7 @@ fn a_bucket_starts_full_and_refills_over_time() {
 #[test]
 fn keys_do_not_spend_each_others_budget() {
     let limiter = Limiter::keyed(per_second(1, 2));
-    let ask = |key: &str| limiter.spend(key, after(&limiter, 0)).allowed;
+    let ask = |key: &str| limiter.spend(key, instant_after_ms(&limiter, 0)).allowed;
     assert_eq!(["a", "a", "a", "b", "b", "b"].map(ask), [true, true, false, true, true, false]);
 }
 
@@ -46,7 +46,7 @@ fn workers_together_never_admit_more_than_burst_and_rate() {
     const KEYS: u64 = 50;
     let (rate, burst) = (2_000, 50);
     // Use a single page, so that the threads contend when they insert keys.
-    let spent = Usage::ByKey(Keys::new(false, 1));
+    let spent = Usage::ByKey(KeyedBuckets::new(false, 1));
     let limiter = Arc::new(Limiter::new(per_second(rate, burst), spent));
     let one = Arc::new(Limiter::single(per_second(rate, burst)));
     let admitted: Arc<Vec<AtomicUsize>> = Arc::new((0..=KEYS).map(|_| AtomicUsize::new(0)).collect());
@@ -78,56 +78,67 @@ fn workers_together_never_admit_more_than_burst_and_rate() {
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn shared(rate: u64, burst: u64) -> Limiter {
+fn cluster_limiter(rate: u64, burst: u64) -> Limiter {
     Limiter::single(Budget { burst, ..Budget::new(rate, BudgetKey::Global) })
 }
 
 /// Returns how many of `count` simultaneous requests are admitted.
-fn admitted(limiter: &Limiter, count: usize, ms: u64) -> usize {
-    (0..count).filter(|_| limiter.spend((), after(limiter, ms)).allowed).count()
+fn count_admitted(limiter: &Limiter, count: usize, ms: u64) -> usize {
+    (0..count).filter(|_| limiter.spend((), instant_after_ms(limiter, ms)).allowed).count()
 }
 
 #[test]
 fn a_node_admits_the_leased_rate_and_the_floor_after_expiry() {
-    let limiter = shared(1000, 100);
-    let share =
-        BudgetShare { part: WHOLE / 2, until: Some(after(&limiter, 3000)), floor: WHOLE / 128, places: 4 };
-    limiter.share(share, after(&limiter, 0));
+    let limiter = cluster_limiter(1000, 100);
+    let share = BudgetShare {
+        part: FULL_BUDGET_SHARE / 2,
+        until: Some(instant_after_ms(&limiter, 3000)),
+        floor: FULL_BUDGET_SHARE / 128,
+        places: 4,
+    };
+    limiter.share(share, instant_after_ms(&limiter, 0));
     let in_a_second =
-        |from_ms: u64| (0..100).map(|at| admitted(&limiter, 100, from_ms + at * 10)).sum::<usize>();
-    assert_eq!(admitted(&limiter, 100, 0), 0, "what was spent before the start is not known");
+        |from_ms: u64| (0..100).map(|at| count_admitted(&limiter, 100, from_ms + at * 10)).sum::<usize>();
+    assert_eq!(count_admitted(&limiter, 100, 0), 0, "what was spent before the start is not known");
     let first = in_a_second(1);
     assert!((500..=508).contains(&first), "{first}");
-    assert_eq!(admitted(&limiter, 200, 2999), 49, "the share of the burst");
+    assert_eq!(count_admitted(&limiter, 200, 2999), 49, "the share of the burst");
     let later = in_a_second(3001);
     assert!((7..=9).contains(&later), "a floor of 1/128: {later}");
 }
 
 #[test]
 fn a_larger_lease_does_not_refill_the_burst() {
-    let limiter = shared(1000, 100);
+    let limiter = cluster_limiter(1000, 100);
     let share = |part, ms| {
-        let until = Some(after(&limiter, ms) + 30 * SECOND);
-        limiter.share(BudgetShare { part, until, floor: 0, places: 4 }, after(&limiter, ms));
+        let until = Some(instant_after_ms(&limiter, ms) + 30 * SECOND);
+        limiter.share(BudgetShare { part, until, floor: 0, places: 4 }, instant_after_ms(&limiter, ms));
     };
-    share(WHOLE / 4, 0);
-    share(WHOLE, 10_000 - 1);
-    let spent = admitted(&limiter, 200, 10_000);
+    share(FULL_BUDGET_SHARE / 4, 0);
+    share(FULL_BUDGET_SHARE, 10_000 - 1);
+    let spent = count_admitted(&limiter, 200, 10_000);
     assert!((25..=26).contains(&spent), "{spent}");
 }
 
 #[test]
 fn a_new_budget_starts_full_and_a_single_node_gets_the_whole_budget() {
-    let budget = ClusterBudget::new("b", None, &Arc::new(shared(100, 50)));
+    let budget = ClusterBudget::new("b", None, &Arc::new(cluster_limiter(100, 50)));
     budget.set_unspent(true);
-    let share =
-        BudgetShare { part: WHOLE / 2, until: Some(Instant::now() + 3 * SECOND), floor: 0, places: 4 };
+    let share = BudgetShare {
+        part: FULL_BUDGET_SHARE / 2,
+        until: Some(Instant::now() + 3 * SECOND),
+        floor: 0,
+        places: 4,
+    };
     budget.share(share, Instant::now());
-    assert!((23..=25).contains(&admitted(&budget.limiter, 100, 0)));
-    let alone = shared(100, 50);
-    alone.share(BudgetShare { part: 0, until: None, floor: WHOLE, places: 1 }, after(&alone, 0));
-    assert_eq!(admitted(&alone, 100, 0), 50);
-    assert_eq!(admitted(&alone, 100, 100), 10);
+    assert!((23..=25).contains(&count_admitted(&budget.limiter, 100, 0)));
+    let alone = cluster_limiter(100, 50);
+    alone.share(
+        BudgetShare { part: 0, until: None, floor: FULL_BUDGET_SHARE, places: 1 },
+        instant_after_ms(&alone, 0),
+    );
+    assert_eq!(count_admitted(&alone, 100, 0), 50);
+    assert_eq!(count_admitted(&alone, 100, 100), 10);
 }
 
 #[test]
@@ -151,9 +162,14 @@ fn a_node_without_a_lease_applies_on_partition() {
     {
         let budget = Budget { on_partition, ..Budget::new(1000, BudgetKey::Global) };
         let limiter = Limiter::single(budget);
-        let share = BudgetShare { part: WHOLE / 2, until: None, floor: WHOLE / 128, places: 4 };
-        limiter.share(share, after(&limiter, 0));
-        assert_eq!(admitted(&limiter, 9, 500), expected, "{on_partition:?}");
+        let share = BudgetShare {
+            part: FULL_BUDGET_SHARE / 2,
+            until: None,
+            floor: FULL_BUDGET_SHARE / 128,
+            places: 4,
+        };
+        limiter.share(share, instant_after_ms(&limiter, 0));
+        assert_eq!(count_admitted(&limiter, 9, 500), expected, "{on_partition:?}");
     }
 }
 
@@ -164,10 +180,15 @@ fn prints_what_a_decision_costs() {
     for (rate, what) in [(1_000_000_000, "admitted"), (1, "refused")] {
         let (of_node, by_key) =
             (Limiter::single(per_second(rate, rate)), Limiter::keyed(per_second(rate, rate)));
-        let of_cluster = shared(rate, rate);
+        let of_cluster = cluster_limiter(rate, rate);
         let by_key_of_cluster = Limiter::keyed(of_cluster.budget().clone());
-        let (start, later) = (after(&by_key_of_cluster, 0), after(&of_cluster, 9_000));
-        let share = BudgetShare { part: WHOLE / 2, until: Some(later), floor: WHOLE / 128, places: 4 };
+        let (start, later) = (instant_after_ms(&by_key_of_cluster, 0), instant_after_ms(&of_cluster, 9_000));
+        let share = BudgetShare {
+            part: FULL_BUDGET_SHARE / 2,
+            until: Some(later),
+            floor: FULL_BUDGET_SHARE / 128,
+            places: 4,
+        };
         of_cluster.share(share, start);
         by_key_of_cluster.share(share, start);
         crate::cost::print(&format!("a node's budget, {what}"), || of_node.spend((), later));
@@ -184,13 +205,13 @@ proptest! {
         steps in prop::collection::vec((0..3usize, 0..5u64, 1..40usize, any::<bool>()), 1..200),
     ) {
         let (rate, burst) = (1000, 60);
-        let nodes: Vec<Limiter> = (0..3).map(|_| shared(rate, burst)).collect();
+        let nodes: Vec<Limiter> = (0..3).map(|_| cluster_limiter(rate, burst)).collect();
         let start = nodes[2].epoch;
-        let floor = WHOLE / 128;
+        let floor = FULL_BUDGET_SHARE / 128;
         let set = |greatest: usize, now: Instant| {
             // Lower the other nodes' shares before raising the largest share.
             for node in (0..3).filter(|node| *node != greatest).chain([greatest]) {
-                let part = if node == greatest { WHOLE / 32 * 27 } else { WHOLE / 16 };
+                let part = if node == greatest { FULL_BUDGET_SHARE / 32 * 27 } else { FULL_BUDGET_SHARE / 16 };
                 nodes[node].share(BudgetShare { part, until: Some(now + 9 * SECOND), floor, places: 4 }, now);
             }
         };

@@ -42,14 +42,14 @@ impl Io {
     }
 
     /// The vectored form of [`Self::poll_write`]. Small slices may be joined in `scratch`.
-    pub(crate) fn poll_write_pieces(
+    pub(crate) fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
         scratch: &SharedBuffer,
     ) -> Poll<io::Result<usize>> {
         match self {
-            Self::Tcp(tcp) => socket::poll_write_pieces(tcp, cx, pieces, scratch),
+            Self::Tcp(tcp) => socket::poll_write_vectored(tcp, cx, pieces, scratch),
             Self::Tls(stream) => stream.poll_write(cx, pieces),
         }
     }

@@ -36,9 +36,9 @@ use crate::proxy::{
 };
 
 /// The number of consecutive full-buffer reads after which a direction switches to splice(2).
-const FULL_READS_MAX: u8 = 2;
+const FULL_READS_BEFORE_SPLICE: u8 = 2;
 /// Maximum number of copy steps per direction before yielding to other tasks.
-const ROUNDS_MAX: usize = 16;
+const COPY_STEPS_PER_POLL_MAX: usize = 16;
 /// The delay before enabling TCP keep-alive, which saves two system calls on short connections.
 const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(1);
 
@@ -146,12 +146,12 @@ impl Relay {
 
     /// Queues `bytes` for the endpoint, ahead of the client's data.
     pub(crate) fn send_first(&mut self, bytes: Vec<u8>) {
-        self.state.up.hold(bytes);
+        self.state.up.set_pending_bytes(bytes);
     }
 
     /// Queues `bytes` for the client, ahead of the endpoint's data.
     pub(crate) fn send_back_first(&mut self, bytes: Vec<u8>) {
-        self.state.down.hold(bytes);
+        self.state.down.set_pending_bytes(bytes);
     }
 
     /// Copies until both directions have ended.
@@ -194,7 +194,7 @@ impl RelayState {
         // A socket that is not being read, after EOF or under backpressure, must be watched for errors. The
         // endpoint is watched only once reading from it has ended, so that a slow client still gets the data
         // sent before a reset.
-        if !self.up.reads()
+        if !self.up.is_reading()
             && let Some(reason) = client_watch.gone(cx)
         {
             self.down.close_write(reason);
@@ -204,7 +204,7 @@ impl RelayState {
         {
             self.up.close_write(reason);
         }
-        if self.down.state == DirectionState::Reset && self.up.is_held() {
+        if self.down.state == DirectionState::Reset && self.up.has_pending_data() {
             return self.reset([client, endpoint]);
         }
         if self.up.is_over() && self.down.is_over() {
@@ -244,7 +244,7 @@ impl Direction {
         }
     }
 
-    fn hold(&mut self, bytes: Vec<u8>) {
+    fn set_pending_bytes(&mut self, bytes: Vec<u8>) {
         if !bytes.is_empty() {
             let _memory = UsedMemory::new(bytes.len());
             self.held = PendingData::Bytes { bytes, written: 0, _memory };
@@ -255,13 +255,13 @@ impl Direction {
         !matches!(self.state, DirectionState::Open | DirectionState::Ending)
     }
 
-    fn is_held(&self) -> bool {
+    fn has_pending_data(&self) -> bool {
         !matches!(self.held, PendingData::Nothing)
     }
 
     /// Returns whether this direction is reading from its sender, and so would notice a reset.
-    fn reads(&self) -> bool {
-        self.state == DirectionState::Open && !self.is_held()
+    fn is_reading(&self) -> bool {
+        self.state == DirectionState::Open && !self.has_pending_data()
     }
 
     /// Stops this direction and discards its pending data, because the receiver has failed.
@@ -287,7 +287,7 @@ impl Direction {
         count: &Counter,
     ) -> io::Result<bool> {
         let mut moved = false;
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..COPY_STEPS_PER_POLL_MAX {
             let step = match (&mut self.held, self.state) {
                 (_, DirectionState::Ended | DirectionState::WriteClosed | DirectionState::Reset) => {
                     return Ok(moved);
@@ -305,7 +305,9 @@ impl Direction {
                     return Ok(true);
                 }
                 (PendingData::Nothing, DirectionState::Open) => match (from, to) {
-                    (Io::Tcp(from), Io::Tcp(_)) if self.full_reads >= FULL_READS_MAX && !self.copies_only => {
+                    (Io::Tcp(from), Io::Tcp(_))
+                        if self.full_reads >= FULL_READS_BEFORE_SPLICE && !self.copies_only =>
+                    {
                         self.fill_pipe(cx, from, copying)
                     }
                     _ => self.copy(cx, from, to, copying),
@@ -354,7 +356,7 @@ impl Direction {
             Poll::Ready(Err(error)) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
             Poll::Pending => 0,
         };
-        self.hold(bytes[written..].to_vec());
+        self.set_pending_bytes(bytes[written..].to_vec());
         Poll::Ready(Ok(CopyStep::Moved(written)))
     }
 

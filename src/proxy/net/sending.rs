@@ -156,7 +156,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageWriter<B> {
         (self.is_blocked, self.has_progressed) = (false, false);
         while !self.is_done() {
             if let Some(body) = &mut self.body {
-                body.fill(cx)?;
+                body.load_next_chunk(cx)?;
             }
             let (prefix, data, suffix) = match &self.body {
                 Some(body) => (&*body.prefix, &*body.data, body.suffix),
@@ -171,12 +171,12 @@ impl<B: Body<Data = Bytes> + Unpin> MessageWriter<B> {
                 self.body = None;
                 break;
             }
-            let pieces = unwritten(pieces, self.written);
+            let pieces = skip_written_bytes(pieces, self.written);
             let is_last =
                 self.ends_connection && self.body.as_ref().is_none_or(|body| body.ended && !body.failed);
             let written = match io {
                 Io::Tcp(tcp) if is_last => socket::poll_write_last(tcp, cx, &pieces, scratch),
-                _ => io.poll_write_pieces(cx, &pieces, scratch),
+                _ => io.poll_write_vectored(cx, &pieces, scratch),
             };
             self.is_blocked = written.is_pending();
             self.has_progressed |= self.is_blocked && io.made_progress();
@@ -195,7 +195,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageWriter<B> {
 }
 
 /// Returns `pieces` without their first `written` bytes.
-fn unwritten(pieces: [&[u8]; 4], written: usize) -> [IoSlice<'_>; 4] {
+fn skip_written_bytes(pieces: [&[u8]; 4], written: usize) -> [IoSlice<'_>; 4] {
     let mut left = written;
     pieces.map(|piece| {
         let skipped = left.min(piece.len());
@@ -206,7 +206,7 @@ fn unwritten(pieces: [&[u8]; 4], written: usize) -> [IoSlice<'_>; 4] {
 
 impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
     /// Polls the body for the next chunk, unless a chunk is still pending.
-    fn fill(&mut self, cx: &mut Context<'_>) -> Result<(), SendError> {
+    fn load_next_chunk(&mut self, cx: &mut Context<'_>) -> Result<(), SendError> {
         if !self.data.is_empty() || !self.prefix.is_empty() {
             return Ok(());
         }

@@ -29,7 +29,7 @@ use crate::proxy::worker::{
 
 /// Slices up to this total size are joined before writing, because a small copy is cheaper than a vectored
 /// write.
-const COPIED_MAX: usize = 4 << 10;
+const JOINED_WRITE_BYTES_MAX: usize = 4 << 10;
 
 /// TCP keep-alive for idle connections. Load balancers drop idle connections after a few minutes, Azure's
 /// after four.
@@ -79,7 +79,7 @@ impl<'a> DisconnectWatch<'a> {
 
 /// Delays the final ACK of the TCP handshake by up to 200 ms, so that it travels with the first data. This
 /// saves a tenth of the cost of a short connection.
-pub(crate) fn defer_handshake(socket: &TcpSocket) {
+pub(crate) fn defer_handshake_ack(socket: &TcpSocket) {
     // If the option is unsupported, the ACK is simply sent immediately.
     let _ = SockRef::from(socket).set_tcp_quickack(false);
 }
@@ -125,7 +125,7 @@ pub(crate) fn poll_write(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) ->
 }
 
 /// Performs a vectored write. Small slices are joined in `scratch` first.
-pub(crate) fn poll_write_pieces(
+pub(crate) fn poll_write_vectored(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
     pieces: &[IoSlice<'_>],
@@ -135,7 +135,7 @@ pub(crate) fn poll_write_pieces(
     if let (Some(only), None) = (full.next(), full.next()) {
         return poll_write(tcp, cx, only);
     }
-    if pieces.iter().map(|piece| piece.len()).sum::<usize>() <= COPIED_MAX {
+    if pieces.iter().map(|piece| piece.len()).sum::<usize>() <= JOINED_WRITE_BYTES_MAX {
         let mut scratch = scratch.borrow_empty();
         pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));
         return poll_write(tcp, cx, &scratch);
@@ -157,8 +157,8 @@ pub(crate) fn poll_write_last(
     pieces: &[IoSlice<'_>],
     scratch: &SharedBuffer,
 ) -> Poll<io::Result<usize>> {
-    if pieces.iter().map(|piece| piece.len()).sum::<usize>() > COPIED_MAX {
-        return poll_write_pieces(tcp, cx, pieces, scratch);
+    if pieces.iter().map(|piece| piece.len()).sum::<usize>() > JOINED_WRITE_BYTES_MAX {
+        return poll_write_vectored(tcp, cx, pieces, scratch);
     }
     let mut scratch = scratch.borrow_empty();
     pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));

@@ -1,6 +1,6 @@
 //! A client or server TLS stream that is read and written through shared references.
 //!
-//! Ciphertext is flushed before more is encrypted, so a slow receiver holds at most [`UNSENT_MAX`] bytes
+//! Ciphertext is flushed before more is encrypted, so a slow receiver holds at most [`UNSENT_BYTES_MAX`] bytes
 //! here. A write completes only when its ciphertext has reached the socket; until then, the caller must
 //! repeat it with the same bytes.
 
@@ -21,15 +21,15 @@ use crate::proxy::{
 };
 
 /// Maximum number of bytes that are encrypted in one write.
-const UNSENT_MAX: usize = 128 << 10;
+const UNSENT_BYTES_MAX: usize = 128 << 10;
 /// The estimated memory of an idle TLS session.
-const SESSION_BYTES: usize = 8 << 10;
+const SESSION_MEMORY_BYTES: usize = 8 << 10;
 /// Maximum size of one socket read. On its own, rustls would read only 4 KiB at a time.
-const READ_MAX: usize = 48 << 10;
+const READ_BYTES_MAX: usize = 48 << 10;
 
 thread_local! {
     /// The ciphertext buffer shared by all connections of a thread. No data is carried over between reads.
-    static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_MAX]);
+    static CIPHERTEXT_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
 }
 
 /// A socket with a TLS session on it.
@@ -50,14 +50,14 @@ struct SocketAdapter<'a>(&'a TlsStream);
 
 impl TlsStream {
     pub(crate) fn new(tcp: TcpStream, mut session: Connection) -> Self {
-        session.set_buffer_limit(Some(UNSENT_MAX));
+        session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Self {
             tcp,
             session: RefCell::new(session),
             taken: Cell::new(0),
             made_progress: Cell::new(false),
             received: Cell::default(),
-            _memory: UsedMemory::new(SESSION_BYTES),
+            _memory: UsedMemory::new(SESSION_MEMORY_BYTES),
         }
     }
 
@@ -71,7 +71,8 @@ impl TlsStream {
             }
             self.tcp.readable().await?;
             let _turn = turns.acquire().await;
-            let filled = poll_fn(|cx| Poll::Ready(self.poll_fill(cx, &mut self.session.borrow_mut()))).await;
+            let filled =
+                poll_fn(|cx| Poll::Ready(self.poll_read_records(cx, &mut self.session.borrow_mut()))).await;
             if let Poll::Ready(read) = filled
                 && read? == 0
             {
@@ -147,9 +148,9 @@ impl TlsStream {
         session: &mut Connection,
         buffer: &mut impl BufMut,
     ) -> Poll<io::Result<Option<usize>>> {
-        READ.with_borrow_mut(|read| {
+        CIPHERTEXT_BUFFER.with_borrow_mut(|read| {
             // Plaintext is never longer than its ciphertext, so read at most as much as `buffer` can hold.
-            let length_max = buffer.remaining_mut().min(READ_MAX);
+            let length_max = buffer.remaining_mut().min(READ_BYTES_MAX);
             let length = ready!(socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max]))?;
             let (mut left, mut taken) = (&read[..length], None);
             self.received.set(self.received.get().after(left));
@@ -166,7 +167,7 @@ impl TlsStream {
     }
 
     /// Reads TLS records from the socket and processes them.
-    fn poll_fill(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<usize>> {
+    fn poll_read_records(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.tcp.poll_read_ready(cx))?;
             match session.read_tls(&mut SocketAdapter(self)) {

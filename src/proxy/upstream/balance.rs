@@ -23,7 +23,7 @@ use crate::{
 
 /// How many endpoints the algorithm may propose and have rejected before the balancer falls back to scanning
 /// all candidates.
-const PICKS_MAX: usize = 16;
+const PICKS_BEFORE_FULL_SCAN: usize = 16;
 /// The state of a service's load-balancing algorithm.
 #[derive(Debug)]
 pub(crate) enum Balancer {
@@ -107,7 +107,9 @@ impl Balancer {
                 start = staying.next().unwrap_or(start);
             }
             Self::SmoothRoundRobin(smooth) => {
-                smooth.owed().for_each(|(index, owed)| before[index].endpoint.load.owed.set(owed));
+                smooth
+                    .request_deficits()
+                    .for_each(|(index, owed)| before[index].endpoint.load.owed.set(owed));
             }
             Self::LeastConnections(_) | Self::PeakEwma | Self::Random(_) => {}
         }
@@ -128,7 +130,8 @@ impl Balancer {
         }
         // A retry must not advance the rotation. Otherwise, with two endpoints, every request would try the
         // failing endpoint first.
-        let picks = if is_retry && matches!(self, Self::RoundRobin { .. }) { 0 } else { PICKS_MAX };
+        let picks =
+            if is_retry && matches!(self, Self::RoundRobin { .. }) { 0 } else { PICKS_BEFORE_FULL_SCAN };
         for _ in 0..picks {
             let index = self.next(candidates, rng, now)?;
             if admit(&candidates[index]) {
@@ -168,13 +171,13 @@ impl Balancer {
         })
     }
 
-    pub(crate) fn began(&mut self, index: usize, candidates: &[Candidate]) {
+    pub(crate) fn request_started(&mut self, index: usize, candidates: &[Candidate]) {
         if let Self::LeastConnections(least) = self {
             least.request_started(index, candidates);
         }
     }
 
-    pub(crate) fn ended(&mut self, index: usize, candidates: &[Candidate]) {
+    pub(crate) fn request_ended(&mut self, index: usize, candidates: &[Candidate]) {
         if let Self::LeastConnections(least) = self {
             least.request_ended(index, candidates);
         }
@@ -213,7 +216,7 @@ impl FastRng {
     }
 
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(ring::GOLDEN);
+        self.0 = self.0.wrapping_add(ring::SPLITMIX_INCREMENT);
         ring::mix(self.0)
     }
 
@@ -271,13 +274,13 @@ mod tests {
         fn begin(&mut self) -> usize {
             let index = self.pick(|_| true).unwrap();
             self.candidates[index].endpoint.load.add_request(Instant::now());
-            self.balancer.began(index, &self.candidates);
+            self.balancer.request_started(index, &self.candidates);
             index
         }
 
         fn end(&mut self, index: usize) {
             self.candidates[index].endpoint.load.remove_request();
-            self.balancer.ended(index, &self.candidates);
+            self.balancer.request_ended(index, &self.candidates);
         }
 
         /// Replaces the candidates with the entries of `all` at the given indexes.
@@ -413,8 +416,8 @@ mod tests {
     fn peak_ewma_avoids_a_slow_endpoint_until_the_fast_one_is_loaded() {
         let mut bench = Fixture::new(&Balance::PeakEwma, &[1, 1]);
         let now = bench.now;
-        bench.candidates[0].endpoint.load.measure(Duration::from_millis(100), now);
-        bench.candidates[1].endpoint.load.measure(Duration::from_millis(1), now);
+        bench.candidates[0].endpoint.load.record_latency(Duration::from_millis(100), now);
+        bench.candidates[1].endpoint.load.record_latency(Duration::from_millis(1), now);
         assert_eq!(bench.counts(100), [0, 100]);
         // The fast endpoint is still preferred with 50 requests in flight, but not with 150.
         for _ in 0..50 {
@@ -429,7 +432,7 @@ mod tests {
     fn an_endpoint_that_never_responded_gets_one_request_at_a_time() {
         let mut bench = Fixture::new(&Balance::PeakEwma, &[1, 1]);
         let now = bench.now;
-        bench.candidates[0].endpoint.load.measure(Duration::from_millis(5), now);
+        bench.candidates[0].endpoint.load.record_latency(Duration::from_millis(5), now);
         assert_eq!(bench.begin(), 1);
         assert_eq!(bench.counts(50), [50, 0]);
     }

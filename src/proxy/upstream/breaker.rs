@@ -21,7 +21,7 @@ use arc_swap::ArcSwapOption;
 use crate::config::document::CircuitBreaker;
 
 /// The number of time buckets in the sliding window.
-const BUCKETS: u64 = 10;
+const WINDOW_BUCKETS: u64 = 10;
 /// Selects the count in the low 32 bits of a bucket.
 const COUNT_MASK: u64 = u32::MAX as u64;
 
@@ -42,7 +42,7 @@ pub(crate) struct SuccessCounter(Window);
 
 /// A sliding-window counter. Each word packs a bucket number and a count.
 #[derive(Debug, Default)]
-struct Window([AtomicU64; BUCKETS as usize]);
+struct Window([AtomicU64; WINDOW_BUCKETS as usize]);
 
 /// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub(crate) enum Entry {
 }
 
 impl Phase {
-    fn word(self) -> u64 {
+    fn to_bits(self) -> u64 {
         match self {
             Self::Closed => 0,
             Self::Open(until) => until << 2 | 1,
@@ -105,7 +105,7 @@ impl Breaker {
             Phase::HalfOpen { successes, probing: false } => successes,
             Phase::Open(_) | Phase::HalfOpen { probing: true, .. } => return Entry::Refused,
         };
-        let probing = Phase::HalfOpen { successes, probing: true }.word();
+        let probing = Phase::HalfOpen { successes, probing: true }.to_bits();
         match self.word.compare_exchange(word, probing, AcqRel, Acquire) {
             Ok(_) => Entry::Probe,
             // Another worker claimed the probe slot first.
@@ -114,10 +114,10 @@ impl Breaker {
     }
 
     /// Releases the probe slot without recording an outcome.
-    pub(crate) fn give_back(&self) {
+    pub(crate) fn release_probe_slot(&self) {
         let word = self.word.load(Acquire);
         if let Phase::HalfOpen { successes, probing: true } = Phase::of(word) {
-            let idle = Phase::HalfOpen { successes, probing: false }.word();
+            let idle = Phase::HalfOpen { successes, probing: false }.to_bits();
             // The exchange cannot fail, because only the probe's owner changes the state during a probe.
             let _ = self.word.compare_exchange(word, idle, AcqRel, Acquire);
         }
@@ -133,19 +133,19 @@ impl Breaker {
         if closes {
             self.failures.0.iter().for_each(|bucket| bucket.store(0, Relaxed));
         }
-        self.word.compare_exchange(word, next.word(), AcqRel, Acquire).is_ok() && closes
+        self.word.compare_exchange(word, next.to_bits(), AcqRel, Acquire).is_ok() && closes
     }
 
     /// Records a failure, and returns whether the breaker opened. `probe` is true for the half-open probe.
     pub(crate) fn failed(&self, probe: bool, now_ms: u64, settings: &CircuitBreaker) -> bool {
-        let open = Phase::Open(now_ms + as_ms(settings.open_for)).word();
+        let open = Phase::Open(now_ms + as_ms(settings.open_for)).to_bits();
         if probe {
             let word = self.word.load(Acquire);
             let probing = matches!(Phase::of(word), Phase::HalfOpen { probing: true, .. });
             return probing && self.word.compare_exchange(word, open, AcqRel, Acquire).is_ok();
         }
         // Ignore failures of requests that started before the breaker opened.
-        let closed = Phase::Closed.word();
+        let closed = Phase::Closed.to_bits();
         if self.word.load(Acquire) != closed || !self.count_failure(now_ms, settings) {
             return false;
         }
@@ -155,7 +155,7 @@ impl Breaker {
     /// Makes an open breaker half-open immediately. Returns whether it was open.
     pub(crate) fn half_open(&self) -> bool {
         let word = self.word.load(Acquire);
-        let idle = Phase::HalfOpen { successes: 0, probing: false }.word();
+        let idle = Phase::HalfOpen { successes: 0, probing: false }.to_bits();
         matches!(Phase::of(word), Phase::Open(_))
             && self.word.compare_exchange(word, idle, AcqRel, Acquire).is_ok()
     }
@@ -197,7 +197,7 @@ impl SuccessCounter {
     }
 
     /// Retracts a success, for a request that failed after its response head.
-    pub(crate) fn take_back(&self) {
+    pub(crate) fn retract_success(&self) {
         let counted = self.0.0.iter().filter(|bucket| bucket.load(Relaxed) & COUNT_MASK > 0);
         if let Some(latest) = counted.max_by_key(|bucket| bucket.load(Relaxed)) {
             latest.store(latest.load(Relaxed) - 1, Relaxed);
@@ -207,14 +207,14 @@ impl SuccessCounter {
 
 impl Window {
     fn bucket(&self, number: u64) -> &AtomicU64 {
-        &self.0[(number % BUCKETS) as usize]
+        &self.0[(number % WINDOW_BUCKETS) as usize]
     }
 
     /// Returns the total count of the window that ends with bucket `number`.
     fn sum(&self, number: u64) -> u64 {
         let buckets = self.0.iter().map(|bucket| bucket.load(Acquire));
         buckets
-            .filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < BUCKETS)
+            .filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < WINDOW_BUCKETS)
             .map(|word| word & COUNT_MASK)
             .sum()
     }
@@ -223,7 +223,7 @@ impl Window {
 /// Returns the current bucket number. Its 32 bits wrap after seven weeks at the shortest bucket length of 1
 /// ms.
 fn bucket_number(now_ms: u64, settings: &CircuitBreaker) -> u64 {
-    (now_ms / (as_ms(settings.window) / BUCKETS).max(1)) & COUNT_MASK
+    (now_ms / (as_ms(settings.window) / WINDOW_BUCKETS).max(1)) & COUNT_MASK
 }
 
 /// Increments a packed bucket, restarting its count if it belongs to an earlier time.
@@ -249,22 +249,22 @@ mod tests {
         open_for: Duration::from_secs(30),
     };
 
-    fn fails(breaker: &Breaker, now_ms: u64) -> bool {
+    fn record_failure(breaker: &Breaker, now_ms: u64) -> bool {
         breaker.failed(false, now_ms, &SETTINGS)
     }
 
     #[test]
     fn the_breaker_opens_on_failures_and_half_opens_after_a_delay() {
         let breaker = Breaker::default();
-        assert!(!fails(&breaker, 1_000_000) && !fails(&breaker, 1_005_000));
+        assert!(!record_failure(&breaker, 1_000_000) && !record_failure(&breaker, 1_005_000));
         // The first failure has left the window by now.
-        assert!(!fails(&breaker, 1_010_500));
+        assert!(!record_failure(&breaker, 1_010_500));
         assert_eq!(breaker.enter(1_010_500), Entry::Free);
-        assert!(fails(&breaker, 1_011_000));
+        assert!(record_failure(&breaker, 1_011_000));
         assert_eq!(breaker.phase(1_011_000), Phase::Open(1_041_000));
         assert_eq!(breaker.enter(1_040_999), Entry::Refused);
         assert_eq!(breaker.phase(1_041_000), Phase::HalfOpen { successes: 0, probing: false });
-        assert!(!fails(&breaker, 1_050_000), "a request from before it opened");
+        assert!(!record_failure(&breaker, 1_050_000), "a request from before it opened");
         assert_eq!(breaker.enter(1_050_000), Entry::Probe);
         assert!(breaker.failed(true, 1_050_000, &SETTINGS));
         assert_eq!(breaker.phase(1_050_000), Phase::Open(1_080_000));
@@ -274,7 +274,7 @@ mod tests {
     fn the_failure_share_counts_recent_successes_of_all_workers() {
         let breaker = Breaker::default();
         let workers = [breaker.add_worker(), breaker.add_worker()];
-        let failures_until_open = |now| (1..1_000).find(|_| fails(&breaker, now));
+        let failures_until_open = |now| (1..1_000).find(|_| record_failure(&breaker, now));
         let close = |now| {
             assert!(breaker.half_open());
             while breaker.enter(now) == Entry::Probe {
@@ -283,7 +283,7 @@ mod tests {
         };
         for now in [100_000, 200_000] {
             (0..30).for_each(|turn| workers[turn % 2].count(now, &SETTINGS));
-            workers[0].take_back();
+            workers[0].retract_success();
             assert_eq!(failures_until_open(now + 9_000), Some(29));
             close(now + 9_000);
             assert_eq!(failures_until_open(now + 10_000), Some(3), "the successes are forgotten");
@@ -294,17 +294,17 @@ mod tests {
     #[test]
     fn a_half_open_breaker_closes_after_enough_successful_probes() {
         let breaker = Breaker::default();
-        let opened = (0..3).map(|_| fails(&breaker, 1_000)).collect::<Vec<_>>();
+        let opened = (0..3).map(|_| record_failure(&breaker, 1_000)).collect::<Vec<_>>();
         assert_eq!(opened, [false, false, true]);
         let now = 31_000;
         assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Probe, Entry::Refused]);
-        breaker.give_back();
+        breaker.release_probe_slot();
         assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Probe, Entry::Refused]);
         assert!(!breaker.probe_succeeded(&SETTINGS));
         assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Probe, Entry::Refused]);
         assert!(breaker.probe_succeeded(&SETTINGS));
         assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Free, Entry::Free]);
-        assert!(!fails(&breaker, now), "what was counted before is forgotten");
+        assert!(!record_failure(&breaker, now), "what was counted before is forgotten");
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         let breaker = Breaker::default();
         for round in 1..200_u64 {
             let now = round * 100_000;
-            while !fails(&breaker, now) {}
+            while !record_failure(&breaker, now) {}
             let start = Barrier::new(THREADS);
             let probes: usize = std::thread::scope(|scope| {
                 let enter = || {

@@ -1,7 +1,7 @@
 //! The I/O adapter between `h2` and an endpoint connection.
 //!
 //! `h2` flushes after every DATA frame, so [`CoalescingWriter`] buffers the writes until [`CoalescingWriter::poll_send`] is
-//! called, once per poll. The buffer holds at most [`BUFFERED_MAX`] bytes plus one frame.
+//! called, once per poll. The buffer holds at most [`BUFFERED_BYTES_MAX`] bytes plus one frame.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,9 +21,9 @@ use crate::proxy::{
     },
 };
 
-const BUFFERED_MAX: usize = 64 << 10;
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// The estimated memory that `h2` uses for an idle connection.
-const CONNECTION_BYTES: usize = 16 << 10;
+const CONNECTION_MEMORY_BYTES: usize = 16 << 10;
 /// Maximum number of bytes to read before yielding to the thread's other connections.
 const READ_BYTES_PER_POLL: usize = 32 << 10;
 
@@ -56,10 +56,10 @@ impl CoalescingWriter {
         Self(Rc::new(Inner {
             io,
             buffered: RefCell::default(),
-            buffered_max: BUFFERED_MAX.min(memory::waiting_max() as usize),
+            buffered_max: BUFFERED_BYTES_MAX.min(memory::waiting_max() as usize),
             speaks_http1: Cell::new(None),
             read: Cell::new(0),
-            _memory: UsedMemory::new(CONNECTION_BYTES),
+            _memory: UsedMemory::new(CONNECTION_MEMORY_BYTES),
         }))
     }
 

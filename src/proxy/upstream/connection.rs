@@ -120,9 +120,9 @@ impl Connection {
     }
 
     /// Marks the connection as idle after a request.
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn mark_idle(&mut self) {
         if let Self::Http1(connection) = self {
-            connection.rest();
+            connection.mark_idle();
         }
     }
 

@@ -91,12 +91,12 @@ const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Converts an instant to milliseconds since a process-wide origin, for storage in atomics.
 pub(crate) fn ms(now: Instant) -> u64 {
-    u64::try_from(now.saturating_duration_since(*START).as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(now.saturating_duration_since(*CLOCK_ORIGIN).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Converts a result of [`ms`] back to an instant.
-pub(crate) fn moment(ms: u64) -> Instant {
-    *START + Duration::from_millis(ms)
+pub(crate) fn instant_from_ms(ms: u64) -> Instant {
+    *CLOCK_ORIGIN + Duration::from_millis(ms)
 }
 
 /// Returns how many of a service's endpoints may be ejected at once.
@@ -104,7 +104,7 @@ pub(crate) fn ejected_max(settings: &OutlierSettings, endpoints: usize) -> usize
     endpoints * settings.max_ejected_percent as usize / 100
 }
 
-static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+static CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl ServiceState {
     /// Returns a counter that increases whenever an event may have changed an endpoint's availability.
@@ -179,7 +179,7 @@ impl EndpointState {
             return;
         }
         let was_refusing = self.refuses_until_ms.swap(0, Ordering::Relaxed) > now_ms;
-        if was_refusing | self.outlier.release(now_ms) | self.breaker.half_open() {
+        if was_refusing | self.outlier.end_ejection(now_ms) | self.breaker.half_open() {
             self.service.bump_version();
         }
         if self.health() == Health::Unhealthy {
@@ -188,8 +188,8 @@ impl EndpointState {
     }
 
     /// Ends the endpoint's ejection early.
-    pub(crate) fn release(&self, now_ms: u64) {
-        if self.outlier.release(now_ms) {
+    pub(crate) fn end_ejection(&self, now_ms: u64) {
+        if self.outlier.end_ejection(now_ms) {
             self.service.bump_version();
         }
     }
@@ -261,7 +261,7 @@ impl EndpointState {
             match &settings.circuit_breaker {
                 Some(breaker) if self.breaker.probe_succeeded(breaker) => self.service.bump_version(),
                 Some(_) => {}
-                None => self.breaker.give_back(),
+                None => self.breaker.release_probe_slot(),
             }
         }
     }
@@ -278,7 +278,7 @@ impl EndpointState {
                 self.service.bump_version();
             }
             Some(_) => {}
-            None if probe => self.breaker.give_back(),
+            None if probe => self.breaker.release_probe_slot(),
             None => {}
         }
         settings.outlier.as_ref().is_some_and(|outlier| self.outlier.failed(outlier))

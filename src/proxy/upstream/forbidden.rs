@@ -29,13 +29,13 @@ const METADATA_V6: [Ipv6Addr; 5] = [
     Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
 ];
 
-const INTERNAL_ADDRESS: &str = "it is a loopback, link-local or cloud metadata address";
-const NODE_ADDRESS: &str = "it is an address of a gateway node";
+const INTERNAL_ADDRESS_REASON: &str = "it is a loopback, link-local or cloud metadata address";
+const NODE_ADDRESS_REASON: &str = "it is an address of a gateway node";
 
 /// The addresses that are denied to endpoints registered by low-privilege callers.
 #[derive(Debug, Default)]
 pub struct Forbidden {
-    nodes: ArcSwap<Nodes>,
+    nodes: ArcSwap<NodeAddresses>,
     /// Whether loopback addresses are allowed, except for the nodes' own ports.
     allows_loopback: bool,
     /// This process's ports other than proxy listeners, which are known before the cluster's membership.
@@ -44,7 +44,7 @@ pub struct Forbidden {
 
 /// The listening addresses of the cluster's nodes.
 #[derive(Debug, Default)]
-struct Nodes {
+struct NodeAddresses {
     /// The advertised `host:port` of every node's admin API, peer port and listeners.
     addresses: Vec<String>,
     /// Ports on which this node may also listen at addresses that it does not advertise.
@@ -75,7 +75,7 @@ impl Forbidden {
                 own.push(listener.to_string());
             }
         }
-        self.nodes.store(Arc::new(Nodes { addresses: [advertised, own].concat(), ports }));
+        self.nodes.store(Arc::new(NodeAddresses { addresses: [advertised, own].concat(), ports }));
     }
 
     /// Returns why a `host:port` is forbidden, without a DNS lookup. An accepted name may still resolve to a
@@ -89,32 +89,32 @@ impl Forbidden {
             false => address.parse().ok(),
         };
         if socket_address.is_some_and(|address| self.is_internal(address.ip())) {
-            return Some(INTERNAL_ADDRESS);
+            return Some(INTERNAL_ADDRESS_REASON);
         }
         let is_same = |node: &String| match (socket_address, node.parse::<SocketAddr>()) {
             (Some(address), Ok(node)) => is_equal(address, node),
             _ => node.eq_ignore_ascii_case(address),
         };
-        let is_node = socket_address.is_some_and(|address| self.is_own(address))
+        let is_node = socket_address.is_some_and(|address| self.is_own_listener(address))
             || self.nodes.load().addresses.iter().any(is_same);
-        is_node.then_some(NODE_ADDRESS)
+        is_node.then_some(NODE_ADDRESS_REASON)
     }
 
     /// Returns why connecting to `address` is forbidden. Node names are resolved if their port matches, and
     /// ignored if the lookup fails.
     pub(crate) async fn check_resolved(&self, address: SocketAddr) -> Option<&'static str> {
         if self.is_internal(address.ip()) {
-            return Some(INTERNAL_ADDRESS);
+            return Some(INTERNAL_ADDRESS_REASON);
         }
-        if self.is_own(address) {
-            return Some(NODE_ADDRESS);
+        if self.is_own_listener(address) {
+            return Some(NODE_ADDRESS_REASON);
         }
         for node in &self.nodes.load_full().addresses {
             if split_host_port(node).is_some_and(|(_, port)| port.parse() == Ok(address.port()))
                 && let Ok(mut own) = lookup_host(node).await
                 && own.any(|own| is_equal(own, address))
             {
-                return Some(NODE_ADDRESS);
+                return Some(NODE_ADDRESS_REASON);
             }
         }
         None
@@ -126,7 +126,7 @@ impl Forbidden {
 
     /// Returns whether `address` is a node port on any local IP address, because a wildcard listener
     /// advertises only one address.
-    fn is_own(&self, address: SocketAddr) -> bool {
+    fn is_own_listener(&self, address: SocketAddr) -> bool {
         let port = address.port();
         (self.own_ports.contains(&port) || self.nodes.load().ports.contains(&port))
             && is_local(address.ip().to_canonical())
@@ -198,23 +198,23 @@ mod tests {
             "100.100.100.200:80",
             "[::ffff:168.63.129.16]:80",
         ] {
-            assert_eq!(forbidden.reason(near), Some(INTERNAL_ADDRESS), "{near}");
+            assert_eq!(forbidden.reason(near), Some(INTERNAL_ADDRESS_REASON), "{near}");
             assert_eq!(
                 forbidden.check_resolved(near.parse().unwrap()).await,
-                Some(INTERNAL_ADDRESS),
+                Some(INTERNAL_ADDRESS_REASON),
                 "{near}"
             );
         }
         assert_eq!(
             ["localhost:80", "a.localhost:80"].map(|name| forbidden.reason(name)),
-            [Some(INTERNAL_ADDRESS); 2]
+            [Some(INTERNAL_ADDRESS_REASON); 2]
         );
         for node in ["10.0.0.1:7070", "[::ffff:10.0.0.1]:7070", "n2:7170", "n2:8080", "10.0.0.1:8081"] {
-            assert_eq!(forbidden.reason(node), Some(NODE_ADDRESS), "{node}");
+            assert_eq!(forbidden.reason(node), Some(NODE_ADDRESS_REASON), "{node}");
         }
         assert_eq!(
             forbidden.check_resolved("[::ffff:10.0.0.1]:7070".parse().unwrap()).await,
-            Some(NODE_ADDRESS)
+            Some(NODE_ADDRESS_REASON)
         );
         for good in ["10.0.0.1:7071", "198.51.100.1:7070", "[2001:db8::1]:7070"] {
             assert_eq!(forbidden.reason(good), None, "{good}");
@@ -231,13 +231,13 @@ mod tests {
             ("127.0.0.1:9000", None),
             ("[::1]:9000", None),
             ("localhost:9000", None),
-            ("127.0.0.1:7070", Some(NODE_ADDRESS)),
-            ("127.8.8.8:7070", Some(NODE_ADDRESS)),
-            ("localhost:7070", Some(NODE_ADDRESS)),
-            ("127.0.0.1:7170", Some(NODE_ADDRESS)),
-            ("127.0.0.1:8080", Some(NODE_ADDRESS)),
-            ("169.254.169.254:80", Some(INTERNAL_ADDRESS)),
-            ("0.0.0.0:9000", Some(INTERNAL_ADDRESS)),
+            ("127.0.0.1:7070", Some(NODE_ADDRESS_REASON)),
+            ("127.8.8.8:7070", Some(NODE_ADDRESS_REASON)),
+            ("localhost:7070", Some(NODE_ADDRESS_REASON)),
+            ("127.0.0.1:7170", Some(NODE_ADDRESS_REASON)),
+            ("127.0.0.1:8080", Some(NODE_ADDRESS_REASON)),
+            ("169.254.169.254:80", Some(INTERNAL_ADDRESS_REASON)),
+            ("0.0.0.0:9000", Some(INTERNAL_ADDRESS_REASON)),
         ] {
             assert_eq!(forbidden.reason(address), expected, "{address}");
             if let Ok(address) = address.parse() {
@@ -256,7 +256,9 @@ mod tests {
         let forbidden = Forbidden::default();
         // The node advertises only a name and an address on another network.
         forbidden.set_nodes(vec!["gate.invalid:7070".into(), "10.99.99.99:7170".into()], []);
-        for (port, expected) in [(7070, Some(NODE_ADDRESS)), (7170, Some(NODE_ADDRESS)), (80, None)] {
+        for (port, expected) in
+            [(7070, Some(NODE_ADDRESS_REASON)), (7170, Some(NODE_ADDRESS_REASON)), (80, None)]
+        {
             let address = SocketAddr::new(own.ip(), port);
             assert_eq!(forbidden.reason(&address.to_string()), expected, "{address}");
             assert_eq!(forbidden.check_resolved(address).await, expected, "{address}");

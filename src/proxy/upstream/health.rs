@@ -36,10 +36,10 @@ use crate::{
 };
 
 /// The User-Agent of health probes.
-const AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
+const PROBE_USER_AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
 
 /// Maximum interval between probes while an endpoint's health is unknown.
-const INTERVAL_NEW: Duration = Duration::from_secs(1);
+const NEW_ENDPOINT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent health probes in each of the two node-wide semaphores.
 const POOL_PROBES_MAX: usize = 256;
 /// Maximum number of health probe permits that one service may hold or await from each of the two node-wide
@@ -80,7 +80,7 @@ struct ProbePermits {
 }
 
 /// All running health checks of this node.
-struct Checks {
+struct RunningHealthChecks {
     endpoints: HashMap<*const EndpointState, CheckTask>,
     /// The probe permits, by service name.
     permits: HashMap<Arc<str>, Arc<ProbePermits>>,
@@ -92,7 +92,7 @@ struct Checks {
 
 /// The numbers of consecutive successful and failed probes.
 #[derive(Debug, Default)]
-struct Streak {
+struct ProbeStreak {
     good: u32,
     bad: u32,
 }
@@ -105,8 +105,8 @@ impl Prober {
         let metrics = runtime.metrics();
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
-                let pools = ProbePermits::pools();
-                let mut checks = Checks {
+                let pools = ProbePermits::new_permit_pools();
+                let mut checks = RunningHealthChecks {
                     endpoints: HashMap::new(),
                     permits: HashMap::new(),
                     services: Vec::new(),
@@ -128,7 +128,7 @@ impl Prober {
     }
 }
 
-impl Checks {
+impl RunningHealthChecks {
     /// Starts and stops tasks to match `services`.
     fn reconcile(&mut self, services: &[Arc<Upstream>]) {
         let (mut before, mut permits) = (mem::take(&mut self.endpoints), mem::take(&mut self.permits));
@@ -186,7 +186,7 @@ impl Checks {
 }
 
 impl ProbePermits {
-    fn pools() -> Arc<[Semaphore; 2]> {
+    fn new_permit_pools() -> Arc<[Semaphore; 2]> {
         Arc::new([POOL_PROBES_MAX; 2].map(Semaphore::new))
     }
 
@@ -196,7 +196,7 @@ impl ProbePermits {
 
     /// Waits for permission to send a health probe, from either node-wide semaphore. Dropping the result
     /// releases the permit.
-    async fn take(&self) -> impl Sized {
+    async fn acquire(&self) -> impl Sized {
         tokio::select! {
             biased;
             permit = self.acquire_from(0) => permit,
@@ -224,7 +224,7 @@ async fn run_checks(
     permits: Arc<ProbePermits>,
     forbidden: Arc<Forbidden>,
 ) {
-    let mut streak = Streak::default();
+    let mut streak = ProbeStreak::default();
     let mut due = Instant::now();
     // The number of remaining probes that treat the endpoint as new, because it has registered again and may
     // be a new process.
@@ -236,10 +236,10 @@ async fn run_checks(
         }
         let is_new = as_new > 0 || state.health() == Health::Unknown;
         // Probe new endpoints more often, because they may get no traffic before their first success.
-        let interval = if is_new { check.interval.min(INTERVAL_NEW) } else { check.interval };
+        let interval = if is_new { check.interval.min(NEW_ENDPOINT_PROBE_INTERVAL) } else { check.interval };
         due = Instant::now() + jittered(interval);
         let outcome = {
-            let _permit = permits.take().await;
+            let _permit = permits.acquire().await;
             let probing = probe(&target, &check, announce, &transport, &forbidden);
             match tokio::time::timeout(check.timeout, probing).await {
                 Ok(Some(outcome)) => outcome,
@@ -278,7 +278,7 @@ async fn probe(
 ) -> Option<Result<(), String>> {
     match target.connect(forbidden).await {
         Ok(tcp) => Some(handshake_and_probe(tcp, target, check, announce, transport).await),
-        Err(error) if error.is_own() => None,
+        Err(error) if error.is_local_resource_exhaustion() => None,
         Err(error) => Some(Err(error.to_string())),
     }
 }
@@ -318,15 +318,15 @@ async fn send_probe(
         Probe::Grpc => {
             let scheme = if transport.tls.is_some() { "https" } else { "http" };
             let service = check.grpc_service.as_deref();
-            http2::check_grpc_health(stream, scheme, host, service, &fields(check)).await
+            http2::check_grpc_health(stream, scheme, host, service, &probe_headers(check)).await
         }
         Probe::Http => {
             let path = &check.path;
             let status = if transport.is_http2 {
                 let scheme = if transport.tls.is_some() { "https" } else { "http" };
-                http2::get(stream, &format!("{scheme}://{host}{path}"), &fields(check)).await?
+                http2::get(stream, &format!("{scheme}://{host}{path}"), &probe_headers(check)).await?
             } else {
-                get(stream, host, path, &fields(check)).await?
+                get(stream, host, path, &probe_headers(check)).await?
             };
             let is_good = check.expect.iter().any(|range| range.contains(&status));
             if is_good { Ok(()) } else { Err(format!("it responded with {status}")) }
@@ -335,8 +335,8 @@ async fn send_probe(
 }
 
 /// Returns the headers of a probe request, except Host.
-fn fields(check: &HealthCheck) -> HeaderMap {
-    let own = [(header::USER_AGENT, AGENT), (header::ACCEPT, "*/*")];
+fn probe_headers(check: &HealthCheck) -> HeaderMap {
+    let own = [(header::USER_AGENT, PROBE_USER_AGENT), (header::ACCEPT, "*/*")];
     let mut fields: HeaderMap =
         own.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value))).collect();
     for (name, value) in &check.headers {
@@ -364,7 +364,7 @@ async fn get(
             Err(error) => return Err(connection_error(&error)),
         }
     }
-    status_of(&response).ok_or_else(|| "the response is not HTTP".to_owned())
+    parse_status_code(&response).ok_or_else(|| "the response is not HTTP".to_owned())
 }
 
 fn connection_error(error: &io::Error) -> String {
@@ -372,7 +372,7 @@ fn connection_error(error: &io::Error) -> String {
 }
 
 /// Parses the status code from an HTTP/1 status line.
-fn status_of(response: &[u8]) -> Option<u16> {
+fn parse_status_code(response: &[u8]) -> Option<u16> {
     let rest = response.strip_prefix(b"HTTP/1.")?;
     let [b'0' | b'1', b' ', code @ ..] = rest else { return None };
     let code = code.get(..3).filter(|code| code.iter().all(u8::is_ascii_digit))?;
@@ -383,7 +383,7 @@ fn jittered(interval: Duration) -> Duration {
     interval.mul_f64(rand::random_range(0.9..1.1))
 }
 
-impl Streak {
+impl ProbeStreak {
     /// Records a probe result, and returns the health once enough consecutive results agree.
     fn record(&mut self, good: bool, check: &HealthCheck) -> Option<Health> {
         if good {
@@ -405,7 +405,7 @@ mod tests {
     #[test]
     fn health_changes_after_the_configured_number_of_consecutive_results() {
         let check = HealthCheck { unhealthy_after: 3, healthy_after: 2, ..HealthCheck::default() };
-        let mut streak = Streak::default();
+        let mut streak = ProbeStreak::default();
         let (no, up, down) = (None, Some(Health::Healthy), Some(Health::Unhealthy));
         for (good, expected) in [
             (false, no),
@@ -427,13 +427,13 @@ mod tests {
 
     #[test]
     fn concurrent_probes_are_limited_per_service_and_per_node() {
-        fn all(permits: &ProbePermits) -> Vec<impl Sized> {
-            std::iter::from_fn(|| futures_util::FutureExt::now_or_never(permits.take())).collect()
+        fn acquire_all_permits(permits: &ProbePermits) -> Vec<impl Sized> {
+            std::iter::from_fn(|| futures_util::FutureExt::now_or_never(permits.acquire())).collect()
         }
-        let pools = ProbePermits::pools();
+        let pools = ProbePermits::new_permit_pools();
         let services: Vec<_> = (0..10).map(|_| ProbePermits::new(&pools)).collect();
         for _ in 0..2 {
-            let taken: Vec<_> = services.iter().map(|permits| all(permits)).collect();
+            let taken: Vec<_> = services.iter().map(|permits| acquire_all_permits(permits)).collect();
             let counts: Vec<_> = taken.iter().map(Vec::len).collect();
             assert_eq!(counts, [288, 32, 32, 32, 32, 32, 32, 32, 0, 0]);
         }
@@ -449,7 +449,7 @@ mod tests {
             ("SSH-2.0-OpenSSH\r\n", None),
             ("", None),
         ] {
-            assert_eq!(status_of(response.as_bytes()), expected, "{response:?}");
+            assert_eq!(parse_status_code(response.as_bytes()), expected, "{response:?}");
         }
     }
 

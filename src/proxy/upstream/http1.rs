@@ -115,7 +115,7 @@ impl Http1 {
     }
 
     /// Marks the connection as idle after a request.
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn mark_idle(&mut self) {
         self.reused = true;
         self.read = Bytes::new();
         self.idle_since = Instant::now();

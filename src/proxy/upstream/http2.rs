@@ -48,7 +48,7 @@ const STREAM_WINDOW: u32 = 256 << 10;
 /// The connection window is large, so that a stalled client does not block other clients' responses.
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
-const SPEAKS_HTTP1: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1` for its service";
+const UNEXPECTED_HTTP1_HINT: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1` for its service";
 
 /// A multiplexed HTTP/2 connection to an endpoint.
 #[derive(Debug)]
@@ -277,11 +277,11 @@ impl Http2 {
         if let Some(request) = &self.request {
             let mut requests = self.session.requests.clone();
             if ready!(requests.poll_ready(cx)).is_err() {
-                return Poll::Ready(Err(self.closed()));
+                return Poll::Ready(Err(self.closed_connection_error()));
             }
             let is_all = self.sending.body.is_none();
             let Ok((response, stream)) = requests.send_request(request.clone(), is_all) else {
-                return Poll::Ready(Err(self.closed()));
+                return Poll::Ready(Err(self.closed_connection_error()));
             };
             self.request = None;
             self.response = Response::Awaited(response);
@@ -297,7 +297,7 @@ impl Http2 {
         self.memory.resize(memory::counted(bytes as usize));
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
-            Err(error) => Poll::Ready(Err(self.failed(&error))),
+            Err(error) => Poll::Ready(Err(self.handle_stream_error(&error))),
         }
     }
 
@@ -341,13 +341,13 @@ impl Http2 {
         Poll::Ready(Ok(frame.map(ResponsePart::Body)))
     }
 
-    fn failed(&mut self, error: &h2::Error) -> ResponseError {
+    fn handle_stream_error(&mut self, error: &h2::Error) -> ResponseError {
         // A stream that gets REFUSED_STREAM, or is above the last id of a GOAWAY, was not processed (RFC
         // 9113, section 8.7).
         self.is_refused = error.is_remote()
             && (error.reason() == Some(Reason::REFUSED_STREAM)
                 || (error.is_go_away() && error.reason() == Some(Reason::NO_ERROR)));
-        match self.closed() {
+        match self.closed_connection_error() {
             ResponseError::Closed if error.reason() == Some(Reason::PROTOCOL_ERROR) && !error.is_remote() => {
                 ResponseError::Malformed
             }
@@ -356,9 +356,9 @@ impl Http2 {
     }
 
     /// Returns the error to report for a closed connection.
-    fn closed(&self) -> ResponseError {
+    fn closed_connection_error(&self) -> ResponseError {
         if self.session.wire.speaks_http1() {
-            return ResponseError::OtherProtocol(SPEAKS_HTTP1);
+            return ResponseError::OtherProtocol(UNEXPECTED_HTTP1_HINT);
         }
         ResponseError::Closed
     }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The minimum fraction of its traffic that an endpoint gets during slow start (Envoy's default).
-const RAMP_MIN: f64 = 0.1;
+const SLOW_START_FRACTION_MIN: f64 = 0.1;
 /// The time constant with which latency samples decay (Finagle's default for peak EWMA).
 const LATENCY_DECAY: Duration = Duration::from_secs(10);
 /// The latency assumed for an endpoint that has requests in flight but has never responded.
@@ -113,7 +113,7 @@ impl LocalEndpoint {
     }
 
     /// Creates the connection pool if it does not exist yet.
-    pub(crate) fn make_pool(&self, new: impl FnOnce() -> Rc<Pool>) {
+    pub(crate) fn ensure_pool(&self, new: impl FnOnce() -> Rc<Pool>) {
         self.pool.get_or_init(|| {
             let pool = new();
             // A request that started before a reload can still select a removed endpoint.
@@ -145,7 +145,7 @@ impl LocalEndpoint {
     pub(crate) fn leave(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
         self.close();
         if self.metrics.get().is_some() || self.load.in_flight.get() > 0 {
-            metrics.keep_endpoint(service, &self.address, self.metrics(), since);
+            metrics.retain_removed_endpoint(service, &self.address, self.metrics(), since);
         }
     }
 
@@ -163,7 +163,7 @@ impl LocalEndpoint {
     pub(crate) fn passes_slow_start(&self, now: Instant, slow_start: Duration) -> bool {
         let Some(ramp) = self.ramp.get() else { return true };
         let share = now.saturating_duration_since(ramp.since).as_secs_f64() / slow_start.as_secs_f64();
-        let earned = ramp.earned + share.max(RAMP_MIN);
+        let earned = ramp.earned + share.max(SLOW_START_FRACTION_MIN);
         let taken = earned >= 1.0;
         let earned = if taken { earned - 1.0 } else { earned };
         self.ramp.set((share < 1.0).then_some(SlowStart { earned, ..ramp }));
@@ -203,7 +203,7 @@ impl Load {
     }
 
     /// Records that a request has stopped waiting for its response head.
-    pub(crate) fn settle_request(&self, has_response: bool) {
+    pub(crate) fn finish_waiting(&self, has_response: bool) {
         self.waiting.set(self.waiting.get().saturating_sub(1));
         if has_response {
             self.since_response.update(|(_, first)| (0, first));
@@ -226,7 +226,7 @@ impl Load {
     }
 
     /// Records a latency sample. The average jumps up to a higher sample, and decays towards a lower one.
-    pub(crate) fn measure(&self, latency: Duration, now: Instant) {
+    pub(crate) fn record_latency(&self, latency: Duration, now: Instant) {
         let latency = latency.as_nanos() as f64;
         let old_weight = self.decay(now);
         let before = self.latency_ns.get();
@@ -278,12 +278,12 @@ mod tests {
         let later = now + Duration::from_secs(5);
         load.add_request(now);
         for _ in 0..3 {
-            load.settle_request(false);
+            load.finish_waiting(false);
             assert!(!load.is_unresponsive(later));
             load.add_request(later);
             assert!(load.is_unresponsive(later));
         }
-        load.settle_request(true);
+        load.finish_waiting(true);
         (0..10).for_each(|_| load.add_request(later));
         assert!(!load.is_unresponsive(later));
     }
@@ -291,11 +291,11 @@ mod tests {
     #[test]
     fn peak_ewma_rises_immediately_and_falls_gradually() {
         let (load, now) = (Load::default(), Instant::now());
-        load.measure(Duration::from_millis(100), now);
-        load.measure(Duration::from_millis(1), now + LATENCY_DECAY);
+        load.record_latency(Duration::from_millis(100), now);
+        load.record_latency(Duration::from_millis(1), now + LATENCY_DECAY);
         let mean = load.latency_ns.get();
         assert!((30e6..40e6).contains(&mean), "{mean}");
-        load.measure(Duration::from_millis(50), now + LATENCY_DECAY);
+        load.record_latency(Duration::from_millis(50), now + LATENCY_DECAY);
         assert_eq!(load.latency_ns.get(), 50e6);
     }
 }

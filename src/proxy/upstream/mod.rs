@@ -45,7 +45,7 @@ use crate::{
         upstream::{
             balance::{Balancer, FastRng},
             breaker::Entry,
-            endpoint::{Availability, moment, ms},
+            endpoint::{Availability, instant_from_ms, ms},
             local_endpoint::{Candidate, LocalEndpoint, SlowStart},
             plan::{PlannedEndpoint, Upstream},
             pool::Pool,
@@ -164,12 +164,12 @@ impl LocalUpstream {
     /// Retires a service that was removed from the routing table at `since`.
     pub(crate) fn leave(&self, metrics: &WorkerMetrics, since: Instant) {
         self.selector.borrow_mut().leave(metrics, since);
-        metrics.keep_service(&self.plan.name, &self.metrics, since);
+        metrics.retain_removed_service(&self.plan.name, &self.metrics, since);
     }
 
     /// Selects `endpoint` regardless of its health, because the client has a private connection to it.
     pub(crate) fn select(&self, endpoint: Rc<LocalEndpoint>, now: Instant) -> SelectedEndpoint {
-        self.selector.borrow_mut().began(&endpoint, now);
+        self.selector.borrow_mut().request_started(&endpoint, now);
         let (probe, waits) = (Cell::new(false), Cell::new(true));
         SelectedEndpoint { selector: Rc::downgrade(&self.selector), endpoint, since: now, probe, waits }
     }
@@ -224,7 +224,7 @@ impl SelectedEndpoint {
 
     fn stop_waiting(&self, has_response: bool) {
         if self.waits.take() {
-            self.endpoint.load.settle_request(has_response);
+            self.endpoint.load.finish_waiting(has_response);
         }
     }
 
@@ -245,7 +245,7 @@ impl SelectedEndpoint {
         self.stop_waiting(true);
         let Some(selector) = self.selector.upgrade() else { return };
         let mut selector = selector.borrow_mut();
-        selector.note_served(self.since);
+        selector.record_answered_request(self.since);
         let service = &*selector.plan.service;
         if let Some(breaker) = &service.circuit_breaker {
             self.endpoint.successes().count(ms(ticked), breaker);
@@ -253,7 +253,7 @@ impl SelectedEndpoint {
         self.endpoint.state.succeeded(service, self.probe.take());
         if service.balance == Balance::PeakEwma {
             let now = Instant::now();
-            self.endpoint.load.measure(now.saturating_duration_since(self.since), now);
+            self.endpoint.load.record_latency(now.saturating_duration_since(self.since), now);
         }
     }
 
@@ -265,7 +265,7 @@ impl SelectedEndpoint {
         let plan = &selector.borrow().plan;
         let (service, state) = (&*plan.service, &self.endpoint.state);
         if had_response && service.circuit_breaker.is_some() {
-            self.endpoint.successes().take_back();
+            self.endpoint.successes().retract_success();
         }
         state.note_error(error);
         let now = Instant::now();
@@ -275,14 +275,14 @@ impl SelectedEndpoint {
             let all = plan.endpoints.iter().map(|endpoint| &endpoint.state);
             if let Some(time) = state.eject(outlier, all, ms(now)) {
                 let endpoint = &*self.endpoint.address;
-                tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected");
+                tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected after consecutive errors");
             }
         }
         if service.balance == Balance::PeakEwma {
             // Record a latency of at least the connect timeout, so that the balancer does not favour an
             // endpoint that fails quickly.
             let latency = now.saturating_duration_since(self.since);
-            self.endpoint.load.measure(latency.max(service.timeouts.connect), now);
+            self.endpoint.load.record_latency(latency.max(service.timeouts.connect), now);
         }
     }
 }
@@ -290,12 +290,12 @@ impl SelectedEndpoint {
 impl Drop for SelectedEndpoint {
     fn drop(&mut self) {
         if self.probe.get() {
-            self.endpoint.state.breaker.give_back();
+            self.endpoint.state.breaker.release_probe_slot();
         }
         self.stop_waiting(false);
         self.endpoint.load.remove_request();
         if let Some(selector) = self.selector.upgrade() {
-            selector.borrow_mut().ended(&self.endpoint);
+            selector.borrow_mut().request_ended(&self.endpoint);
         }
     }
 }
@@ -326,7 +326,7 @@ impl EndpointSelector {
         if !self.is_used {
             // Endpoint state is normally created on first use. Create it now if slow start must distinguish
             // these endpoints from those added later, or if a re-added endpoint may have retained metrics.
-            if plan.service.slow_start.is_some() || metrics.keeps_endpoints_of(&plan.name) {
+            if plan.service.slow_start.is_some() || metrics.has_retained_endpoints_of(&plan.name) {
                 self.make_endpoints(Some(metrics));
             }
             return;
@@ -428,7 +428,7 @@ impl EndpointSelector {
         if self.candidates.is_empty() {
             self.add_last_resort_candidates(now);
         }
-        self.until = until.map(moment);
+        self.until = until.map(instant_from_ms);
         self.balancer.change(&self.plan.service.balance, &before, &self.candidates, self.start);
     }
 
@@ -477,19 +477,19 @@ impl EndpointSelector {
             // Try again, ignoring slow start and unresponsiveness, rather than fail the request.
             selected = self.pick(query, false, 0, &mut probe);
         }
-        let endpoint = match selected.or_else(|| self.spare(query.tried)) {
+        let endpoint = match selected.or_else(|| self.pick_fallback_endpoint(query.tried)) {
             Some(endpoint) => endpoint,
             None if self.endpoints.is_empty() => return Err(ProxyError::NoEndpoint),
             None if self.has_tripped_breaker => return Err(ProxyError::BreakerOpen),
             None => return Err(ProxyError::NoHealthyEndpoint),
         };
-        self.began(&endpoint, query.now);
+        self.request_started(&endpoint, query.now);
         Ok((endpoint, probe))
     }
 
-    fn began(&mut self, endpoint: &LocalEndpoint, now: Instant) {
+    fn request_started(&mut self, endpoint: &LocalEndpoint, now: Instant) {
         let plan = &self.plan;
-        endpoint.make_pool(|| {
+        endpoint.ensure_pool(|| {
             let index = plan
                 .index_of_address(&endpoint.address)
                 .expect("an endpoint is first selected from its plan");
@@ -497,12 +497,12 @@ impl EndpointSelector {
         });
         endpoint.load.add_request(now);
         if let Some(index) = endpoint.load.candidate() {
-            self.balancer.began(index, &self.candidates);
+            self.balancer.request_started(index, &self.candidates);
         }
     }
 
     /// Returns a random untried endpoint of the next priority.
-    fn spare(&mut self, tried: &[u64]) -> Option<Rc<LocalEndpoint>> {
+    fn pick_fallback_endpoint(&mut self, tried: &[u64]) -> Option<Rc<LocalEndpoint>> {
         let start = self.rng.below(self.spares.len());
         let (before, after) = self.spares.split_at(start);
         let mut spares = after.iter().chain(before).map(|index| &self.endpoints[*index]);
@@ -566,13 +566,13 @@ impl EndpointSelector {
         Some(Rc::clone(endpoint))
     }
 
-    fn note_served(&mut self, came: Instant) {
+    fn record_answered_request(&mut self, came: Instant) {
         self.served = self.served.max(came);
     }
 
-    fn ended(&mut self, endpoint: &LocalEndpoint) {
+    fn request_ended(&mut self, endpoint: &LocalEndpoint) {
         if let Some(index) = endpoint.load.candidate() {
-            self.balancer.ended(index, &self.candidates);
+            self.balancer.request_ended(index, &self.candidates);
         }
     }
 }

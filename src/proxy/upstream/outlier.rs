@@ -18,7 +18,7 @@ use crate::config::document::Outlier as Settings;
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
 /// An error count above every threshold, so that the next error ejects the endpoint.
-const ON_PROBATION: u32 = u32::MAX / 2;
+const PROBATION_ERROR_COUNT: u32 = u32::MAX / 2;
 
 /// The outlier detection state of an endpoint.
 #[derive(Debug, Default)]
@@ -47,10 +47,10 @@ impl Outlier {
 
     /// Ends an ejection early, and returns whether there was one. The endpoint is ejected again if its next
     /// request fails.
-    pub(crate) fn release(&self, now_ms: u64) -> bool {
+    pub(crate) fn end_ejection(&self, now_ms: u64) -> bool {
         let was_out = self.until_ms.fetch_min(now_ms, Release) > now_ms;
         if was_out {
-            self.in_a_row.store(ON_PROBATION, Relaxed);
+            self.in_a_row.store(PROBATION_ERROR_COUNT, Relaxed);
         }
         was_out
     }

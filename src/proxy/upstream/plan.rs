@@ -73,9 +73,9 @@ const INSTANCE_ADDRESSES_MAX: usize = 8;
 
 /// How long the failures of a removed endpoint are remembered, in case it returns, as with rotating DNS
 /// answers.
-const ABSENT_FOR: Duration = Duration::from_secs(300);
+const REMOVED_ENDPOINT_RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of removed endpoints to remember per service.
-const ABSENT_MAX: usize = 1000;
+const REMOVED_ENDPOINTS_MAX: usize = 1000;
 
 impl Upstream {
     /// Returns the first declared endpoint address that cannot be parsed.
@@ -174,7 +174,9 @@ impl Upstream {
             ring,
             state,
             pins: HashMap::new(),
-            absent: before.map(|before| before.absent_from(&indexes, now)).unwrap_or_default(),
+            absent: before
+                .map(|before| before.removed_endpoints_to_retain(&indexes, now))
+                .unwrap_or_default(),
             indexes,
         };
         if service.sticky.is_some() {
@@ -191,11 +193,12 @@ impl Upstream {
             return Some(&self.endpoints[index].state);
         }
         let (since, state) = self.absent.get(address)?;
-        (state.epoch() >= epoch && now.saturating_duration_since(*since) < ABSENT_FOR).then_some(state)
+        (state.epoch() >= epoch && now.saturating_duration_since(*since) < REMOVED_ENDPOINT_RETENTION)
+            .then_some(state)
     }
 
     /// Returns the failed endpoints that are missing from `next` and should be remembered.
-    fn absent_from(
+    fn removed_endpoints_to_retain(
         &self,
         next: &HashMap<Arc<str>, usize>,
         now: Instant,
@@ -204,10 +207,10 @@ impl Upstream {
         let leaving = failed.map(|endpoint| (&endpoint.target.address, now, &endpoint.state));
         let absent = self.absent.iter().map(|(address, (since, state))| (address, *since, state));
         let retained = leaving.chain(absent).filter(|(address, since, _)| {
-            !next.contains_key(*address) && now.saturating_duration_since(*since) < ABSENT_FOR
+            !next.contains_key(*address) && now.saturating_duration_since(*since) < REMOVED_ENDPOINT_RETENTION
         });
         retained
-            .take(ABSENT_MAX)
+            .take(REMOVED_ENDPOINTS_MAX)
             .map(|(address, since, state)| (Arc::clone(address), (since, Arc::clone(state))))
             .collect()
     }
@@ -235,7 +238,7 @@ impl Upstream {
             states.filter_map(|state| Some((state.outlier.ejected_until(now_ms)?, state))).collect();
         ejected.sort_by_key(|(until, _)| *until);
         let surplus = ejected.len().saturating_sub(ejected_max(outlier, self.endpoints.len()));
-        ejected[..surplus].iter().for_each(|(_, state)| state.release(now_ms));
+        ejected[..surplus].iter().for_each(|(_, state)| state.end_ejection(now_ms));
     }
 
     /// Returns whether recompiling is unnecessary, because the settings are equal and no DNS names are

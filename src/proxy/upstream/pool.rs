@@ -194,7 +194,7 @@ impl Pool {
             }
             self.open_max.set(bounds.max_connections);
             if self.is_opening.get() || self.open.get() >= bounds.max_connections {
-                return self.wait().await;
+                return self.wait_for_slot().await;
             }
             self.is_opening.set(true);
         }
@@ -209,7 +209,7 @@ impl Pool {
         if oldest.is_some() {
             return Ok(PooledConnection::new(self, None, bounds.max_idle > 0));
         }
-        self.wait().await
+        self.wait_for_slot().await
     }
 
     /// Reserves a stream on an HTTP/2 connection that has capacity.
@@ -241,7 +241,7 @@ impl Pool {
                 self.open.add(1);
             }
             // Ignore the result, because handing over the stream fails only if no request is queued.
-            let _ = self.hand_over(stream, true);
+            let _ = self.pass_slot_to_waiter(stream, true);
             if is_full {
                 return;
             }
@@ -249,7 +249,7 @@ impl Pool {
     }
 
     /// Waits until another request releases its slot, together with its connection if that is reusable.
-    async fn wait(self: &Rc<Self>) -> Result<PooledConnection, ProxyError> {
+    async fn wait_for_slot(self: &Rc<Self>) -> Result<PooledConnection, ProxyError> {
         if self.waiters.borrow().len() >= WAITERS_MAX {
             return Err(ProxyError::PoolOverload);
         }
@@ -325,7 +325,7 @@ impl Pool {
 
     /// Passes a free slot to the first queued request. Returns the connection as the error if the queue is
     /// empty.
-    fn hand_over(
+    fn pass_slot_to_waiter(
         self: &Rc<Self>,
         connection: Option<Box<Connection>>,
         reusable: bool,
@@ -386,7 +386,7 @@ impl PooledConnection {
         self.pool.open.remove(1);
         match idle {
             Some(pooled) => Ok(pooled),
-            None => self.pool.wait().await,
+            None => self.pool.wait_for_slot().await,
         }
     }
 
@@ -405,7 +405,7 @@ impl PooledConnection {
             self.give_back();
             return None;
         };
-        connection.rest();
+        connection.mark_idle();
         Some(self)
     }
 
@@ -425,8 +425,8 @@ impl PooledConnection {
                 && (is_wanted || !(Descriptors::are_scarce() || self.pool.is_closed.get()))
         };
         let Some(mut connection) = self.connection.take_if(is_usable) else { return };
-        connection.rest();
-        if let Err(Some(connection)) = self.pool.hand_over(Some(connection), self.reusable) {
+        connection.mark_idle();
+        if let Err(Some(connection)) = self.pool.pass_slot_to_waiter(Some(connection), self.reusable) {
             self.pool.idle.borrow_mut().push(connection);
         }
         self.slot_transferred = true;
@@ -452,7 +452,7 @@ impl Drop for PooledConnection {
             }
             return;
         }
-        if self.pool.hand_over(None, self.reusable).is_err() {
+        if self.pool.pass_slot_to_waiter(None, self.reusable).is_err() {
             self.pool.open.remove(1);
             self.pool.is_opening.set(false);
         }

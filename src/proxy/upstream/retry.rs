@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// Maximum back-off, as a multiple of the initial back-off.
-const BACKOFF_TIMES_MAX: u32 = 10;
+const BACKOFF_MULTIPLIER_MAX: u32 = 10;
 /// Retries per second that are allowed in addition to the percentage, so that low-traffic services can retry
 /// too.
-const FREE_PER_SECOND: u64 = 10;
+const BASE_RETRIES_PER_SECOND: u64 = 10;
 /// The length of the retry budget's sliding window.
 const WINDOW_SECONDS: usize = 10;
 
@@ -102,7 +102,7 @@ impl RetryReason {
 /// Returns the delay before retry number `retry`, counted from 0. This is exponential back-off with full
 /// jitter (Brooker, AWS Architecture Blog, 2015); `random` must be uniformly distributed.
 pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
-    let times = 1_u32.checked_shl(retry).unwrap_or(BACKOFF_TIMES_MAX).min(BACKOFF_TIMES_MAX);
+    let times = 1_u32.checked_shl(retry).unwrap_or(BACKOFF_MULTIPLIER_MAX).min(BACKOFF_MULTIPLIER_MAX);
     let longest_us = u64::try_from((retries.backoff * times).as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(((u128::from(random) * u128::from(longest_us)) >> 64) as u64)
 }
@@ -115,13 +115,13 @@ impl Budget {
 
     /// Withdraws one retry. Returns false if the budget is exhausted.
     pub(crate) fn retry(&self, percent: u32, now: Instant) -> bool {
-        let number = second(now);
+        let number = current_second(now);
         let recent = |bucket: &SecondCounts| number.saturating_sub(bucket.number) < WINDOW_SECONDS as u64;
         let seconds = self.seconds.iter().map(Cell::get).filter(recent);
         let (requests, retries) = seconds.fold((0, 0), |(requests, retries), second| {
             (requests + second.requests, retries + second.retries)
         });
-        let allowed = requests * u64::from(percent) / 100 + FREE_PER_SECOND * WINDOW_SECONDS as u64;
+        let allowed = requests * u64::from(percent) / 100 + BASE_RETRIES_PER_SECOND * WINDOW_SECONDS as u64;
         if retries >= allowed {
             return false;
         }
@@ -130,7 +130,7 @@ impl Budget {
     }
 
     fn count(&self, now: Instant, add: impl FnOnce(&mut SecondCounts)) {
-        let number = second(now);
+        let number = current_second(now);
         let bucket = &self.seconds[(number % WINDOW_SECONDS as u64) as usize];
         let mut second = bucket.get();
         if second.number != number {
@@ -142,7 +142,7 @@ impl Budget {
 }
 
 /// Returns the current second, offset so that unused buckets (number 0) lie outside the window.
-fn second(now: Instant) -> u64 {
+fn current_second(now: Instant) -> u64 {
     crate::proxy::upstream::endpoint::ms(now) / 1000 + WINDOW_SECONDS as u64
 }
 
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn the_retry_budget_is_a_percentage_plus_a_fixed_allowance() {
         let budget = Budget::default();
-        let now = crate::proxy::upstream::endpoint::moment(5_500);
+        let now = crate::proxy::upstream::endpoint::instant_from_ms(5_500);
         let at = |seconds| now + Duration::from_secs(seconds);
         let taken = |now| (0..10_000).take_while(|_| budget.retry(20, now)).count();
         assert_eq!(taken(at(0)), 100, "without requests, ten for each of ten seconds");

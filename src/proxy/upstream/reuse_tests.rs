@@ -25,7 +25,7 @@ use crate::proxy::{
     worker::buffers::Buffers,
 };
 
-const SURPLUS: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nsurplus";
+const UNSOLICITED_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nsurplus";
 const CORRUPT_RECORD: &[u8] = b"\x17\x03\x03\x00\x14twenty corrupt bytes";
 
 static SERVER: LazyLock<Arc<ServerConfig>> = LazyLock::new(|| {
@@ -61,13 +61,13 @@ struct Exchange {
 }
 
 /// Both ends of a connection. A Unix socket pair replaces TCP, because its writes arrive before they return.
-struct Link {
+struct ConnectionPair {
     gateway: Connection,
     socket: UnixStream,
     tls: Option<ServerConnection>,
 }
 
-impl Link {
+impl ConnectionPair {
     async fn open(has_tls: bool, buffers: &Rc<Buffers>) -> Self {
         let (own, mut socket) = UnixStream::pair().unwrap();
         own.set_nonblocking(true).and(socket.set_nonblocking(true)).unwrap();
@@ -103,7 +103,7 @@ impl Link {
     }
 
     /// Returns the bytes that the endpoint sends for `body`.
-    fn script(&mut self, exchange: &Exchange, body: &str) -> Vec<u8> {
+    fn response_wire_bytes(&mut self, exchange: &Exchange, body: &str) -> Vec<u8> {
         let mut response = match exchange.is_chunked {
             true => format!(
                 "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
@@ -113,13 +113,13 @@ impl Link {
         }
         .into_bytes();
         if matches!(exchange.fault, Fault::Surplus) {
-            response.extend_from_slice(SURPLUS);
+            response.extend_from_slice(UNSOLICITED_RESPONSE);
         }
         let mut wire = self.encode(&response);
         match exchange.fault {
             Fault::None | Fault::Surplus => {}
             Fault::PartialSurplus(end) => {
-                let surplus = self.encode(SURPLUS);
+                let surplus = self.encode(UNSOLICITED_RESPONSE);
                 wire.extend_from_slice(&surplus[..=end.index(surplus.len())]);
             }
             Fault::CorruptRecord => wire.extend_from_slice(CORRUPT_RECORD),
@@ -142,7 +142,7 @@ impl Link {
             &transport,
         );
         self.gateway.begin(&request);
-        let wire = self.script(exchange, body);
+        let wire = self.response_wire_bytes(exchange, body);
         let mut ends: Vec<_> = exchange.splits.iter().map(|split| split.index(wire.len() + 1)).collect();
         ends.sort_unstable();
         let (mut received, mut start, mut is_reading) = (Vec::new(), 0, true);
@@ -168,14 +168,14 @@ impl Link {
 }
 
 /// Runs the exchanges on one worker's buffers, with a pool of one connection with TLS and one without.
-async fn check(read_max: usize, exchanges: Vec<Exchange>) {
+async fn assert_no_bytes_leak(read_max: usize, exchanges: Vec<Exchange>) {
     let buffers = Rc::new(Buffers::with_read_max(read_max));
-    let mut pool: [Option<Link>; 2] = [None, None];
+    let mut pool: [Option<ConnectionPair>; 2] = [None, None];
     for (letter, exchange) in ('a'..).zip(exchanges) {
         let idle = &mut pool[usize::from(exchange.has_tls)];
         let mut link = match idle.take() {
             Some(link) => link,
-            None => Link::open(exchange.has_tls, &buffers).await,
+            None => ConnectionPair::open(exchange.has_tls, &buffers).await,
         };
         let body = letter.to_string().repeat(exchange.length);
         let received = link.run(&exchange, &body, &buffers).await;
@@ -184,7 +184,7 @@ async fn check(read_max: usize, exchanges: Vec<Exchange>) {
         assert!(!is_clean || received == body, "client {letter} received {} bytes", received.len());
         assert_eq!(link.gateway.is_usable(), is_clean, "the connection's reuse after client {letter}");
         if is_clean {
-            link.gateway.rest();
+            link.gateway.mark_idle();
             *idle = Some(link);
         }
     }
@@ -221,6 +221,6 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
         // Disable tokio's cooperative scheduling, which could make a read return `Pending` although bytes
         // have arrived.
-        runtime.block_on(tokio::task::unconstrained(check(read_max, exchanges)));
+        runtime.block_on(tokio::task::unconstrained(assert_no_bytes_leak(read_max, exchanges)));
     }
 }

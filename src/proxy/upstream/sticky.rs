@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Maximum number of pinned endpoints in one cookie. The oldest is dropped first.
-const PINS_MAX: usize = 32;
+const PINNED_ENDPOINTS_MAX: usize = 32;
 
 /// A request's sticky cookie, parsed for one service.
 pub(crate) struct Session<'a> {
@@ -30,7 +30,7 @@ impl<'a> Session<'a> {
     /// Parses the request's cookie. `is_https` describes the client's connection.
     pub(crate) fn of(sticky: &'a Sticky, upstream: &Upstream, headers: &HeaderMap, is_https: bool) -> Self {
         let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
-        for pin in pins(sticky, headers) {
+        for pin in pinned_endpoint_ids(sticky, headers) {
             match upstream.index_of_pin(pin) {
                 Some(_) => session.pinned = session.pinned.or(Some(pin)),
                 None => session.others.push(pin),
@@ -46,14 +46,19 @@ impl<'a> Session<'a> {
         }
         self.others.retain(|other| all.iter().any(|upstream| upstream.index_of_pin(*other).is_some()));
         self.others.push(pin);
-        set(self.sticky, &self.others[self.others.len().saturating_sub(PINS_MAX)..], self.is_https, response);
+        set_sticky_cookie(
+            self.sticky,
+            &self.others[self.others.len().saturating_sub(PINNED_ENDPOINTS_MAX)..],
+            self.is_https,
+            response,
+        );
     }
 }
 
 /// Returns the well-formed endpoint ids in the sticky cookie.
-fn pins<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64> + use<'a> {
+fn pinned_endpoint_ids<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64> + use<'a> {
     let value = cookie::value(headers, &sticky.cookie).unwrap_or_default();
-    value.split(|byte| *byte == b'.').take(PINS_MAX).filter_map(|pin| {
+    value.split(|byte| *byte == b'.').take(PINNED_ENDPOINTS_MAX).filter_map(|pin| {
         let is_ours = pin.len() == 16 && pin.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         let text = std::str::from_utf8(pin).ok().filter(|_| is_ours)?;
         u64::from_str_radix(text, 16).ok()
@@ -63,13 +68,13 @@ fn pins<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64
 /// Returns the index of the service to which the client has been pinned longest.
 pub(crate) fn owner<'a>(upstreams: impl Iterator<Item = &'a Upstream>, headers: &HeaderMap) -> Option<usize> {
     let matches = upstreams.enumerate().filter_map(|(index, upstream)| {
-        let mut pins = pins(upstream.service.sticky.as_ref()?, headers);
+        let mut pins = pinned_endpoint_ids(upstream.service.sticky.as_ref()?, headers);
         Some((pins.position(|pin| upstream.index_of_pin(pin).is_some())?, index))
     });
     matches.min().map(|(_, index)| index)
 }
 
-fn set(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mut HeaderMap) {
+fn set_sticky_cookie(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mut HeaderMap) {
     let value = pins.iter().map(|pin| format!("{pin:016x}")).collect::<Vec<_>>().join(".");
     let name = &sticky.cookie;
     let age = sticky.ttl.map_or_else(String::new, |ttl| format!("; Max-Age={}", ttl.as_secs()));
@@ -101,18 +106,21 @@ mod tests {
         let ttl = Some(Duration::from_secs(3600));
         let mut sticky = Sticky { cookie: "sid".into(), ttl, same_site: SameSite::Lax, secure: Secure::Auto };
         let mut response = HeaderMap::new();
-        set(&sticky, &[0xab], false, &mut response);
+        set_sticky_cookie(&sticky, &[0xab], false, &mut response);
         assert_eq!(
             response[SET_COOKIE],
             "sid=00000000000000ab; Path=/; Max-Age=3600; HttpOnly; SameSite=Lax"
         );
         let request = |cookie: &str| HeaderMap::from_iter([(http::header::COOKIE, cookie.parse().unwrap())]);
-        assert!(pins(&sticky, &request("sid=00000000000000ab")).eq([0xab]));
-        assert!(pins(&sticky, &request("sid=00000000000000ab.x.00000000000000cd")).eq([0xab, 0xcd]));
+        assert!(pinned_endpoint_ids(&sticky, &request("sid=00000000000000ab")).eq([0xab]));
+        assert!(
+            pinned_endpoint_ids(&sticky, &request("sid=00000000000000ab.x.00000000000000cd"))
+                .eq([0xab, 0xcd])
+        );
         for other in
             ["sid=ab", "sid=00000000000000AB", "sid=+0000000000000ab", "tid=00000000000000ab", "sid="]
         {
-            assert_eq!(pins(&sticky, &request(other)).next(), None, "{other}");
+            assert_eq!(pinned_endpoint_ids(&sticky, &request(other)).next(), None, "{other}");
         }
         sticky.ttl = None;
         for (same_site, secure, is_https, end) in [
@@ -124,7 +132,7 @@ mod tests {
         ] {
             (sticky.same_site, sticky.secure) = (same_site, secure);
             let mut response = HeaderMap::new();
-            set(&sticky, &[1], is_https, &mut response);
+            set_sticky_cookie(&sticky, &[1], is_https, &mut response);
             let expected = format!("sid=0000000000000001; Path=/; HttpOnly; SameSite={end}");
             assert_eq!(response[SET_COOKIE], expected);
         }

@@ -101,7 +101,7 @@ impl Target {
         }
         self.connect(forbidden).await.map_err(|error| match error {
             ConnectError::NoLocalPort => ProxyError::NoLocalPort,
-            error if error.is_own() => ProxyError::TooManyConnections,
+            error if error.is_local_resource_exhaustion() => ProxyError::TooManyConnections,
             ConnectError::Name(_) => ProxyError::DnsError,
             ConnectError::Connection(_) => ProxyError::ConnectFailed,
         })
@@ -144,7 +144,7 @@ impl Target {
 
 async fn dial(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket::defer_handshake(&socket);
+    socket::defer_handshake_ack(&socket);
     socket.connect(address).await.map_err(|error| match error.kind() {
         io::ErrorKind::AddrNotAvailable if has_route_to(address) => ConnectError::NoLocalPort,
         _ => ConnectError::Connection(error),
@@ -160,7 +160,7 @@ fn has_route_to(address: SocketAddr) -> bool {
 
 impl ConnectError {
     /// Returns whether this node ran out of file descriptors or ports, which is not the endpoint's fault.
-    pub(crate) fn is_own(&self) -> bool {
+    pub(crate) fn is_local_resource_exhaustion(&self) -> bool {
         match self {
             Self::Name(error) | Self::Connection(error) => Descriptors::is_exhaustion_error(error),
             Self::NoLocalPort => true,

@@ -21,11 +21,11 @@ use crate::{
 };
 
 /// The size of the shared read buffer, and so the maximum size of one read.
-const BLOCK: usize = 128 << 10;
-const READ_MIN: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 128 << 10;
+const READ_BYTES_MIN: usize = 64 << 10;
 /// Reads of at least this size are passed on without copying. Smaller reads are copied, so that they do not
 /// keep the whole buffer alive.
-const SHARED_MIN: usize = 32 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 32 << 10;
 
 /// A connection from which [`Buffers`] can read.
 pub(crate) trait ByteSource {
@@ -74,7 +74,7 @@ impl Date {
 
 impl Default for Buffers {
     fn default() -> Self {
-        Self::with_read_max(BLOCK)
+        Self::with_read_max(READ_BUFFER_BYTES)
     }
 }
 
@@ -98,10 +98,14 @@ impl Buffers {
     ) -> Poll<io::Result<usize>> {
         // Drop the previous chunk, because even an empty `Bytes` slice keeps the underlying allocation alive.
         *read = Bytes::new();
-        let mut block = self.block();
+        let mut block = self.borrow_read_buffer();
         let bytes_max = bytes_max.min(self.read_max).min(memory::read_max());
         let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
-        *read = if taken >= SHARED_MIN { block.split().freeze() } else { Bytes::copy_from_slice(&block) };
+        *read = if taken >= ZERO_COPY_BYTES_MIN {
+            block.split().freeze()
+        } else {
+            Bytes::copy_from_slice(&block)
+        };
         if memory::counted(taken) > 0 {
             let bytes = std::mem::take(read);
             *read = Bytes::from_owner(CountedBytes { bytes, _memory: UsedMemory::new(taken) });
@@ -117,18 +121,18 @@ impl Buffers {
         bytes_max: usize,
         consume: impl FnOnce(&[u8]),
     ) -> Poll<io::Result<usize>> {
-        let mut block = self.block();
+        let mut block = self.borrow_read_buffer();
         let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         consume(&block);
         Poll::Ready(Ok(taken))
     }
 
     /// Borrows the shared read buffer, which is empty.
-    fn block(&self) -> RefMut<'_, BytesMut> {
+    fn borrow_read_buffer(&self) -> RefMut<'_, BytesMut> {
         let mut block = self.block.borrow_empty();
         // The allocation can be reclaimed once all slices of it are dropped.
-        if block.capacity() < READ_MIN && !block.try_reclaim(READ_MIN) {
-            *block = BytesMut::with_capacity(BLOCK);
+        if block.capacity() < READ_BYTES_MIN && !block.try_reclaim(READ_BYTES_MIN) {
+            *block = BytesMut::with_capacity(READ_BUFFER_BYTES);
         }
         block
     }
@@ -155,15 +159,15 @@ mod tests {
         let buffers = Buffers::default();
         let (mut read, mut blocks) = (Bytes::new(), Vec::new());
         for _ in 0..4 {
-            sender.write_all(&[7; SHARED_MIN]).await.unwrap();
+            sender.write_all(&[7; ZERO_COPY_BYTES_MIN]).await.unwrap();
             // Wait until all bytes have arrived, so that one read returns them.
-            while io.tcp().peek(&mut [0; SHARED_MIN]).await.unwrap() < SHARED_MIN {}
+            while io.tcp().peek(&mut [0; ZERO_COPY_BYTES_MIN]).await.unwrap() < ZERO_COPY_BYTES_MIN {}
             let taken = poll_fn(|cx| buffers.poll_read(&io, cx, &mut read, usize::MAX)).await.unwrap();
-            assert_eq!((taken, read.len()), (SHARED_MIN, SHARED_MIN));
+            assert_eq!((taken, read.len()), (ZERO_COPY_BYTES_MIN, ZERO_COPY_BYTES_MIN));
             blocks.push(read.as_ptr() as usize);
-            let _all_is_taken = read.split_to(SHARED_MIN);
+            let _all_is_taken = read.split_to(ZERO_COPY_BYTES_MIN);
         }
         let (first, last) = (blocks.iter().min().unwrap(), blocks.iter().max().unwrap());
-        assert!(last - first < BLOCK, "there is one block: {blocks:x?}");
+        assert!(last - first < READ_BUFFER_BYTES, "there is one block: {blocks:x?}");
     }
 }

@@ -5,7 +5,7 @@
 //! timeouts. Use [`Deadline::within`] for a future and [`Wait`] in poll functions. A timeout never fires
 //! early, and at most two ticks late.
 //!
-//! A deadline has one valid wheel entry, at most [`SPAN_TICKS`] ticks ahead, so an idle connection is checked only
+//! A deadline has one valid wheel entry, at most [`WHEEL_SPAN_TICKS`] ticks ahead, so an idle connection is checked only
 //! once per revolution. Ticking can stop while there are no deadlines ([`Deadlines::pause`]).
 
 use std::{
@@ -23,10 +23,10 @@ use tokio::sync::Notify;
 /// The resolution of the timer wheel.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
 /// Maximum number of ticks that a wheel entry is scheduled ahead.
-const SPAN_TICKS: u64 = 80;
+const WHEEL_SPAN_TICKS: u64 = 80;
 /// The search for idle connections is not repeated within a tick once it has scanned this many slots, so that
 /// accepting stays cheap with many busy connections.
-const SCANNED_PER_TICK_MAX: usize = 4096;
+const IDLE_SCAN_SLOTS_PER_TICK_MAX: usize = 4096;
 
 /// A task's timer, shared by all of that task's timeouts.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ struct Wheel {
     /// The last tick that was processed.
     tick: Cell<u64>,
     deadlines: RefCell<DeadlineSlab>,
-    /// The entries by tick, modulo [`SPAN_TICKS`] + 1. The extra bucket lets entries be added while the current
+    /// The entries by tick, modulo [`WHEEL_SPAN_TICKS`] + 1. The extra bucket lets entries be added while the current
     /// bucket is processed.
     entries: RefCell<Vec<Vec<WheelEntry>>>,
 }
@@ -294,7 +294,7 @@ impl Deadlines {
         let mut idle = self.idle.borrow_mut();
         let slab = &self.wheel.deadlines.borrow().taken;
         loop {
-            if idle.is_empty() && self.scanned.get() < SCANNED_PER_TICK_MAX {
+            if idle.is_empty() && self.scanned.get() < IDLE_SCAN_SLOTS_PER_TICK_MAX {
                 self.scanned.set(self.scanned.get() + slab.len());
                 idle.extend(slab.iter().enumerate().filter_map(|(index, taken)| {
                     match taken.deadline.upgrade()?.activity.get() {
@@ -327,7 +327,7 @@ impl Deadlines {
 
 impl Wheel {
     fn new(began: Instant) -> Self {
-        let entries = (0..=SPAN_TICKS).map(|_| Vec::new()).collect();
+        let entries = (0..=WHEEL_SPAN_TICKS).map(|_| Vec::new()).collect();
         Self {
             began,
             now: Cell::new(began),
@@ -346,7 +346,7 @@ impl Wheel {
     fn schedule(&self, index: usize, at: Instant) -> Instant {
         let next = self.tick.get() + 1;
         let ahead = at.saturating_duration_since(self.began);
-        let tick = ticks(ahead + TICK - Duration::from_nanos(1)).clamp(next, next + SPAN_TICKS - 1);
+        let tick = ticks(ahead + TICK - Duration::from_nanos(1)).clamp(next, next + WHEEL_SPAN_TICKS - 1);
         let generation = {
             let mut deadlines = self.deadlines.borrow_mut();
             let slot = &mut deadlines.taken[index];
@@ -361,7 +361,7 @@ impl Wheel {
     fn advance(&self, now: Instant) {
         let ticks = ticks(now.saturating_duration_since(self.began));
         // After a long stall, one revolution covers all entries.
-        let first = (self.tick.get() + 1).max(ticks.saturating_sub(SPAN_TICKS));
+        let first = (self.tick.get() + 1).max(ticks.saturating_sub(WHEEL_SPAN_TICKS));
         for tick in first..=ticks {
             self.tick.set(tick);
             let mut entries = std::mem::take(&mut self.entries.borrow_mut()[Self::bucket(tick)]);
@@ -377,14 +377,14 @@ impl Wheel {
     }
 
     fn bucket(tick: u64) -> usize {
-        usize::try_from(tick % (SPAN_TICKS + 1)).unwrap_or(0)
+        usize::try_from(tick % (WHEEL_SPAN_TICKS + 1)).unwrap_or(0)
     }
 }
 
 /// Returns the number of whole ticks in `time`, avoiding a slow 128-bit division.
 fn ticks(time: Duration) -> u64 {
-    const PER_SECOND: u64 = Duration::from_secs(1).as_millis() as u64 / TICK.as_millis() as u64;
-    time.as_secs() * PER_SECOND + u64::from(time.subsec_millis()) / TICK.as_millis() as u64
+    const TICKS_PER_SECOND: u64 = Duration::from_secs(1).as_millis() as u64 / TICK.as_millis() as u64;
+    time.as_secs() * TICKS_PER_SECOND + u64::from(time.subsec_millis()) / TICK.as_millis() as u64
 }
 
 impl DeadlineSlab {

@@ -21,18 +21,18 @@ use rustix::{
 use crate::proxy::worker::memory::memory_max;
 
 /// Maximum number of descriptors reserved for the admin API.
-const ADMIN_MAX: usize = 12_288;
+const ADMIN_DESCRIPTORS_MAX: usize = 12_288;
 /// The worst-case memory of an admin connection whose client does not read its responses.
-const ADMIN_BYTES: usize = 256 << 10;
-const ADMIN_SHARE: usize = 2;
+const ADMIN_CONNECTION_MEMORY_BYTES: usize = 256 << 10;
+const ADMIN_MEMORY_DIVISOR: usize = 2;
 /// Maximum number of descriptors reserved for storage, logs, peers and health checks.
-const RESERVE_MAX: usize = 1_024;
+const RESERVED_DESCRIPTORS_MAX: usize = 1_024;
 /// A lower open-file limit causes a warning, because the node would be easy to exhaust.
 const RECOMMENDED_LIMIT: usize = 4_096;
 
 static DESCRIPTORS: OnceLock<Descriptors> = OnceLock::new();
 /// The number of descriptors that the proxy uses, across all workers.
-static USED: AtomicUsize = AtomicUsize::new(0);
+static USED_DESCRIPTORS: AtomicUsize = AtomicUsize::new(0);
 
 /// The connection limits derived from the process's open-file limit.
 #[derive(Debug, Clone, Copy)]
@@ -66,12 +66,12 @@ impl Descriptors {
         }
         let found = getrlimit(Resource::Nofile).current.and_then(|found| usize::try_from(found).ok());
         let found = found.unwrap_or(usize::MAX);
-        let Self { clients, admin, .. } = *DESCRIPTORS.get_or_init(|| Self::of(found, memory_max()));
+        let Self { clients, admin, .. } = *DESCRIPTORS.get_or_init(|| Self::from_limits(found, memory_max()));
         tracing::info!(
             open_files = found,
             client_connections = clients,
             admin_connections = admin,
-            "maximum numbers of connections"
+            "connection limits derived from the open-file and memory limits"
         );
         if found < RECOMMENDED_LIMIT {
             tracing::warn!(
@@ -85,13 +85,13 @@ impl Descriptors {
     /// unlimited.
     #[must_use]
     pub fn get() -> &'static Self {
-        DESCRIPTORS.get_or_init(|| Self::of(usize::MAX, usize::MAX))
+        DESCRIPTORS.get_or_init(|| Self::from_limits(usize::MAX, usize::MAX))
     }
 
-    fn of(found: usize, memory: usize) -> Self {
-        let own = (found / 8).min(RESERVE_MAX);
-        let memory_max = memory / ADMIN_SHARE / ADMIN_BYTES;
-        let admin = (found / 16 * 5).min(ADMIN_MAX).min(memory_max);
+    fn from_limits(found: usize, memory: usize) -> Self {
+        let own = (found / 8).min(RESERVED_DESCRIPTORS_MAX);
+        let memory_max = memory / ADMIN_MEMORY_DIVISOR / ADMIN_CONNECTION_MEMORY_BYTES;
+        let admin = (found / 16 * 5).min(ADMIN_DESCRIPTORS_MAX).min(memory_max);
         let proxy_max = found - own - admin;
         // Reserve a fifth for endpoint connections. Idle connections may use only half of that reserve.
         let clients = proxy_max / 5 * 4;
@@ -109,18 +109,18 @@ impl Descriptors {
     /// Returns the maximum number of admin API watchers, which leaves connections for other admin calls.
     #[must_use]
     pub fn watchers_max(&self) -> usize {
-        let unused = self.watched_max.saturating_sub(USED.load(Ordering::Relaxed));
+        let unused = self.watched_max.saturating_sub(USED_DESCRIPTORS.load(Ordering::Relaxed));
         unused.max(self.admin / 8 * 7)
     }
 
     /// Returns whether descriptors are so scarce that idle connections should be closed.
     pub(crate) fn are_scarce() -> bool {
-        USED.load(Ordering::Relaxed) > Self::get().idle_max
+        USED_DESCRIPTORS.load(Ordering::Relaxed) > Self::get().idle_max
     }
 
     /// Returns whether the proxy has exceeded its descriptor limit.
     pub(crate) fn are_spent() -> bool {
-        USED.load(Ordering::Relaxed) > Self::get().proxy_max
+        USED_DESCRIPTORS.load(Ordering::Relaxed) > Self::get().proxy_max
     }
 
     /// Returns whether `error` means that the process or system has run out of descriptors.
@@ -142,12 +142,12 @@ impl UsedDescriptors {
 
     pub(crate) fn add(&self, count: usize) {
         self.0.set(self.0.get() + count);
-        USED.fetch_add(count, Ordering::Relaxed);
+        USED_DESCRIPTORS.fetch_add(count, Ordering::Relaxed);
     }
 
     pub(crate) fn remove(&self, count: usize) {
         self.0.set(self.0.get() - count);
-        USED.fetch_sub(count, Ordering::Relaxed);
+        USED_DESCRIPTORS.fetch_sub(count, Ordering::Relaxed);
     }
 }
 
@@ -165,16 +165,16 @@ mod tests {
     fn every_subsystem_gets_descriptors_at_any_limit() {
         for found in [256, 1_024, 4_096, 20_000, 1 << 20, usize::MAX] {
             let Descriptors { clients, admin, strangers, idle_max, proxy_max, .. } =
-                Descriptors::of(found, usize::MAX);
+                Descriptors::from_limits(found, usize::MAX);
             assert!(clients < idle_max && idle_max < proxy_max, "{found}: endpoints");
-            assert!(admin >= found.min(ADMIN_MAX) / 4, "{found}: the admin API");
+            assert!(admin >= found.min(ADMIN_DESCRIPTORS_MAX) / 4, "{found}: the admin API");
             assert!(
-                found - proxy_max - admin - strangers >= found.min(RESERVE_MAX) / 16,
+                found - proxy_max - admin - strangers >= found.min(RESERVED_DESCRIPTORS_MAX) / 16,
                 "{found}: the store"
             );
         }
         assert_eq!(
-            Descriptors::of(1 << 20, 512 << 20).admin,
+            Descriptors::from_limits(1 << 20, 512 << 20).admin,
             1_024,
             "admin connections may use half of the memory"
         );

@@ -1,6 +1,6 @@
 //! A worker's most recent failed requests, for diagnosis without an access log.
 //!
-//! Client errors and server errors have separate buffers of [`STORED_MAX`] entries, so that one kind cannot
+//! Client errors and server errors have separate buffers of [`STORED_FAILURES_MAX`] entries, so that one kind cannot
 //! evict the other. At most [`RECORDED_PER_TICK_MAX`] of each kind are recorded per tick, which keeps a flood cheap.
 
 use std::{
@@ -14,7 +14,7 @@ use http::StatusCode;
 use crate::telemetry::failures::FailedRequest;
 
 /// Maximum number of stored 5xx failures, and separately of other failures.
-pub(crate) const STORED_MAX: usize = 200;
+pub(crate) const STORED_FAILURES_MAX: usize = 200;
 /// Maximum number of failures recorded per timer tick, separately for 5xx and others.
 const RECORDED_PER_TICK_MAX: u32 = 20;
 
@@ -46,7 +46,7 @@ impl Failures {
 
     pub(crate) fn add(&self, request: FailedRequest) {
         let mut stored = if request.status < 500 { &self.refused } else { &self.failed }.borrow_mut();
-        if stored.len() == STORED_MAX {
+        if stored.len() == STORED_FAILURES_MAX {
             stored.pop_front();
         }
         stored.push_back(request);
@@ -85,12 +85,12 @@ mod tests {
     fn client_errors_do_not_evict_server_errors() {
         let failures = Failures::new();
         failures.add(request(503, 0));
-        (1..=2 * STORED_MAX).for_each(|id| failures.add(request(404, id)));
+        (1..=2 * STORED_FAILURES_MAX).for_each(|id| failures.add(request(404, id)));
         let stored = failures.copy();
-        assert_eq!(stored.len(), STORED_MAX + 1);
+        assert_eq!(stored.len(), STORED_FAILURES_MAX + 1);
         assert!(stored.iter().any(|request| request.status == 503));
         assert!(
-            stored.iter().any(|request| request.request_id == (2 * STORED_MAX).to_string()),
+            stored.iter().any(|request| request.request_id == (2 * STORED_FAILURES_MAX).to_string()),
             "the last ones stay"
         );
     }

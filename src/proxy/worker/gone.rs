@@ -1,7 +1,7 @@
 //! Retains the metrics of removed routes, services, endpoints and budgets, so that the next scrapes see their
 //! final values and the counters resume if the object returns.
 //!
-//! At most [`SUBJECTS_MAX`] objects are retained, for [`RETENTION`]. All workers evict in the same order, so a
+//! At most [`RETAINED_OBJECTS_MAX`] objects are retained, for [`RETENTION`]. All workers evict in the same order, so a
 //! series is either the sum of all workers or absent. A partial sum would look like a counter reset.
 
 use std::{
@@ -14,13 +14,13 @@ use crate::telemetry::traffic::Traffic;
 
 const RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of removed objects whose metrics are retained. The oldest are evicted first.
-const SUBJECTS_MAX: usize = 1000;
+const RETAINED_OBJECTS_MAX: usize = 1000;
 /// Extra retention time on workers, so that no counter expires in the middle of a scrape.
-const SCRAPE_MAX: Duration = Duration::from_secs(10);
+const SCRAPE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The object to which a set of counters belongs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Subject {
+pub(crate) enum MetricsOwner {
     /// The route name and the service name.
     Route(Arc<str>, Arc<str>),
     /// The service name and the endpoint address.
@@ -31,7 +31,7 @@ pub(crate) enum Subject {
 
 /// The counters of removed objects, each with its removal time.
 #[derive(Debug)]
-pub(crate) struct RetainedMetrics<T>(BTreeMap<Subject, (Instant, T)>);
+pub(crate) struct RetainedMetrics<T>(BTreeMap<MetricsOwner, (Instant, T)>);
 
 impl<T> Default for RetainedMetrics<T> {
     fn default() -> Self {
@@ -40,31 +40,31 @@ impl<T> Default for RetainedMetrics<T> {
 }
 
 impl<T> RetainedMetrics<T> {
-    pub(crate) fn put(&mut self, subject: Subject, since: Instant, counters: T) {
+    pub(crate) fn put(&mut self, subject: MetricsOwner, since: Instant, counters: T) {
         self.0.insert(subject, (since, counters));
     }
 
-    pub(crate) fn get(&self, subject: &Subject) -> Option<&T> {
+    pub(crate) fn get(&self, subject: &MetricsOwner) -> Option<&T> {
         self.0.get(subject).map(|(_, counters)| counters)
     }
 
     pub(crate) fn has_endpoints_of(&self, service: &Arc<str>) -> bool {
-        let first = self.0.range(Subject::Endpoint(Arc::clone(service), Arc::default())..).next();
-        matches!(first, Some((Subject::Endpoint(name, _), _)) if name == service)
+        let first = self.0.range(MetricsOwner::Endpoint(Arc::clone(service), Arc::default())..).next();
+        matches!(first, Some((MetricsOwner::Endpoint(name, _), _)) if name == service)
     }
 
     /// Takes back the counters of an object that was added again.
-    pub(crate) fn take(&mut self, subject: &Subject) -> Option<T> {
+    pub(crate) fn take(&mut self, subject: &MetricsOwner) -> Option<T> {
         self.0.remove(subject).map(|(_, counters)| counters)
     }
 
     /// Drops expired and surplus counters.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.keep_newest(RETENTION + SCRAPE_MAX, now);
+        self.keep_newest(RETENTION + SCRAPE_GRACE_PERIOD, now);
     }
 
     /// Copies this worker's counters for a scrape.
-    pub(crate) fn copy(&self, copy_to: impl Fn(&Subject, &T, &mut Traffic)) -> RetainedMetrics<Traffic> {
+    pub(crate) fn copy(&self, copy_to: impl Fn(&MetricsOwner, &T, &mut Traffic)) -> RetainedMetrics<Traffic> {
         let copies = self.0.iter().map(|(subject, (since, counters))| {
             let mut traffic = Traffic::default();
             copy_to(subject, counters, &mut traffic);
@@ -75,7 +75,7 @@ impl<T> RetainedMetrics<T> {
 
     fn keep_newest(&mut self, time: Duration, now: Instant) {
         self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < time);
-        let surplus = self.0.len().saturating_sub(SUBJECTS_MAX);
+        let surplus = self.0.len().saturating_sub(RETAINED_OBJECTS_MAX);
         if surplus == 0 {
             return;
         }
@@ -114,11 +114,15 @@ mod tests {
     fn worker(budgets: impl Iterator<Item = u64>, start: Instant, now: Instant) -> RetainedMetrics<Traffic> {
         let mut gone = RetainedMetrics::default();
         for number in budgets {
-            gone.put(Subject::Budget(number.to_string().into()), start + Duration::from_millis(number), ());
+            gone.put(
+                MetricsOwner::Budget(number.to_string().into()),
+                start + Duration::from_millis(number),
+                (),
+            );
         }
         gone.sweep(now);
         gone.copy(|subject, (), traffic| {
-            let Subject::Budget(name) = subject else { panic!("{subject:?}") };
+            let MetricsOwner::Budget(name) = subject else { panic!("{subject:?}") };
             traffic.decisions.insert((Arc::clone(name), "allowed"), 1);
         })
     }

@@ -15,16 +15,16 @@ use std::{
 
 /// Connections may use the memory limit divided by this number, because the kernel's socket buffers count
 /// against the limit too.
-const SHARE: usize = 2;
+const CONNECTION_MEMORY_DIVISOR: usize = 2;
 /// Reads are sized so that this many slow clients fit in the free memory.
-const SLOW_CLIENTS: usize = 2_048;
+const ASSUMED_SLOW_CLIENTS: usize = 2_048;
 /// The minimum read size, even when memory is exhausted.
-const READ_MIN: usize = 4 << 10;
+const READ_BYTES_MIN: usize = 4 << 10;
 /// Buffers smaller than this are not counted against the memory limit.
-const COUNTED_MIN: usize = 4 << 10;
+const TRACKED_BUFFER_BYTES_MIN: usize = 4 << 10;
 
 /// The bytes that connections hold, across all workers.
-static USED: AtomicUsize = AtomicUsize::new(0);
+static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts bytes against the connection memory limit until it is dropped.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub(crate) struct UsedMemory(usize);
 
 impl UsedMemory {
     pub(crate) fn new(bytes: usize) -> Self {
-        USED.fetch_add(bytes, Ordering::Relaxed);
+        USED_BYTES.fetch_add(bytes, Ordering::Relaxed);
         Self(bytes)
     }
 
@@ -40,7 +40,7 @@ impl UsedMemory {
     pub(crate) fn resize(&mut self, bytes: usize) {
         if bytes != self.0 {
             // If the size shrinks, the difference wraps around, and adding it lowers the total.
-            USED.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed);
+            USED_BYTES.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed);
             self.0 = bytes;
         }
     }
@@ -59,53 +59,53 @@ impl Drop for UsedMemory {
 /// Returns how many bytes of a buffer to count. Small buffers are left out, so that small requests do not contend for the
 /// counter that all workers share.
 pub(crate) fn counted(bytes: usize) -> usize {
-    if bytes < COUNTED_MIN { 0 } else { bytes }
+    if bytes < TRACKED_BUFFER_BYTES_MIN { 0 } else { bytes }
 }
 
 // === Memory pressure ===
 
 /// Returns whether half of the connection memory is used, so that optional buffers should be avoided.
 pub(crate) fn is_tight() -> bool {
-    USED.load(Ordering::Relaxed) > connections_max() / 2
+    USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 2
 }
 
 /// Returns how many more bytes connections can use before memory is tight.
 pub(crate) fn spare() -> usize {
-    (connections_max() / 2).saturating_sub(USED.load(Ordering::Relaxed))
+    (connection_memory_max() / 2).saturating_sub(USED_BYTES.load(Ordering::Relaxed))
 }
 
 /// Returns whether memory is so scarce that a new client must evict an idle connection.
 pub(crate) fn is_scarce() -> bool {
-    USED.load(Ordering::Relaxed) > connections_max() / 4 * 3
+    USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 4 * 3
 }
 
 /// Returns whether new requests must be refused for lack of memory.
 pub(crate) fn is_spent() -> bool {
-    USED.load(Ordering::Relaxed) > connections_max()
+    USED_BYTES.load(Ordering::Relaxed) > connection_memory_max()
 }
 
 /// Returns whether even running requests must not buffer more. Refusing new requests usually prevents this.
 pub(crate) fn is_exhausted() -> bool {
-    USED.load(Ordering::Relaxed) > connections_max() / 16 * 17
+    USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 16 * 17
 }
 
 /// Returns the maximum size of one body read. It shrinks under memory pressure, because a slow receiver keeps
 /// the chunk allocated.
 pub(crate) fn read_max() -> usize {
-    read_max_of(connections_max(), USED.load(Ordering::Relaxed))
+    read_size_for_usage(connection_memory_max(), USED_BYTES.load(Ordering::Relaxed))
 }
 
 /// Returns the maximum size of one output buffer for a slow peer.
 pub(crate) fn waiting_max() -> u32 {
-    u32::try_from(read_max_of(connections_max(), 0)).unwrap_or(u32::MAX)
+    u32::try_from(read_size_for_usage(connection_memory_max(), 0)).unwrap_or(u32::MAX)
 }
 
-fn read_max_of(max: usize, used: usize) -> usize {
-    (max.saturating_sub(used) / SLOW_CLIENTS).max(READ_MIN)
+fn read_size_for_usage(max: usize, used: usize) -> usize {
+    (max.saturating_sub(used) / ASSUMED_SLOW_CLIENTS).max(READ_BYTES_MIN)
 }
 
-fn connections_max() -> usize {
-    memory_max() / SHARE
+fn connection_memory_max() -> usize {
+    memory_max() / CONNECTION_MEMORY_DIVISOR
 }
 
 /// Logs one warning each time memory becomes scarce.
@@ -126,8 +126,8 @@ pub(crate) fn report() {
 /// Returns the process's memory limit in bytes, which is the lower of the machine's memory and its cgroup
 /// limits.
 pub fn memory_max() -> usize {
-    static MAX: OnceLock<usize> = OnceLock::new();
-    *MAX.get_or_init(|| detect_limit(Path::new("/")))
+    static MEMORY_LIMIT_BYTES: OnceLock<usize> = OnceLock::new();
+    *MEMORY_LIMIT_BYTES.get_or_init(|| detect_limit(Path::new("/")))
 }
 
 fn detect_limit(root: &Path) -> usize {
@@ -192,10 +192,13 @@ mod tests {
         let max = 32 << 20;
         let mut used = 0;
         for _ in 0..4_000 {
-            used += read_max_of(max, used);
+            used += read_size_for_usage(max, used);
         }
         assert!(used <= max, "{used}");
-        assert_eq!(read_max_of(max, 2 * max), READ_MIN);
-        assert!(read_max_of(256 << 20, 0) >= 128 << 10, "reads have their full size with ample memory");
+        assert_eq!(read_size_for_usage(max, 2 * max), READ_BYTES_MIN);
+        assert!(
+            read_size_for_usage(256 << 20, 0) >= 128 << 10,
+            "reads have their full size with ample memory"
+        );
     }
 }

@@ -15,7 +15,7 @@ use http::Method;
 
 use super::{
     activity::Activity,
-    gone::{RetainedMetrics, Subject},
+    gone::{MetricsOwner, RetainedMetrics},
     refused::RefusedKeys,
 };
 use crate::telemetry::{
@@ -25,7 +25,7 @@ use crate::telemetry::{
 };
 
 /// The labels of rate limit decisions. `tolerated` means over a limit that is not enforced.
-const DECISIONS: [&str; 3] = ["allowed", "refused", "tolerated"];
+const RATE_LIMIT_DECISION_LABELS: [&str; 3] = ["allowed", "refused", "tolerated"];
 
 /// A single-threaded monotonic counter.
 #[derive(Debug, Default)]
@@ -50,9 +50,9 @@ enum Counters {
     Budget(BudgetMetrics),
 }
 
-/// A budget's counters, one per entry of [`DECISIONS`].
+/// A budget's counters, one per entry of [`RATE_LIMIT_DECISION_LABELS`].
 #[derive(Debug, Default)]
-struct BudgetMetrics([Counter; DECISIONS.len()]);
+struct BudgetMetrics([Counter; RATE_LIMIT_DECISION_LABELS.len()]);
 
 /// A service's retry and mirror counts.
 #[derive(Debug, Default)]
@@ -114,7 +114,7 @@ impl WorkerMetrics {
         if let Some(metrics) = budgets.get(budget) {
             return count(metrics);
         }
-        match self.gone.borrow().get(&Subject::Budget(Arc::clone(budget))) {
+        match self.gone.borrow().get(&MetricsOwner::Budget(Arc::clone(budget))) {
             Some(Counters::Budget(metrics)) => count(metrics),
             _ => count(budgets.entry(Arc::clone(budget)).or_default()),
         }
@@ -124,10 +124,10 @@ impl WorkerMetrics {
     pub(crate) fn follow_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
         let (mut budgets, mut gone) = (self.budgets.borrow_mut(), self.gone.borrow_mut());
         for (name, metrics) in std::mem::take(&mut *budgets) {
-            gone.put(Subject::Budget(name), since, Counters::Budget(metrics));
+            gone.put(MetricsOwner::Budget(name), since, Counters::Budget(metrics));
         }
         for name in names {
-            if let Some(Counters::Budget(metrics)) = gone.take(&Subject::Budget(Arc::clone(name))) {
+            if let Some(Counters::Budget(metrics)) = gone.take(&MetricsOwner::Budget(Arc::clone(name))) {
                 budgets.insert(Arc::clone(name), metrics);
             }
         }
@@ -137,7 +137,7 @@ impl WorkerMetrics {
     pub(crate) fn keep_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
         // Another reference means that a request in flight may still update the counters.
         if metrics.durations.borrow().count() > 0 || Rc::strong_count(metrics) > 1 {
-            let subject = Subject::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));
+            let subject = MetricsOwner::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));
             self.gone.borrow_mut().put(subject, since, Counters::Route(Rc::clone(metrics)));
         }
     }
@@ -145,38 +145,43 @@ impl WorkerMetrics {
     /// Returns the counters for an added route, resuming those of a recently removed route with the same
     /// names.
     pub(crate) fn take_route(&self, route: &Arc<str>, service: &Arc<str>) -> Rc<RouteMetrics> {
-        match self.gone.borrow_mut().take(&Subject::Route(Arc::clone(route), Arc::clone(service))) {
+        match self.gone.borrow_mut().take(&MetricsOwner::Route(Arc::clone(route), Arc::clone(service))) {
             Some(Counters::Route(metrics)) => metrics,
             _ => Rc::new(RouteMetrics::new(route, service)),
         }
     }
 
-    pub(crate) fn keep_service(&self, service: &Arc<str>, metrics: &Rc<ServiceMetrics>, since: Instant) {
+    pub(crate) fn retain_removed_service(
+        &self,
+        service: &Arc<str>,
+        metrics: &Rc<ServiceMetrics>,
+        since: Instant,
+    ) {
         if !metrics.retries.borrow().is_empty() || !metrics.mirrors.borrow().is_empty() {
-            let subject = Subject::Service(Arc::clone(service));
+            let subject = MetricsOwner::Service(Arc::clone(service));
             self.gone.borrow_mut().put(subject, since, Counters::Service(Rc::clone(metrics)));
         }
     }
 
     pub(crate) fn take_service(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
-        match self.gone.borrow_mut().take(&Subject::Service(Arc::clone(service))) {
+        match self.gone.borrow_mut().take(&MetricsOwner::Service(Arc::clone(service))) {
             Some(Counters::Service(metrics)) => metrics,
             _ => Rc::default(),
         }
     }
 
-    pub(crate) fn keep_endpoint(
+    pub(crate) fn retain_removed_endpoint(
         &self,
         service: &Arc<str>,
         address: &Arc<str>,
         metrics: &Rc<EndpointMetrics>,
         since: Instant,
     ) {
-        let subject = Subject::Endpoint(Arc::clone(service), Arc::clone(address));
+        let subject = MetricsOwner::Endpoint(Arc::clone(service), Arc::clone(address));
         self.gone.borrow_mut().put(subject, since, Counters::Endpoint(Rc::clone(metrics)));
     }
 
-    pub(crate) fn keeps_endpoints_of(&self, service: &Arc<str>) -> bool {
+    pub(crate) fn has_retained_endpoints_of(&self, service: &Arc<str>) -> bool {
         self.gone.borrow().has_endpoints_of(service)
     }
 
@@ -185,7 +190,7 @@ impl WorkerMetrics {
         service: &Arc<str>,
         address: &Arc<str>,
     ) -> Option<Rc<EndpointMetrics>> {
-        match self.gone.borrow_mut().take(&Subject::Endpoint(Arc::clone(service), Arc::clone(address))) {
+        match self.gone.borrow_mut().take(&MetricsOwner::Endpoint(Arc::clone(service), Arc::clone(address))) {
             Some(Counters::Endpoint(metrics)) => Some(metrics),
             _ => None,
         }
@@ -207,11 +212,11 @@ impl WorkerMetrics {
     pub(crate) fn copy_retained(&self) -> RetainedMetrics<Traffic> {
         self.gone.borrow().copy(|subject, counters, traffic| match (subject, counters) {
             (_, Counters::Route(metrics)) => metrics.copy_to(traffic),
-            (Subject::Endpoint(service, address), Counters::Endpoint(metrics)) => {
+            (MetricsOwner::Endpoint(service, address), Counters::Endpoint(metrics)) => {
                 traffic.endpoints.insert((Arc::clone(service), Arc::clone(address)), metrics.traffic());
             }
-            (Subject::Service(name), Counters::Service(metrics)) => metrics.copy_to(name, traffic),
-            (Subject::Budget(name), Counters::Budget(metrics)) => metrics.copy_to(name, traffic),
+            (MetricsOwner::Service(name), Counters::Service(metrics)) => metrics.copy_to(name, traffic),
+            (MetricsOwner::Budget(name), Counters::Budget(metrics)) => metrics.copy_to(name, traffic),
             _ => {}
         })
     }
@@ -219,7 +224,7 @@ impl WorkerMetrics {
 
 impl BudgetMetrics {
     fn copy_to(&self, budget: &Arc<str>, traffic: &mut Traffic) {
-        let counts = DECISIONS.into_iter().zip(&self.0);
+        let counts = RATE_LIMIT_DECISION_LABELS.into_iter().zip(&self.0);
         traffic
             .decisions
             .extend(counts.map(|(decision, count)| ((Arc::clone(budget), decision), count.get())));

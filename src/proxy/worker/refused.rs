@@ -1,7 +1,7 @@
 //! Tracks the keys that each rate limit has refused most often, per worker.
 //!
-//! The Misra-Gries algorithm keeps at most [`KEYS_MAX`] keys per budget. A count is never too high, and too
-//! low by at most 1/17 of the budget's refusals. Counts expire within two [`WINDOW`]s. Admitted requests are
+//! The Misra-Gries algorithm keeps at most [`TRACKED_KEYS_PER_BUDGET_MAX`] keys per budget. A count is never too high, and too
+//! low by at most 1/17 of the budget's refusals. Counts expire within two [`COUNTING_WINDOW`]s. Admitted requests are
 //! not tracked.
 
 use std::{
@@ -12,20 +12,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-const KEYS_MAX: usize = 16;
-const WINDOW: Duration = Duration::from_secs(60);
+const TRACKED_KEYS_PER_BUDGET_MAX: usize = 16;
+const COUNTING_WINDOW: Duration = Duration::from_secs(60);
 
 /// Refusal counts by budget name and by the display name of the key.
 pub type Refusals = BTreeMap<Arc<str>, BTreeMap<Arc<str>, u64>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct RefusedKeys {
-    windows: RefCell<Windows>,
+    windows: RefCell<RefusalWindows>,
     hasher: RandomState,
 }
 
 #[derive(Debug, Default)]
-struct Windows {
+struct RefusalWindows {
     /// The start of the current window.
     began: Option<Instant>,
     current: BTreeMap<Arc<str>, Vec<RefusedKey>>,
@@ -54,7 +54,7 @@ impl RefusedKeys {
         let keys = windows.current.entry(Arc::clone(budget)).or_default();
         if let Some(tracked) = keys.iter_mut().find(|tracked| tracked.hash == hash) {
             tracked.count += 1;
-        } else if keys.len() < KEYS_MAX {
+        } else if keys.len() < TRACKED_KEYS_PER_BUDGET_MAX {
             keys.push(RefusedKey { hash, name: name().into(), count: 1 });
         } else {
             keys.retain_mut(|tracked| {
@@ -76,15 +76,15 @@ impl RefusedKeys {
     }
 }
 
-impl Windows {
+impl RefusalWindows {
     fn advance(&mut self, now: Instant) {
         let began = *self.began.get_or_insert(now);
         let age = now.saturating_duration_since(began);
-        if age >= 2 * WINDOW {
+        if age >= 2 * COUNTING_WINDOW {
             *self = Self { began: Some(now), ..Self::default() };
-        } else if age >= WINDOW {
+        } else if age >= COUNTING_WINDOW {
             self.previous = std::mem::take(&mut self.current);
-            self.began = Some(began + WINDOW);
+            self.began = Some(began + COUNTING_WINDOW);
         }
     }
 }
@@ -106,8 +106,11 @@ mod tests {
             keys.add_to(&mut refusals, now + passed);
             refusals.remove("free").unwrap_or_default()
         };
-        let seen = at(WINDOW);
-        assert!(seen.len() <= KEYS_MAX && (2500 - 12_500 / 17..=2500).contains(&seen["0"]), "{seen:?}");
-        assert!(at(2 * WINDOW).is_empty());
+        let seen = at(COUNTING_WINDOW);
+        assert!(
+            seen.len() <= TRACKED_KEYS_PER_BUDGET_MAX && (2500 - 12_500 / 17..=2500).contains(&seen["0"]),
+            "{seen:?}"
+        );
+        assert!(at(2 * COUNTING_WINDOW).is_empty());
     }
 }

@@ -1,44 +1,44 @@
 //! Flood protection for HTTP/2 connections.
 //!
-//! Every received byte costs [`Credit`]. A client earns credit with requests and with body data in either
+//! Every received byte costs [`FloodCredit`]. A client earns credit with requests and with body data in either
 //! direction, so a client that sends mostly control frames runs out.
 
 use std::time::{Duration, Instant};
 
 use crate::proxy::framing::http2::{frame, stream::Stream};
 
-/// The bytes that a client may send per [`PERIOD`], without making any request, before it counts as flooding.
-pub(super) const FREE: usize = 256 << 10;
-const EARNED_MAX: usize = 64 << 20;
+/// The bytes that a client may send per [`CREDIT_REFILL_PERIOD`], without making any request, before it counts as flooding.
+pub(super) const FREE_BYTES_PER_PERIOD: usize = 256 << 10;
+const CREDIT_BYTES_MAX: usize = 64 << 20;
 /// How often a connection's byte allowance can be refilled, so that the PINGs of a long-lived connection do
 /// not add up to a flood.
-pub(super) const PERIOD: Duration = Duration::from_secs(60);
+pub(super) const CREDIT_REFILL_PERIOD: Duration = Duration::from_secs(60);
 /// The bytes that each request adds to the flood protection allowance, in addition to the size of its headers
 /// and body.
-const CREDIT_PER_REQUEST: usize = 128 << 10;
+const CREDIT_BYTES_PER_REQUEST: usize = 128 << 10;
 
 #[derive(Debug)]
-pub(super) struct Credit {
+pub(super) struct FloodCredit {
     left: usize,
     /// The time at which the client was last granted its periodic byte allowance.
     since: Instant,
 }
 
-impl Credit {
+impl FloodCredit {
     pub(super) fn new(now: Instant) -> Self {
-        Self { left: FREE, since: now }
+        Self { left: FREE_BYTES_PER_PERIOD, since: now }
     }
 
     /// Raises the client's byte allowance for a request whose header block is `bytes` long.
     pub(super) fn count_request(&mut self, bytes: usize) {
-        self.earn(CREDIT_PER_REQUEST + bytes);
+        self.add_credit(CREDIT_BYTES_PER_REQUEST + bytes);
     }
 
     /// Raises the client's byte allowance for a DATA frame. The frame header counts too, so that many small
     /// messages are not mistaken for a flood.
     pub(super) fn count_data(&mut self, bytes: usize) {
         if bytes > 0 {
-            self.earn(2 * (frame::HEAD + bytes));
+            self.add_credit(2 * (frame::FRAME_HEADER_BYTES + bytes));
         }
     }
 
@@ -46,18 +46,18 @@ impl Credit {
     /// may still be in flight and must not count as a flood.
     pub(super) fn count_reset(&mut self, stream: &Stream) {
         if !stream.has_received_all {
-            self.earn(stream.body.credit() as usize);
+            self.add_credit(stream.body.credit() as usize);
         }
     }
 
-    fn earn(&mut self, bytes: usize) {
-        self.left = (self.left + bytes).min(EARNED_MAX);
+    fn add_credit(&mut self, bytes: usize) {
+        self.left = (self.left + bytes).min(CREDIT_BYTES_MAX);
     }
 
     /// Deducts received bytes. Returns false if the credit is exhausted, which indicates a flood.
     pub(super) fn spend(&mut self, bytes: usize, now: Instant) -> bool {
         self.left = self.left.saturating_sub(bytes);
-        if self.left == 0 && now.saturating_duration_since(self.since) >= PERIOD {
+        if self.left == 0 && now.saturating_duration_since(self.since) >= CREDIT_REFILL_PERIOD {
             *self = Self::new(now);
         }
         self.left > 0

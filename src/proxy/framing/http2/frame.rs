@@ -6,13 +6,13 @@
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The size of a frame header.
-pub(super) const HEAD: usize = 9;
+pub(super) const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum frame payload in both directions. Every HTTP/2 implementation must accept this size.
 pub(super) const PAYLOAD_MAX: usize = 16 << 10;
 /// The protocol's initial size of a flow-control window.
 pub(super) const WINDOW_DEFAULT: u32 = 65_535;
 /// The largest window size and the largest stream id.
-pub(super) const NUMBER_MAX: u32 = u32::MAX >> 1;
+pub(super) const U31_MAX: u32 = u32::MAX >> 1;
 
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
@@ -65,7 +65,7 @@ pub(super) enum Frame<'a> {
         is_last: bool,
     },
     Headers {
-        start: BlockStart,
+        start: HeaderBlockStart,
         piece: &'a [u8],
         is_whole: bool,
     },
@@ -98,7 +98,7 @@ pub(super) enum Frame<'a> {
 
 /// The stream id and flags of the HEADERS frame that starts a header block.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BlockStart {
+pub(super) struct HeaderBlockStart {
     pub(super) id: u32,
     /// Whether END_STREAM is set.
     pub(super) is_last: bool,
@@ -108,15 +108,15 @@ pub(super) struct BlockStart {
 /// Returns the total length of the frame that starts with `begin`, or the header size if the length field is
 /// incomplete.
 pub(super) fn length(begin: &[u8]) -> Result<usize, Code> {
-    let [high, middle, low, ..] = *begin else { return Ok(HEAD) };
+    let [high, middle, low, ..] = *begin else { return Ok(FRAME_HEADER_BYTES) };
     let payload = u32::from_be_bytes([0, high, middle, low]) as usize;
-    if payload > PAYLOAD_MAX { Err(Code::FrameSize) } else { Ok(HEAD + payload) }
+    if payload > PAYLOAD_MAX { Err(Code::FrameSize) } else { Ok(FRAME_HEADER_BYTES + payload) }
 }
 
 /// Parses a whole frame.
 pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
     let (&[_, _, _, kind, flags, id @ ..], payload) =
-        frame.split_first_chunk::<HEAD>().ok_or(Code::FrameSize)?;
+        frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(Code::FrameSize)?;
     let (id, has) = (read_u31(id), |flag: u8| flags & flag != 0);
     let depends_on_itself = |fields: &[u8]| fields.first_chunk().is_some_and(|other| read_u31(*other) == id);
     Ok(match (kind, id, payload) {
@@ -126,8 +126,11 @@ pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
         }
         (HEADERS, 1.., _) => {
             let (priority, piece) = unpad(payload, has(PADDED), if has(HAS_PRIORITY) { 5 } else { 0 })?;
-            let start =
-                BlockStart { id, is_last: has(END_STREAM), depends_on_itself: depends_on_itself(priority) };
+            let start = HeaderBlockStart {
+                id,
+                is_last: has(END_STREAM),
+                depends_on_itself: depends_on_itself(priority),
+            };
             Frame::Headers { start, piece, is_whole: has(END_HEADERS) }
         }
         (CONTINUATION, 1.., _) => Frame::Continuation { id, piece: payload, is_whole: has(END_HEADERS) },
@@ -158,11 +161,11 @@ fn unpad(mut payload: &[u8], is_padded: bool, fixed: usize) -> Result<(&[u8], &[
 
 /// Decodes a 31-bit integer, ignoring the reserved top bit.
 fn read_u31(bytes: [u8; 4]) -> u32 {
-    u32::from_be_bytes(bytes) & NUMBER_MAX
+    u32::from_be_bytes(bytes) & U31_MAX
 }
 
 /// Encodes a frame header. `length` must not exceed [`PAYLOAD_MAX`].
-pub(super) fn head(kind: u8, flags: u8, id: u32, length: usize) -> [u8; HEAD] {
+pub(super) fn head(kind: u8, flags: u8, id: u32, length: usize) -> [u8; FRAME_HEADER_BYTES] {
     let ([high, low], [a, b, c, d]) = ((length as u16).to_be_bytes(), id.to_be_bytes());
     [0, high, low, kind, flags, a, b, c, d]
 }

@@ -1,6 +1,6 @@
 //! Validates HTTP/2 request headers and trailers.
 //!
-//! [`Fields`] collects a decoded header block, applies the same rules as for HTTP/1.1, and converts the block
+//! [`DecodedHeaders`] collects a decoded header block, applies the same rules as for HTTP/1.1, and converts the block
 //! to the HTTP/1.1 form. `hpack` has already checked the characters of each header.
 
 use bytes::Bytes;
@@ -33,7 +33,7 @@ pub(crate) struct RequestHead {
 
 /// The headers decoded so far from one header block.
 #[derive(Debug, Default)]
-pub(super) struct Fields {
+pub(super) struct DecodedHeaders {
     pseudo: [Option<Bytes>; Pseudo::ALL.len()],
     headers: HeaderMap,
     /// The size of the headers, as defined for SETTINGS_MAX_HEADER_LIST_SIZE.
@@ -51,7 +51,7 @@ pub(super) fn is_connection_specific(name: &HeaderName, value: &HeaderValue) -> 
     }
 }
 
-impl Fields {
+impl DecodedHeaders {
     pub(super) fn add(&mut self, field: Field, limits: &Limits) {
         self.size += field.size();
         if self.size > limits.header_bytes {
@@ -123,7 +123,7 @@ impl Fields {
         // An extended CONNECT corresponds to an HTTP/1.1 GET with Upgrade (RFC 8441, section 5).
         let method = if opens_websocket { &b"GET"[..] } else { &method };
         let mut head = Head { http_11: true, ..Head::default() };
-        head.target(method, &path, limits)?;
+        head.validate_target(method, &path, limits)?;
         match &authority {
             Some(authority) if headers.contains_key(header::HOST) => {
                 head.authority = Some(Authority::new(authority, scheme == "https")?);
@@ -135,10 +135,10 @@ impl Fields {
         }
         join_cookies(&mut headers);
         for (name, value) in &headers {
-            head.field(name.as_str().as_bytes(), value.as_bytes(), limits.headers)?;
+            head.validate_header(name.as_str().as_bytes(), value.as_bytes(), limits.headers)?;
         }
         head.has_host |= authority.is_some();
-        head.body()?;
+        head.body_framing()?;
         if is_last && head.content_length.is_some_and(|length| length > 0) {
             return Err(ProxyError::Malformed("the request ends before its body"));
         }
@@ -187,13 +187,14 @@ fn join_cookies(headers: &mut HeaderMap) {
 mod tests {
     use super::*;
 
-    type Line = (&'static str, &'static str);
+    type HeaderPair = (&'static str, &'static str);
 
-    const GET: [Line; 4] = [(":method", "GET"), (":scheme", "https"), (":authority", "a"), (":path", "/")];
+    const GET: [HeaderPair; 4] =
+        [(":method", "GET"), (":scheme", "https"), (":authority", "a"), (":path", "/")];
 
-    fn read(lines: &[Line]) -> Result<RequestHead, u16> {
+    fn parse_request(lines: &[HeaderPair]) -> Result<RequestHead, u16> {
         let limits = Limits { headers: 5, uri_bytes: 30, ..Limits::default() };
-        let mut fields = Fields::default();
+        let mut fields = DecodedHeaders::default();
         for (name, value) in lines {
             fields.add(Field::named(name.as_bytes()).with_value(value.as_bytes()), &limits);
         }
@@ -201,28 +202,31 @@ mod tests {
     }
 
     /// Parses a valid GET request after adding or overriding the given headers.
-    fn get_with(lines: &[Line]) -> Result<RequestHead, u16> {
+    fn parse_get_with_headers(lines: &[HeaderPair]) -> Result<RequestHead, u16> {
         let own = GET.iter().filter(|(name, _)| lines.iter().all(|(other, _)| other != name));
-        read(&own.chain(lines).copied().collect::<Vec<_>>())
+        parse_request(&own.chain(lines).copied().collect::<Vec<_>>())
     }
 
     #[test]
     fn a_request_head_is_converted_to_the_http1_form() {
         let lines =
             [(":authority", "a.example:8443"), (":path", "/x?y=1"), ("cookie", "a=1"), ("cookie", "b=2")];
-        let RequestHead { parts, length, expects_continue, .. } = get_with(&lines).unwrap();
+        let RequestHead { parts, length, expects_continue, .. } = parse_get_with_headers(&lines).unwrap();
         assert_eq!(parts.uri, "/x?y=1");
         assert_eq!(parts.headers["host"], "a.example:8443");
         assert_eq!(parts.headers["cookie"], "a=1; b=2");
         assert_eq!((length, expects_continue), (None, false));
-        let head = get_with(&[("content-length", "7"), ("expect", "100-continue")]).unwrap();
+        let head = parse_get_with_headers(&[("content-length", "7"), ("expect", "100-continue")]).unwrap();
         assert_eq!((head.length, head.expects_continue), (Some(7), true));
-        assert!(get_with(&[("cookie", "a=1"); 9]).is_ok(), "the crumbs of a cookie are one field");
+        assert!(
+            parse_get_with_headers(&[("cookie", "a=1"); 9]).is_ok(),
+            "the crumbs of a cookie are one field"
+        );
     }
 
     #[test]
     fn no_input_panics_and_accepted_requests_have_one_host() {
-        const LINES: [Line; 20] = [
+        const SAMPLE_HEADERS: [HeaderPair; 20] = [
             (":method", "CONNECT"),
             (":protocol", "websocket"),
             (":authority", "[::1]:80"),
@@ -246,8 +250,8 @@ mod tests {
         ];
         bolero::check!().for_each(|choices: &[u8]| {
             let lines: Vec<_> =
-                choices.iter().take(6).map(|choice| LINES[usize::from(choice % 20)]).collect();
-            if let Ok(RequestHead { parts, .. }) = get_with(&lines) {
+                choices.iter().take(6).map(|choice| SAMPLE_HEADERS[usize::from(choice % 20)]).collect();
+            if let Ok(RequestHead { parts, .. }) = parse_get_with_headers(&lines) {
                 assert!(parts.uri.authority().is_none(), "{parts:?}");
                 for name in [header::HOST, header::COOKIE] {
                     let most = parts.headers.get_all(&name).iter().count();
@@ -277,10 +281,10 @@ mod tests {
             (&[(":method", "TRACE")], 501),
             (&[("x", "1"); 6], 431),
         ] {
-            assert_eq!(get_with(lines).map(drop), Err(expected), "{lines:?}");
+            assert_eq!(parse_get_with_headers(lines).map(drop), Err(expected), "{lines:?}");
         }
-        assert_eq!(read(&[GET[0], GET[1], GET[3]]).map(drop), Err(400));
-        assert_eq!(read(&[(":method", "CONNECT"), (":authority", "a:80")]).map(drop), Err(501));
-        assert!(get_with(&[("host", "A:443")]).is_ok());
+        assert_eq!(parse_request(&[GET[0], GET[1], GET[3]]).map(drop), Err(400));
+        assert_eq!(parse_request(&[(":method", "CONNECT"), (":authority", "a:80")]).map(drop), Err(501));
+        assert!(parse_get_with_headers(&[("host", "A:443")]).is_ok());
     }
 }

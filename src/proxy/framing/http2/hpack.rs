@@ -1,6 +1,6 @@
 //! HPACK header compression (RFC 7541).
 //!
-//! [`Decoder`] and [`Encoder`] each have a dynamic table of at most [`TABLE_MAX`] bytes. Table entries own
+//! [`Decoder`] and [`Encoder`] each have a dynamic table of at most [`DYNAMIC_TABLE_BYTES_MAX`] bytes. Table entries own
 //! their bytes, so that they do not keep a read buffer alive.
 
 use std::collections::VecDeque;
@@ -11,20 +11,20 @@ use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use crate::proxy::framing::{http2::huffman, line::is_token};
 
 /// Maximum size of a dynamic table. The client may choose a smaller size.
-const TABLE_MAX: usize = 4096;
+const DYNAMIC_TABLE_BYTES_MAX: usize = 4096;
 /// The size that HPACK adds to each entry's name and value (RFC 7541, section 4.1).
-const OVERHEAD: usize = 32;
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// The bit pattern of a first byte, and the width of its integer prefix in bits (RFC 7541, section 6).
-type Form = (u8, u32);
-const INDEXED: Form = (0x80, 7);
-const INCREMENTAL_INDEXING: Form = (0x40, 6);
-const TABLE_SIZE: Form = (0x20, 5);
-const NEVER_INDEXED: Form = (0x10, 4);
-const LITERAL: Form = (0x00, 4);
+type IntegerPrefix = (u8, u32);
+const INDEXED: IntegerPrefix = (0x80, 7);
+const INCREMENTAL_INDEXING: IntegerPrefix = (0x40, 6);
+const TABLE_SIZE_UPDATE: IntegerPrefix = (0x20, 5);
+const NEVER_INDEXED: IntegerPrefix = (0x10, 4);
+const LITERAL: IntegerPrefix = (0x00, 4);
 /// The length prefix of a Huffman-coded string.
-const HUFFMAN: Form = (0x80, 7);
-const PLAIN: Form = (0x00, 7);
+const HUFFMAN_STRING: IntegerPrefix = (0x80, 7);
+const RAW_STRING: IntegerPrefix = (0x00, 7);
 
 /// Headers whose values rarely repeat. Indexing them would evict useful table entries.
 static NOT_INDEXED: [HeaderName; 6] = [
@@ -37,71 +37,71 @@ static NOT_INDEXED: [HeaderName; 6] = [
 ];
 
 /// The static table (RFC 7541, appendix A).
-static STATIC: [Field; 61] = [
-    pseudo(Pseudo::Authority, ""),
-    pseudo(Pseudo::Method, "GET"),
-    pseudo(Pseudo::Method, "POST"),
-    pseudo(Pseudo::Path, "/"),
-    pseudo(Pseudo::Path, "/index.html"),
-    pseudo(Pseudo::Scheme, "http"),
-    pseudo(Pseudo::Scheme, "https"),
-    pseudo(Pseudo::Status, "200"),
-    pseudo(Pseudo::Status, "204"),
-    pseudo(Pseudo::Status, "206"),
-    pseudo(Pseudo::Status, "304"),
-    pseudo(Pseudo::Status, "400"),
-    pseudo(Pseudo::Status, "404"),
-    pseudo(Pseudo::Status, "500"),
-    regular("accept-charset", ""),
-    regular("accept-encoding", "gzip, deflate"),
-    regular("accept-language", ""),
-    regular("accept-ranges", ""),
-    regular("accept", ""),
-    regular("access-control-allow-origin", ""),
-    regular("age", ""),
-    regular("allow", ""),
-    regular("authorization", ""),
-    regular("cache-control", ""),
-    regular("content-disposition", ""),
-    regular("content-encoding", ""),
-    regular("content-language", ""),
-    regular("content-length", ""),
-    regular("content-location", ""),
-    regular("content-range", ""),
-    regular("content-type", ""),
-    regular("cookie", ""),
-    regular("date", ""),
-    regular("etag", ""),
-    regular("expect", ""),
-    regular("expires", ""),
-    regular("from", ""),
-    regular("host", ""),
-    regular("if-match", ""),
-    regular("if-modified-since", ""),
-    regular("if-none-match", ""),
-    regular("if-range", ""),
-    regular("if-unmodified-since", ""),
-    regular("last-modified", ""),
-    regular("link", ""),
-    regular("location", ""),
-    regular("max-forwards", ""),
-    regular("proxy-authenticate", ""),
-    regular("proxy-authorization", ""),
-    regular("range", ""),
-    regular("referer", ""),
-    regular("refresh", ""),
-    regular("retry-after", ""),
-    regular("server", ""),
-    regular("set-cookie", ""),
-    regular("strict-transport-security", ""),
-    regular("transfer-encoding", ""),
-    regular("user-agent", ""),
-    regular("vary", ""),
-    regular("via", ""),
-    regular("www-authenticate", ""),
+static STATIC_TABLE: [Field; 61] = [
+    pseudo_header(Pseudo::Authority, ""),
+    pseudo_header(Pseudo::Method, "GET"),
+    pseudo_header(Pseudo::Method, "POST"),
+    pseudo_header(Pseudo::Path, "/"),
+    pseudo_header(Pseudo::Path, "/index.html"),
+    pseudo_header(Pseudo::Scheme, "http"),
+    pseudo_header(Pseudo::Scheme, "https"),
+    pseudo_header(Pseudo::Status, "200"),
+    pseudo_header(Pseudo::Status, "204"),
+    pseudo_header(Pseudo::Status, "206"),
+    pseudo_header(Pseudo::Status, "304"),
+    pseudo_header(Pseudo::Status, "400"),
+    pseudo_header(Pseudo::Status, "404"),
+    pseudo_header(Pseudo::Status, "500"),
+    regular_header("accept-charset", ""),
+    regular_header("accept-encoding", "gzip, deflate"),
+    regular_header("accept-language", ""),
+    regular_header("accept-ranges", ""),
+    regular_header("accept", ""),
+    regular_header("access-control-allow-origin", ""),
+    regular_header("age", ""),
+    regular_header("allow", ""),
+    regular_header("authorization", ""),
+    regular_header("cache-control", ""),
+    regular_header("content-disposition", ""),
+    regular_header("content-encoding", ""),
+    regular_header("content-language", ""),
+    regular_header("content-length", ""),
+    regular_header("content-location", ""),
+    regular_header("content-range", ""),
+    regular_header("content-type", ""),
+    regular_header("cookie", ""),
+    regular_header("date", ""),
+    regular_header("etag", ""),
+    regular_header("expect", ""),
+    regular_header("expires", ""),
+    regular_header("from", ""),
+    regular_header("host", ""),
+    regular_header("if-match", ""),
+    regular_header("if-modified-since", ""),
+    regular_header("if-none-match", ""),
+    regular_header("if-range", ""),
+    regular_header("if-unmodified-since", ""),
+    regular_header("last-modified", ""),
+    regular_header("link", ""),
+    regular_header("location", ""),
+    regular_header("max-forwards", ""),
+    regular_header("proxy-authenticate", ""),
+    regular_header("proxy-authorization", ""),
+    regular_header("range", ""),
+    regular_header("referer", ""),
+    regular_header("refresh", ""),
+    regular_header("retry-after", ""),
+    regular_header("server", ""),
+    regular_header("set-cookie", ""),
+    regular_header("strict-transport-security", ""),
+    regular_header("transfer-encoding", ""),
+    regular_header("user-agent", ""),
+    regular_header("vary", ""),
+    regular_header("via", ""),
+    regular_header("www-authenticate", ""),
 ];
 /// The index of `:status: 200` in the static table.
-const STATUS: usize = 8;
+const STATUS_200_INDEX: usize = 8;
 
 /// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,27 +129,27 @@ pub(super) enum Pseudo {
 
 /// An HPACK dynamic table, with the newest entry first.
 #[derive(Debug)]
-struct Table {
+struct DynamicTable {
     fields: VecDeque<Field>,
     size: usize,
     size_max: usize,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Decoder(Table);
+pub(super) struct Decoder(DynamicTable);
 
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
-    table: Table,
+    table: DynamicTable,
     /// Whether the next header block must start with a table size update.
     is_resized: bool,
 }
 
-const fn pseudo(name: Pseudo, value: &'static str) -> Field {
+const fn pseudo_header(name: Pseudo, value: &'static str) -> Field {
     Field::Pseudo(name, Bytes::from_static(value.as_bytes()))
 }
 
-const fn regular(name: &'static str, value: &'static str) -> Field {
+const fn regular_header(name: &'static str, value: &'static str) -> Field {
     Field::Regular(HeaderName::from_static(name), HeaderValue::from_static(value))
 }
 
@@ -168,7 +168,10 @@ impl Field {
         let field = if name.iter().all(|byte| is_token(*byte) && !byte.is_ascii_uppercase()) {
             HeaderName::from_bytes(name).ok().map(|name| Self::Regular(name, HeaderValue::from_static("")))
         } else {
-            Pseudo::ALL.into_iter().find(|entry| entry.name().as_bytes() == name).map(|name| pseudo(name, ""))
+            Pseudo::ALL
+                .into_iter()
+                .find(|entry| entry.name().as_bytes() == name)
+                .map(|name| pseudo_header(name, ""))
         };
         field.unwrap_or_else(|| Self::invalid(name, b""))
     }
@@ -206,23 +209,25 @@ impl Field {
     /// Returns the size that counts against the dynamic table and the header list limit.
     pub(super) fn size(&self) -> usize {
         match self {
-            Self::Pseudo(name, value) => OVERHEAD + name.name().len() + value.len(),
-            Self::Regular(name, value) => OVERHEAD + name.as_str().len() + value.len(),
-            Self::Invalid { name, value_length } => OVERHEAD + name.len() + *value_length as usize,
+            Self::Pseudo(name, value) => ENTRY_OVERHEAD_BYTES + name.name().len() + value.len(),
+            Self::Regular(name, value) => ENTRY_OVERHEAD_BYTES + name.as_str().len() + value.len(),
+            Self::Invalid { name, value_length } => {
+                ENTRY_OVERHEAD_BYTES + name.len() + *value_length as usize
+            }
         }
     }
 }
 
-impl Default for Table {
+impl Default for DynamicTable {
     fn default() -> Self {
-        Self { fields: VecDeque::new(), size: 0, size_max: TABLE_MAX }
+        Self { fields: VecDeque::new(), size: 0, size_max: DYNAMIC_TABLE_BYTES_MAX }
     }
 }
 
-impl Table {
+impl DynamicTable {
     fn get(&self, index: usize) -> Option<&Field> {
         let offset = index.checked_sub(1)?;
-        STATIC.get(offset).or_else(|| self.fields.get(offset - STATIC.len()))
+        STATIC_TABLE.get(offset).or_else(|| self.fields.get(offset - STATIC_TABLE.len()))
     }
 
     /// Inserts an entry. An entry larger than the table empties the table (RFC 7541, section 4.4).
@@ -247,13 +252,15 @@ impl Decoder {
     /// malformed or `take` returns false; the dynamic table is then out of sync with the client.
     pub(super) fn read(&mut self, mut block: &[u8], mut take: impl FnMut(Field) -> bool) -> Option<()> {
         let (table, block, mut scratch) = (&mut self.0, &mut block, Vec::new());
-        while begins_with(block, TABLE_SIZE) {
-            table.resize(read_number(block, TABLE_SIZE).filter(|size| *size <= TABLE_MAX)?);
+        while begins_with(block, TABLE_SIZE_UPDATE) {
+            table.resize(
+                read_integer(block, TABLE_SIZE_UPDATE).filter(|size| *size <= DYNAMIC_TABLE_BYTES_MAX)?,
+            );
         }
         while !block.is_empty() {
             let forms = [INDEXED, INCREMENTAL_INDEXING, LITERAL, NEVER_INDEXED];
             let form = forms.into_iter().find(|form| begins_with(block, *form))?;
-            let field = match read_number(block, form)? {
+            let field = match read_integer(block, form)? {
                 index if form == INDEXED => table.get(index)?.clone(),
                 0 => Field::named(read_string(block, &mut scratch)?)
                     .with_value(read_string(block, &mut scratch)?),
@@ -268,12 +275,12 @@ impl Decoder {
     }
 }
 
-fn begins_with(block: &[u8], (mark, bits): Form) -> bool {
+fn begins_with(block: &[u8], (mark, bits): IntegerPrefix) -> bool {
     block.first().is_some_and(|first| first >> bits == mark >> bits)
 }
 
 /// Decodes an integer (RFC 7541, section 5.1). Four continuation bytes suffice for any valid length or index.
-fn read_number(block: &mut &[u8], (_, bits): Form) -> Option<usize> {
+fn read_integer(block: &mut &[u8], (_, bits): IntegerPrefix) -> Option<usize> {
     let prefix_max = (1 << bits) - 1;
     let mut value = usize::from(*block.split_off_first()?) & prefix_max;
     if value < prefix_max {
@@ -291,8 +298,8 @@ fn read_number(block: &mut &[u8], (_, bits): Form) -> Option<usize> {
 
 /// Decodes a string literal (RFC 7541, section 5.2).
 fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
-    let is_coded = begins_with(block, HUFFMAN);
-    let length = read_number(block, PLAIN)?;
+    let is_coded = begins_with(block, HUFFMAN_STRING);
+    let length = read_integer(block, RAW_STRING)?;
     let bytes = block.split_off(..length)?;
     if !is_coded {
         return Some(bytes);
@@ -306,9 +313,9 @@ fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Op
 impl Encoder {
     /// Applies the client's SETTINGS_HEADER_TABLE_SIZE.
     pub(super) fn set_table_size(&mut self, size: usize) {
-        let size_max = size.min(TABLE_MAX);
+        let size_max = size.min(DYNAMIC_TABLE_BYTES_MAX);
         if size_max != self.table.size_max {
-            (self.table, self.is_resized) = (Table { size_max, ..Table::default() }, true);
+            (self.table, self.is_resized) = (DynamicTable { size_max, ..DynamicTable::default() }, true);
         }
     }
 
@@ -317,13 +324,13 @@ impl Encoder {
         if std::mem::take(&mut self.is_resized) {
             // The smallest table size since the previous block must be sent first (RFC 7541, section 4.2).
             // Sending 0 always satisfies that rule.
-            write_number(out, TABLE_SIZE, 0);
-            write_number(out, TABLE_SIZE, self.table.size_max);
+            write_integer(out, TABLE_SIZE_UPDATE, 0);
+            write_integer(out, TABLE_SIZE_UPDATE, self.table.size_max);
         }
         match status {
-            Some(StatusCode::OK) => write_number(out, INDEXED, STATUS),
+            Some(StatusCode::OK) => write_integer(out, INDEXED, STATUS_200_INDEX),
             Some(status) => {
-                write_number(out, LITERAL, STATUS);
+                write_integer(out, LITERAL, STATUS_200_INDEX);
                 write_string(out, status.as_str().as_bytes());
             }
             None => {}
@@ -338,18 +345,21 @@ impl Encoder {
                 NEVER_INDEXED
             }
             _ if NOT_INDEXED.contains(name) => LITERAL,
-            _ if OVERHEAD + name.as_str().len() + value.len() > self.table.size_max / 4 * 3 => LITERAL,
+            _ if ENTRY_OVERHEAD_BYTES + name.as_str().len() + value.len() > self.table.size_max / 4 * 3 => {
+                LITERAL
+            }
             _ => INCREMENTAL_INDEXING,
         };
         let is_same = |field: &Field| matches!(field, Field::Regular(entry, entry_value) if entry == name && entry_value == value);
         if form == INCREMENTAL_INDEXING
             && let Some(offset) = self.table.fields.iter().position(is_same)
         {
-            return write_number(out, INDEXED, 1 + STATIC.len() + offset);
+            return write_integer(out, INDEXED, 1 + STATIC_TABLE.len() + offset);
         }
         let has_name = |field: &Field| matches!(field, Field::Regular(entry, _) if entry == name);
-        let index = STATIC.iter().chain(&self.table.fields).position(has_name).map_or(0, |offset| 1 + offset);
-        write_number(out, form, index);
+        let index =
+            STATIC_TABLE.iter().chain(&self.table.fields).position(has_name).map_or(0, |offset| 1 + offset);
+        write_integer(out, form, index);
         if index == 0 {
             write_string(out, name.as_str().as_bytes());
         }
@@ -362,7 +372,7 @@ impl Encoder {
     }
 }
 
-fn write_number(out: &mut Vec<u8>, (mark, bits): Form, value: usize) {
+fn write_integer(out: &mut Vec<u8>, (mark, bits): IntegerPrefix, value: usize) {
     let prefix_max = (1 << bits) - 1;
     out.push(mark | value.min(prefix_max) as u8);
     let Some(mut rest) = value.checked_sub(prefix_max) else { return };
@@ -376,7 +386,7 @@ fn write_number(out: &mut Vec<u8>, (mark, bits): Form, value: usize) {
 /// Writes a string without Huffman coding, to save CPU time. Repeated values are compressed by the table
 /// anyway.
 fn write_string(out: &mut Vec<u8>, text: &[u8]) {
-    write_number(out, PLAIN, text.len());
+    write_integer(out, RAW_STRING, text.len());
     out.extend_from_slice(text);
 }
 
@@ -401,13 +411,13 @@ mod tests {
         let mut decoder = Decoder::default();
         let first = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
         let mut expected = vec![
-            pseudo(Pseudo::Method, "GET"),
-            pseudo(Pseudo::Scheme, "http"),
-            pseudo(Pseudo::Path, "/"),
-            pseudo(Pseudo::Authority, "www.example.com"),
+            pseudo_header(Pseudo::Method, "GET"),
+            pseudo_header(Pseudo::Scheme, "http"),
+            pseudo_header(Pseudo::Path, "/"),
+            pseudo_header(Pseudo::Authority, "www.example.com"),
         ];
         assert_eq!(read(&mut decoder, first).unwrap(), expected);
-        expected.push(regular("cache-control", "no-cache"));
+        expected.push(regular_header("cache-control", "no-cache"));
         assert_eq!(
             read(&mut decoder, b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf").unwrap(),
             expected
@@ -438,7 +448,7 @@ mod tests {
             let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
             for (size, choices) in blocks {
                 size.into_iter().for_each(|size| encoder.set_table_size(size));
-                let (mut block, mut expected) = (Vec::new(), vec![pseudo(Pseudo::Status, "404")]);
+                let (mut block, mut expected) = (Vec::new(), vec![pseudo_header(Pseudo::Status, "404")]);
                 encoder.begin(&mut block, Some(StatusCode::NOT_FOUND));
                 for (name, length) in choices {
                     let name = HeaderName::from_static(["server", "etag", "x-a", "x-b"][name]);

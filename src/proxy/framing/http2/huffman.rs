@@ -4,7 +4,7 @@
 //! equal length are ordered by symbol.
 
 /// The code length in bits of each byte value and of the EOS symbol (RFC 7541, appendix B).
-const LENGTHS: [u8; 257] = [
+const CODE_LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28,
     28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6,
     6, 6, 7, 8, 15, 6, 12, 10, 13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 8, 7,
@@ -16,35 +16,36 @@ const LENGTHS: [u8; 257] = [
     21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27,
     27, 27, 26, 30,
 ];
-const LONGEST: usize = 30;
+const CODE_BITS_MAX: usize = 30;
 /// The code of the EOS symbol. Strings are padded with its leading bits.
-const EOS: u32 = (1 << LONGEST) - 1;
+const EOS: u32 = (1 << CODE_BITS_MAX) - 1;
 
-/// Decoding tables. Codes are left-aligned to [`LONGEST`] bits, so that they can be compared as integers.
-struct Codes {
+/// Decoding tables. Codes are left-aligned to [`CODE_BITS_MAX`] bits, so that they can be compared as integers.
+struct DecodingTables {
     /// All symbols, sorted by code.
     symbols: [u16; 257],
     /// For each code length, the first code and the index of its symbol.
-    firsts: [(u32, usize); LONGEST + 2],
+    firsts: [(u32, usize); CODE_BITS_MAX + 2],
     /// For each 8-bit prefix, the length of the shortest matching code.
     shortest: [u8; 256],
 }
 
-static CODES: Codes = {
-    let mut codes = Codes { symbols: [0; 257], firsts: [(EOS + 1, 0); LONGEST + 2], shortest: [0; 256] };
+static DECODING_TABLES: DecodingTables = {
+    let mut codes =
+        DecodingTables { symbols: [0; 257], firsts: [(EOS + 1, 0); CODE_BITS_MAX + 2], shortest: [0; 256] };
     let (mut code, mut index, mut length, mut begin) = (0, 0, 1, 0);
-    while length <= LONGEST {
+    while length <= CODE_BITS_MAX {
         codes.firsts[length] = (code, index);
         let mut symbol = 0;
-        while symbol < LENGTHS.len() {
-            if LENGTHS[symbol] as usize == length {
+        while symbol < CODE_LENGTHS.len() {
+            if CODE_LENGTHS[symbol] as usize == length {
                 codes.symbols[index] = symbol as u16;
                 index += 1;
-                code += 1 << (LONGEST - length);
+                code += 1 << (CODE_BITS_MAX - length);
             }
             symbol += 1;
         }
-        while begin << (LONGEST - 8) < code {
+        while begin << (CODE_BITS_MAX - 8) < code {
             codes.shortest[begin as usize] = length as u8;
             begin += 1;
         }
@@ -64,16 +65,16 @@ pub(super) fn decode(mut coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
             bits |= u64::from(*byte) << (56 - count);
             (count, coded) = (count + 8, rest);
         }
-        let next = ((bits | (u64::MAX >> count)) >> (64 - LONGEST)) as u32;
-        let mut length = usize::from(CODES.shortest[(next >> (LONGEST - 8)) as usize]);
-        while next >= CODES.firsts[length + 1].0 {
+        let next = ((bits | (u64::MAX >> count)) >> (64 - CODE_BITS_MAX)) as u32;
+        let mut length = usize::from(DECODING_TABLES.shortest[(next >> (CODE_BITS_MAX - 8)) as usize]);
+        while next >= DECODING_TABLES.firsts[length + 1].0 {
             length += 1;
         }
         if length > count {
             return (count < 8 && next == EOS).then_some(());
         }
-        let (first, index) = CODES.firsts[length];
-        let symbol = CODES.symbols[index + ((next - first) >> (LONGEST - length)) as usize];
+        let (first, index) = DECODING_TABLES.firsts[length];
+        let symbol = DECODING_TABLES.symbols[index + ((next - first) >> (CODE_BITS_MAX - length)) as usize];
         out.push(u8::try_from(symbol).ok()?);
         (bits, count) = (bits << length, count - length);
     }
@@ -92,10 +93,10 @@ mod tests {
     fn encoded(text: &[u8]) -> Vec<u8> {
         let mut bits = Vec::new();
         for symbol in text.iter().map(|byte| usize::from(*byte)) {
-            let before =
-                (0..LENGTHS.len()).filter(|other| (LENGTHS[*other], *other) < (LENGTHS[symbol], symbol));
-            let code: u32 = before.map(|other| 1 << (LENGTHS[symbol] - LENGTHS[other])).sum();
-            bits.extend((0..LENGTHS[symbol]).rev().map(|bit| (code >> bit) as u8 & 1));
+            let before = (0..CODE_LENGTHS.len())
+                .filter(|other| (CODE_LENGTHS[*other], *other) < (CODE_LENGTHS[symbol], symbol));
+            let code: u32 = before.map(|other| 1 << (CODE_LENGTHS[symbol] - CODE_LENGTHS[other])).sum();
+            bits.extend((0..CODE_LENGTHS[symbol]).rev().map(|bit| (code >> bit) as u8 & 1));
         }
         bits.resize(bits.len().next_multiple_of(8), 1);
         bits.chunks(8).map(|bits| bits.iter().fold(0, |byte, bit| (byte << 1) | bit)).collect()

@@ -17,13 +17,13 @@ use crate::proxy::{
 };
 
 /// The buffer size at which no more DATA frames are added.
-const DATA_MAX: usize = 64 << 10;
+const BUFFERED_DATA_BYTES_MAX: usize = 64 << 10;
 /// Extra buffer space for frames other than DATA. When it is used up, we stop reading from the client.
 const CONTROL_BYTES_MAX: usize = 64 << 10;
 const INITIAL_CAPACITY: usize = 16 << 10;
 
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct OutputBuffer {
     bytes: Vec<u8>,
     sent: usize,
     data_max: usize,
@@ -33,12 +33,12 @@ pub(super) struct Output {
     pub(super) window: u32,
 }
 
-impl Output {
+impl OutputBuffer {
     pub(super) fn new() -> Self {
         Self {
             bytes: Vec::new(),
             sent: 0,
-            data_max: DATA_MAX.min(memory::waiting_max() as usize),
+            data_max: BUFFERED_DATA_BYTES_MAX.min(memory::waiting_max() as usize),
             has_data: false,
             encoder: Encoder::default(),
             window: frame::WINDOW_DEFAULT,
@@ -72,7 +72,7 @@ impl Output {
         self.has_data
     }
 
-    pub(super) fn takes_data(&self) -> bool {
+    pub(super) fn has_capacity_for_data(&self) -> bool {
         self.bytes.len() < self.data_max && self.window > 0
     }
 
@@ -116,19 +116,25 @@ impl Output {
             bytes.reserve(INITIAL_CAPACITY.min(*data_max));
         }
         let begin = bytes.len();
-        bytes.extend_from_slice(&[0; frame::HEAD]);
+        bytes.extend_from_slice(&[0; frame::FRAME_HEADER_BYTES]);
         encoder.begin(bytes, status);
         for (name, value) in fields.iter().filter(|(name, value)| !is_connection_specific(name, value)) {
             encoder.write(bytes, name, value);
         }
-        let payload = begin + frame::HEAD;
+        let payload = begin + frame::FRAME_HEADER_BYTES;
         let rest = bytes.split_off(bytes.len().min(payload + frame::PAYLOAD_MAX));
-        let flags = flag(frame::END_STREAM, is_last) | flag(frame::END_HEADERS, rest.is_empty());
+        let flags = flag_if(frame::END_STREAM, is_last) | flag_if(frame::END_HEADERS, rest.is_empty());
         let head = frame::head(frame::HEADERS, flags, id, bytes.len() - payload);
         bytes[begin..payload].copy_from_slice(&head);
         let mut pieces = rest.chunks(frame::PAYLOAD_MAX);
         while let Some(piece) = pieces.next() {
-            frame::write(bytes, frame::CONTINUATION, flag(frame::END_HEADERS, pieces.len() == 0), id, piece);
+            frame::write(
+                bytes,
+                frame::CONTINUATION,
+                flag_if(frame::END_HEADERS, pieces.len() == 0),
+                id,
+                piece,
+            );
         }
     }
 
@@ -137,7 +143,12 @@ impl Output {
         let room = stream.window.clamp(0, self.window.into()) as usize;
         let length = stream.unsent.len().min(room).min(frame::PAYLOAD_MAX);
         stream.has_sent_all = stream.is_last && length == stream.unsent.len();
-        self.write(frame::DATA, flag(frame::END_STREAM, stream.has_sent_all), id, &stream.unsent[..length]);
+        self.write(
+            frame::DATA,
+            flag_if(frame::END_STREAM, stream.has_sent_all),
+            id,
+            &stream.unsent[..length],
+        );
         self.has_data |= length > 0;
         stream.unsent.advance(length);
         if stream.unsent.is_empty() {
@@ -150,6 +161,6 @@ impl Output {
     }
 }
 
-fn flag(flag: u8, is_set: bool) -> u8 {
+fn flag_if(flag: u8, is_set: bool) -> u8 {
     if is_set { flag } else { 0 }
 }

@@ -8,10 +8,10 @@ use std::{mem, time::Instant};
 
 use crate::proxy::{
     framing::http2::{
-        frame::{self, BlockStart, Code, Frame},
-        head::Fields,
+        frame::{self, Code, Frame, HeaderBlockStart},
+        head::DecodedHeaders,
         request_body::RequestBody,
-        session::{LAST_PING, Phase, Request, Session},
+        session::{Request, SHUTDOWN_PING_PAYLOAD, Session, ShutdownPhase},
         stream::Stream,
     },
     worker::memory,
@@ -19,7 +19,7 @@ use crate::proxy::{
 
 /// An oversized header block gets 431 up to this multiple of `limits.header_bytes`. A larger block fails the
 /// connection.
-const OVERSIZE_MAX: usize = 4;
+const HEADER_BLOCK_HARD_LIMIT_FACTOR: usize = 4;
 
 impl Session {
     /// Processes the next bytes from the client. An error means that the connection has failed.
@@ -30,14 +30,14 @@ impl Session {
         self.received_at = now;
         let received = self
             .receive_frames(bytes)
-            .and_then(|()| check(self.credit.spend(bytes.len(), now), Code::EnhanceYourCalm));
+            .and_then(|()| ensure(self.credit.spend(bytes.len(), now), Code::EnhanceYourCalm));
         received.inspect_err(|code| _ = self.fail(Some(*code)))
     }
 
     fn receive_frames(&mut self, mut bytes: &[u8]) -> Result<(), Code> {
         let preface = self.input.preface;
         let length = preface.len().min(bytes.len());
-        check(bytes[..length] == preface[..length], Code::Protocol)?;
+        ensure(bytes[..length] == preface[..length], Code::Protocol)?;
         (bytes, self.input.preface) = (&bytes[length..], &preface[length..]);
         while !bytes.is_empty() {
             let partial = &mut self.input.partial;
@@ -60,13 +60,13 @@ impl Session {
 
     fn handle_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
         let frame = frame::read(bytes)?;
-        check(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
+        ensure(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
         if let Some((start, mut block, size)) = self.input.block.take() {
             let Frame::Continuation { id, piece, is_whole } = frame else { return Err(Code::Protocol) };
-            check(id == start.id, Code::Protocol)?;
+            ensure(id == start.id, Code::Protocol)?;
             // Include the frame headers, so that a flood of empty CONTINUATION frames reaches the limit too.
             let size = size + bytes.len();
-            check(size <= OVERSIZE_MAX * self.limits.header_bytes, Code::EnhanceYourCalm)?;
+            ensure(size <= HEADER_BLOCK_HARD_LIMIT_FACTOR * self.limits.header_bytes, Code::EnhanceYourCalm)?;
             block.extend_from_slice(piece);
             if is_whole {
                 return self.handle_header_block(start, &block);
@@ -82,11 +82,11 @@ impl Session {
             }
             Frame::Continuation { .. } => return Err(Code::Protocol),
             Frame::Priority { id, depends_on_itself: true } if self.is_idle(id) => {
-                self.refuse(id, Code::Protocol);
+                self.send_reset(id, Code::Protocol);
             }
             Frame::Priority { id, depends_on_itself: true } => self.reset(id, Code::Protocol),
             Frame::Reset { id } => {
-                check(!self.is_idle(id), Code::Protocol)?;
+                ensure(!self.is_idle(id), Code::Protocol)?;
                 if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) {
                     stream.is_cancelled = true;
                 }
@@ -94,10 +94,10 @@ impl Session {
             }
             Frame::Settings(settings) => self.handle_settings(settings)?,
             Frame::Ping { payload, is_ack: false } => self.output.write(frame::PING, frame::ACK, 0, payload),
-            Frame::Ping { payload: LAST_PING, .. } if self.phase == Phase::Closing => {
+            Frame::Ping { payload: SHUTDOWN_PING_PAYLOAD, .. } if self.phase == ShutdownPhase::Closing => {
                 self.send_final_goaway();
             }
-            Frame::GoAway if self.phase == Phase::Open => self.phase = Phase::Leaving,
+            Frame::GoAway if self.phase == ShutdownPhase::Open => self.phase = ShutdownPhase::Leaving,
             Frame::WindowUpdate { id, increment } => self.handle_window_update(id, increment)?,
             Frame::SettingsAck
             | Frame::Priority { .. }
@@ -121,23 +121,23 @@ impl Session {
         self.streams.get_mut(&id).filter(|stream| !stream.is_closed())
     }
 
-    fn handle_header_block(&mut self, start: BlockStart, block: &[u8]) -> Result<(), Code> {
-        let (id, mut fields) = (start.id, Fields::default());
-        let size_max = OVERSIZE_MAX * self.limits.header_bytes;
+    fn handle_header_block(&mut self, start: HeaderBlockStart, block: &[u8]) -> Result<(), Code> {
+        let (id, mut fields) = (start.id, DecodedHeaders::default());
+        let size_max = HEADER_BLOCK_HARD_LIMIT_FACTOR * self.limits.header_bytes;
         let read = self.input.decoder.read(block, |field| {
             fields.add(field, &self.limits);
             fields.size <= size_max
         });
-        check(fields.size <= size_max, Code::EnhanceYourCalm)?;
-        check(read.is_some(), Code::Compression)?;
-        check(id % 2 == 1, Code::Protocol)?;
+        ensure(fields.size <= size_max, Code::EnhanceYourCalm)?;
+        ensure(read.is_some(), Code::Compression)?;
+        ensure(id % 2 == 1, Code::Protocol)?;
         if id > self.last_id {
             self.last_id = id;
             self.open_stream(start, fields, block.len());
             return Ok(());
         }
         let Some(stream) = self.receiving_stream(id) else {
-            return check(self.recently_reset.contains(&id), Code::Protocol);
+            return ensure(self.recently_reset.contains(&id), Code::Protocol);
         };
         match fields.into_trailers() {
             Some(trailers) if start.is_last && !start.depends_on_itself && stream.add(&[], true) => {
@@ -151,8 +151,8 @@ impl Session {
 
     fn open_stream(
         &mut self,
-        BlockStart { id, is_last, depends_on_itself }: BlockStart,
-        fields: Fields,
+        HeaderBlockStart { id, is_last, depends_on_itself }: HeaderBlockStart,
+        fields: DecodedHeaders,
         bytes: usize,
     ) {
         // An invalid PRIORITY frame already reset this stream while it was idle.
@@ -160,10 +160,10 @@ impl Session {
             return;
         }
         if depends_on_itself {
-            return self.refuse(id, Code::Protocol);
+            return self.send_reset(id, Code::Protocol);
         }
-        if self.open >= self.limits.streams as usize || self.phase == Phase::Closed {
-            return self.refuse(id, Code::RefusedStream);
+        if self.open >= self.limits.streams as usize || self.phase == ShutdownPhase::Closed {
+            return self.send_reset(id, Code::RefusedStream);
         }
         let (is_head, head) = (fields.is_head(), fields.into_request(is_last, &self.limits));
         let body = RequestBody::new(head.as_ref().ok().and_then(|head| head.length), self.received_at);
@@ -174,19 +174,19 @@ impl Session {
     }
 
     fn handle_data(&mut self, id: u32, data: &[u8], length: u32, is_last: bool) -> Result<(), Code> {
-        check(!self.is_idle(id), Code::Protocol)?;
+        ensure(!self.is_idle(id), Code::Protocol)?;
         self.renew_connection_window(length);
         let Some(stream) = self.receiving_stream(id) else {
             if !self.recently_reset.contains(&id) {
-                self.refuse(id, Code::StreamClosed);
+                self.send_reset(id, Code::StreamClosed);
             }
             return Ok(());
         };
-        let (padding, was_counted) = (length - data.len() as u32, stream.body.reserved() > 0);
-        check(stream.body.charge(length, padding), Code::FlowControl)?;
+        let (padding, was_counted) = (length - data.len() as u32, stream.body.reserved_memory() > 0);
+        ensure(stream.body.deduct_from_window(length, padding), Code::FlowControl)?;
         if !stream.add(data, is_last) {
             self.reset(id, Code::Protocol);
-        } else if !was_counted && stream.body.reserved() > 0 && memory::is_exhausted() {
+        } else if !was_counted && stream.body.reserved_memory() > 0 && memory::is_exhausted() {
             // The request was admitted while there was memory, but none is left now that its body arrives.
             self.shed_streams += 1;
             self.reset(id, Code::EnhanceYourCalm);
@@ -205,11 +205,11 @@ impl Session {
         for &[high, low, value @ ..] in settings {
             match (u16::from_be_bytes([high, low]), u32::from_be_bytes(value)) {
                 (frame::HEADER_TABLE_SIZE, size) => self.output.encoder.set_table_size(size as usize),
-                (frame::INITIAL_WINDOW_SIZE, window @ ..=frame::NUMBER_MAX) => self.initial_window = window,
+                (frame::INITIAL_WINDOW_SIZE, window @ ..=frame::U31_MAX) => self.initial_window = window,
                 (frame::INITIAL_WINDOW_SIZE, _) => return Err(Code::FlowControl),
                 (frame::ENABLE_PUSH, 2..) => return Err(Code::Protocol),
                 (frame::MAX_FRAME_SIZE, size) => {
-                    check((frame::PAYLOAD_MAX..1 << 24).contains(&(size as usize)), Code::Protocol)?;
+                    ensure((frame::PAYLOAD_MAX..1 << 24).contains(&(size as usize)), Code::Protocol)?;
                 }
                 _ => {}
             }
@@ -219,7 +219,7 @@ impl Session {
         let change = i64::from(self.initial_window) - i64::from(before);
         if change != 0 {
             for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.is_closed()) {
-                check(stream.widen(change), Code::FlowControl)?;
+                ensure(stream.adjust_send_window(change), Code::FlowControl)?;
                 stream.enqueue(*id, &mut self.queue);
             }
         }
@@ -228,12 +228,12 @@ impl Session {
 
     fn handle_window_update(&mut self, id: u32, increment: u32) -> Result<(), Code> {
         if id == 0 {
-            check(increment > 0, Code::Protocol)?;
+            ensure(increment > 0, Code::Protocol)?;
             self.output.window += increment;
-            return check(self.output.window <= frame::NUMBER_MAX, Code::FlowControl);
+            return ensure(self.output.window <= frame::U31_MAX, Code::FlowControl);
         }
-        check(!self.is_idle(id), Code::Protocol)?;
-        match self.streams.get_mut(&id).map(|stream| stream.widen(increment.into())) {
+        ensure(!self.is_idle(id), Code::Protocol)?;
+        match self.streams.get_mut(&id).map(|stream| stream.adjust_send_window(increment.into())) {
             Some(true) if increment == 0 => self.reset(id, Code::Protocol),
             Some(true) => self.update_stream_state(id),
             Some(false) => self.reset(id, Code::FlowControl),
@@ -243,6 +243,6 @@ impl Session {
     }
 }
 
-fn check(holds: bool, otherwise: Code) -> Result<(), Code> {
+fn ensure(holds: bool, otherwise: Code) -> Result<(), Code> {
     if holds { Ok(()) } else { Err(otherwise) }
 }

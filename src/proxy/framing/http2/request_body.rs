@@ -14,11 +14,11 @@ pub(super) const INITIAL_WINDOW: u32 = 64 << 10;
 pub(super) const WINDOW_MAX: u32 = 4 << 20;
 /// A stream's receive window is this multiple of the bytes that the service has recently read, so a fast
 /// upload reaches the maximum window in two round trips.
-const GROWTH: u32 = 8;
+const WINDOW_GROWTH_FACTOR: u32 = 8;
 /// A window grows by at most the spare memory divided by this number, so that later uploads get a share too.
-const SPARE_SHARE: usize = 8;
+const SPARE_MEMORY_DIVISOR: usize = 8;
 /// DATA frames are joined into chunks of at most this size, so that a frame of one byte takes one byte of memory.
-const CHUNK_MAX: usize = 32 << 10;
+const CHUNK_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug)]
 pub(super) struct RequestBody {
@@ -63,12 +63,12 @@ impl RequestBody {
     }
 
     /// Returns how many bytes count against the node's memory limit.
-    pub(super) fn reserved(&self) -> usize {
+    pub(super) fn reserved_memory(&self) -> usize {
         self.memory.bytes()
     }
 
     /// Deducts a DATA frame from the window. Returns false if the frame exceeds the window.
-    pub(super) fn charge(&mut self, length: u32, padding: u32) -> bool {
+    pub(super) fn deduct_from_window(&mut self, length: u32, padding: u32) -> bool {
         let Some(credit) = self.credit.checked_sub(length) else { return false };
         (self.credit, self.consumed) = (credit, self.consumed + padding);
         true
@@ -85,7 +85,7 @@ impl RequestBody {
         if let Some(chunk) = self.chunks.back_mut() {
             // Fill each chunk completely before starting the next, because the memory accounting does not see
             // unused capacity.
-            let length = CHUNK_MAX.min(chunk.len() + data.len());
+            let length = CHUNK_BYTES_MAX.min(chunk.len() + data.len());
             rest = &data[length - chunk.len()..];
             chunk.reserve_exact(length.next_power_of_two() - chunk.len());
             chunk.extend_from_slice(&data[..length - chunk.len()]);
@@ -94,8 +94,8 @@ impl RequestBody {
             self.chunks.push_back(rest.to_vec());
         }
         self.buffered += data.len() as u32;
-        if self.reserved() == 0 {
-            self.count_memory();
+        if self.reserved_memory() == 0 {
+            self.update_memory_usage();
         }
         true
     }
@@ -107,7 +107,7 @@ impl RequestBody {
         let length = chunk.as_ref().map_or(0, |chunk| chunk.len() as u32);
         (self.buffered, self.consumed) = (self.buffered - length, self.consumed + length);
         if chunk.is_none() || self.expected == Some(0) {
-            self.count_memory();
+            self.update_memory_usage();
         }
         chunk
     }
@@ -120,16 +120,16 @@ impl RequestBody {
         if self.consumed < (INITIAL_WINDOW / 2).max(window / 16) {
             return None;
         }
-        let wanted = u64::from(self.record_consumption(now)) * u64::from(GROWTH);
+        let wanted = u64::from(self.record_consumption(now)) * u64::from(WINDOW_GROWTH_FACTOR);
         let useful = self.expected.map_or(u64::MAX, |expected| expected.saturating_add(self.buffered.into()));
-        let affordable = u64::from(window) + (spare() / SPARE_SHARE) as u64;
+        let affordable = u64::from(window) + (spare() / SPARE_MEMORY_DIVISOR) as u64;
         let window =
             wanted.min(useful).min(affordable).clamp(INITIAL_WINDOW.into(), WINDOW_MAX.into()) as u32;
         // HTTP/2 cannot revoke a granted window, so shrink the window by sending a smaller WINDOW_UPDATE or
         // none.
         let increment = window.saturating_sub(promised);
         self.credit += increment;
-        self.count_memory();
+        self.update_memory_usage();
         (increment > 0).then_some(increment)
     }
 
@@ -150,7 +150,7 @@ impl RequestBody {
     ///
     /// A body is counted only while it buffers data or has a grown window. Otherwise idle WebSockets, or
     /// requests that never send their bodies, could use up the limit without using any memory.
-    fn count_memory(&mut self) {
+    fn update_memory_usage(&mut self) {
         let buffered = self.buffered as usize;
         let window = (self.credit + self.consumed) as usize + buffered;
         let bytes = if window <= INITIAL_WINDOW as usize && memory::counted(buffered) == 0 {
@@ -159,7 +159,7 @@ impl RequestBody {
             window
                 .min(self.expected.map_or(window, |expected| buffered + expected.min(window as u64) as usize))
         };
-        self.memory.resize(bytes + bytes.min(CHUNK_MAX));
+        self.memory.resize(bytes + bytes.min(CHUNK_BYTES_MAX));
     }
 }
 
@@ -171,16 +171,16 @@ mod tests {
 
     use super::*;
 
-    const PLENTY: usize = 1 << 30;
+    const AMPLE_MEMORY_BYTES: usize = 1 << 30;
 
     fn send(body: &mut RequestBody, bytes: u32) {
         for frame in vec![0; bytes as usize].chunks(16 << 10) {
-            assert!(body.charge(frame.len() as u32, 0) && body.push(frame, false));
+            assert!(body.deduct_from_window(frame.len() as u32, 0) && body.push(frame, false));
         }
     }
 
     /// Sends `bytes`, has the service read them, and returns the client's window afterwards.
-    fn transfer(body: &mut RequestBody, bytes: u32, now: Instant, spare: usize) -> u32 {
+    fn upload_and_consume(body: &mut RequestBody, bytes: u32, now: Instant, spare: usize) -> u32 {
         send(body, bytes);
         while body.pop().is_some() {
             body.update_window(now, || spare);
@@ -192,17 +192,25 @@ mod tests {
     fn the_window_reaches_its_maximum_in_two_round_trips_and_is_counted() {
         let now = Instant::now();
         let mut body = RequestBody::new(None, now);
-        assert_eq!(transfer(&mut body, INITIAL_WINDOW, now, PLENTY), 512 << 10);
-        assert!(transfer(&mut body, 512 << 10, now, PLENTY) > WINDOW_MAX / 8 * 7);
-        assert!(body.reserved() >= body.credit() as usize);
+        assert_eq!(upload_and_consume(&mut body, INITIAL_WINDOW, now, AMPLE_MEMORY_BYTES), 512 << 10);
+        assert!(upload_and_consume(&mut body, 512 << 10, now, AMPLE_MEMORY_BYTES) > WINDOW_MAX / 8 * 7);
+        assert!(body.reserved_memory() >= body.credit() as usize);
     }
 
     #[test]
     fn the_window_does_not_grow_without_spare_memory_or_beyond_the_body() {
         let now = Instant::now();
-        assert_eq!(transfer(&mut RequestBody::new(None, now), INITIAL_WINDOW, now, 0), INITIAL_WINDOW);
         assert_eq!(
-            transfer(&mut RequestBody::new(Some(200 << 10), now), INITIAL_WINDOW, now, PLENTY),
+            upload_and_consume(&mut RequestBody::new(None, now), INITIAL_WINDOW, now, 0),
+            INITIAL_WINDOW
+        );
+        assert_eq!(
+            upload_and_consume(
+                &mut RequestBody::new(Some(200 << 10), now),
+                INITIAL_WINDOW,
+                now,
+                AMPLE_MEMORY_BYTES
+            ),
             136 << 10
         );
     }
@@ -211,14 +219,14 @@ mod tests {
     fn a_stream_that_becomes_slow_returns_its_memory() {
         let mut now = Instant::now();
         let mut body = RequestBody::new(None, now);
-        assert_eq!(body.reserved(), 0);
-        transfer(&mut body, INITIAL_WINDOW, now, PLENTY);
+        assert_eq!(body.reserved_memory(), 0);
+        upload_and_consume(&mut body, INITIAL_WINDOW, now, AMPLE_MEMORY_BYTES);
         for _ in 0..200 {
             now += Duration::from_secs(2);
-            transfer(&mut body, 4 << 10, now, PLENTY);
+            upload_and_consume(&mut body, 4 << 10, now, AMPLE_MEMORY_BYTES);
         }
         assert!(body.credit() <= INITIAL_WINDOW, "{}", body.credit());
-        assert_eq!(body.reserved(), 0);
+        assert_eq!(body.reserved_memory(), 0);
     }
 
     proptest! {
@@ -238,8 +246,8 @@ mod tests {
                     body.update_window(now, || spare);
                 }
                 let buffered = body.chunks.iter().map(Vec::len).sum();
-                prop_assert!(body.chunks.iter().map(Vec::capacity).sum::<usize>() <= buffered + CHUNK_MAX);
-                prop_assert!(body.reserved() >= memory::counted(buffered));
+                prop_assert!(body.chunks.iter().map(Vec::capacity).sum::<usize>() <= buffered + CHUNK_BYTES_MAX);
+                prop_assert!(body.reserved_memory() >= memory::counted(buffered));
                 prop_assert!(body.credit() as usize + buffered <= WINDOW_MAX as usize);
                 prop_assert!(body.credit() > 0 || buffered > 0);
             }

@@ -21,11 +21,11 @@ use crate::{
     config::document::Limits,
     proxy::{
         framing::http2::{
-            credit::Credit,
-            frame::{self, BlockStart, Code},
+            credit::FloodCredit,
+            frame::{self, Code, HeaderBlockStart},
             head::RequestHead,
             hpack::Decoder,
-            output::Output,
+            output::OutputBuffer,
             request_body::INITIAL_WINDOW,
             stream::Stream,
         },
@@ -38,24 +38,24 @@ use crate::{
 
 /// The connection's receive window. Each stream's own window limits its buffer, so this window is as large as the protocol
 /// allows and is renewed when data arrives. Otherwise stalled streams could use it up.
-const CONNECTION_WINDOW: u32 = frame::NUMBER_MAX;
+const CONNECTION_WINDOW: u32 = frame::U31_MAX;
 /// Maximum number of locally reset streams to remember.
-const RESET_MAX: usize = 256;
+const REMEMBERED_RESETS_MAX: usize = 256;
 /// The memory reserved for both HPACK tables.
-const TABLES_BYTES: usize = 8 << 10;
+const HPACK_TABLES_BYTES: usize = 8 << 10;
 /// The estimated memory of a running request's state and endpoint connection. Bodies are counted separately.
-const STREAM_BYTES: usize = 12 << 10;
+const STREAM_MEMORY_BYTES: usize = 12 << 10;
 /// The payload of the PING sent after the first GOAWAY. Its ACK shows that the client has received the
 /// GOAWAY.
-pub(super) const LAST_PING: &[u8] = b"last ids";
+pub(super) const SHUTDOWN_PING_PAYLOAD: &[u8] = b"last ids";
 
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(super) limits: Arc<Limits>,
-    pub(super) phase: Phase,
-    pub(super) output: Output,
-    pub(super) credit: Credit,
-    pub(super) input: Input,
+    pub(super) phase: ShutdownPhase,
+    pub(super) output: OutputBuffer,
+    pub(super) credit: FloodCredit,
+    pub(super) input: FrameParserState,
 
     pub(super) streams: HashMap<u32, Stream>,
     /// The number of streams that count against the concurrency limit.
@@ -88,7 +88,7 @@ pub(crate) struct Session {
 
 /// The shutdown state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum ShutdownPhase {
     Open,
     /// The client has sent GOAWAY. The connection closes when its streams have finished.
     Leaving,
@@ -102,14 +102,14 @@ pub(super) enum Phase {
 
 /// The state of the parser for incoming frames.
 #[derive(Debug, Default)]
-pub(super) struct Input {
+pub(super) struct FrameParserState {
     /// The bytes of the connection preface that have not arrived yet.
     pub(super) preface: &'static [u8],
     pub(super) has_settings: bool,
     /// A partially received frame.
     pub(super) partial: Vec<u8>,
     /// A header block that awaits CONTINUATION frames, with the total size of its frames so far.
-    pub(super) block: Option<(BlockStart, Vec<u8>, usize)>,
+    pub(super) block: Option<(HeaderBlockStart, Vec<u8>, usize)>,
     pub(super) decoder: Decoder,
 }
 
@@ -130,7 +130,7 @@ pub(crate) struct Reset;
 
 impl Session {
     pub(crate) fn new(limits: Arc<Limits>, now: Instant) -> Self {
-        let mut output = Output::new();
+        let mut output = OutputBuffer::new();
         output.write_settings(&[
             (frame::MAX_CONCURRENT_STREAMS, limits.streams),
             (frame::INITIAL_WINDOW_SIZE, INITIAL_WINDOW),
@@ -140,10 +140,10 @@ impl Session {
         output.write_window_update(0, CONNECTION_WINDOW - frame::WINDOW_DEFAULT);
         Self {
             limits,
-            phase: Phase::Open,
+            phase: ShutdownPhase::Open,
             output,
-            credit: Credit::new(now),
-            input: Input { preface: frame::PREFACE, ..Input::default() },
+            credit: FloodCredit::new(now),
+            input: FrameParserState { preface: frame::PREFACE, ..FrameParserState::default() },
             streams: HashMap::new(),
             open: 0,
             requests: VecDeque::new(),
@@ -157,7 +157,7 @@ impl Session {
             received_at: now,
             data_sent_at: now,
             shed_streams: 0,
-            memory: UsedMemory::new(TABLES_BYTES),
+            memory: UsedMemory::new(HPACK_TABLES_BYTES),
         }
     }
 
@@ -191,7 +191,7 @@ impl Session {
         if !self.has_failed() {
             self.send_round_robin();
         }
-        if self.phase == Phase::Leaving && self.streams.is_empty() {
+        if self.phase == ShutdownPhase::Leaving && self.streams.is_empty() {
             self.send_final_goaway();
         }
         self.output.unsent()
@@ -212,21 +212,21 @@ impl Session {
         }
         let block = self.input.block.as_ref().map_or(0, |(_, block, _)| block.capacity());
         // The output counts twice, because TLS holds an encrypted copy.
-        let bytes = TABLES_BYTES + 2 * self.output.shrink() + self.input.partial.capacity() + block;
-        self.memory.resize(bytes + self.streams.len() * STREAM_BYTES);
+        let bytes = HPACK_TABLES_BYTES + 2 * self.output.shrink() + self.input.partial.capacity() + block;
+        self.memory.resize(bytes + self.streams.len() * STREAM_MEMORY_BYTES);
     }
 
     /// Starts a graceful shutdown that still accepts requests in flight (RFC 9113, section 6.8).
     pub(crate) fn close(&mut self) {
-        if matches!(self.phase, Phase::Open | Phase::Leaving) {
-            self.phase = Phase::Closing;
-            self.output.write_go_away(frame::NUMBER_MAX, Code::NoError);
-            self.output.write(frame::PING, 0, 0, LAST_PING);
+        if matches!(self.phase, ShutdownPhase::Open | ShutdownPhase::Leaving) {
+            self.phase = ShutdownPhase::Closing;
+            self.output.write_go_away(frame::U31_MAX, Code::NoError);
+            self.output.write(frame::PING, 0, 0, SHUTDOWN_PING_PAYLOAD);
         }
     }
 
     pub(super) fn send_final_goaway(&mut self) {
-        self.phase = Phase::Closed;
+        self.phase = ShutdownPhase::Closed;
         self.output.write_go_away(self.last_accepted, Code::NoError);
     }
 
@@ -236,7 +236,7 @@ impl Session {
         if self.has_failed() {
             return false;
         }
-        self.phase = Phase::Failed;
+        self.phase = ShutdownPhase::Failed;
         if let Some(code) = code {
             self.output.write_go_away(self.last_accepted, code);
         }
@@ -250,17 +250,19 @@ impl Session {
     }
 
     pub(crate) fn has_failed(&self) -> bool {
-        self.phase == Phase::Failed
+        self.phase == ShutdownPhase::Failed
     }
 
     /// Returns whether the connection has failed or completed its graceful shutdown.
     pub(crate) fn is_over(&self) -> bool {
         self.has_failed()
-            || (self.phase == Phase::Closed && self.streams.is_empty() && self.output.unsent().is_empty())
+            || (self.phase == ShutdownPhase::Closed
+                && self.streams.is_empty()
+                && self.output.unsent().is_empty())
     }
 
     fn send_round_robin(&mut self) {
-        while self.output.takes_data()
+        while self.output.has_capacity_for_data()
             && let Some(id) = self.queue.pop_front()
         {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
@@ -300,7 +302,7 @@ impl Session {
             if stream.has_received_all {
                 return Poll::Ready(Ok(stream.trailers.take().map(|trailers| Frame::trailers(*trailers))));
             }
-            stream.wait(cx.waker());
+            stream.register_waker(cx.waker());
             return Poll::Pending;
         };
         self.update_window(id);
@@ -321,7 +323,7 @@ impl Session {
     /// changes or the stream is reset.
     pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, Reset> {
         let stream = live_stream(&mut self.streams, id)?;
-        stream.wait(cx.waker());
+        stream.register_waker(cx.waker());
         Ok(stream.unsent.len())
     }
 
@@ -359,7 +361,7 @@ impl Session {
         if is_last && stream.unsent.is_empty() {
             self.output.write_data(id, stream);
         }
-        while self.queue.is_empty() && self.output.takes_data() && stream.can_send() {
+        while self.queue.is_empty() && self.output.has_capacity_for_data() && stream.can_send() {
             self.credit.count_data(self.output.write_data(id, stream));
         }
         let unsent = stream.unsent.len();
@@ -371,7 +373,7 @@ impl Session {
     pub(crate) fn reset(&mut self, id: u32, code: Code) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
             self.credit.count_reset(stream);
-            self.refuse(id, code);
+            self.send_reset(id, code);
             self.abort_stream(id);
         }
     }
@@ -379,7 +381,7 @@ impl Session {
     /// Reports a malformed request as an error of its stream, after the response (RFC 9113, section 8.1.1).
     pub(crate) fn report_malformed(&mut self, id: u32) {
         if live_stream(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
-            self.refuse(id, Code::Protocol);
+            self.send_reset(id, Code::Protocol);
         }
     }
 
@@ -389,7 +391,7 @@ impl Session {
         let Some(stream) = self.streams.remove(&id) else { return };
         if !stream.is_closed() {
             self.credit.count_reset(&stream);
-            self.refuse(id, if stream.has_sent_all { Code::NoError } else { Code::Cancel });
+            self.send_reset(id, if stream.has_sent_all { Code::NoError } else { Code::Cancel });
         }
         self.open -= usize::from(stream.is_open);
         if stream.is_queued {
@@ -398,9 +400,9 @@ impl Session {
     }
 
     /// Sends RST_STREAM and remembers the stream id.
-    pub(super) fn refuse(&mut self, id: u32, code: Code) {
+    pub(super) fn send_reset(&mut self, id: u32, code: Code) {
         self.output.write_reset(id, code);
-        if self.recently_reset.len() == RESET_MAX {
+        if self.recently_reset.len() == REMEMBERED_RESETS_MAX {
             self.recently_reset.pop_front();
         }
         self.recently_reset.push_back(id);

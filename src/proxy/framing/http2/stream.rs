@@ -75,9 +75,9 @@ impl Stream {
     }
 
     /// Adjusts the send window. Returns false if the window exceeds the protocol's maximum.
-    pub(super) fn widen(&mut self, bytes: i64) -> bool {
+    pub(super) fn adjust_send_window(&mut self, bytes: i64) -> bool {
         self.window += bytes;
-        self.window <= frame::NUMBER_MAX.into()
+        self.window <= frame::U31_MAX.into()
     }
 
     /// Buffers request data. Returns false if the data contradicts Content-Length (RFC 9113, section 8.1.1).
@@ -90,7 +90,7 @@ impl Stream {
         true
     }
 
-    pub(super) fn wait(&mut self, waker: &Waker) {
+    pub(super) fn register_waker(&mut self, waker: &Waker) {
         match &mut self.waker {
             Some(stored) => stored.clone_from(waker),
             None => self.waker = Some(waker.clone()),

@@ -22,7 +22,7 @@ use super::{
 use crate::config::document::Limits;
 
 /// The HPACK block of `POST /` with the authority `a`.
-const POST: &[u8] = b"\x83\x86\x84\x01\x01a";
+const POST_HEADER_BLOCK: &[u8] = b"\x83\x86\x84\x01\x01a";
 
 /// A frame's type, flags, stream id and payload.
 type Frame = (u8, u8, u32, Vec<u8>);
@@ -42,7 +42,7 @@ fn encode_frame(kind: u8, flags: u8, id: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn number(bytes: &[u8]) -> u32 {
+fn read_u32(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes[..4].try_into().unwrap())
 }
 
@@ -50,7 +50,7 @@ fn initial_window(window: u32) -> Vec<u8> {
     [&frame::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window.to_be_bytes()].concat()
 }
 
-fn cx() -> Context<'static> {
+fn noop_context() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }
 
@@ -61,7 +61,7 @@ impl TestConnection {
         session.receive(&[frame::PREFACE, &encode_frame(SETTINGS, 0, 0, &[])].concat(), now).unwrap();
         let initial = frame::WINDOW_DEFAULT.into();
         let mut pair = Self { session, now, windows: BTreeMap::from([(0, initial)]), initial };
-        pair.read();
+        pair.read_frames();
         pair
     }
 
@@ -70,8 +70,8 @@ impl TestConnection {
     }
 
     /// Opens a stream and takes its request from the session.
-    fn begin(&mut self, id: u32, flags: u8) {
-        self.send(HEADERS, END_HEADERS | flags, id, POST).unwrap();
+    fn open_stream(&mut self, id: u32, flags: u8) {
+        self.send(HEADERS, END_HEADERS | flags, id, POST_HEADER_BLOCK).unwrap();
         self.windows.insert(id, self.initial);
         assert_eq!(self.session.next_request().map(|request| request.id), Some(id));
     }
@@ -83,20 +83,24 @@ impl TestConnection {
     }
 
     /// Returns all pending frames of the session, and applies their window changes to the client.
-    fn read(&mut self) -> Vec<Frame> {
+    fn read_frames(&mut self) -> Vec<Frame> {
         let mut frames = Vec::new();
         while let bytes @ [_, ..] = self.session.unsent() {
             let length = frame::length(bytes).unwrap();
-            let (kind, flags, id, payload) =
-                (bytes[3], bytes[4], number(&bytes[5..]), bytes[frame::HEAD..length].to_vec());
+            let (kind, flags, id, payload) = (
+                bytes[3],
+                bytes[4],
+                read_u32(&bytes[5..]),
+                bytes[frame::FRAME_HEADER_BYTES..length].to_vec(),
+            );
             self.session.sent(length, self.now);
             if kind == WINDOW_UPDATE {
-                assert!(number(&payload) > 0);
-                *self.windows.entry(id).or_default() += i64::from(number(&payload));
+                assert!(read_u32(&payload) > 0);
+                *self.windows.entry(id).or_default() += i64::from(read_u32(&payload));
             } else if kind == SETTINGS && flags != ACK {
                 let setting =
                     payload.chunks(6).find(|setting| setting[1] == frame::INITIAL_WINDOW_SIZE as u8);
-                let window = i64::from(number(&setting.unwrap()[2..]));
+                let window = i64::from(read_u32(&setting.unwrap()[2..]));
                 assert_eq!(
                     self.initial,
                     i64::from(frame::WINDOW_DEFAULT),
@@ -112,8 +116,8 @@ impl TestConnection {
     }
 
     /// Returns the stream id and length of each pending DATA frame.
-    fn data(&mut self) -> Vec<(u32, usize)> {
-        self.read()
+    fn read_data_frames(&mut self) -> Vec<(u32, usize)> {
+        self.read_frames()
             .into_iter()
             .filter(|frame| frame.0 == DATA)
             .map(|(_, _, id, payload)| (id, payload.len()))
@@ -122,7 +126,7 @@ impl TestConnection {
 
     /// Sends up to `bytes` bytes, as the windows allow, and returns the number sent.
     fn upload(&mut self, id: u32, bytes: usize) -> usize {
-        self.read();
+        self.read_frames();
         let bytes = bytes.min(self.windows[&0].min(self.windows[&id]).max(0) as usize);
         vec![0; bytes].chunks(frame::PAYLOAD_MAX).for_each(|piece| self.send(DATA, 0, id, piece).unwrap());
         for window in [0, id] {
@@ -134,7 +138,7 @@ impl TestConnection {
     /// Consumes the buffered request body and returns its length.
     fn take(&mut self, id: u32) -> usize {
         let mut bytes = 0;
-        while let Poll::Ready(Ok(Some(frame))) = self.session.poll_body(id, &cx()) {
+        while let Poll::Ready(Ok(Some(frame))) = self.session.poll_body(id, &noop_context()) {
             bytes += frame.data_ref().map_or(0, Bytes::len);
         }
         bytes
@@ -146,30 +150,30 @@ fn responses_are_sent_round_robin_within_the_windows() {
     let mut pair = TestConnection::new(10);
     pair.send(SETTINGS, 0, 0, &initial_window(0)).unwrap();
     for id in [1, 3, 5] {
-        pair.begin(id, END_STREAM);
+        pair.open_stream(id, END_STREAM);
         pair.respond(id, 40_000);
     }
-    assert_eq!(pair.data(), []);
+    assert_eq!(pair.read_data_frames(), []);
     for (id, increment) in [(1, 40_000_u32), (3, 100), (5, 40_000)] {
         pair.send(WINDOW_UPDATE, 0, id, &increment.to_be_bytes()).unwrap();
     }
-    assert_eq!(pair.data(), [(1, 16_384), (3, 100), (5, 16_384), (1, 16_384), (5, 16_283)]);
+    assert_eq!(pair.read_data_frames(), [(1, 16_384), (3, 100), (5, 16_384), (1, 16_384), (5, 16_283)]);
     pair.send(WINDOW_UPDATE, 0, 0, &100_000_u32.to_be_bytes()).unwrap();
-    assert_eq!(pair.data(), [(1, 7_232), (5, 7_333)]);
-    assert_eq!([1, 3, 5].map(|id| pair.session.watch(id, &cx())), [Ok(0), Ok(39_900), Ok(0)]);
+    assert_eq!(pair.read_data_frames(), [(1, 7_232), (5, 7_333)]);
+    assert_eq!([1, 3, 5].map(|id| pair.session.watch(id, &noop_context())), [Ok(0), Ok(39_900), Ok(0)]);
     pair.send(SETTINGS, 0, 0, &initial_window(50)).unwrap();
-    assert_eq!(pair.data(), [(3, 50)]);
+    assert_eq!(pair.read_data_frames(), [(3, 50)]);
 }
 
 #[test]
 fn unread_request_bodies_do_not_block_other_streams() {
     let mut pair = TestConnection::new(4);
     for id in [1, 3, 5] {
-        pair.begin(id, 0);
+        pair.open_stream(id, 0);
         assert_eq!(pair.upload(id, 1 << 20), INITIAL_WINDOW as usize);
     }
     for id in (7..100).step_by(2) {
-        pair.begin(id, 0);
+        pair.open_stream(id, 0);
         for _ in 0..5 {
             let sent = pair.upload(id, 1 << 20);
             assert!(sent > 0 && pair.take(id) == sent, "{id}: {sent}");
@@ -183,14 +187,14 @@ fn unread_request_bodies_do_not_block_other_streams() {
 fn uploads_that_stall_with_large_windows_block_no_other_upload() {
     let mut pair = TestConnection::new(128);
     for id in (1..20).step_by(2) {
-        pair.begin(id, 0);
+        pair.open_stream(id, 0);
         for _ in 0..2 {
             pair.upload(id, usize::MAX);
             pair.take(id);
         }
         assert!(pair.upload(id, usize::MAX) > WINDOW_MAX as usize / 2);
     }
-    pair.begin(21, 0);
+    pair.open_stream(21, 0);
     assert_eq!(
         pair.upload(21, usize::MAX),
         INITIAL_WINDOW as usize,
@@ -201,11 +205,11 @@ fn uploads_that_stall_with_large_windows_block_no_other_upload() {
 #[test]
 fn the_connection_window_is_renewed_for_uploads_that_exceed_it() {
     let mut pair = TestConnection::new(1);
-    for _ in 0..3 * (frame::NUMBER_MAX >> 14) {
+    for _ in 0..3 * (frame::U31_MAX >> 14) {
         pair.session.renew_connection_window(1 << 14);
         *pair.windows.get_mut(&0).unwrap() -= 1 << 14;
-        pair.read();
-        assert!((1 << 30..=frame::NUMBER_MAX.into()).contains(&pair.windows[&0]));
+        pair.read_frames();
+        assert!((1 << 30..=frame::U31_MAX.into()).contains(&pair.windows[&0]));
     }
 }
 
@@ -216,7 +220,7 @@ fn an_invalid_header_fails_only_its_request_and_keeps_the_table_intact() {
     // index, and the fourth reuses only its name.
     let fields: [&[u8]; 4] = [b"\x40\x03x-a\x02a\x1b", b"\x40\x03X-B\x01b", b"\xbf", b"\x0f\x30\x02ok"];
     let heads = [1, 3, 5, 7].into_iter().zip(fields).map(|(id, field)| {
-        pair.send(HEADERS, END_HEADERS | END_STREAM, id, &[POST, field].concat()).unwrap();
+        pair.send(HEADERS, END_HEADERS | END_STREAM, id, &[POST_HEADER_BLOCK, field].concat()).unwrap();
         let head = pair.session.next_request().unwrap().head;
         head.map(|head| head.parts.headers["x-a"].clone()).map_err(|error| error.row().status.as_u16())
     });
@@ -237,7 +241,7 @@ fn broken_frames_are_reported_with_their_own_error_codes() {
         (WINDOW_UPDATE, 0, 0, &[0; 4], Code::Protocol),
     ] {
         let mut pair = TestConnection::new(10);
-        pair.begin(1, 0);
+        pair.open_stream(1, 0);
         assert_eq!(pair.send(kind, flags, id, payload), Err(expected), "{kind} {payload:?}");
     }
 }
@@ -248,9 +252,9 @@ fn an_error_of_one_stream_resets_only_that_stream() {
         [(DATA, &b"late"[..], Code::StreamClosed), (WINDOW_UPDATE, &[0; 4], Code::Protocol)]
     {
         let mut pair = TestConnection::new(10);
-        pair.begin(1, END_STREAM);
+        pair.open_stream(1, END_STREAM);
         pair.send(kind, 0, 1, payload).unwrap();
-        assert_eq!(pair.read(), [(RST_STREAM, 0, 1, vec![0, 0, 0, code as u8])]);
+        assert_eq!(pair.read_frames(), [(RST_STREAM, 0, 1, vec![0, 0, 0, code as u8])]);
     }
 }
 
@@ -259,23 +263,23 @@ fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() 
     let (mut pair, minute) = (TestConnection::new(10), Duration::from_secs(60));
     let start = pair.now;
     for id in [1, 3] {
-        pair.begin(id, END_STREAM);
+        pair.open_stream(id, END_STREAM);
         pair.respond(id, 1 << 20);
     }
     pair.now += minute;
-    pair.read();
+    pair.read_frames();
     assert_eq!(pair.session.queue_moved_at(1), None, "its own window is closed");
     assert_eq!(pair.session.queue_moved_at(3), Some(start + minute));
     pair.now += minute;
     pair.send(PING, 0, 0, &[0; 8]).unwrap();
-    pair.read();
+    pair.read_frames();
     assert_eq!(pair.session.queue_moved_at(3), Some(start + minute));
 }
 
 #[test]
 fn exceeding_a_window_is_a_flow_control_error() {
     let mut pair = TestConnection::new(2);
-    pair.begin(1, 0);
+    pair.open_stream(1, 0);
     pair.upload(1, 1 << 20);
     assert_eq!(pair.send(DATA, 0, 1, b"x"), Err(Code::FlowControl));
 }
@@ -284,7 +288,7 @@ fn exceeding_a_window_is_a_flow_control_error() {
 fn data_in_flight_on_a_reset_stream_is_not_a_flood() {
     let mut pair = TestConnection::new(128);
     for id in [3, 5] {
-        pair.begin(id, 0);
+        pair.open_stream(id, 0);
         for _ in 0..2 {
             pair.upload(id, usize::MAX);
             pair.take(id);
@@ -300,31 +304,31 @@ fn data_in_flight_on_a_reset_stream_is_not_a_flood() {
 #[test]
 fn data_before_a_reset_is_delivered_as_an_incomplete_body() {
     let mut pair = TestConnection::new(1);
-    pair.begin(1, 0);
+    pair.open_stream(1, 0);
     pair.send(DATA, END_STREAM, 1, b"bye").unwrap();
     pair.send(RST_STREAM, 0, 1, &[0; 4]).unwrap();
     assert_eq!((pair.take(1), pair.session.is_read(1)), (3, false));
-    assert!(matches!(pair.session.poll_body(1, &cx()), Poll::Ready(Err(Reset))));
+    assert!(matches!(pair.session.poll_body(1, &noop_context()), Poll::Ready(Err(Reset))));
 }
 
 #[test]
 fn a_stream_holds_its_concurrency_slot_until_it_closes() {
     let mut pair = TestConnection::new(1);
-    pair.begin(1, END_STREAM);
-    pair.send(HEADERS, END_HEADERS, 3, POST).unwrap();
+    pair.open_stream(1, END_STREAM);
+    pair.send(HEADERS, END_HEADERS, 3, POST_HEADER_BLOCK).unwrap();
     pair.send(DATA, 0, 3, b"on its way").unwrap();
     pair.send(HEADERS, END_HEADERS | END_STREAM, 3, b"").unwrap();
-    assert_eq!(pair.read(), [(RST_STREAM, 0, 3, vec![0, 0, 0, Code::RefusedStream as u8])]);
+    assert_eq!(pair.read_frames(), [(RST_STREAM, 0, 3, vec![0, 0, 0, Code::RefusedStream as u8])]);
     pair.respond(1, 5);
-    pair.begin(5, 0);
+    pair.open_stream(5, 0);
     pair.send(RST_STREAM, 0, 5, &[0; 4]).unwrap();
-    assert_eq!(pair.session.watch(5, &cx()), Err(Reset));
-    pair.begin(7, 0);
+    assert_eq!(pair.session.watch(5, &noop_context()), Err(Reset));
+    pair.open_stream(7, 0);
     pair.respond(7, 0);
-    pair.read();
+    pair.read_frames();
     [1, 5, 7].into_iter().for_each(|id| pair.session.finish(id));
     assert_eq!(
-        pair.read(),
+        pair.read_frames(),
         [(RST_STREAM, 0, 7, vec![0; 4])],
         "only the stream that is still uploading is reset"
     );
@@ -334,30 +338,30 @@ fn a_stream_holds_its_concurrency_slot_until_it_closes() {
 fn an_immediately_reset_request_is_counted_but_not_dispatched() {
     let mut pair = TestConnection::new(2);
     for id in (1..20).step_by(2) {
-        pair.send(HEADERS, END_HEADERS | END_STREAM, id, POST).unwrap();
+        pair.send(HEADERS, END_HEADERS | END_STREAM, id, POST_HEADER_BLOCK).unwrap();
         pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap();
     }
     assert!(pair.session.next_request().is_none());
-    assert_eq!((pair.session.take_early_resets(), pair.read()), (10, vec![]));
+    assert_eq!((pair.session.take_early_resets(), pair.read_frames()), (10, vec![]));
 }
 
 #[test]
 fn graceful_shutdown_accepts_requests_in_flight() {
     let mut pair = TestConnection::new(10);
     pair.session.close();
-    let [(GOAWAY, _, _, first), (PING, _, _, ping)] = &pair.read()[..] else {
+    let [(GOAWAY, _, _, first), (PING, _, _, ping)] = &pair.read_frames()[..] else {
         panic!("expected exactly GOAWAY and PING")
     };
-    assert_eq!(number(first), frame::NUMBER_MAX);
-    pair.begin(1, END_STREAM);
+    assert_eq!(read_u32(first), frame::U31_MAX);
+    pair.open_stream(1, END_STREAM);
     pair.send(PING, ACK, 0, ping).unwrap();
-    pair.send(HEADERS, END_HEADERS | END_STREAM, 3, POST).unwrap();
+    pair.send(HEADERS, END_HEADERS | END_STREAM, 3, POST_HEADER_BLOCK).unwrap();
     assert!(pair.session.next_request().is_none());
-    assert_eq!(pair.read()[0], (GOAWAY, 0, 0, vec![0, 0, 0, 1, 0, 0, 0, 0]));
+    assert_eq!(pair.read_frames()[0], (GOAWAY, 0, 0, vec![0, 0, 0, 1, 0, 0, 0, 0]));
     pair.respond(1, 5);
     pair.session.finish(1);
     assert!(!pair.session.is_over(), "the response is not sent yet");
-    assert_eq!(pair.data(), [(1, 5)]);
+    assert_eq!(pair.read_data_frames(), [(1, 5)]);
     assert!(pair.session.is_over());
 }
 
@@ -366,8 +370,9 @@ fn flood_detection_limits_the_rate_and_not_the_total() {
     let mut pair = TestConnection::new(10);
     let start = pair.now;
     for (periods, expected) in [(1, Ok(())), (2, Ok(())), (3, Ok(())), (3, Err(Code::EnhanceYourCalm))] {
-        pair.now = start + credit::PERIOD * periods;
-        let sent = (0..credit::FREE / 4096).try_for_each(|_| pair.send(0xbb, 0, 0, &[0; 4096 - frame::HEAD]));
+        pair.now = start + credit::CREDIT_REFILL_PERIOD * periods;
+        let sent = (0..credit::FREE_BYTES_PER_PERIOD / 4096)
+            .try_for_each(|_| pair.send(0xbb, 0, 0, &[0; 4096 - frame::FRAME_HEADER_BYTES]));
         assert_eq!(sent, expected, "{periods}");
     }
 }
@@ -375,13 +380,13 @@ fn flood_detection_limits_the_rate_and_not_the_total() {
 #[test]
 fn early_hints_do_not_accumulate_for_a_client_that_does_not_read() {
     let mut pair = TestConnection::new(1);
-    pair.begin(1, END_STREAM);
+    pair.open_stream(1, END_STREAM);
     for _ in 0..50_000 {
         pair.session.send_fields(1, Some(StatusCode::EARLY_HINTS), &HeaderMap::new(), false).unwrap();
     }
     pair.respond(1, 5);
     assert!(pair.session.unsent().len() < 200 << 10);
-    assert_eq!(pair.data(), [(1, 5)]);
+    assert_eq!(pair.read_data_frames(), [(1, 5)]);
 }
 
 #[test]
@@ -390,7 +395,7 @@ fn input_pauses_while_the_client_does_not_read() {
     while pair.session.takes_input() {
         pair.send(PING, 0, 0, &[0; 8]).unwrap();
     }
-    assert!(pair.read().len() < 10_000);
+    assert!(pair.read_frames().len() < 10_000);
     assert!(pair.session.takes_input());
 }
 
@@ -402,15 +407,18 @@ fn no_input_panics_or_depends_on_read_boundaries() {
         for piece in input.split(|byte| *byte == 0xff) {
             let [kind, flags, id, payload @ ..] = piece else { continue };
             let payload = &payload[..payload.len().min(100)];
-            let payload =
-                if kind % 11 == HEADERS && *id < 200 { [POST, payload].concat() } else { payload.to_vec() };
+            let payload = if kind % 11 == HEADERS && *id < 200 {
+                [POST_HEADER_BLOCK, payload].concat()
+            } else {
+                payload.to_vec()
+            };
             frame::write(&mut bytes, kind % 11, *flags, u32::from(id % 6), &payload);
         }
         let [whole, cut] = [bytes.len().max(1), 1].map(|length| {
             let mut pair = TestConnection::new(2);
             let received = bytes.chunks(length).try_for_each(|piece| pair.session.receive(piece, pair.now));
             let requests: Vec<_> = std::iter::from_fn(|| pair.session.next_request()).collect();
-            (received, format!("{requests:?}"), pair.read())
+            (received, format!("{requests:?}"), pair.read_frames())
         });
         assert_eq!(whole, cut);
     });
@@ -425,10 +433,10 @@ fn no_input_leaks_a_stream_slot_or_window_bytes() {
         for &[step, choice] in input.as_chunks().0 {
             let (id, size) =
                 (next.saturating_sub(2 + 2 * u32::from(choice % 5)) | 1, 300 * usize::from(choice));
-            let is_handed_out = pair.session.watch(id, &cx()).is_ok();
+            let is_handed_out = pair.session.watch(id, &noop_context()).is_ok();
             match step % 10 {
                 0 | 1 => {
-                    pair.send(HEADERS, END_HEADERS | (choice & END_STREAM), next, POST).unwrap();
+                    pair.send(HEADERS, END_HEADERS | (choice & END_STREAM), next, POST_HEADER_BLOCK).unwrap();
                     pair.windows.extend((choice & END_STREAM == 0).then_some((next, pair.initial)));
                     pair.session.next_request();
                     next += 2;
@@ -456,7 +464,7 @@ fn no_input_leaks_a_stream_slot_or_window_bytes() {
                 8 => pair.send(SETTINGS, 0, 0, &initial_window(size as u32)).unwrap(),
                 _ => pair.session.reset(id, Code::Internal),
             }
-            sent += pair.data().iter().map(|(_, bytes)| bytes).sum::<usize>();
+            sent += pair.read_data_frames().iter().map(|(_, bytes)| bytes).sum::<usize>();
             let Session { streams, open, output, .. } = &pair.session;
             assert_eq!(sent + output.window as usize, allowed);
             assert!(output.window == 0 || streams.values().all(|stream| !stream.can_send()), "{streams:?}");

@@ -8,7 +8,7 @@ use crate::proxy::upstream::local_endpoint::{Candidate, Load};
 
 /// The stride scheduling step. Each request advances an endpoint's virtual time by this value divided by its
 /// weight.
-const STRIDE: u64 = 1 << 20;
+const VIRTUAL_TIME_PER_REQUEST: u64 = 1 << 20;
 
 /// A min-heap of candidates, ordered by load.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct LeastConnections {
 impl LeastConnections {
     pub(super) fn new(candidates: &[Candidate]) -> Self {
         let last_turn = |Candidate { endpoint, weight }: &Candidate| {
-            endpoint.load.turn.get().saturating_sub(STRIDE / u64::from(*weight))
+            endpoint.load.turn.get().saturating_sub(VIRTUAL_TIME_PER_REQUEST / u64::from(*weight))
         };
         let turn = candidates.iter().map(last_turn).max().unwrap_or(0);
         // Move new and returning endpoints to the current virtual time, so that they get no catch-up burst.
@@ -52,7 +52,7 @@ impl LeastConnections {
         loop {
             let existing = open.iter().enumerate().filter(|(_, position)| **position < self.heap.len());
             let best = existing
-                .min_by_key(|(_, position)| Self::key(&candidates[self.heap[**position]]))
+                .min_by_key(|(_, position)| Self::heap_sort_key(&candidates[self.heap[**position]]))
                 .map(|(at, _)| at)?;
             let position = open.swap_remove(best);
             if admit(self.heap[position]) {
@@ -67,7 +67,7 @@ impl LeastConnections {
         let Candidate { endpoint, weight } = &candidates[candidate];
         // Count from the current virtual time, so that a lagging endpoint gets no catch-up burst.
         self.turn = self.turn.max(endpoint.load.turn.get());
-        endpoint.load.turn.set(self.turn + STRIDE / u64::from(*weight));
+        endpoint.load.turn.set(self.turn + VIRTUAL_TIME_PER_REQUEST / u64::from(*weight));
         self.sift_down(candidate, candidates);
     }
 
@@ -80,7 +80,9 @@ impl LeastConnections {
         let mut position = self.positions[candidate];
         while position > 0 {
             let above = (position - 1) / 2;
-            if Self::key(&candidates[self.heap[above]]) <= Self::key(&candidates[candidate]) {
+            if Self::heap_sort_key(&candidates[self.heap[above]])
+                <= Self::heap_sort_key(&candidates[candidate])
+            {
                 break;
             }
             self.swap(position, above);
@@ -92,9 +94,11 @@ impl LeastConnections {
         let mut position = self.positions[candidate];
         loop {
             let below = (2 * position + 1..self.heap.len().min(2 * position + 3))
-                .min_by_key(|below| Self::key(&candidates[self.heap[*below]]));
+                .min_by_key(|below| Self::heap_sort_key(&candidates[self.heap[*below]]));
             let Some(below) = below else { return };
-            if Self::key(&candidates[candidate]) <= Self::key(&candidates[self.heap[below]]) {
+            if Self::heap_sort_key(&candidates[candidate])
+                <= Self::heap_sort_key(&candidates[self.heap[below]])
+            {
                 return;
             }
             self.swap(position, below);
@@ -108,7 +112,7 @@ impl LeastConnections {
         self.positions[self.heap[other]] = other;
     }
 
-    fn key(candidate: &Candidate) -> (u64, u64, Option<usize>) {
+    fn heap_sort_key(candidate: &Candidate) -> (u64, u64, Option<usize>) {
         let Load { in_flight, turn, candidate: position, .. } = &candidate.endpoint.load;
         // Divide in fixed point with 32 fractional bits, which is precise enough.
         let load = (u64::from(in_flight.get()) << 32) / u64::from(candidate.weight);

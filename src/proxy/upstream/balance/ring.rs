@@ -8,11 +8,11 @@
 //! The result depends only on endpoint ids and weights, so all workers and nodes agree.
 
 /// Maximum number of ring points per endpoint. The heaviest endpoint gets at least half as many.
-const POINTS: u64 = 64;
+const RING_POINTS_PER_ENDPOINT_MAX: u64 = 64;
 /// The number of times that each key is hashed.
-const PROBES: u64 = 5;
+const HASHES_PER_KEY: u64 = 5;
 /// 2^64 divided by the golden ratio, the increment of SplitMix64.
-pub(super) const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(super) const SPLITMIX_INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A hash ring with the sorted points of all endpoints.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Ring {
         let unit = u64::from(heaviest).next_power_of_two();
         let mut points = Vec::new();
         for (index, (id, weight)) in endpoints.enumerate() {
-            let count = (POINTS * u64::from(weight) / unit).max(1);
+            let count = (RING_POINTS_PER_ENDPOINT_MAX * u64::from(weight) / unit).max(1);
             points.extend((1..=count).map(|point| (mix(id ^ mix(point)), index as u32)));
         }
         points.sort_unstable();
@@ -60,7 +60,8 @@ impl Ring {
         let mut refused: Vec<usize> = Vec::new();
         loop {
             let is_skipped = |index: usize| !usable(index) || refused.contains(&index);
-            let probes = (0..PROBES).filter_map(|probe| self.after(mix(key ^ mix(probe << 32)), is_skipped));
+            let probes = (0..HASHES_PER_KEY)
+                .filter_map(|probe| self.next_point_after(mix(key ^ mix(probe << 32)), is_skipped));
             let index = probes.min()?.1 as usize;
             if admit(index) {
                 return Some(index);
@@ -70,7 +71,7 @@ impl Ring {
     }
 
     /// Returns the distance and endpoint of the first point after `hash` that is not skipped.
-    fn after(&self, hash: u64, is_skipped: impl Fn(usize) -> bool) -> Option<(u64, u32)> {
+    fn next_point_after(&self, hash: u64, is_skipped: impl Fn(usize) -> bool) -> Option<(u64, u32)> {
         let start = self.starts[(hash >> self.shift) as usize] as usize;
         let start = start + self.points[start..].iter().take_while(|(point, _)| *point < hash).count();
         let mut around = self.points[start..].iter().chain(&self.points[..start]);
@@ -108,7 +109,7 @@ mod tests {
         Ring::new(endpoints.into_iter())
     }
 
-    fn owners(ring: &Ring, usable: impl Fn(usize) -> bool) -> Vec<usize> {
+    fn endpoint_of_each_key(ring: &Ring, usable: impl Fn(usize) -> bool) -> Vec<usize> {
         let key = |key: usize| hash_of(&key.to_le_bytes());
         (0..KEYS).map(|number| ring.find(key(number), &usable, |_| true).unwrap()).collect()
     }
@@ -121,8 +122,8 @@ mod tests {
     #[test]
     fn a_new_endpoint_takes_its_share_and_moves_no_other_key() {
         for n in [2, 5, 10, 50] {
-            let before = owners(&ring(&vec![1; n - 1]), |_| true);
-            let after = owners(&ring(&vec![1; n]), |_| true);
+            let before = endpoint_of_each_key(&ring(&vec![1; n - 1]), |_| true);
+            let after = endpoint_of_each_key(&ring(&vec![1; n]), |_| true);
             let moved: Vec<_> = before.iter().zip(&after).filter(|(before, after)| before != after).collect();
             assert!(moved.iter().all(|(_, after)| **after == n - 1), "a key moved between old endpoints");
             let moved = moved.len() as f64 / KEYS as f64 * n as f64;
@@ -132,10 +133,10 @@ mod tests {
 
     #[test]
     fn shares_are_even_and_follow_the_weights() {
-        for share in shares(&owners(&ring(&[1; 20]), |_| true), 20) {
+        for share in shares(&endpoint_of_each_key(&ring(&[1; 20]), |_| true), 20) {
             assert!((0.042..0.058).contains(&share), "{share}");
         }
-        let shares = shares(&owners(&ring(&[5, 1, 1, 3]), |_| true), 4);
+        let shares = shares(&endpoint_of_each_key(&ring(&[5, 1, 1, 3]), |_| true), 4);
         for (share, expected) in shares.iter().zip([0.5, 0.1, 0.1, 0.3]) {
             assert!((share / expected - 1.0).abs() < 0.15, "{shares:?}");
         }
@@ -144,8 +145,8 @@ mod tests {
     #[test]
     fn keys_of_an_unusable_endpoint_spread_over_the_others() {
         let ring = ring(&[1; 5]);
-        let all = owners(&ring, |_| true);
-        let without = owners(&ring, |index| index != 2);
+        let all = endpoint_of_each_key(&ring, |_| true);
+        let without = endpoint_of_each_key(&ring, |index| index != 2);
         for (before, after) in all.iter().zip(&without) {
             assert!(before == after || *before == 2);
         }

@@ -13,14 +13,14 @@ use std::{cmp::Reverse, collections::BTreeMap};
 /// The state of a smooth weighted round-robin sequence.
 #[derive(Debug)]
 pub(crate) struct SmoothRoundRobin {
-    groups: Vec<Group>,
+    groups: Vec<EqualWeightGroup>,
     total: i64,
     step: i64,
 }
 
 /// The endpoints that have the same weight.
 #[derive(Debug)]
-struct Group {
+struct EqualWeightGroup {
     weight: i64,
     /// Each endpoint's index and initial round-robin score (nginx's `current_weight`), highest score first.
     members: Vec<(usize, i64)>,
@@ -47,16 +47,16 @@ impl SmoothRoundRobin {
             let turn = start % members.len();
             members.rotate_left(turn);
             members.sort_by_key(|(_, account)| Reverse(*account));
-            Group { weight: weight.into(), members, next: 0, rounds: 0 }
+            EqualWeightGroup { weight: weight.into(), members, next: 0, rounds: 0 }
         });
         Self { groups: groups.collect(), total, step: 0 }
     }
 
     /// Returns each endpoint's index and the number of requests by which it lags behind its share.
-    pub(super) fn owed(&self) -> impl Iterator<Item = (usize, f64)> {
+    pub(super) fn request_deficits(&self) -> impl Iterator<Item = (usize, f64)> {
         self.groups.iter().flat_map(move |group| {
             group.members.iter().enumerate().map(move |(member, (index, _))| {
-                (*index, group.account(member, self.step, self.total) as f64 / self.total as f64)
+                (*index, group.current_weight(member, self.step, self.total) as f64 / self.total as f64)
             })
         })
     }
@@ -70,8 +70,9 @@ impl SmoothRoundRobin {
         }
         self.step += 1;
         let (step, total) = (self.step, self.total);
-        let key =
-            |group: &Group| (group.account(group.next, step, total), Reverse(group.members[group.next].0));
+        let key = |group: &EqualWeightGroup| {
+            (group.current_weight(group.next, step, total), Reverse(group.members[group.next].0))
+        };
         let most = self.groups.iter_mut().max_by_key(|group| key(group)).expect("there is an endpoint");
         let (index, _) = most.members[most.next];
         most.next += 1;
@@ -83,10 +84,10 @@ impl SmoothRoundRobin {
     }
 }
 
-impl Group {
+impl EqualWeightGroup {
     /// Returns an endpoint's score (nginx's `current_weight`) after `step` picks. This cannot overflow,
     /// because even a million endpoints of weight 2^16 keep the products below 2^53.
-    fn account(&self, member: usize, step: i64, total: i64) -> i64 {
+    fn current_weight(&self, member: usize, step: i64, total: i64) -> i64 {
         let picked = self.rounds + i64::from(member < self.next);
         self.members[member].1 + step * self.weight - total * picked
     }
@@ -96,12 +97,12 @@ impl Group {
 mod tests {
     use super::*;
 
-    fn fresh(weights: &[u32], start: usize) -> SmoothRoundRobin {
+    fn new_balancer(weights: &[u32], start: usize) -> SmoothRoundRobin {
         SmoothRoundRobin::new(weights.iter().map(|weight| (*weight, 0.0)), start)
     }
 
     /// A reference implementation of nginx's `ngx_http_upstream_get_peer`.
-    fn nginx(weights: &[u32], picks: usize) -> Vec<usize> {
+    fn nginx_reference_sequence(weights: &[u32], picks: usize) -> Vec<usize> {
         let total: i64 = weights.iter().map(|weight| i64::from(*weight)).sum();
         let mut accounts = vec![0_i64; weights.len()];
         let pick = |_| {
@@ -120,7 +121,7 @@ mod tests {
 
     #[test]
     fn the_sequence_matches_nginx() {
-        let mut smooth = fresh(&[5, 1, 1], 0);
+        let mut smooth = new_balancer(&[5, 1, 1], 0);
         let names: String = (0..14).map(|_| ["a", "b", "c"][smooth.next()]).collect();
         assert_eq!(names, "aabacaaaabacaa");
         for weights in [
@@ -131,15 +132,15 @@ mod tests {
             &[100, 99],
             &[65_535, 1, 40],
         ] {
-            let mut smooth = fresh(weights, 0);
+            let mut smooth = new_balancer(weights, 0);
             let selected: Vec<_> = (0..3_000).map(|_| smooth.next()).collect();
-            assert_eq!(selected, nginx(weights, 3_000), "{weights:?}");
+            assert_eq!(selected, nginx_reference_sequence(weights, 3_000), "{weights:?}");
         }
     }
 
     #[test]
     fn workers_start_at_different_endpoints_of_equal_weight() {
-        let first = |start| fresh(&[2, 2, 2], start).next();
+        let first = |start| new_balancer(&[2, 2, 2], start).next();
         assert_eq!([first(0), first(1), first(2), first(3)], [0, 1, 2, 0]);
     }
 }

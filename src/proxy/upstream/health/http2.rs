@@ -12,9 +12,9 @@ use tonic_health::pb::HealthCheckRequest;
 use crate::proxy::framing::response::HEAD_BYTES_MAX;
 
 /// `HealthCheckResponse { status: SERVING }` as a gRPC message.
-const SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
+const GRPC_SERVING_MESSAGE: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
 /// Maximum size to read of a gRPC health response.
-const BYTES_MAX: usize = 64;
+const GRPC_RESPONSE_BYTES_MAX: usize = 64;
 
 /// Sends a GET and returns the response status.
 pub(super) async fn get(
@@ -31,7 +31,7 @@ pub(super) async fn get(
     .await
 }
 
-/// Calls `grpc.health.v1.Health/Check` and succeeds on `SERVING`. Without `service`, it checks the whole
+/// Calls `grpc.health.v1.Health/Check` and succeeds on `GRPC_SERVING_MESSAGE`. Without `service`, it checks the whole
 /// server.
 pub(crate) async fn check_grpc_health(
     stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -54,11 +54,11 @@ pub(crate) async fn check_grpc_health(
     let (message, status) = with_connection(stream, async |requests| {
         let (response, mut sending) = requests.send_request(request, false)?;
         sending.send_data(framed.into(), true)?;
-        read(response).await
+        read_grpc_response(response).await
     })
     .await?;
     match (status.as_deref(), service) {
-        (Some("0"), _) if message == SERVING => Ok(()),
+        (Some("0"), _) if message == GRPC_SERVING_MESSAGE => Ok(()),
         (Some("0"), _) => Err("the gRPC health status is not SERVING".to_owned()),
         // gRPC status 5 is NOT_FOUND.
         (Some("5"), Some(service)) => Err(format!("it does not know the service `{service}`")),
@@ -68,11 +68,11 @@ pub(crate) async fn check_grpc_health(
 }
 
 /// Reads the message and the `grpc-status` of a response.
-async fn read(response: ResponseFuture) -> Result<(Vec<u8>, Option<String>), h2::Error> {
+async fn read_grpc_response(response: ResponseFuture) -> Result<(Vec<u8>, Option<String>), h2::Error> {
     let status = |fields: &HeaderMap| Some(fields.get("grpc-status")?.to_str().ok()?.to_owned());
     let (head, mut body) = response.await?.into_parts();
     let mut message = Vec::new();
-    while message.len() < BYTES_MAX
+    while message.len() < GRPC_RESPONSE_BYTES_MAX
         && let Some(data) = body.data().await
     {
         message.extend_from_slice(&data?);
