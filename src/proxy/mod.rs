@@ -108,7 +108,7 @@ pub(crate) use self::{
     upstream::health::http2::check_grpc_health,
 };
 
-/// How long a scrape waits for a worker.
+/// How long to wait for a worker thread to reply to a query, such as for its metrics.
 const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The startup settings of the data plane.
@@ -147,7 +147,7 @@ pub struct Proxy {
     /// Serializes table updates. Unlike `open`, this lock is held across awaits.
     publishing: tokio::sync::Mutex<()>,
     next_listener: AtomicUsize,
-    /// Started when a table first has files or URLs to reload.
+    /// The background thread that reloads files and JWKS URLs. It starts when a routing table first needs it.
     refresher: Mutex<Option<FileRefresher>>,
     draining: AtomicBool,
     /// The listening sockets inherited from the previous process.
@@ -257,9 +257,9 @@ impl Proxy {
             return Ok(reserved);
         }
         let open: HashSet<ListenerKey> =
-            self.open_listeners().iter().map(|open| port(&open.name, open.requested)).collect();
+            self.open_listeners().iter().map(|open| listener_key(&open.name, open.requested)).collect();
         for (name, address) in self.listeners(table) {
-            let port = port(name, address);
+            let port = listener_key(name, address);
             if !open.contains(&port) {
                 reserved.ports.insert(port, self.bind(name, address)?);
             }
@@ -281,12 +281,14 @@ impl Proxy {
     ) -> Result<(), PublishError> {
         let _one_at_a_time = self.publishing.lock().await;
         if self.is_draining() {
-            table.serve(self.open_listeners().iter().map(|listener| (listener.id, &*listener.name)));
+            table.assign_listener_ids(
+                self.open_listeners().iter().map(|listener| (listener.id, &*listener.name)),
+            );
             self.activate(table);
             return Ok(());
         }
-        let mut plan = self.plan(&table, reserved)?;
-        table.serve(plan.next.iter().map(|listener| (listener.id, &*listener.name)));
+        let mut plan = self.plan_listener_changes(&table, reserved)?;
+        table.assign_listener_ids(plan.next.iter().map(|listener| (listener.id, &*listener.name)));
         for listener in &plan.next {
             if let Some(tls) = table.listener(listener.id).and_then(|compiled| compiled.tls.as_ref()) {
                 tls.share_sessions(&listener.name, &self.ticket_keys);
@@ -308,7 +310,10 @@ impl Proxy {
             ];
             for command in commands {
                 if worker.commands.send(command).await.is_err() {
-                    tracing::error!(worker = number, "a worker has ended");
+                    tracing::error!(
+                        worker = number,
+                        "cannot update the listeners of a worker thread: it has exited"
+                    );
                 }
             }
         }
@@ -348,18 +353,18 @@ impl Proxy {
 
     /// Makes the refresher reload the files and URLs of `table` instead of those of the previous table.
     fn update_refresher(&self, table: &RoutingTable) {
-        let kept = table.routing.kept();
+        let kept = table.routing.refreshables();
         let mut refresher = self.refresher.lock();
         if refresher.is_none() && !kept.is_empty() {
             match FileRefresher::start() {
                 Ok(started) => *refresher = Some(started),
                 Err(error) => {
-                    tracing::error!(%error, "keys and users are not reloaded: cannot start a thread");
+                    tracing::error!(%error, "cannot start the reload thread; certificates, keys and user files will not be reloaded");
                 }
             }
         }
         if let Some(refresher) = &*refresher {
-            refresher.keep(kept);
+            refresher.set_refreshables(kept);
         }
     }
 
@@ -392,7 +397,7 @@ impl Proxy {
 
     /// Returns the metrics of the active table, summed over all workers.
     pub async fn traffic(&self) -> Traffic {
-        let mut sum = self.dropped();
+        let mut sum = self.dropped_telemetry_counts();
         self.query_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
         sum
     }
@@ -405,7 +410,7 @@ impl Proxy {
     }
 
     /// Returns the counts of dropped log lines and spans, which are not kept per worker.
-    fn dropped(&self) -> Traffic {
+    fn dropped_telemetry_counts(&self) -> Traffic {
         Traffic {
             access_log_dropped: self.config.access_log.as_ref().map(access_log::Handle::dropped),
             spans_dropped: self.config.traces.as_ref().map(traces::Handle::dropped),
@@ -437,7 +442,7 @@ impl Proxy {
 
     /// Returns the Prometheus metrics, including the counters of recently removed routes and services.
     pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
-        let (mut sum, mut gone) = (self.dropped(), RetainedMetrics::default());
+        let (mut sum, mut gone) = (self.dropped_telemetry_counts(), RetainedMetrics::default());
         let add = |(own, own_gone): (Traffic, _)| {
             sum.add(&own);
             gone.add(own_gone);
@@ -449,8 +454,8 @@ impl Proxy {
         let streamed = routing.listeners.values().flat_map(Listener::services).map(String::as_str);
         let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
         families.extend(backends::families(&self.backends(), &routed));
-        families.extend(routing.certificates.family());
-        // This method runs on the control plane's runtime.
+        families.extend(routing.certificates.expiry_metric_family());
+        // The current runtime is the control plane's, so this counts the control plane's tasks.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [
             ("proxy", sum.tasks),
@@ -491,7 +496,9 @@ impl Proxy {
     ) -> Result<Explanation, String> {
         let open = self.open_listeners().clone();
         let bound = |name, address| {
-            let same = open.iter().find(|open| port(&open.name, open.requested) == port(name, address));
+            let same = open
+                .iter()
+                .find(|open| listener_key(&open.name, open.requested) == listener_key(name, address));
             BoundListener { name, address: same.map_or(address, |open| open.node.address) }
         };
         let listeners: Vec<BoundListener<'_>> =
@@ -572,14 +579,20 @@ impl Proxy {
     }
 
     /// Compares the table's listeners with the open ones by address, and opens what is missing.
-    fn plan(&self, table: &RoutingTable, mut reserved: Reserved) -> Result<ListenerChanges, PublishError> {
+    fn plan_listener_changes(
+        &self,
+        table: &RoutingTable,
+        mut reserved: Reserved,
+    ) -> Result<ListenerChanges, PublishError> {
         let open = self.open_listeners().clone();
-        let mut kept: HashMap<ListenerKey, OpenListener> =
-            open.into_iter().map(|listener| (port(&listener.name, listener.requested), listener)).collect();
+        let mut kept: HashMap<ListenerKey, OpenListener> = open
+            .into_iter()
+            .map(|listener| (listener_key(&listener.name, listener.requested), listener))
+            .collect();
         let mut plan = ListenerChanges::default();
         for (name, address) in self.listeners(table) {
             let name_shared: Arc<str> = name.into();
-            let port = port(name, address);
+            let port = listener_key(name, address);
             if let Some(mut same) = kept.remove(&port) {
                 if same.name != name_shared {
                     plan.renamed.push((same.id, Arc::clone(&name_shared)));
@@ -604,7 +617,7 @@ impl Proxy {
     }
 }
 
-fn port(name: &str, address: SocketAddr) -> ListenerKey {
+fn listener_key(name: &str, address: SocketAddr) -> ListenerKey {
     (address, (address.port() == 0).then(|| name.to_owned()))
 }
 

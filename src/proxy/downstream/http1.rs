@@ -73,7 +73,8 @@ pub(crate) fn serve(
     tls: Option<ClientTls>,
     permit: Permit,
 ) -> impl Future<Output = ()> {
-    // Do this outside the future, which would otherwise store all arguments for the life of the connection.
+    // Create the client's state outside the future, which would otherwise store all arguments for the life of
+    // the connection.
     let limits = Arc::clone(&server.view().table.routing.limits);
     let reader = Rc::new(Reader::new(io, Rc::clone(&server.worker.buffers), Arc::clone(&limits)));
     serve_requests(Client::new(server, listener, ends, tls, &limits), reader, limits, permit)
@@ -82,8 +83,8 @@ pub(crate) fn serve(
 async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limits>, permit: Permit) {
     let mut idle_timeout = limits.header_timeout;
     let refusal = loop {
-        let exchange = match next_head(&client, &reader, idle_timeout, &limits).await {
-            Ok(Some(head)) => pin_large(|| exchange(&client, &reader, head)),
+        let exchange = match read_next_request_head(&client, &reader, idle_timeout, &limits).await {
+            Ok(Some(head)) => pin_large(|| handle_request(&client, &reader, head)),
             Ok(None) if reader.speaks_http2() => {
                 // This is the only reference to the reader, because no request has been read.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
@@ -102,7 +103,7 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
                 // This is the only reference to the reader, because the upgrade request has been sent
                 // completely.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
-                    Box::pin(upgrade::carry(&client, io, first, tunnel)).await;
+                    Box::pin(upgrade::relay_tunnel(&client, io, first, tunnel)).await;
                 }
                 return;
             }
@@ -113,7 +114,7 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
 
 /// Reads the next request head. Returns `None` if the client closes the connection, sends nothing within
 /// `idle_timeout`, or is evicted.
-async fn next_head(
+async fn read_next_request_head(
     client: &Client,
     reader: &Reader,
     idle_timeout: Duration,
@@ -123,7 +124,8 @@ async fn next_head(
     deadline.mark_idle();
     let (mut wait, mut limit, mut has_begun) = (Wait::default(), idle_timeout, false);
     poll_fn(|cx| {
-        // Close even if a request has just arrived, because a new connection has already taken this slot.
+        // Close an evicted connection even if a request has just arrived, because a new connection has
+        // already taken its slot under the connection limit.
         if deadline.is_evicted() {
             return Poll::Ready(Ok(None));
         }
@@ -131,7 +133,7 @@ async fn next_head(
             deadline.mark_busy();
             return Poll::Ready(head);
         }
-        if !has_begun && reader.in_head() {
+        if !has_begun && reader.has_partial_head() {
             (has_begun, limit) = (true, limits.header_timeout);
             wait.restart();
         } else if !has_begun && limit > DRAIN_IDLE_TIMEOUT && client.worker.is_draining() {
@@ -149,7 +151,7 @@ async fn next_head(
 }
 
 /// Handles one request and writes its response.
-async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHead) -> AfterResponse {
+async fn handle_request(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHead) -> AfterResponse {
     let RequestHead { parts, keep_alive, .. } = &mut head;
     let request = RequestInfo {
         version: parts.version,
@@ -168,22 +170,22 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
     };
     let Some((response, tunnel)) = responded else { return AfterResponse::Close };
     let (head, mut body) = response.into_parts();
-    let end = Delimiter::of(head.status, &request, body.size_hint().exact());
+    let end = BodyDelimiter::of(head.status, &request, body.size_hint().exact());
     let closes = head.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
-    let stays_open = *keep_alive && !closes && end != Delimiter::Connection && reader.skip_body();
+    let stays_open = *keep_alive && !closes && end != BodyDelimiter::Connection && reader.skip_body();
     let buffers = &client.worker.buffers;
     let bytes = {
         let mut out = buffers.scratch.borrow_empty();
         out.extend_from_slice(reader.take_unsent_continue());
-        write_head(&mut out, &head, body.lines.take(), &request, end, stays_open, &buffers.date);
+        write_response_head(&mut out, &head, body.lines.take(), &request, end, stays_open, &buffers.date);
         Rc::from(&out[..])
     };
-    let idle_timeout = body.patience();
+    let idle_timeout = body.client_read_timeout();
     let body = match end {
-        Delimiter::Head => None,
-        Delimiter::Length(_) | Delimiter::Connection => Some((body, Framing::Plain)),
-        Delimiter::Chunks if request.takes_trailers => Some((body, Framing::chunks(&head.headers))),
-        Delimiter::Chunks => Some((body, Framing::Chunks(Rc::default()))),
+        BodyDelimiter::Head => None,
+        BodyDelimiter::Length(_) | BodyDelimiter::Connection => Some((body, Framing::Plain)),
+        BodyDelimiter::Chunks if request.takes_trailers => Some((body, Framing::chunks(&head.headers))),
+        BodyDelimiter::Chunks => Some((body, Framing::Chunks(Rc::default()))),
     };
     drop(head);
     let (mut sending, mut wait) = (MessageWriter::new(bytes, body), Wait::default());
@@ -202,7 +204,7 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         if reader.poll_disconnected(cx, &mut watch) { Poll::Ready(false) } else { Poll::Pending }
     })
     .await;
-    if !is_sent && end == Delimiter::Connection {
+    if !is_sent && end == BodyDelimiter::Connection {
         // Without a length or chunks, only a TCP reset shows the client that the response is truncated.
         let _ = reader.io.tcp().set_zero_linger();
     } else if !stays_open && tunnel.is_none() {
@@ -212,14 +214,14 @@ async fn exchange(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHea
         _ if !is_sent => AfterResponse::Close,
         Some(tunnel) => AfterResponse::Tunnel(tunnel),
         None if stays_open => AfterResponse::Request,
-        None if reader.has_more() => AfterResponse::Linger,
+        None if reader.has_pending_input() => AfterResponse::Linger,
         None => AfterResponse::Close,
     }
 }
 
 /// The way in which the end of a response is delimited (RFC 9112, section 6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Delimiter {
+enum BodyDelimiter {
     /// The response has no body, regardless of its headers.
     Head,
     Length(u64),
@@ -227,7 +229,7 @@ enum Delimiter {
     Connection,
 }
 
-impl Delimiter {
+impl BodyDelimiter {
     fn of(status: StatusCode, request: &RequestInfo, length: Option<u64>) -> Self {
         match length {
             _ if request.is_head || status.is_informational() => Self::Head,
@@ -239,13 +241,14 @@ impl Delimiter {
     }
 }
 
-/// Serializes a response head, replacing the endpoint's framing headers with those for `end`.
-fn write_head(
+/// Serializes a response head. The endpoint's `Content-Length` and `Transfer-Encoding` are replaced to match
+/// `end`, the way in which the body is delimited for the client.
+fn write_response_head(
     out: &mut Vec<u8>,
     head: &response::Parts,
     lines: Option<FieldLines>,
     request: &RequestInfo,
-    end: Delimiter,
+    end: BodyDelimiter,
     stays_open: bool,
     date: &Date,
 ) {
@@ -262,8 +265,9 @@ fn write_head(
     }
     let mut field = |name: &str, value: &[u8]| write_field(out, name, value);
     // A response to HEAD has the length that one to GET would have; 1xx and 204 never have one.
-    let keeps_content_length =
-        end == Delimiter::Head && !head.status.is_informational() && head.status != StatusCode::NO_CONTENT;
+    let keeps_content_length = end == BodyDelimiter::Head
+        && !head.status.is_informational()
+        && head.status != StatusCode::NO_CONTENT;
     let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
     for (name, value) in &head.headers {
         let is_passed_on = match name {
@@ -278,9 +282,11 @@ fn write_head(
         }
     }
     match end {
-        Delimiter::Length(length) => field("content-length", itoa::Buffer::new().format(length).as_bytes()),
-        Delimiter::Chunks => field("transfer-encoding", b"chunked"),
-        Delimiter::Head | Delimiter::Connection => {}
+        BodyDelimiter::Length(length) => {
+            field("content-length", itoa::Buffer::new().format(length).as_bytes())
+        }
+        BodyDelimiter::Chunks => field("transfer-encoding", b"chunked"),
+        BodyDelimiter::Head | BodyDelimiter::Connection => {}
     }
     if switches {
     } else if !stays_open {
@@ -297,7 +303,7 @@ fn write_head(
 /// Sends the error response, if any, discards the client's remaining input, and closes the connection.
 async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyError>) {
     if let Some(refusal) = &refusal {
-        let id = record::refuse(
+        let id = record::report_early_rejection(
             &client.worker,
             &client.listener,
             client.peer.ip.as_bytes(),

@@ -1,7 +1,7 @@
 //! Serves a client's HTTP/2 connection.
 //!
 //! The connection and all its streams run in one task. Each poll reads from the socket, advances the streams,
-//! and writes their frames in one batch. `limits.streams`, [`RESETS_MAX`] and the frame limits of the session
+//! and writes their frames in one batch. `limits.streams`, [`RAPID_RESETS_MAX`] and the frame limits of the session
 //! bound the work that an abusive client can cause.
 
 use std::{
@@ -37,10 +37,10 @@ use crate::{
     },
 };
 
-/// Limit on streams that a client resets immediately within [`RESETS_WINDOW`], against rapid reset attacks.
+/// Limit on streams that a client resets immediately within [`RAPID_RESET_WINDOW`], against rapid reset attacks.
 /// Each completed request offsets one reset.
-const RESETS_MAX: u32 = 200;
-const RESETS_WINDOW: Duration = Duration::from_secs(1);
+const RAPID_RESETS_MAX: u32 = 200;
+const RAPID_RESET_WINDOW: Duration = Duration::from_secs(1);
 
 /// Timeout for the client to acknowledge a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,11 +50,11 @@ const READ_BYTES_PER_POLL: usize = 32 << 10;
 
 /// Maximum number of unsent bytes in the kernel. Every frame waits behind them, so on a slow link a longer queue would delay
 /// window updates and the turns of other streams by minutes.
-const KERNEL_UNSENT_MAX: u32 = 128 << 10;
+const KERNEL_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// The `gogate_rejections_total` reasons for connections closed because of rapid resets or a frame flood.
-const RESETS: &str = "http2_resets";
-const FLOOD: &str = "http2_flood";
+const RAPID_RESET_REASON: &str = "http2_resets";
+const FRAME_FLOOD_REASON: &str = "http2_flood";
 
 /// An HTTP/2 session together with its socket.
 #[derive(Clone, Copy)]
@@ -70,7 +70,7 @@ struct Streams<'a, F> {
     /// The futures are boxed because `FuturesUnordered` always allocates one spare node, even when it is
     /// empty.
     in_flight: FuturesUnordered<Pin<Box<F>>>,
-    /// The number of resets since `resets_since` that completed requests have not offset.
+    /// The number of rapid stream resets since `resets_since`, minus one for each completed request.
     resets: u32,
     resets_since: Instant,
     /// Maximum number of concurrent streams.
@@ -84,8 +84,9 @@ struct Streams<'a, F> {
 
 /// Serves streams until either side closes the connection. `first` holds the bytes already read from `io`.
 pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first: Bytes, permit: Permit) {
-    // Without this option the connection still works, with a longer queue.
-    let _ = SockRef::from(io.tcp()).set_tcp_notsent_lowat(KERNEL_UNSENT_MAX.min(memory::waiting_max()));
+    // Ignore a failure to set TCP_NOTSENT_LOWAT, because the connection still works with a longer kernel send
+    // queue.
+    let _ = SockRef::from(io.tcp()).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX.min(memory::waiting_max()));
     let now = client.worker.deadlines.ticked();
     let session = Rc::new(RefCell::new(Session::new(Arc::clone(&limits), now)));
     let wire = SessionIo { client: &client, io: &io, session: &session };
@@ -105,7 +106,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
         is_busy: false,
         is_closing: false,
     };
-    let begin = |request| exchange(client.exchange(), &session, &permit, request);
+    let begin = |request| exchange(client.clone_for_stream(), &session, &permit, request);
     poll_fn(|cx| streams.poll(cx, &begin)).await;
     if session.borrow().has_failed() {
         let _ = io.end();
@@ -152,7 +153,7 @@ impl SessionIo<'_> {
         let worker = &self.client.worker;
         let mut session = self.session.borrow_mut();
         if session.receive(bytes, worker.deadlines.ticked()) == Err(Code::EnhanceYourCalm) {
-            worker.metrics.reject(FLOOD);
+            worker.metrics.reject(FRAME_FLOOD_REASON);
         }
         for _ in 0..session.take_shed_streams() {
             worker.metrics.reject(ProxyError::OutOfMemory.row().reason);
@@ -195,7 +196,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
             session.borrow_mut().fail(Some(Code::NoError));
         }
         let has_more = self.wire.read(cx);
-        let has_worked = self.accept(begin) | self.advance(cx);
+        let has_worked = self.accept_streams(begin) | self.poll_streams(cx);
         if client.worker.is_draining() || client.retires_at.is_some_and(|at| deadline.is_reached(at, cx)) {
             self.close();
         }
@@ -204,7 +205,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
         let is_sending = self.wire.poll_send(cx, &mut made_progress).is_pending();
         if session.borrow().is_over() {
             // Poll the streams once more, so that the requests of a failed connection record their outcome.
-            self.advance(cx);
+            self.poll_streams(cx);
             return Poll::Ready(());
         }
         if has_more && session.borrow().takes_input() {
@@ -235,10 +236,10 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
     }
 
     /// Starts handling the newly received requests. Returns whether there were any.
-    fn accept(&mut self, begin: &impl Fn(Request) -> F) -> bool {
+    fn accept_streams(&mut self, begin: &impl Fn(Request) -> F) -> bool {
         let SessionIo { client, session, .. } = self.wire;
         let early_resets = session.borrow_mut().take_early_resets();
-        (0..early_resets).for_each(|_| self.count_reset());
+        (0..early_resets).for_each(|_| self.count_rapid_reset());
         let before = self.in_flight.len();
         while let Some(request) = session.borrow_mut().next_request() {
             self.in_flight.push(pin_large(|| begin(request)));
@@ -250,34 +251,35 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
     }
 
     /// Polls the active streams. Returns whether any stream finished.
-    fn advance(&mut self, cx: &mut Context<'_>) -> bool {
+    fn poll_streams(&mut self, cx: &mut Context<'_>) -> bool {
         let before = self.in_flight.len();
         while let Poll::Ready(Some(ended)) = Pin::new(&mut self.in_flight).poll_next(cx) {
-            self.count(ended);
+            self.record_stream_outcome(ended);
         }
         self.in_flight.len() < before
     }
 
-    fn count(&mut self, ended: StreamOutcome) {
+    fn record_stream_outcome(&mut self, ended: StreamOutcome) {
         match ended {
             StreamOutcome::Responded => self.resets = self.resets.saturating_sub(1),
             StreamOutcome::Cancelled | StreamOutcome::Refused => {}
-            StreamOutcome::Reset => self.count_reset(),
+            StreamOutcome::Reset => self.count_rapid_reset(),
         }
     }
 
-    fn count_reset(&mut self) {
+    fn count_rapid_reset(&mut self) {
         let SessionIo { client, session, .. } = self.wire;
         let now = client.worker.deadlines.ticked();
-        if now.saturating_duration_since(self.resets_since) >= RESETS_WINDOW {
+        if now.saturating_duration_since(self.resets_since) >= RAPID_RESET_WINDOW {
             (self.resets, self.resets_since) = (0, now);
         }
         self.resets += 1;
-        // The limit exceeds `streams_max`, because a legitimate client may cancel all its streams at once.
-        if self.resets >= RESETS_MAX.max(self.streams_max + 1)
+        // The limit on rapid resets exceeds `streams_max`, because a legitimate client may cancel all its
+        // streams at once.
+        if self.resets >= RAPID_RESETS_MAX.max(self.streams_max + 1)
             && session.borrow_mut().fail(Some(Code::EnhanceYourCalm))
         {
-            client.worker.metrics.reject(RESETS);
+            client.worker.metrics.reject(RAPID_RESET_REASON);
         }
     }
 

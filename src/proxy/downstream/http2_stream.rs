@@ -42,8 +42,9 @@ pub(super) enum StreamOutcome {
     Responded,
     /// The client cancelled the stream after waiting, for example because of a timeout or a closed page.
     Cancelled,
-    /// The request head was rejected with an error response. This does not count against the connection,
-    /// because a load balancer forwards such requests from any visitor.
+    /// The request head was rejected with an error response. This does not count towards the connection's
+    /// reset limit, because a load balancer forwards invalid requests from any visitor on a shared
+    /// connection.
     Refused,
     /// The client reset the stream immediately or violated the protocol.
     Reset,
@@ -83,13 +84,14 @@ pub(super) async fn exchange(
     let stream = Rc::new(ClientStream::new(Rc::clone(session), id, length, expects));
     let admitted = head.as_mut().map_err(|refusal| refusal.clone()).and_then(|head| {
         // A tunnel counts against the connection limits, because it needs its own upstream connection.
-        let tunnel_permit = head.opens_websocket.then(|| permit.another(&client.server)).transpose()?;
+        let tunnel_permit =
+            head.opens_websocket.then(|| permit.acquire_for_tunnel(&client.server)).transpose()?;
         Ok((&mut head.parts, tunnel_permit))
     });
     let (parts, tunnel_permit) = match admitted {
         Ok(admitted) => admitted,
         Err(refusal) => {
-            Box::pin(refuse(&client, &stream, &refusal, is_head)).await;
+            Box::pin(send_rejection(&client, &stream, &refusal, is_head)).await;
             return if session.borrow().is_cancelled(id) { cancel_outcome() } else { StreamOutcome::Refused };
         }
     };
@@ -108,10 +110,13 @@ pub(super) async fn exchange(
                 return Poll::Ready(None);
             }
             let responded = respond.as_mut().poll(cx);
-            client.take_hints().into_iter().for_each(|head| stream.hint(head.status, &head.headers));
+            client
+                .take_early_hints()
+                .into_iter()
+                .for_each(|head| stream.send_informational(head.status, &head.headers));
             match responded {
                 Poll::Ready(responded) => Poll::Ready(Some(responded)),
-                Poll::Pending if stream.watch(cx).is_err() => Poll::Ready(None),
+                Poll::Pending if stream.watch_unsent_bytes(cx).is_err() => Poll::Ready(None),
                 Poll::Pending => Poll::Pending,
             }
         })
@@ -153,11 +158,11 @@ async fn serve_websocket(
     tunnel: Box<Tunnel>,
 ) {
     let mut head = response.into_parts().0;
-    upgrade::grant_on_stream(&mut head);
+    upgrade::accept_extended_connect(&mut head);
     set_length_and_date(client, &mut head, None);
     // Sending the response fails only if the client has closed the stream.
     if stream.respond(&head, false).is_ok() {
-        upgrade::carry_on_stream(client, stream, tunnel).await;
+        upgrade::relay_http2_tunnel(client, stream, tunnel).await;
     }
 }
 
@@ -171,9 +176,14 @@ async fn discard_request_body(client: &Client, stream: &ClientStream, linger: Li
 }
 
 /// Responds to a request whose head is malformed or exceeds a limit.
-async fn refuse(client: &Client, stream: &ClientStream, refusal: &ProxyError, is_head: bool) {
-    let id =
-        record::refuse(&client.worker, &client.listener, client.peer.ip.as_bytes(), Version::HTTP_2, refusal);
+async fn send_rejection(client: &Client, stream: &ClientStream, refusal: &ProxyError, is_head: bool) {
+    let id = record::report_early_rejection(
+        &client.worker,
+        &client.listener,
+        client.peer.ip.as_bytes(),
+        Version::HTTP_2,
+        refusal,
+    );
     client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
     let (head, content) = refusal.response(&id).into_parts();
     if stream.respond(&head, is_head).is_ok() && !is_head {
@@ -189,10 +199,10 @@ async fn refuse(client: &Client, stream: &ClientStream, refusal: &ProxyError, is
 /// Sends the response body one chunk at a time, with backpressure. Returns `None` if the body was not sent
 /// completely.
 async fn send_body(client: &Client, stream: &ClientStream, body: &mut ResponseBody) -> Option<()> {
-    let patience = body.patience();
+    let patience = body.client_read_timeout();
     loop {
         let frame = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
-            Poll::Pending if stream.watch(cx).is_err() => Poll::Ready(None),
+            Poll::Pending if stream.watch_unsent_bytes(cx).is_err() => Poll::Ready(None),
             frame => frame.map(|frame| frame.transpose().ok()),
         });
         let (data, is_last) = match frame.await?.map(|frame| frame.into_data()) {
@@ -218,7 +228,7 @@ async fn send_chunk(
     let mut unsent = stream.send_data(data, is_last).ok()?;
     let mut limit = patience;
     while unsent > 0 {
-        let less = poll_fn(|cx| match stream.watch(cx) {
+        let less = poll_fn(|cx| match stream.watch_unsent_bytes(cx) {
             Ok(left) if left == unsent => Poll::Pending,
             left => Poll::Ready(left.ok()),
         });

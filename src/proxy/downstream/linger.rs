@@ -11,7 +11,7 @@ use std::{
 
 use crate::proxy::{exchange::client::Client, net::io::Io, worker::deadline::Wait};
 
-const BYTES_MAX: usize = 1 << 30;
+const DISCARDED_BYTES_MAX: usize = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The time limits of a lingering close.
@@ -50,7 +50,7 @@ impl Linger {
         mut read: impl FnMut(&mut Context<'_>) -> Poll<Option<usize>>,
     ) {
         let (deadline, began) = (&client.deadline, client.worker.deadlines.coarse_now());
-        let (mut wait, mut left) = (Wait::default(), BYTES_MAX);
+        let (mut wait, mut left) = (Wait::default(), DISCARDED_BYTES_MAX);
         poll_fn(|cx| {
             while let Poll::Ready(bytes) = read(cx) {
                 let Some(rest) = bytes.and_then(|bytes| left.checked_sub(bytes)) else {

@@ -36,7 +36,7 @@ use crate::proxy::{
     },
     exchange::{client::Client, record, server::Server},
     framing::proxy_protocol::{self, Addresses, Header},
-    head::client_address::subscriber,
+    head::client_address::client_network_key,
     limiter::client_rates::ClientRates,
     net::{io::Io, socket::KEEPALIVE},
     routing::{
@@ -50,7 +50,7 @@ use crate::proxy::{
 /// The listen backlog of each worker's socket.
 const BACKLOG: i32 = 4096;
 /// Maximum number of clients per listener whose connection rate is tracked.
-const CLIENTS_MAX: usize = 32_768;
+const RATE_TRACKED_CLIENTS_MAX: usize = 32_768;
 /// How long accepting pauses when the process has run out of descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of queued connections rejected in one batch when file descriptors run out.
@@ -97,12 +97,12 @@ impl BoundSockets {
         }
         // Probe without SO_REUSEPORT to detect a port in use. With that option, the bind would silently share
         // the port with another process of the same user.
-        let probe = socket(address)?;
+        let probe = new_tcp_socket(address)?;
         probe.bind(&address.into())?;
         let address = probe.local_addr()?.as_socket().unwrap_or(address);
         drop(probe);
         let sockets = (0..count).map(|_| bind_reuse_port(address)).collect::<io::Result<_>>()?;
-        Ok(Self { address, sockets, _guard: guard(address) })
+        Ok(Self { address, sockets, _guard: bind_port_guard(address) })
     }
 
     pub(crate) fn listen(self) -> io::Result<Vec<StdListener>> {
@@ -116,7 +116,7 @@ impl BoundSockets {
     }
 }
 
-fn socket(address: SocketAddr) -> io::Result<Socket> {
+fn new_tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
@@ -124,7 +124,7 @@ fn socket(address: SocketAddr) -> io::Result<Socket> {
 }
 
 fn bind_reuse_port(address: SocketAddr) -> io::Result<Socket> {
-    let socket = socket(address)?;
+    let socket = new_tcp_socket(address)?;
     socket.set_reuse_port(true)?;
     // Accepted connections inherit TCP_NODELAY.
     socket.set_tcp_nodelay(true)?;
@@ -135,7 +135,7 @@ fn bind_reuse_port(address: SocketAddr) -> io::Result<Socket> {
 /// Binds a socket without SO_REUSEADDR, so that another node's probe of the port fails. Otherwise Linux would
 /// let both nodes bind it until one listens. Returns `None` if the bind fails, as it does while connections
 /// of an earlier server linger on the port.
-fn guard(address: SocketAddr) -> Option<Socket> {
+fn bind_port_guard(address: SocketAddr) -> Option<Socket> {
     let guard = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).ok()?;
     guard.set_reuse_port(true).ok()?;
     guard.bind(&address.into()).ok()?;
@@ -163,7 +163,8 @@ pub(super) async fn accept(
                 is_logged = false;
                 admit_connection(&server, &listener, tcp, peer);
                 if server.worker.is_evicting.take() {
-                    // The evicted connection closes before the next one comes.
+                    // Yield, so that the evicted idle connection closes before the next connection is
+                    // accepted.
                     tokio::task::yield_now().await;
                 }
             }
@@ -175,7 +176,7 @@ pub(super) async fn accept(
                 }
                 // Errors other than resource exhaustion affect only a single connection (see accept(2)).
                 if Descriptors::is_exhaustion_error(&error) {
-                    refuse_waiting(&server, &listener.state, &socket, &mut spare);
+                    reject_queued_connections(&server, &listener.state, &socket, &mut spare);
                 }
                 // Watch `stop` during the backoff. Otherwise the worker could exit first, which would reset
                 // the queued connections.
@@ -200,7 +201,12 @@ fn try_accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
 
 /// Rejects queued connections when file descriptors have run out. Closing `spare` frees one descriptor to
 /// accept them with.
-fn refuse_waiting(server: &Server, state: &ListenerState, socket: &TcpListener, spare: &mut Option<OwnedFd>) {
+fn reject_queued_connections(
+    server: &Server,
+    state: &ListenerState,
+    socket: &TcpListener,
+    spare: &mut Option<OwnedFd>,
+) {
     drop(spare.take());
     for _ in 0..REJECT_BATCH_SIZE {
         let Some((tcp, peer)) = try_accept(socket) else { break };
@@ -247,8 +253,8 @@ impl NewConnection {
         let worker = &server.worker;
         if let Some(rate) = settings.rate {
             let now = Instant::now();
-            let rates = node.rates.get_or_init(|| ClientRates::new(CLIENTS_MAX, now));
-            if rates.take(subscriber(client.ip()), rate.rate, rate.burst, now).is_err() {
+            let rates = node.rates.get_or_init(|| ClientRates::new(RATE_TRACKED_CLIENTS_MAX, now));
+            if rates.take(client_network_key(client.ip()), rate.rate, rate.burst, now).is_err() {
                 return reject_connection(
                     worker,
                     &state,
@@ -260,7 +266,7 @@ impl NewConnection {
             }
         }
         if let Some(budget) = &settings.budget
-            && !budget.connect(client.ip(), Instant::now(), &worker.metrics)
+            && !budget.admit_connection(client.ip(), Instant::now(), &worker.metrics)
         {
             return reject_connection(worker, &state, &settings, &tcp, client, &ProxyError::ConnectionRate);
         }
@@ -322,7 +328,7 @@ async fn serve_tls(
     let time = view.table.routing.limits.header_timeout;
     let client = ends.source.ip().to_canonical();
     let accepted = tls::accept(&server.worker, &listener, &tls, tcp, client, time).await;
-    let Some(tls::Accepted { io, tls, is_http2 }) = accepted else { return };
+    let Some(tls::AcceptedTlsConnection { io, tls, is_http2 }) = accepted else { return };
     if is_http2 {
         let limits = Arc::clone(&view.table.routing.limits);
         drop((view, settings));
@@ -374,7 +380,7 @@ fn reject_connection(
         return worker.metrics.reject(error.row().reason);
     }
     let client = client.ip().to_canonical().to_string();
-    let id = record::refuse(worker, state, client.as_bytes(), Version::HTTP_11, error);
+    let id = record::report_early_rejection(worker, state, client.as_bytes(), Version::HTTP_11, error);
     // Write directly, because tokio has not yet seen the socket become writable. The connection is closed
     // even if the write fails.
     let _ = SockRef::from(tcp).send(&error.raw_response(&id));

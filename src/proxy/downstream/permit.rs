@@ -25,10 +25,11 @@ use crate::proxy::{
 };
 
 /// Estimated memory use of a mostly idle client connection.
-const CLIENT_BYTES: usize = 4 << 10;
+const IDLE_CONNECTION_BYTES: usize = 4 << 10;
 
-/// The reason in `gogate_rejections_total` of a connection that was closed for a new one.
-const EVICTED: &str = "gave_way";
+/// The `reason` label in `gogate_rejections_total` for an idle connection that was evicted to admit a new
+/// connection.
+const EVICTION_REASON: &str = "gave_way";
 
 /// The state of a listener that all workers share.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ impl Permit {
         let of_node = connections.fetch_add(1, Ordering::Relaxed);
         let of_listener = node.open.fetch_add(1, Ordering::Relaxed);
         state.opened();
-        let _memory = UsedMemory::new(CLIENT_BYTES);
+        let _memory = UsedMemory::new(IDLE_CONNECTION_BYTES);
         let permit = Self { listener: state, node, connections, _used: UsedDescriptors::new(1), _memory };
         if of_listener >= listener_max {
             return Err(ProxyError::ListenerFull);
@@ -89,7 +90,7 @@ impl Permit {
                 return Err(ProxyError::TooManyConnections);
             }
             worker.is_evicting.set(true);
-            worker.metrics.reject(EVICTED);
+            worker.metrics.reject(EVICTION_REASON);
             if Descriptors::are_spent() || memory::is_spent() {
                 return Err(ProxyError::TooManyConnections);
             }
@@ -98,7 +99,7 @@ impl Permit {
     }
 
     /// Acquires an additional permit for a tunnel on a multiplexed connection.
-    pub(crate) fn another(&self, server: &Server) -> Result<Self, ProxyError> {
+    pub(crate) fn acquire_for_tunnel(&self, server: &Server) -> Result<Self, ProxyError> {
         let view = server.view();
         let listener = Listener { state: Rc::clone(&self.listener), node: Arc::clone(&self.node) };
         let listener_max =

@@ -32,12 +32,12 @@ use crate::{
 };
 
 /// Maximum number of endpoints tried for one connection.
-const TRIES_MAX: usize = 3;
+const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// Initial buffer size for reading a ClientHello.
-const HELLO_BYTES: usize = 2 << 10;
+const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;
 
 /// A client connection that has no endpoint yet.
-struct Stream {
+struct PendingStream {
     server: Rc<Server>,
     worker: Rc<Worker>,
     listener: Rc<ListenerState>,
@@ -64,7 +64,7 @@ pub(crate) async fn serve(
     let deadline = worker.deadlines.add();
     let address = ends.source.ip().to_canonical();
     let record = StreamRecord::begin(&worker, &listener, address);
-    let stream = Stream {
+    let stream = PendingStream {
         server,
         worker: Rc::clone(&worker),
         listener,
@@ -74,7 +74,7 @@ pub(crate) async fn serve(
         ends,
         record: record.clone(),
     };
-    let carried = match stream.begin(view, settings).await {
+    let carried = match stream.route_and_connect(view, settings).await {
         Ok(Some((relay, slot))) => {
             let ended = relay.run().await;
             drop(slot);
@@ -84,7 +84,7 @@ pub(crate) async fn serve(
         Err(error) => Err(error),
     };
     if let Some(record) = &record {
-        record.ended(&carried);
+        record.record_end_reason(&carried);
     }
     if let Err(error) = carried {
         worker.metrics.reject(error.row().reason);
@@ -98,10 +98,10 @@ struct EndpointGuard {
     _picked: SelectedEndpoint,
 }
 
-impl Stream {
+impl PendingStream {
     /// Selects the service and connects to an endpoint. Returns `None` if the client disconnected or was
     /// evicted.
-    async fn begin(
+    async fn route_and_connect(
         self,
         view: Rc<View>,
         settings: Arc<CompiledListener>,
@@ -123,7 +123,7 @@ impl Stream {
                 let Some(name) = name.unwrap_or(Err(ProxyError::NotTls))? else { return Ok(None) };
                 let found = names.find(name.as_deref());
                 if let Some(record) = &self.record {
-                    record.requested(name);
+                    record.set_sni_name(name);
                 }
                 found.ok_or(ProxyError::NoServerName)?
             }
@@ -131,7 +131,7 @@ impl Stream {
             Destination::Routes => return Ok(None),
         };
         let upstream = &view.upstreams[service];
-        let (endpoint, slot) = self.open(upstream, is_postgres).await?;
+        let (endpoint, slot) = self.connect_to_endpoint(upstream, is_postgres).await?;
         let idle = settings.idle.unwrap_or(upstream.plan.service.timeouts.stream);
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
         relay.send_first(first);
@@ -143,7 +143,7 @@ impl Stream {
 
     /// Connects to an endpoint, trying others on failure. If `is_postgres` is set, it also sends PostgreSQL's
     /// SSLRequest.
-    async fn open(
+    async fn connect_to_endpoint(
         &self,
         upstream: &Rc<LocalUpstream>,
         is_postgres: bool,
@@ -159,7 +159,7 @@ impl Stream {
         };
         let mut tried: Vec<u64> = Vec::new();
         let mut failure = None;
-        while tried.len() < TRIES_MAX {
+        while tried.len() < CONNECT_ATTEMPTS_MAX {
             let selected = match upstream.choose(&EndpointQuery {
                 hash,
                 pinned: None,
@@ -179,7 +179,7 @@ impl Stream {
                 failure = Some(ProxyError::PoolOverload);
                 continue;
             };
-            let began = self.record.as_deref().map(|record| record.attempt(&pool.target.address));
+            let began = self.record.as_deref().map(|record| record.record_attempt(&pool.target.address));
             let header =
                 service.send_proxy_protocol.map(|version| proxy_protocol::write(version, &self.ends));
             let begun = self.worker.deadlines.coarse_now();
@@ -193,7 +193,7 @@ impl Stream {
             };
             let connected = self.deadline.within(service.timeouts.connect, dial).await;
             if let (Some(record), Some(began)) = (&self.record, began) {
-                record.connected(began);
+                record.add_connect_time(began);
             }
             let error = match connected {
                 Some(Ok(_)) if self.server.may_have_reached_other_service(upstream, &pool.target, begun) => {
@@ -223,7 +223,7 @@ impl Stream {
 async fn negotiate_postgres_tls(client: &Io) -> Result<bool, ProxyError> {
     let mut first = [0];
     // Ignore EOF and errors here, because the next read reports them.
-    let is_postgres = matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::FIRST];
+    let is_postgres = matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::FIRST_BYTE];
     if is_postgres {
         postgres::accept_ssl_request(client.tcp()).await.map_err(|_| ProxyError::NotTls)?;
     }
@@ -241,7 +241,7 @@ async fn read_sni(client: &Io, bytes: &mut Vec<u8>) -> Result<Option<Option<Stri
         }
         // A ClientHello usually arrives in one read. Otherwise it is parsed again only when enough bytes have
         // arrived.
-        bytes.reserve(HELLO_BYTES.max(wanted));
+        bytes.reserve(CLIENT_HELLO_BUFFER_BYTES.max(wanted));
         let mut room = (&mut *bytes).limit(client_hello::BYTES_MAX - before);
         match poll_fn(|cx| client.poll_read(cx, &mut room)).await {
             Ok(0) | Err(_) if before == 0 => return Ok(None),

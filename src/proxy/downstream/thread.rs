@@ -37,11 +37,11 @@ use crate::{
 };
 
 /// Capacity of a worker's command channel. The control plane waits while it is full.
-const COMMANDS_MAX: usize = 16;
+const COMMAND_QUEUE_CAPACITY: usize = 16;
 /// Interval between checks for expired idle upstream connections.
-const SWEEP_PERIOD: Duration = Duration::from_secs(1);
+const IDLE_CONNECTION_SWEEP_PERIOD: Duration = Duration::from_secs(1);
 
-struct Thread {
+struct WorkerThread {
     server: Rc<Server>,
     listeners: RefCell<BTreeMap<u64, ListenerEntry>>,
 }
@@ -99,7 +99,7 @@ impl WorkerHandle {
         access_log: Option<access_log::Handle>,
         traces: Option<traces::Handle>,
     ) -> io::Result<WorkerHandle> {
-        let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
+        let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
         let (ended_sender, ended) = oneshot::channel();
         let (ready_sender, ready) = std::sync::mpsc::sync_channel(1);
         std::thread::Builder::new().name(format!("proxy-{number}")).spawn(move || {
@@ -129,7 +129,7 @@ fn run(
     runtime.block_on(async move {
         let worker = worker();
         let thread =
-            Thread { server: Server::new(Rc::clone(&worker), shared), listeners: RefCell::default() };
+            WorkerThread { server: Server::new(Rc::clone(&worker), shared), listeners: RefCell::default() };
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut swept = Instant::now();
@@ -161,12 +161,12 @@ fn run(
                     if let Some(spans) = &worker.spans {
                         spans.flush();
                     }
-                    if worker.deadlines.ticked() >= swept + SWEEP_PERIOD {
+                    if worker.deadlines.ticked() >= swept + IDLE_CONNECTION_SWEEP_PERIOD {
                         swept = worker.deadlines.ticked();
-                        thread.sweep();
+                        thread.sweep_connections_and_listeners();
                     }
                     if deadline.is_none() && thread.is_idle() && worker.deadlines.pause() {
-                        ticks.reset_at((swept + SWEEP_PERIOD).into());
+                        ticks.reset_at((swept + IDLE_CONNECTION_SWEEP_PERIOD).into());
                     }
                     if deadline.is_some_and(|deadline| thread.is_idle() || Instant::now() >= deadline) {
                         worker.cut();
@@ -178,12 +178,12 @@ fn run(
     });
 }
 
-impl Thread {
+impl WorkerThread {
     fn execute(&self, command: Command) {
         match command {
             Command::Open(sockets) => {
                 for (id, name, node, socket) in sockets {
-                    self.open(id, name, node, socket);
+                    self.open_listener(id, name, node, socket);
                 }
             }
             Command::Rename(names) => {
@@ -202,19 +202,19 @@ impl Thread {
             }
             // Send errors are ignored, because the requester may have timed out.
             Command::Gather(reply) => {
-                let _ = reply.send(self.gather());
+                let _ = reply.send(self.snapshot_metrics());
             }
             Command::Scrape(reply) => {
-                let _ = reply.send((self.gather(), self.server.worker.metrics.copy_retained()));
+                let _ = reply.send((self.snapshot_metrics(), self.server.worker.metrics.copy_retained()));
             }
             Command::Activity(reply) => {
-                let _ = reply.send(self.activity());
+                let _ = reply.send(self.traffic_totals());
             }
             Command::Failures(reply) => {
                 let _ = reply.send(self.server.worker.failures.copy());
             }
             Command::Sockets(reply) => {
-                let _ = reply.send(self.sockets());
+                let _ = reply.send(self.duplicate_listening_sockets());
             }
             Command::Settle(reply) => {
                 self.server.view();
@@ -224,7 +224,7 @@ impl Thread {
         }
     }
 
-    fn open(&self, id: u64, name: Arc<str>, node: Arc<NodeListener>, socket: StdListener) {
+    fn open_listener(&self, id: u64, name: Arc<str>, node: Arc<NodeListener>, socket: StdListener) {
         let socket = match TcpListener::from_std(socket) {
             Ok(socket) => Rc::new(socket),
             // This is not fatal, because the other workers still accept on the port.
@@ -240,7 +240,7 @@ impl Thread {
         self.listeners.borrow_mut().insert(id, ListenerEntry { state: listener.state, open });
     }
 
-    fn sockets(&self) -> Vec<StdListener> {
+    fn duplicate_listening_sockets(&self) -> Vec<StdListener> {
         let listeners = self.listeners.borrow();
         let open = listeners.values().filter_map(|listener| listener.open.as_ref());
         // Skip a socket that cannot be duplicated, because the new process can bind its own.
@@ -259,7 +259,7 @@ impl Thread {
     }
 
     /// Closes expired idle upstream connections, and removes closed listeners that have no connections left.
-    fn sweep(&self) {
+    fn sweep_connections_and_listeners(&self) {
         let now = Instant::now();
         let is_short = self.server.worker.is_short.take();
         memory::report();
@@ -274,7 +274,7 @@ impl Thread {
             .retain(|_, listener| listener.open.is_some() || listener.state.counts().1 > 0);
     }
 
-    fn activity(&self) -> Activity {
+    fn traffic_totals(&self) -> Activity {
         let connections = self.listeners.borrow().values().map(|listener| listener.state.counts().1).sum();
         let mut activity = Activity { connections, ..Activity::default() };
         let worker = &self.server.worker;
@@ -286,9 +286,9 @@ impl Thread {
         activity
     }
 
-    fn gather(&self) -> Traffic {
-        // Refresh the view before copying, because a new table moves the counters of removed routes to the
-        // retained metrics.
+    fn snapshot_metrics(&self) -> Traffic {
+        // Load the current routing table before copying metrics, because loading a new table moves the
+        // counters of removed routes to the retained metrics.
         let view = self.server.view();
         let mut traffic =
             Traffic { tasks: Handle::current().metrics().num_alive_tasks(), ..Traffic::default() };
@@ -297,8 +297,8 @@ impl Thread {
         for metrics in &view.metrics {
             metrics.copy_to(&mut traffic);
         }
-        // Number the endpoints by the shared table, so that `SERIES_MAX` selects the same endpoints on all
-        // workers.
+        // Number the endpoints in the order of the shared routing table, so that all workers report the same
+        // endpoints when `SERIES_MAX` limits the metric series.
         let mut first = 0;
         for upstream in &view.upstreams {
             let name = &upstream.plan.name;

@@ -23,27 +23,27 @@ use crate::proxy::{
 };
 
 /// Maximum number of concurrent handshakes per worker. Further connections are closed.
-const HANDSHAKES_MAX: usize = 4096;
+const CONCURRENT_HANDSHAKES_MAX: usize = 4096;
 
 /// The first byte of a ClientHello's record.
-const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 /// How long input is discarded before a rejected connection is closed.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits on peeking at the ClientHello of an ACME validation: its size, the number of attempts, and their
 /// interval.
-const HELLO_BYTES_MAX: usize = 8 << 10;
-const HELLO_PEEKS_MAX: usize = 50;
-const HELLO_PAUSE: Duration = Duration::from_millis(20);
+const CLIENT_HELLO_BYTES_MAX: usize = 8 << 10;
+const CLIENT_HELLO_PEEKS_MAX: usize = 50;
+const CLIENT_HELLO_PEEK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Metric label values for the result of a handshake.
-const OK: &str = "ok";
-const FAILED: &str = "failed";
-const TIMEOUT: &str = "timeout";
-const OVERLOAD: &str = "overload";
+const RESULT_LABEL_OK: &str = "ok";
+const RESULT_LABEL_FAILED: &str = "failed";
+const RESULT_LABEL_TIMEOUT: &str = "timeout";
+const RESULT_LABEL_OVERLOAD: &str = "overload";
 
 /// A client connection whose TLS handshake has completed.
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedTlsConnection {
     pub(crate) io: Io,
     pub(crate) tls: ClientTls,
     pub(crate) is_http2: bool,
@@ -58,18 +58,18 @@ pub(crate) async fn accept(
     tcp: TcpStream,
     client: IpAddr,
     time: Duration,
-) -> Option<Accepted> {
+) -> Option<AcceptedTlsConnection> {
     let under_way = worker.handshakes.under_way();
-    if under_way.count() > HANDSHAKES_MAX {
-        listener.count_handshake("", OVERLOAD);
+    if under_way.count() > CONCURRENT_HANDSHAKES_MAX {
+        listener.count_handshake("", RESULT_LABEL_OVERLOAD);
         return None;
     }
     let deadline = worker.deadlines.add();
     deadline.mark_idle();
     let mut challenge_config = None;
-    if let Some(answers) = tls.answers() {
+    if let Some(answers) = tls.acme_challenge_responses() {
         let Some(found) = deadline.within(time, Box::pin(acme_challenge_config(&tcp, &answers))).await else {
-            listener.count_handshake("", TIMEOUT);
+            listener.count_handshake("", RESULT_LABEL_TIMEOUT);
             return None;
         };
         challenge_config = found;
@@ -79,22 +79,22 @@ pub(crate) async fn accept(
     let stream = TlsStream::new(tcp, Connection::Server(session));
     let outcome = deadline.within(time, detect_and_handshake(&stream, &worker.handshakes.turns)).await;
     let result = match &outcome {
-        Some(Ok(())) => OK,
-        Some(Err(_)) => FAILED,
-        None => TIMEOUT,
+        Some(Ok(())) => RESULT_LABEL_OK,
+        Some(Err(_)) => RESULT_LABEL_FAILED,
+        None => RESULT_LABEL_TIMEOUT,
     };
     listener.count_handshake(stream.version(), result);
     if let Some(Err(error)) = &outcome {
         // Log rejected client certificates as warnings, because an operator will need to know why access was
         // denied.
         if is_certificate_error(error) {
-            tracing::warn!(listener = %listener.name.borrow(), %client, %error, "a client's certificate is refused");
+            tracing::warn!(listener = %listener.name.borrow(), %client, %error, "TLS handshake failed: the client's certificate is refused");
         } else {
             tracing::debug!(listener = %listener.name.borrow(), %client, %error, "a TLS handshake failed");
         }
         if error.kind() == io::ErrorKind::Unsupported {
             // The client did not send TLS, so explain the error in plain HTTP.
-            let id = record::refuse(
+            let id = record::report_early_rejection(
                 worker,
                 listener,
                 client.to_string().as_bytes(),
@@ -103,14 +103,14 @@ pub(crate) async fn accept(
             );
             let _ = stream.tcp.try_write(&ProxyError::ClearText.raw_response(&id));
         }
-        let _ = tokio::time::timeout(LINGER, linger_close(&stream.tcp)).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, linger_close(&stream.tcp)).await;
     }
     outcome?.ok()?;
     if is_ca {
         // The handshake itself completed the ACME challenge. Serve no requests, because it skipped client
         // authentication.
         stream.send_close_notify();
-        let _ = tokio::time::timeout(LINGER, linger_close(&stream.tcp)).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, linger_close(&stream.tcp)).await;
         return None;
     }
     let (certificate, is_http2) = stream.with_session(|session| {
@@ -123,17 +123,17 @@ pub(crate) async fn accept(
         )
     });
     let tls = ClientTls { certificate };
-    Some(Accepted { io: Io::Tls(Box::new(stream)), tls, is_http2 })
+    Some(AcceptedTlsConnection { io: Io::Tls(Box::new(stream)), tls, is_http2 })
 }
 
 /// Peeks at the ClientHello and, if it validates a pending tls-alpn-01 challenge, returns the TLS
 /// configuration for that challenge.
 async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) -> Option<Arc<ServerConfig>> {
-    for _ in 0..HELLO_PEEKS_MAX {
+    for _ in 0..CLIENT_HELLO_PEEKS_MAX {
         tcp.peek(&mut [0]).await.ok()?;
-        let mut bytes = vec![0; HELLO_BYTES_MAX];
+        let mut bytes = vec![0; CLIENT_HELLO_BYTES_MAX];
         let length = tcp.peek(&mut bytes).await.ok()?;
-        if bytes[0] != HANDSHAKE {
+        if bytes[0] != HANDSHAKE_RECORD_TYPE {
             return None;
         }
         let (mut acceptor, mut left) = (Acceptor::default(), &bytes[..length]);
@@ -143,11 +143,11 @@ async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) ->
             let is_ca = hello.alpn()?.eq([ACME_TLS.as_bytes()]);
             return answers.tls(&hello.server_name().filter(|_| is_ca)?.to_ascii_lowercase());
         }
-        if length == HELLO_BYTES_MAX {
+        if length == CLIENT_HELLO_BYTES_MAX {
             return None;
         }
         // Sleep, because peeked data keeps the socket readable, so readiness cannot signal new data.
-        tokio::time::sleep(HELLO_PAUSE).await;
+        tokio::time::sleep(CLIENT_HELLO_PEEK_INTERVAL).await;
     }
     None
 }
@@ -162,8 +162,8 @@ fn is_certificate_error(error: &io::Error) -> bool {
 async fn detect_and_handshake(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
     let mut first = [0];
     match (stream.tcp.peek(&mut first).await?, first) {
-        (1, [postgres::FIRST]) => postgres::accept_ssl_request(&stream.tcp).await?,
-        (1, [first]) if first != HANDSHAKE => return Err(io::ErrorKind::Unsupported.into()),
+        (1, [postgres::FIRST_BYTE]) => postgres::accept_ssl_request(&stream.tcp).await?,
+        (1, [first]) if first != HANDSHAKE_RECORD_TYPE => return Err(io::ErrorKind::Unsupported.into()),
         _ => {}
     }
     stream.handshake(turns).await

@@ -31,8 +31,8 @@ use crate::proxy::{
 };
 
 /// Limits on discarding an unneeded response body in order to reuse its connection.
-const SKIPPED_BYTES_MAX: usize = 64 << 10;
-const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
+const DISCARDED_BODY_BYTES_MAX: usize = 64 << 10;
+const BODY_DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The body of an authorization service's response. A request waits for the body only if it is sent to the
 /// client, because some services announce a body and never send it.
@@ -76,7 +76,7 @@ pub(super) async fn admit(
     }
     // Both futures are boxed so that they do not enlarge the tasks of requests that never use them.
     if policies.has_remote_rate_limits() {
-        let _span = record.begin_policy("rate_limit");
+        let _span = record.begin_policy_span("rate_limit");
         Box::pin(policies.check_remote_rate_limits(address, &client.worker.metrics, response_policies))
             .await?;
     }
@@ -84,7 +84,7 @@ pub(super) async fn admit(
         let authenticate =
             authenticate(policies, &mut input, response_policies, client, view, record, request.until);
         if let Err(denied) = Box::pin(authenticate).await {
-            return refuse(denied, client, context, parts).map(Some);
+            return relay_auth_rejection(denied, client, context, parts).map(Some);
         }
     }
     Ok(response_policies.run_after_auth(&mut input)?.map(Outcome::Local))
@@ -118,7 +118,7 @@ async fn call_auth_service(
     record: &Record,
     until: Option<Instant>,
 ) -> Result<(response::Parts, AuthResponseBody), ProxyError> {
-    let _span = record.begin_policy("forward_auth");
+    let _span = record.begin_policy_span("forward_auth");
     let upstream = &view.upstreams[policy.upstream];
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
     let mut subrequest =
@@ -145,7 +145,7 @@ async fn call_auth_service(
 }
 
 /// Passes the authorization service's rejection on to the client. A gRPC call gets a gRPC error instead.
-fn refuse(
+fn relay_auth_rejection(
     AuthFailure { error, response }: AuthFailure<AuthResponseBody>,
     client: &Client,
     context: &mut RequestContext,
@@ -160,14 +160,15 @@ fn refuse(
 impl Drop for AuthResponseBody {
     fn drop(&mut self) {
         let Some(UpstreamExchange { mut pooled, .. }) = self.exchange.take() else { return };
-        let mut left = SKIPPED_BYTES_MAX;
-        match poll_skip(&mut pooled, &mut left, &mut Context::from_waker(Waker::noop())) {
+        let mut left = DISCARDED_BODY_BYTES_MAX;
+        match poll_discard_body(&mut pooled, &mut left, &mut Context::from_waker(Waker::noop())) {
             Poll::Ready(true) => pooled.give_back(),
             Poll::Ready(false) => {}
-            // The number of these tasks is bounded, because each holds a pool slot and has a timeout.
+            // Discard the rest of the body in a background task. The number of these tasks is bounded,
+            // because each holds a slot in the connection pool and has a timeout.
             Poll::Pending => drop(tokio::task::spawn_local(async move {
-                let skipped = poll_fn(|cx| poll_skip(&mut pooled, &mut left, cx));
-                if tokio::time::timeout(SKIP_TIMEOUT, skipped).await == Ok(true) {
+                let skipped = poll_fn(|cx| poll_discard_body(&mut pooled, &mut left, cx));
+                if tokio::time::timeout(BODY_DISCARD_TIMEOUT, skipped).await == Ok(true) {
                     pooled.give_back();
                 }
             })),
@@ -176,7 +177,7 @@ impl Drop for AuthResponseBody {
 }
 
 /// Discards up to `left` bytes of a response body. Returns whether the body has ended.
-fn poll_skip(pooled: &mut PooledConnection, left: &mut usize, cx: &mut Context<'_>) -> Poll<bool> {
+fn poll_discard_body(pooled: &mut PooledConnection, left: &mut usize, cx: &mut Context<'_>) -> Poll<bool> {
     while let Some(connection) = pooled.connection().filter(|connection| !connection.has_ended()) {
         match ready!(connection.poll_part(cx)) {
             Ok(Some(ResponsePart::Body(frame))) => {

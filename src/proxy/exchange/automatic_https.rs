@@ -23,7 +23,8 @@ pub(super) fn response(table: &RoutingTable, listener: u64, parts: &Parts) -> Op
     challenge_response(table, parts).or_else(|| redirect(table, listener, parts))
 }
 
-/// Answers a challenge, even over TLS, because a load balancer in front may have redirected the CA.
+/// Answers an ACME http-01 challenge, even over TLS, because a load balancer may have redirected the CA's
+/// request to HTTPS.
 fn challenge_response(table: &RoutingTable, parts: &Parts) -> Option<Response<Bytes>> {
     let token = parts.uri.path().strip_prefix(CHALLENGE_PREFIX).filter(|_| parts.method == Method::GET)?;
     let answer = table.routing.certificates.answers.load().http(token)?;
@@ -36,7 +37,7 @@ fn challenge_response(table: &RoutingTable, parts: &Parts) -> Option<Response<By
 
 fn redirect(table: &RoutingTable, listener: u64, parts: &Parts) -> Option<Response<Bytes>> {
     let routing = &*table.routing;
-    if !routing.certificates.redirects() || table.listener(listener)?.tls.is_some() {
+    if !routing.certificates.has_https_redirects() || table.listener(listener)?.tls.is_some() {
         return None;
     }
     let authority = host_of(parts)?;

@@ -20,7 +20,7 @@ use crate::proxy::{
 };
 
 /// All buffered bodies together may use the node's memory limit divided by this number.
-const MEMORY_SHARE: usize = 8;
+const MEMORY_LIMIT_DIVISOR: usize = 8;
 /// The total size of the bodies that all workers have buffered.
 static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
@@ -28,7 +28,7 @@ static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
 #[derive(Default)]
 struct BufferedBody(Vec<u8>);
 
-pub(super) async fn read_whole(
+pub(super) async fn read_whole_body(
     client: &Client,
     upload: &Upload,
     bytes_max: u64,
@@ -40,7 +40,7 @@ pub(super) async fn read_whole(
             if let Poll::Ready(frame) = upload.poll_frame(cx) {
                 return Poll::Ready(Some(frame));
             }
-            if upload.take_progress() {
+            if upload.take_progress_flag() {
                 wait.restart();
             }
             let limit = Limit { time: upload.timeout(), until };
@@ -65,7 +65,11 @@ impl BufferedBody {
         }
         let before = BUFFERED_BYTES.fetch_add(data.len(), Ordering::Relaxed);
         self.0.extend_from_slice(data);
-        if before + data.len() > memory_max() / MEMORY_SHARE { Err(ProxyError::OutOfMemory) } else { Ok(()) }
+        if before + data.len() > memory_max() / MEMORY_LIMIT_DIVISOR {
+            Err(ProxyError::OutOfMemory)
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// Maximum connection ages vary by up to a tenth, so that clients do not all reconnect at once.
-const AGE_SPREAD: u32 = 10;
+const CONNECTION_AGE_JITTER_DIVISOR: u32 = 10;
 /// Maximum number of queued 103 Early Hints responses. Services rarely send more than two.
-const HINTS_MAX: usize = 8;
+const QUEUED_EARLY_HINTS_MAX: usize = 8;
 
 /// A client's HTTP/1 connection, or one stream of an HTTP/2 connection.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct Client {
 
 #[derive(Debug)]
 enum ProtocolState {
-    /// The private upstream connections of an HTTP/1 client, whose requests all come from one user.
+    /// The upstream connections reserved for an HTTP/1 client that has authenticated on them, as with NTLM.
     Connections(PrivateConnections),
     /// Early hints queued for an HTTP/2 stream. Some HTTP/1 clients would mistake hints for the response.
     Hints(RefCell<Vec<response::Parts>>),
@@ -66,7 +66,7 @@ impl Client {
             peer: Peer::new(address, tls),
             keep_alive: limits.keep_alive,
             retires_at: limits.connection_age.map(|age| {
-                let earlier = age / AGE_SPREAD * (worker.random() % 1024) as u32 / 1024;
+                let earlier = age / CONNECTION_AGE_JITTER_DIVISOR * (worker.random() % 1024) as u32 / 1024;
                 worker.deadlines.coarse_now() + age - earlier
             }),
             protocol: ProtocolState::Connections(PrivateConnections::default()),
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Clones the client for one of several concurrent streams, with a separate timer.
-    pub(crate) fn exchange(&self) -> Rc<Self> {
+    pub(crate) fn clone_for_stream(&self) -> Rc<Self> {
         Rc::new(Self {
             server: Rc::clone(&self.server),
             worker: Rc::clone(&self.worker),
@@ -98,20 +98,21 @@ impl Client {
     }
 
     /// Queues an endpoint's early hints for the client.
-    pub(crate) fn hint(&self, mut head: response::Parts) {
+    pub(crate) fn queue_early_hints(&self, mut head: response::Parts) {
         let ProtocolState::Hints(hints) = &self.protocol else { return };
         let mut hints = hints.borrow_mut();
-        if hints.len() < HINTS_MAX {
+        if hints.len() < QUEUED_EARLY_HINTS_MAX {
             headers::prepare_response(&mut head.headers, head.version);
             hints.push(head);
         }
     }
 
-    pub(crate) fn take_hints(&self) -> Vec<response::Parts> {
+    pub(crate) fn take_early_hints(&self) -> Vec<response::Parts> {
         if let ProtocolState::Hints(hints) = &self.protocol { hints.take() } else { Vec::new() }
     }
 
-    /// Returns `None` for a multiplexed connection, because it may carry the requests of several users.
+    /// Returns the upstream connections reserved for this client. Returns `None` for HTTP/2, because one
+    /// connection may carry the requests of several users.
     pub(super) fn private_connections(&self) -> Option<&PrivateConnections> {
         if let ProtocolState::Connections(own) = &self.protocol { Some(own) } else { None }
     }

@@ -60,7 +60,7 @@ impl RequestContext {
 
     /// Converts a gRPC-Web request into a gRPC call. Other requests are not changed.
     pub(super) fn translate_grpc_web(&mut self, headers: &mut HeaderMap) {
-        if let Some(web) = GrpcWeb::of(headers) {
+        if let Some(web) = GrpcWeb::translate_request(headers) {
             (self.web, self.is_grpc) = (Some(web), true);
             self.record.mark_grpc();
         }

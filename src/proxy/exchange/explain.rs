@@ -28,7 +28,7 @@ use crate::{
         },
         framing::request::RequestFraming,
         head::headers,
-        policy::{PolicyStep, in_order, to_https},
+        policy::{PolicyStep, steps_in_execution_order, to_https},
         routing::{
             action::{Action, CompiledRoute, local::ActionRequest, service::Branch},
             rejected::{Rejected, rejected},
@@ -96,7 +96,7 @@ pub struct OwnResponse {
 }
 
 /// The listener id used in the temporary copy of the routing table.
-const LISTENER: u64 = 0;
+const TEMPORARY_LISTENER_ID: u64 = 0;
 
 /// Explains `request`, whose target is an absolute URL. `table` must have been compiled from `document`.
 pub(crate) fn explain(
@@ -121,28 +121,28 @@ pub(crate) fn explain(
         rejected: Vec::new(),
     };
     let mut table = table.clone();
-    table.serve([(LISTENER, at.name)].into_iter());
-    if let Err(error) = explanation.accept(document, &table, request) {
-        explanation.response = Some(OwnResponse::refusal(&error));
+    table.assign_listener_ids([(TEMPORARY_LISTENER_ID, at.name)].into_iter());
+    if let Err(error) = explanation.describe_listener(document, &table, request) {
+        explanation.response = Some(OwnResponse::from_error(&error));
     }
     explanation
 }
 
 impl Explanation {
     /// Finds the service of a TCP listener, or routes the request on an HTTP listener.
-    fn accept(
+    fn describe_listener(
         &mut self,
         document: &Document,
         table: &RoutingTable,
         request: &Parts,
     ) -> Result<(), ProxyError> {
-        let listener = table.listener(LISTENER).ok_or(ProxyError::NoRoute)?;
+        let listener = table.listener(TEMPORARY_LISTENER_ID).ok_or(ProxyError::NoRoute)?;
         let server_name = server_name(&request.uri);
         let service = match &listener.destination {
             Destination::Routes if listener.tls.is_some() && request.uri.scheme() == Some(&Scheme::HTTP) => {
                 return Err(ProxyError::ClearText);
             }
-            Destination::Routes => return self.route(document, table, request),
+            Destination::Routes => return self.describe_routing(document, table, request),
             Destination::Service(index) => *index,
             Destination::Names(names) => {
                 names.find(server_name.as_deref()).ok_or(ProxyError::NoServerName)?
@@ -153,7 +153,7 @@ impl Explanation {
     }
 
     /// Finds the matching route, and the reasons why other routes do not match.
-    fn route(
+    fn describe_routing(
         &mut self,
         document: &Document,
         table: &RoutingTable,
@@ -161,7 +161,7 @@ impl Explanation {
     ) -> Result<(), ProxyError> {
         let routing = &*table.routing;
         let mut parts = parse_head(request, &routing.limits)?;
-        if let Some(response) = automatic_https::response(table, LISTENER, &parts) {
+        if let Some(response) = automatic_https::response(table, TEMPORARY_LISTENER_ID, &parts) {
             let location = header_text(response.headers(), &header::LOCATION);
             let detail = match location {
                 Some(_) => {
@@ -175,12 +175,12 @@ impl Explanation {
         headers::remove_underscore_aliases(&mut parts.headers);
         let host = host_of(&parts);
         let target = Target::of(&parts, host.as_ref())?;
-        let routes = table.routes(LISTENER).ok_or(ProxyError::NoRoute)?;
+        let routes = table.routes(TEMPORARY_LISTENER_ID).ok_or(ProxyError::NoRoute)?;
         let found = target.clone().route(routing, routes);
         let handles_preflights = |found: &RouteMatch| routes.handles_preflights(found.index);
         let preflight = preflight_method(&parts).filter(|_| found.as_ref().is_ok_and(handles_preflights));
         if let Ok(_) | Err(ProxyError::NoRoute | ProxyError::MethodNotAllowed(_)) = &found {
-            let asked = target.asked(preflight.as_ref().unwrap_or(&parts.method));
+            let asked = target.match_request(preflight.as_ref().unwrap_or(&parts.method));
             self.rejected = rejected(
                 &document.routes,
                 &self.listener,
@@ -196,8 +196,8 @@ impl Explanation {
                 document.listeners.get(&self.listener).map_or(&[][..], |listener| &listener.policies);
             (self.without, self.listener_policies) =
                 inherited.iter().cloned().partition(|name| configured.without.contains(name));
-            self.steps = in_order(document, configured, inherited);
-            self.split = shares(&configured.action);
+            self.steps = steps_in_execution_order(document, configured, inherited);
+            self.split = split_shares(&configured.action);
         }
         for step in &self.steps {
             if !self.policies.contains(&step.policy) {
@@ -274,7 +274,7 @@ fn server_name(url: &Uri) -> Option<String> {
     (!is_address).then(|| host.to_ascii_lowercase())
 }
 
-fn shares(action: &document::Action) -> Vec<Share> {
+fn split_shares(action: &document::Action) -> Vec<Share> {
     let document::Action::Split(shares) = action else { return Vec::new() };
     let sum: f64 = shares.iter().map(|share| f64::from(share.weight)).sum();
     let percent = |weight: u32| (f64::from(weight) * 1000.0 / sum).round() / 10.0;
@@ -289,7 +289,7 @@ impl OwnResponse {
         Self { status: response.status().as_u16(), reason: None, detail, allow: None, location: None }
     }
 
-    fn refusal(error: &ProxyError) -> Self {
+    fn from_error(error: &ProxyError) -> Self {
         let (row, response) = (error.row(), error.response(&HeaderValue::from_static("")));
         let allow = header_text(response.headers(), &header::ALLOW);
         Self { reason: Some(row.reason), allow, ..Self::new(&response, row.detail) }

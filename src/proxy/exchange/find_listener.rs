@@ -13,7 +13,7 @@ pub(crate) struct BoundListener<'a> {
 }
 
 /// Maximum number of listeners in an error message.
-const LISTED_MAX: usize = 20;
+const LISTENERS_IN_ERROR_MAX: usize = 20;
 
 /// Returns the `named` listener, or else the listener on the URL's port. An unknown port may belong to a load
 /// balancer, so the only listener that serves the URL's scheme is used then.
@@ -24,8 +24,10 @@ pub(crate) fn listener_of<'a>(
     named: Option<&str>,
 ) -> Result<BoundListener<'a>, String> {
     let listener_list = || {
-        let listener_list =
-            listeners.iter().take(LISTED_MAX).map(|bound| format!("{} ({})", bound.name, bound.address));
+        let listener_list = listeners
+            .iter()
+            .take(LISTENERS_IN_ERROR_MAX)
+            .map(|bound| format!("{} ({})", bound.name, bound.address));
         listener_list.collect::<Vec<_>>().join(", ")
     };
     if let Some(named) = named {

@@ -72,18 +72,18 @@ impl<'a> Target<'a> {
     }
 
     /// Builds the query for the route index, with the given method.
-    pub(super) fn asked<'b>(&'b self, method: &'b Method) -> MatchRequest<'b> {
-        self.query_for_path(self.uri.path(), method)
+    pub(super) fn match_request<'b>(&'b self, method: &'b Method) -> MatchRequest<'b> {
+        self.match_request_for_path(self.uri.path(), method)
     }
 
-    fn query_for_path<'b>(&'b self, path: &'b str, method: &'b Method) -> MatchRequest<'b> {
+    fn match_request_for_path<'b>(&'b self, path: &'b str, method: &'b Method) -> MatchRequest<'b> {
         MatchRequest { host: self.host, path, query: self.uri.query(), method, headers: &self.parts.headers }
     }
 
     /// Finds the matching route among the listener's `routes`. Rejects a path that is ambiguous.
     pub(super) fn route(self, routing: &Routing, routes: &ListenerRoutes) -> Result<RouteMatch, ProxyError> {
-        let found = self.route_of(self.uri.path(), routing, routes);
-        let ambiguity = found.as_ref().ok().and_then(|index| self.ambiguity(*index, routes));
+        let found = self.route_index_for_path(self.uri.path(), routing, routes);
+        let ambiguity = found.as_ref().ok().and_then(|index| self.preflight_ambiguity(*index, routes));
         if self.is_normalized {
             return Ok(RouteMatch {
                 index: found?,
@@ -94,11 +94,12 @@ impl<'a> Target<'a> {
         }
         let route = found.as_ref().ok().map(|index| &routing.routes[*index]);
         let splits_names = !route.is_some_and(|route| route.allow_encoded_slash);
-        let readings = |path: &str| path::readings(path, splits_names).map_err(|_| BAD_PATH);
+        let readings = |path: &str| path::interpretations_of(path, splits_names).map_err(|_| BAD_PATH);
         let (written, normal) = (self.parts.uri.path(), self.uri.path());
-        let is_same =
-            |reading: &str| self.route_of(reading, routing, routes).ok().as_ref() == found.as_ref().ok();
-        let leads_nowhere = |reading: &str| self.route_of(reading, routing, routes).is_err();
+        let is_same = |reading: &str| {
+            self.route_index_for_path(reading, routing, routes).ok().as_ref() == found.as_ref().ok()
+        };
+        let leads_nowhere = |reading: &str| self.route_index_for_path(reading, routing, routes).is_err();
         // `forward_auth` authorizes the normalized path, so the service must receive that path. Redirects use
         // it too.
         let has_forward_auth = found
@@ -118,7 +119,8 @@ impl<'a> Target<'a> {
             let uri = self.parts.uri.path_and_query().cloned().map_or_else(|| self.uri.clone(), Uri::from);
             return Ok(RouteMatch { index, uri, readings: as_written, ambiguity });
         }
-        // Use the normalized path if the other interpretations, such as a doubled slash, match no route.
+        // Forward the normalized path if the other ways to interpret the path, such as keeping a doubled
+        // slash, match no route.
         let as_normal = readings(normal)?;
         if as_normal.all(normal, is_same)
             && as_written.all(written, |reading| is_same(reading) || leads_nowhere(reading))
@@ -129,15 +131,21 @@ impl<'a> Target<'a> {
     }
 
     /// Returns the index of the route that matches the request with this path.
-    fn route_of(&self, path: &str, routing: &Routing, routes: &ListenerRoutes) -> Result<usize, ProxyError> {
+    fn route_index_for_path(
+        &self,
+        path: &str,
+        routing: &Routing,
+        routes: &ListenerRoutes,
+    ) -> Result<usize, ProxyError> {
         let headers = &self.parts.headers;
         if let Some(method) = preflight_method(self.parts)
             && let Some(origin) = headers.get(header::ORIGIN)
-            && let Some(index) = routes.of_preflight(&self.query_for_path(path, &method), origin)
+            && let Some(index) =
+                routes.route_for_preflight(&self.match_request_for_path(path, &method), origin)
         {
             return Ok(index);
         }
-        match routes.index.find(&self.query_for_path(path, &self.parts.method)) {
+        match routes.index.find(&self.match_request_for_path(path, &self.parts.method)) {
             LookupResult::Route(index) => Ok(index),
             LookupResult::OtherMethods(methods) => Err(ProxyError::MethodNotAllowed(methods)),
             LookupResult::Nothing if routing.is_misdirected(&routes.index, self.host) => {
@@ -147,17 +155,17 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn ambiguity(&self, index: usize, routes: &ListenerRoutes) -> Option<PreflightAmbiguity> {
+    fn preflight_ambiguity(&self, index: usize, routes: &ListenerRoutes) -> Option<PreflightAmbiguity> {
         if !routes.has_uncertain_preflights {
             return None;
         }
         let origin = self.parts.headers.get(header::ORIGIN)?;
         match preflight_method(self.parts) {
             Some(method) => routes
-                .depends_on_names(&self.asked(&method), origin)
+                .preflight_depends_on_header_names(&self.match_request(&method), origin)
                 .then_some(PreflightAmbiguity::Uncacheable),
             None => routes
-                .may_have_wrong_preflight(index, &self.asked(&self.parts.method), origin)
+                .may_have_wrong_preflight(index, &self.match_request(&self.parts.method), origin)
                 .then_some(PreflightAmbiguity::RequiresSameOrigin),
         }
     }

@@ -38,19 +38,19 @@ use crate::{
 
 /// How often a request that an endpoint has not processed is sent again, in addition to `retries`. Twice, because an endpoint may
 /// refuse a stream and then close the connection.
-const STALE_RETRIES_MAX: u32 = 2;
+const UNPROCESSED_REQUEST_RETRIES_MAX: u32 = 2;
 
 /// Maximum number of other endpoints to try after connection failures, in addition to `retries`.
 const FAILOVERS_MAX: u32 = 3;
 
 /// The metric label for retries of requests that the endpoint did not process.
-const STALE: &str = "stale";
+const STALE_RETRY_LABEL: &str = "stale";
 
-const GRPC_OVER_HTTP1: &str = "the endpoint ended a gRPC call over HTTP/1.1: if it speaks HTTP/2, write `protocol: h2c` for its service";
+const GRPC_OVER_HTTP1_MESSAGE: &str = "the endpoint ended a gRPC call over HTTP/1.1: if it speaks HTTP/2, write `protocol: h2c` for its service";
 
 /// The initial and maximum backoff after an endpoint has refused an HTTP/2 stream.
-const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(5);
-const REFUSED_BACKOFF_MAX: Duration = Duration::from_millis(100);
+const REFUSED_STREAM_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const REFUSED_STREAM_BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(crate) struct ForwardOptions<'a> {
@@ -72,7 +72,7 @@ pub(crate) struct ForwardOptions<'a> {
 }
 
 /// The result of one attempt to send a request.
-enum Attempt {
+enum AttemptResult {
     Responded(response::Parts),
     /// The request was not sent, or the connection was stale, so a retry is safe.
     Unsent,
@@ -129,11 +129,11 @@ pub(crate) async fn forward(
         let private = retry.take_private_connection();
         let (selected, private) = match private {
             Some((selected, pooled)) => (selected, Some(pooled)),
-            None => (retry.choose()?, None),
+            None => (retry.select_endpoint()?, None),
         };
         let address = &selected.pool().target.address;
         if let Some(log) = log {
-            log.attempt(address);
+            log.record_attempt(address);
         }
         if let Some(trace) = trace {
             outgoing.continue_trace(&trace.begin_attempt(client.worker.random(), address));
@@ -148,30 +148,30 @@ pub(crate) async fn forward(
         let connected = match idle {
             Some(pooled) => Ok(pooled),
             // Boxed so that connecting does not enlarge the tasks of requests that reuse a connection.
-            None => Box::pin(open(client, upstream, selected.pool(), options.until, log)).await,
+            None => Box::pin(open_connection(client, upstream, selected.pool(), options.until, log)).await,
         };
         let (pooled, attempt) = match connected {
             Ok(mut pooled) => {
                 if let Some(upload) = options.upload {
                     upload.begin_attempt(&selected);
                 }
-                let attempt = send(client, &mut pooled, outgoing, options).await;
+                let attempt = send_attempt(client, &mut pooled, outgoing, options).await;
                 (Some(pooled), attempt)
             }
-            Err(error) => (None, Attempt::Failed(error)),
+            Err(error) => (None, AttemptResult::Failed(error)),
         };
         if let Some(trace) = trace {
             trace.end_attempt(attempt.outcome());
         }
         let pause = match (attempt, pooled) {
-            (Attempt::Responded(head), Some(pooled)) => {
+            (AttemptResult::Responded(head), Some(pooled)) => {
                 let status = if options.is_grpc { grpc::status(&head.headers) } else { None };
                 let reason = status.map_or(RetryReason::Status(head.status), RetryReason::Grpc);
                 report_health(&selected, reason, client.worker.deadlines.ticked());
                 if head.status.is_server_error() {
-                    record.failed_at(address);
+                    record.record_failed_endpoint(address);
                 }
-                let pause = if retry.may_repeat(reason, outgoing) {
+                let pause = if retry.may_replay_request(reason, outgoing) {
                     retry.schedule_retry(&selected, reason)
                 } else {
                     None
@@ -187,24 +187,24 @@ pub(crate) async fn forward(
                 pooled.give_back();
                 pause
             }
-            (Attempt::Unsent, _) if unsent < STALE_RETRIES_MAX => {
-                upstream.metrics.retry(STALE);
+            (AttemptResult::Unsent, _) if unsent < UNPROCESSED_REQUEST_RETRIES_MAX => {
+                upstream.metrics.retry(STALE_RETRY_LABEL);
                 unsent += 1;
                 continue;
             }
-            (Attempt::Refused, _) if retry.may_retry_refused() => {
-                upstream.metrics.retry(STALE);
+            (AttemptResult::Refused, _) if retry.may_retry_refused() => {
+                upstream.metrics.retry(STALE_RETRY_LABEL);
                 retry.next_refused_backoff()
             }
             (attempt, pooled) => {
                 let error = attempt.error();
-                let Some(reason) = retry.classify(&error) else { return Err(error) };
+                let Some(reason) = retry.retry_reason(&error) else { return Err(error) };
                 if grpc::is_over(options.grpc_deadline) {
                     return Err(error);
                 }
-                record.failed_at(address);
+                record.record_failed_endpoint(address);
                 selected.failed_before_response(&error);
-                if pooled.is_some() && !retry.may_repeat(reason, outgoing) {
+                if pooled.is_some() && !retry.may_replay_request(reason, outgoing) {
                     return Err(error);
                 }
                 let pause = retry
@@ -216,16 +216,16 @@ pub(crate) async fn forward(
             }
         };
         drop(selected);
-        retry.pause(pause).await;
+        retry.wait_before_retry(pause).await;
     }
 }
 
-impl Attempt {
+impl AttemptResult {
     /// Returns the status or the error reason for the attempt's trace span.
     fn outcome(&self) -> Result<StatusCode, &'static str> {
         match self {
             Self::Responded(head) => Ok(head.status),
-            Self::Unsent | Self::Refused => Err(STALE),
+            Self::Unsent | Self::Refused => Err(STALE_RETRY_LABEL),
             Self::Failed(error) => Err(error.row().reason),
         }
     }
@@ -272,7 +272,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Selects the endpoint for the next attempt, preferring endpoints that have not been tried.
-    fn choose(&mut self) -> Result<SelectedEndpoint, ProxyError> {
+    fn select_endpoint(&mut self) -> Result<SelectedEndpoint, ProxyError> {
         let ForwardOptions { hash, pinned, retries, .. } = *self.options;
         let query = EndpointQuery { hash, pinned, tried: &self.tried, now: self.now };
         let selected = match self.upstream.choose(&query) {
@@ -291,7 +291,7 @@ impl<'a> RetryState<'a> {
 
     /// Returns the retry reason for an error, or `None` if the endpoint is not at fault. For a gRPC call, the
     /// reason is the gRPC status if the route retries that status.
-    fn classify(&self, error: &ProxyError) -> Option<RetryReason> {
+    fn retry_reason(&self, error: &ProxyError) -> Option<RetryReason> {
         let reason = RetryReason::of(error)?;
         let status = RetryReason::Grpc(error.grpc_status());
         let is_listed = self.options.retries.is_some_and(|retries| status.is_in(retries.on));
@@ -299,7 +299,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns whether a request that has reached an endpoint may be replayed after this failure.
-    fn may_repeat(&self, reason: RetryReason, outgoing: &Outgoing) -> bool {
+    fn may_replay_request(&self, reason: RetryReason, outgoing: &Outgoing) -> bool {
         let replays = |retries: &Retries| self.retries < retries.attempts && retries.on.is_after_sending();
         self.options.retries.is_some_and(replays)
             && match reason {
@@ -362,11 +362,11 @@ impl<'a> RetryState<'a> {
 
     /// Returns the current backoff and doubles it for the next refusal.
     fn next_refused_backoff(&mut self) -> Duration {
-        let next = (self.refused_backoff * 2).clamp(REFUSED_BACKOFF_MIN, REFUSED_BACKOFF_MAX);
+        let next = (self.refused_backoff * 2).clamp(REFUSED_STREAM_BACKOFF_MIN, REFUSED_STREAM_BACKOFF_MAX);
         std::mem::replace(&mut self.refused_backoff, next)
     }
 
-    async fn pause(&mut self, pause: Duration) {
+    async fn wait_before_retry(&mut self, pause: Duration) {
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
@@ -386,7 +386,7 @@ fn report_health(selected: &SelectedEndpoint, status: RetryReason, ticked: Insta
 }
 
 /// Opens a connection, or takes one that another request has just returned to the pool.
-async fn open(
+async fn open_connection(
     client: &Client,
     upstream: &LocalUpstream,
     pool: &Rc<Pool>,
@@ -403,7 +403,7 @@ async fn open(
     let late = if pool.is_opening() { ProxyError::ConnectTimeout } else { ProxyError::PoolOverload };
     let pooled = client.deadline.within(limit, pool.take(&service.pool)).await;
     if let Some((log, since)) = queued {
-        log.queued(since);
+        log.add_pool_wait_time(since);
     }
     let mut pooled = pooled.ok_or(late)??;
     while pooled.connection().is_none() {
@@ -413,7 +413,7 @@ async fn open(
         let connect = pooled.connect(header.as_deref(), &client.worker, &client.server.node.forbidden);
         let connected = client.deadline.within(limit, connect).await;
         if let Some((log, since)) = opened {
-            log.connected(since);
+            log.add_connect_time(since);
         }
         match connected.ok_or(ProxyError::ConnectTimeout)? {
             Err(error @ (ProxyError::TooManyConnections | ProxyError::NoLocalPort)) => {
@@ -431,21 +431,23 @@ async fn open(
 }
 
 /// Makes one attempt on an open connection.
-async fn send(
+async fn send_attempt(
     client: &Client,
     pooled: &mut PooledConnection,
     outgoing: &Outgoing,
     options: &ForwardOptions<'_>,
-) -> Attempt {
-    let Some(connection) = pooled.connection() else { return Attempt::Failed(ProxyError::ConnectFailed) };
+) -> AttemptResult {
+    let Some(connection) = pooled.connection() else {
+        return AttemptResult::Failed(ProxyError::ConnectFailed);
+    };
     connection.begin(outgoing);
     let (upload, mut wait) = (options.upload, Wait::default());
     let outcome = poll_fn(|cx| {
-        if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.hint(hints)) {
+        if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.queue_early_hints(hints)) {
             return Poll::Ready(Some(outcome));
         }
         // The timeout restarts with each body chunk, and again for the response after the last chunk.
-        if upload.is_some_and(Upload::take_progress) {
+        if upload.is_some_and(Upload::take_progress_flag) {
             wait.restart();
         }
         let time = upload.map_or(options.response_timeout, Upload::timeout);
@@ -456,24 +458,24 @@ async fn send(
     })
     .await;
     let error = match outcome {
-        Some(Ok(head)) => return Attempt::Responded(head),
+        Some(Ok(head)) => return AttemptResult::Responded(head),
         None if upload.is_some_and(Upload::waits_for_client) => ProxyError::RequestTimeout,
         None => ProxyError::UpstreamTimeout,
         Some(Err(error)) => {
             if let Some(failure) = upload.and_then(Upload::failure) {
-                return Attempt::Failed(failure);
+                return AttemptResult::Failed(failure);
             }
             if let ResponseError::OtherProtocol(hint) = error {
-                return Attempt::Failed(ProxyError::UpstreamProtocol(hint));
+                return AttemptResult::Failed(ProxyError::UpstreamProtocol(hint));
             }
             let is_stale = connection.is_reused() && !connection.has_received() && outgoing.is_repeatable();
             // A failed write may already have consumed part of the client's body.
             let never_left = !connection.was_sent() && outgoing.body.is_replayable();
             if never_left && connection.is_refused() {
-                return Attempt::Refused;
+                return AttemptResult::Refused;
             }
             if is_stale || never_left {
-                return Attempt::Unsent;
+                return AttemptResult::Unsent;
             }
             match error {
                 ResponseError::TooLarge => ProxyError::UpstreamHeadTooLarge,
@@ -481,11 +483,11 @@ async fn send(
                 _ if grpc::is_over(options.grpc_deadline) => ProxyError::UpstreamTimeout,
                 // A server that only speaks HTTP/2 may close the connection without a response.
                 _ if options.is_grpc && outgoing.is_http1() && !connection.has_received() => {
-                    ProxyError::UpstreamProtocol(GRPC_OVER_HTTP1)
+                    ProxyError::UpstreamProtocol(GRPC_OVER_HTTP1_MESSAGE)
                 }
                 _ => ProxyError::UpstreamReset,
             }
         }
     };
-    Attempt::Failed(error)
+    AttemptResult::Failed(error)
 }

@@ -7,12 +7,12 @@ use bytes::{BufMut, Bytes};
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
 
-const GRPC: &[u8] = b"application/grpc";
-const WEB: &[u8] = b"-web";
-const TEXT: &[u8] = b"-text";
+const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";
+const WEB_TYPE_SUFFIX: &[u8] = b"-web";
+const TEXT_TYPE_SUFFIX: &[u8] = b"-text";
 
 /// The flag byte that marks a gRPC-Web message as trailers.
-const TRAILERS: u8 = 0x80;
+const TRAILERS_FLAG: u8 = 0x80;
 
 /// The encoding of a gRPC-Web call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,17 +31,17 @@ pub(crate) struct Base64Decoder {
 
 impl GrpcWeb {
     /// Converts gRPC-Web request headers to gRPC. Returns `None` and changes nothing for other requests.
-    pub(crate) fn of(headers: &mut HeaderMap) -> Option<Self> {
+    pub(crate) fn translate_request(headers: &mut HeaderMap) -> Option<Self> {
         let kind = headers.get(header::CONTENT_TYPE)?.as_bytes();
-        let rest = kind.strip_prefix(GRPC)?.strip_prefix(WEB)?;
-        let (web, format) = match rest.strip_prefix(TEXT) {
+        let rest = kind.strip_prefix(GRPC_CONTENT_TYPE)?.strip_prefix(WEB_TYPE_SUFFIX)?;
+        let (web, format) = match rest.strip_prefix(TEXT_TYPE_SUFFIX) {
             Some(format) => (Self::Text, format),
             None => (Self::Binary, rest),
         };
         if !matches!(format, [] | [b'+' | b';', ..]) {
             return None;
         }
-        let kind = HeaderValue::from_bytes(&[GRPC, format].concat()).ok()?;
+        let kind = HeaderValue::from_bytes(&[GRPC_CONTENT_TYPE, format].concat()).ok()?;
         headers.insert(header::CONTENT_TYPE, kind);
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         if web == Self::Text {
@@ -51,11 +51,14 @@ impl GrpcWeb {
     }
 
     /// Converts gRPC response headers to gRPC-Web. Returns `false` and changes nothing for other responses.
-    pub(crate) fn respond(self, headers: &mut HeaderMap) -> bool {
+    pub(crate) fn translate_response(self, headers: &mut HeaderMap) -> bool {
         let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-        let Some(format) = kind.and_then(|kind| kind.strip_prefix(GRPC)) else { return false };
-        let text = if self == Self::Text { TEXT } else { b"" };
-        let Ok(kind) = HeaderValue::from_bytes(&[GRPC, WEB, text, format].concat()) else { return false };
+        let Some(format) = kind.and_then(|kind| kind.strip_prefix(GRPC_CONTENT_TYPE)) else { return false };
+        let text = if self == Self::Text { TEXT_TYPE_SUFFIX } else { b"" };
+        let Ok(kind) = HeaderValue::from_bytes(&[GRPC_CONTENT_TYPE, WEB_TYPE_SUFFIX, text, format].concat())
+        else {
+            return false;
+        };
         headers.insert(header::CONTENT_TYPE, kind);
         headers.remove(header::CONTENT_LENGTH);
         true
@@ -82,7 +85,7 @@ fn encode_trailers(trailers: &HeaderMap) -> Bytes {
         }
     }
     let mut message = Vec::with_capacity(5 + fields.len());
-    message.put_u8(TRAILERS);
+    message.put_u8(TRAILERS_FLAG);
     message.put_u32(fields.len() as u32);
     message.extend_from_slice(&fields);
     message.into()
@@ -90,7 +93,7 @@ fn encode_trailers(trailers: &HeaderMap) -> Bytes {
 
 impl Base64Decoder {
     /// Returns whether the input so far ends on a base64 group boundary.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_at_group_boundary(&self) -> bool {
         self.rest.is_empty()
     }
 
@@ -116,11 +119,11 @@ impl Base64Decoder {
 mod tests {
     use super::*;
 
-    fn of(kind: &'static str) -> (Option<GrpcWeb>, HeaderMap) {
+    fn translate_content_type(kind: &'static str) -> (Option<GrpcWeb>, HeaderMap) {
         let fields = [(header::CONTENT_TYPE, kind), (header::CONTENT_LENGTH, "8")];
         let mut headers =
             HeaderMap::from_iter(fields.map(|(name, value)| (name, HeaderValue::from_static(value))));
-        (GrpcWeb::of(&mut headers), headers)
+        (GrpcWeb::translate_request(&mut headers), headers)
     }
 
     #[test]
@@ -134,16 +137,16 @@ mod tests {
             ("application/grpc", None, "application/grpc"),
             ("text/html", None, "text/html"),
         ] {
-            let (web, mut headers) = of(kind);
+            let (web, mut headers) = translate_content_type(kind);
             assert_eq!((web, headers["content-type"].to_str().unwrap()), (expected, seen));
             if let Some(web) = web {
                 assert_eq!(headers["te"], "trailers");
-                assert!(web.respond(&mut headers));
+                assert!(web.translate_response(&mut headers));
                 assert_eq!(headers["content-type"], kind);
             }
         }
         let mut page = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/html"))]);
-        assert!(!GrpcWeb::Text.respond(&mut page), "an HTML response is not translated");
+        assert!(!GrpcWeb::Text.translate_response(&mut page), "an HTML response is not translated");
     }
 
     #[test]

@@ -28,11 +28,11 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Metric labels for the result of a mirrored request.
-const SENT: &str = "sent";
-const FAILED: &str = "failed";
-const BUSY: &str = "busy";
-const BODY_TOO_LONG: &str = "body_too_long";
-const INCOMPLETE: &str = "incomplete";
+const RESULT_LABEL_SENT: &str = "sent";
+const RESULT_LABEL_FAILED: &str = "failed";
+const RESULT_LABEL_BUSY: &str = "busy";
+const RESULT_LABEL_BODY_TOO_LONG: &str = "body_too_long";
+const RESULT_LABEL_INCOMPLETE: &str = "incomplete";
 
 #[derive(Debug)]
 pub(crate) struct MirroredRequest {
@@ -51,7 +51,7 @@ pub(crate) struct MirroredRequest {
 impl MirroredRequest {
     /// Copies a request head without the `hidden` credentials. Returns `None` if a mirroring limit is
     /// exceeded.
-    pub(crate) fn of(
+    pub(crate) fn try_new(
         client: &Client,
         upstream: &Rc<LocalUpstream>,
         (method, uri, headers): (&Method, &Uri, &HeaderMap),
@@ -60,8 +60,8 @@ impl MirroredRequest {
     ) -> Option<Self> {
         let worker = &client.worker;
         let too_much = match () {
-            () if worker.mirrors.get() >= IN_FLIGHT_MAX => Some(BUSY),
-            () if bytes_min > BODY_BYTES_MAX as u64 => Some(BODY_TOO_LONG),
+            () if worker.mirrors.get() >= IN_FLIGHT_MAX => Some(RESULT_LABEL_BUSY),
+            () if bytes_min > BODY_BYTES_MAX as u64 => Some(RESULT_LABEL_BODY_TOO_LONG),
             () => None,
         };
         if let Some(result) = too_much {
@@ -83,14 +83,14 @@ impl MirroredRequest {
             headers,
             proxy_header: announced.map(|version| proxy_protocol::write(version, &client.ends)),
             body: BytesMut::new(),
-            result: INCOMPLETE,
+            result: RESULT_LABEL_INCOMPLETE,
         })
     }
 
     /// Appends a body chunk. Returns `None` if the body has become too large to mirror.
-    pub(crate) fn take(mut self, data: &Bytes) -> Option<MirroredRequest> {
+    pub(crate) fn append_body_chunk(mut self, data: &Bytes) -> Option<MirroredRequest> {
         if self.body.len() + data.len() > BODY_BYTES_MAX {
-            self.result = BODY_TOO_LONG;
+            self.result = RESULT_LABEL_BODY_TOO_LONG;
             return None;
         }
         self.body.extend_from_slice(data);
@@ -116,11 +116,11 @@ impl MirroredRequest {
             scratch,
             &self.upstream.plan.transport,
         );
-        let outcome = tokio::time::timeout(within, self.exchange(&request)).await;
-        self.result = if matches!(outcome, Ok(Ok(()))) { SENT } else { FAILED };
+        let outcome = tokio::time::timeout(within, self.connect_and_send(&request)).await;
+        self.result = if matches!(outcome, Ok(Ok(()))) { RESULT_LABEL_SENT } else { RESULT_LABEL_FAILED };
     }
 
-    async fn exchange(&self, request: &Outgoing) -> Result<(), ProxyError> {
+    async fn connect_and_send(&self, request: &Outgoing) -> Result<(), ProxyError> {
         let selected = self.upstream.choose(&EndpointQuery {
             hash: None,
             pinned: None,

@@ -90,7 +90,7 @@ pub(crate) async fn respond(
         &view.table.routing.trusted_proxies,
     );
     let mut context = RequestContext::new(client, &view, parts);
-    let opens_websocket = upgrade::is_on_stream(parts);
+    let opens_websocket = upgrade::is_extended_connect(parts);
     let mut outcome = {
         let mut exchange = pin!(exchange(client, &view, parts, body, &mut context));
         poll_fn(|cx| {
@@ -147,17 +147,17 @@ async fn exchange(
     let upload = body.map(|body| begin_upload(body, view, upstream, &request, &options, context));
     options.upload = upload.as_deref();
     begin_mirror(client, view, parts, &request, upload.as_deref());
-    let buffered_max = request.policies.and_then(|policies| policies.buffered_max());
-    let body = match (&upload, buffered_max) {
+    let buffered_body_bytes_max = request.policies.and_then(|policies| policies.buffered_body_bytes_max());
+    let body = match (&upload, buffered_body_bytes_max) {
         (None, _) => RequestBody::None,
         (Some(upload), Some(bytes_max)) if upload.length().is_none() => {
-            let whole = Box::pin(buffer::read_whole(client, upload, bytes_max, request.until)).await?;
+            let whole = Box::pin(buffer::read_whole_body(client, upload, bytes_max, request.until)).await?;
             upload.mark_responded();
             RequestBody::whole(whole)
         }
         (Some(upload), _) => RequestBody::StreamingBody(Rc::clone(upload) as _),
     };
-    let mut outgoing = outgoing(client, upstream, parts, &request, context, body);
+    let mut outgoing = build_upstream_request(client, upstream, parts, &request, context, body);
     let session =
         upstream.plan.service.sticky.as_ref().map(|sticky| {
             sticky::Session::of(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
@@ -173,7 +173,7 @@ async fn exchange(
     }
     drop(outgoing);
     let UpstreamResponse { mut head, exchange } = response?;
-    context.record.served_by(&exchange.selected);
+    context.record.set_serving_endpoint(&exchange.selected);
     if let Some(session) = session {
         session.renew(exchange.selected.pin(), &view.table.upstreams, &mut head.headers);
     }
@@ -205,7 +205,7 @@ fn forward_options<'a>(
     let retries = route.retries.as_ref();
     let mut response_timeout = route.timeout.unwrap_or(request_time);
     if retries.is_some_and(|retries| retries.on.timeout) {
-        // There must be time left for another attempt.
+        // Limit each attempt to the request timeout, so that time remains for a retry.
         response_timeout = response_timeout.min(request_time);
     }
     let trusted_proxies = &view.table.routing.trusted_proxies;
@@ -253,7 +253,8 @@ fn begin_upload(
     if context.web == Some(GrpcWeb::Text) {
         upload.decode_base64();
     }
-    // An endpoint may refuse a stream after it has received some of the body.
+    // Buffer the body for a retry, because an HTTP/2 endpoint may refuse a stream after it has received some
+    // of the body.
     if protocol.can_refuse_streams {
         upload.keep_for_retry();
     }
@@ -270,22 +271,22 @@ fn begin_mirror(
 ) {
     // Upgrades are not mirrored, because the second tunnel would never carry data.
     let Some(mirror) = request.route.mirror.as_ref().filter(|_| request.upgrade.is_none()) else { return };
-    if mirror.round_robin.take() != 0 {
+    if mirror.round_robin.next_index() != 0 {
         return;
     }
     let hidden = (!mirror.credentials).then_some(&view.table.routing.credentials);
     let bytes_min = upload.map_or(0, Upload::bytes_left);
     let copied = (&parts.method, &request.uri, &parts.headers);
-    let copy = MirroredRequest::of(client, &view.upstreams[mirror.upstream], copied, hidden, bytes_min);
+    let copy = MirroredRequest::try_new(client, &view.upstreams[mirror.upstream], copied, hidden, bytes_min);
     match (copy, upload) {
-        (Some(copy), Some(upload)) => upload.copy_to(copy),
+        (Some(copy), Some(upload)) => upload.mirror_to(copy),
         (Some(copy), None) => copy.start(),
         (None, _) => {}
     }
 }
 
 /// Builds the request that is sent to the endpoint.
-fn outgoing(
+fn build_upstream_request(
     client: &Client,
     upstream: &LocalUpstream,
     parts: &mut Parts,

@@ -29,7 +29,7 @@ use crate::{
 /// Maximum number of bytes to read ahead during a request, in order to detect a disconnect.
 const READ_AHEAD_MAX: usize = 4 << 10;
 
-const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+const CONTINUE_RESPONSE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 /// The reading side of a client's connection.
 #[derive(Debug)]
@@ -97,7 +97,7 @@ impl Reader {
                 && let Some(head) = framing.next_head(read)?
             {
                 self.continue_unsent.set(if head.expects_continue && !framing.has_ended() {
-                    CONTINUE
+                    CONTINUE_RESPONSE
                 } else {
                     b""
                 });
@@ -115,7 +115,7 @@ impl Reader {
     }
 
     /// Returns whether a request head has been received in part.
-    pub(crate) fn in_head(&self) -> bool {
+    pub(crate) fn has_partial_head(&self) -> bool {
         let input = self.input.borrow();
         input.framing.in_head() || (self.may_be_http2.get() && !input.read.is_empty())
     }
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Returns whether there is unread input, or an incomplete request of which more will arrive.
-    pub(crate) fn has_more(&self) -> bool {
+    pub(crate) fn has_pending_input(&self) -> bool {
         let input = self.input.borrow();
         !input.framing.has_ended() || input.framing.in_head() || !input.read.is_empty()
     }
@@ -155,7 +155,7 @@ impl Reader {
     /// Takes the rest of a partly written `100 Continue`, which must be sent before the response.
     pub(crate) fn take_unsent_continue(&self) -> &'static [u8] {
         let left = self.continue_unsent.replace(b"");
-        if left.len() < CONTINUE.len() || self.io.is_writing() { left } else { b"" }
+        if left.len() < CONTINUE_RESPONSE.len() || self.io.is_writing() { left } else { b"" }
     }
 
     /// Returns the connection and the bytes that were read beyond the last request.
@@ -168,9 +168,10 @@ impl Reader {
     }
 
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
-        const BROKEN: ProxyError = ProxyError::Malformed("the request body is broken or ended early");
+        const BROKEN_BODY_ERROR: ProxyError =
+            ProxyError::Malformed("the request body is broken or ended early");
         if ready!(self.poll_send_continue(cx)).is_err() {
-            return Poll::Ready(Some(Err(BROKEN)));
+            return Poll::Ready(Some(Err(BROKEN_BODY_ERROR)));
         }
         let mut input = self.input.borrow_mut();
         let Input { framing, read } = &mut *input;
@@ -182,7 +183,7 @@ impl Reader {
             let more = self.poll_read(cx, read, usize::MAX);
             self.is_body_waiting.set(more.is_pending());
             if !matches!(ready!(more), Ok(1..)) {
-                return Poll::Ready(Some(Err(BROKEN)));
+                return Poll::Ready(Some(Err(BROKEN_BODY_ERROR)));
             }
         }
     }

@@ -44,19 +44,19 @@ use crate::{
 };
 
 /// Maximum number of characters stored of a failed request's host and path.
-const PATH_MAX: usize = 256;
+const STORED_PATH_CHARS_MAX: usize = 256;
 
 /// The status recorded if the client disconnects before the response, as in nginx.
-const CLIENT_LEFT: u16 = 499;
+const CLIENT_DISCONNECTED_STATUS: u16 = 499;
 
 /// Reason codes for requests that end without a [`ProxyError`]. `client_left` is the initial value.
 pub(crate) const CLIENT_LEFT_REASON: &str = "client_left";
-pub(crate) const COMPLETE: &str = "complete";
-pub(crate) const UPSTREAM_CUT: &str = "upstream_cut";
+pub(crate) const COMPLETE_REASON: &str = "complete";
+pub(crate) const UPSTREAM_ABORTED_REASON: &str = "upstream_cut";
 /// The request was still in flight when the drain deadline passed.
-const DRAIN_CUT: &str = "drain_cut";
+const DRAIN_TIMEOUT_REASON: &str = "drain_cut";
 /// One side of a tunnel aborted its connection, and the reset was passed on to the other side.
-const RESET: &str = "reset";
+const CONNECTION_RESET_REASON: &str = "reset";
 
 /// The telemetry of one request, which is reported on drop.
 #[derive(Debug)]
@@ -78,11 +78,12 @@ pub(crate) struct Record {
     served: Option<(Rc<LocalEndpoint>, Instant)>,
     /// The client's address behind trusted proxies, computed on first use.
     client_address: Option<IpAddr>,
-    /// Present only if the request is logged or traced.
+    /// The data for the access log and traces, or `None` if the request is neither logged nor traced.
     log: Option<Rc<LogFields>>,
     /// The last endpoint that failed to respond or responded with 5xx.
     failed_at: RefCell<Option<Arc<str>>>,
-    /// Present if the request has failed and the list of recent failures will accept it.
+    /// The entry for the worker's list of recent failures, if the request has failed and the list will accept
+    /// it.
     failure: Option<Box<FailureNote>>,
 }
 
@@ -152,7 +153,7 @@ impl Record {
             metrics: Rc::clone(&client.worker.unrouted),
             started,
             method: method_label(&parts.method),
-            status: CLIENT_LEFT,
+            status: CLIENT_DISCONNECTED_STATUS,
             reason: CLIENT_LEFT_REASON,
             response_bytes: 0,
             is_grpc,
@@ -212,17 +213,17 @@ impl Record {
     }
 
     /// Starts a span for a policy's remote call. The span ends when it is dropped.
-    pub(crate) fn begin_policy(&self, policy: &'static str) -> Option<PolicySpan> {
-        self.trace().map(|trace| trace.begin_policy(self.client.worker.random(), policy))
+    pub(crate) fn begin_policy_span(&self, policy: &'static str) -> Option<PolicySpan> {
+        self.trace().map(|trace| trace.begin_policy_span(self.client.worker.random(), policy))
     }
 
     /// Attributes the request to the metrics of the endpoint that responded.
-    pub(crate) fn served_by(&mut self, selected: &SelectedEndpoint) {
+    pub(crate) fn set_serving_endpoint(&mut self, selected: &SelectedEndpoint) {
         self.served = Some((Rc::clone(selected.endpoint()), selected.since()));
     }
 
     /// Records the status and arrival time of the endpoint's response head.
-    pub(crate) fn responded(&mut self, status: StatusCode) {
+    pub(crate) fn record_endpoint_response(&mut self, status: StatusCode) {
         self.status = status.as_u16();
         if let Some(log) = &self.log {
             log.first_byte.set(Some(Instant::now()));
@@ -231,11 +232,11 @@ impl Record {
 
     /// Counts the request now, so that the duration of a long-lived stream does not distort latency metrics.
     pub(crate) fn begin_stream(&mut self) {
-        self.count(Instant::now());
+        self.update_request_metrics(Instant::now());
         self.is_stream = true;
     }
 
-    fn count(&self, now: Instant) {
+    fn update_request_metrics(&self, now: Instant) {
         self.metrics.count(self.method, self.status, now.saturating_duration_since(self.started));
         if let Some((endpoint, since)) = &self.served {
             endpoint.metrics().count(self.status, now.saturating_duration_since(*since));
@@ -243,7 +244,7 @@ impl Record {
     }
 
     /// Returns whether a gRPC call has HTTP status 200 but no `grpc-status` yet.
-    pub(crate) fn lacks_status(&self) -> bool {
+    pub(crate) fn lacks_grpc_status(&self) -> bool {
         self.is_grpc && self.grpc_status.is_none() && self.status == StatusCode::OK.as_u16()
     }
 
@@ -260,21 +261,21 @@ impl Record {
     }
 
     /// Records a response that a route action or a policy has generated.
-    pub(crate) fn responded_by_route(&mut self, status: StatusCode) {
+    pub(crate) fn record_local_response(&mut self, status: StatusCode) {
         self.status = status.as_u16();
-        self.reason = COMPLETE;
+        self.reason = COMPLETE_REASON;
     }
 
     /// Records an error response of the gateway.
-    pub(crate) fn failed(&mut self, row: &ErrorInfo) {
+    pub(crate) fn record_error(&mut self, row: &ErrorInfo) {
         self.status = row.status.as_u16();
         self.reason = row.reason;
-        // The endpoint's own result has been counted already.
+        // Do not attribute the gateway's error to the endpoint, whose own result is already in its metrics.
         self.served = None;
     }
 
     /// Records an endpoint that failed to respond or responded with 5xx.
-    pub(crate) fn failed_at(&self, endpoint: &Arc<str>) {
+    pub(crate) fn record_failed_endpoint(&self, endpoint: &Arc<str>) {
         *self.failed_at.borrow_mut() = Some(Arc::clone(endpoint));
     }
 
@@ -289,7 +290,7 @@ impl Record {
     }
 
     /// Counts response body bytes that were sent to the client.
-    pub(crate) fn sent(&mut self, bytes: usize) {
+    pub(crate) fn add_sent_bytes(&mut self, bytes: usize) {
         self.response_bytes += bytes as u64;
         if let Some((endpoint, _)) = &self.served {
             for counted in [&self.client.worker.metrics.bytes, &self.metrics.bytes, &endpoint.metrics().bytes]
@@ -300,8 +301,8 @@ impl Record {
     }
 
     /// Records the byte counts and the result of a finished tunnel.
-    pub(crate) fn carried(&mut self, carried: &RelayStats, ended: &Result<(), ProxyError>) {
-        self.reason = reason_of(carried, ended);
+    pub(crate) fn record_tunnel_result(&mut self, carried: &RelayStats, ended: &Result<(), ProxyError>) {
+        self.reason = relay_end_reason(carried, ended);
         self.response_bytes += carried.down.get();
         if let Some(log) = &self.log {
             log.request_bytes.set(carried.up.get());
@@ -309,20 +310,20 @@ impl Record {
     }
 
     /// Returns the span's `error.type`, or `None` for a success or a client error.
-    fn error(&self) -> Option<String> {
+    fn span_error_type(&self) -> Option<String> {
         let is_call_failed = self.is_grpc && self.grpc_status.is_some_and(grpc::is_server_error);
         match self.reason {
-            COMPLETE if is_call_failed => self.grpc_status.map(|status| status.to_string()),
-            COMPLETE => (self.status >= 500).then(|| self.status.to_string()),
-            reason => {
-                (self.status >= 500 || is_call_failed || reason == UPSTREAM_CUT).then(|| reason.to_owned())
-            }
+            COMPLETE_REASON if is_call_failed => self.grpc_status.map(|status| status.to_string()),
+            COMPLETE_REASON => (self.status >= 500).then(|| self.status.to_string()),
+            reason => (self.status >= 500 || is_call_failed || reason == UPSTREAM_ABORTED_REASON)
+                .then(|| reason.to_owned()),
         }
     }
 
-    /// Records how the response body ended. Completing a forwarded rejection does not overwrite its reason.
-    pub(crate) fn ended(&mut self, reason: &'static str) {
-        if reason != COMPLETE || self.reason == CLIENT_LEFT_REASON {
+    /// Records how the response body ended. If the response is a rejection from an authorization service,
+    /// sending it completely does not overwrite the rejection's reason code.
+    pub(crate) fn record_end_reason(&mut self, reason: &'static str) {
+        if reason != COMPLETE_REASON || self.reason == CLIENT_LEFT_REASON {
             self.reason = reason;
         }
     }
@@ -335,7 +336,7 @@ impl Drop for Record {
         if self.is_stream {
             self.metrics.count_stream(total);
         } else {
-            self.count(now);
+            self.update_request_metrics(now);
         }
         if self.is_grpc {
             let status = self.grpc_status.unwrap_or_else(|| match self.reason {
@@ -348,7 +349,7 @@ impl Drop for Record {
             self.client.worker.failures.add(failure.into_failed_request(self, total));
         }
         if let Some(log) = self.log.take() {
-            log.emit(self, total);
+            log.emit_log_and_spans(self, total);
         }
     }
 }
@@ -369,7 +370,7 @@ impl FailureNote {
             host: self.host.into(),
             path: self.path.into(),
             status: record.status,
-            reason: if record.reason == COMPLETE { UPSTREAM_STATUS } else { record.reason }.to_owned(),
+            reason: if record.reason == COMPLETE_REASON { UPSTREAM_STATUS } else { record.reason }.to_owned(),
             route: Arc::clone(route),
             service: Arc::clone(service),
             endpoint: record.failed_at.take().unwrap_or_default(),
@@ -379,12 +380,12 @@ impl FailureNote {
 }
 
 fn truncate(path: &str) -> &str {
-    path.char_indices().nth(PATH_MAX).map_or(path, |(end, _)| &path[..end])
+    path.char_indices().nth(STORED_PATH_CHARS_MAX).map_or(path, |(end, _)| &path[..end])
 }
 
 impl LogFields {
-    /// Copies the fields before any policy runs. Credentials are removed now, so that no outcome can log
-    /// them.
+    /// Copies the request data for the access log before any policy runs. Credentials are removed now, so
+    /// that they are never logged, even if the request fails.
     fn begin(
         parts: &Parts,
         request_id: &RequestId,
@@ -413,28 +414,28 @@ impl LogFields {
     }
 
     /// Records an attempt to reach an endpoint.
-    pub(crate) fn attempt(&self, endpoint: &Arc<str>) {
+    pub(crate) fn record_attempt(&self, endpoint: &Arc<str>) {
         self.attempts.set(self.attempts.get().saturating_add(1));
         *self.endpoint.borrow_mut() = Some(Arc::clone(endpoint));
     }
 
     /// Adds the time spent waiting for a pool slot.
-    pub(crate) fn queued(&self, since: Instant) {
-        add(&self.queue, since.elapsed());
+    pub(crate) fn add_pool_wait_time(&self, since: Instant) {
+        add_duration(&self.queue, since.elapsed());
     }
 
     /// Adds the time spent on a connection attempt, successful or not.
-    pub(crate) fn connected(&self, since: Instant) {
-        add(&self.connect, since.elapsed());
+    pub(crate) fn add_connect_time(&self, since: Instant) {
+        add_duration(&self.connect, since.elapsed());
     }
 
     /// Counts request body bytes that were read from the client.
-    pub(crate) fn received(&self, bytes: usize) {
+    pub(crate) fn add_received_bytes(&self, bytes: usize) {
         self.request_bytes.set(self.request_bytes.get() + bytes as u64);
     }
 
     /// Writes the access log entry and exports the spans.
-    fn emit(&self, record: &Record, total: Duration) {
+    fn emit_log_and_spans(&self, record: &Record, total: Duration) {
         let client = &record.client;
         let forwarded_address;
         let address = match record.client_address {
@@ -460,7 +461,7 @@ impl LogFields {
             listener: &listener,
             method: Some(self.method.as_str()),
             target: Some(target.as_bytes()),
-            protocol: protocol(self.version),
+            protocol: http_version_name(self.version),
             host: self.host.as_ref().map(HeaderValue::as_bytes),
             user: user.as_deref(),
             status: Some(record.status),
@@ -475,7 +476,7 @@ impl LogFields {
             request_bytes: self.request_bytes.get(),
             response_bytes: record.response_bytes,
             reason: match record.reason {
-                CLIENT_LEFT_REASON if client.worker.is_cut() => DRAIN_CUT,
+                CLIENT_LEFT_REASON if client.worker.is_cut() => DRAIN_TIMEOUT_REASON,
                 reason => reason,
             },
             request_id: Some(self.request_id.as_bytes()),
@@ -492,13 +493,13 @@ impl LogFields {
                 started: record.started,
                 scheme: if client.peer.tls.is_some() { "https" } else { "http" },
                 grpc_status: record.grpc_status.filter(|_| record.is_grpc),
-                error: record.error(),
+                error: record.span_error_type(),
             }));
         }
     }
 }
 
-fn add(sum: &Cell<Option<Duration>>, more: Duration) {
+fn add_duration(sum: &Cell<Option<Duration>>, more: Duration) {
     sum.set(Some(sum.get().unwrap_or_default() + more));
 }
 
@@ -520,13 +521,13 @@ impl StreamRecord {
             endpoint: RefCell::default(),
             attempts: Cell::default(),
             connect: Cell::default(),
-            reason: Cell::new(DRAIN_CUT),
+            reason: Cell::new(DRAIN_TIMEOUT_REASON),
             carried: Rc::default(),
         }))
     }
 
     /// Records the SNI name from the TLS handshake.
-    pub(crate) fn requested(&self, name: Option<String>) {
+    pub(crate) fn set_sni_name(&self, name: Option<String>) {
         *self.host.borrow_mut() = name;
     }
 
@@ -535,22 +536,22 @@ impl StreamRecord {
     }
 
     /// Records an attempt to reach an endpoint and returns its start time.
-    pub(crate) fn attempt(&self, endpoint: &Arc<str>) -> Instant {
+    pub(crate) fn record_attempt(&self, endpoint: &Arc<str>) -> Instant {
         self.attempts.set(self.attempts.get().saturating_add(1));
         *self.endpoint.borrow_mut() = Some(Arc::clone(endpoint));
         Instant::now()
     }
 
     /// Adds the time spent on a connection attempt, successful or not.
-    pub(crate) fn connected(&self, since: Instant) {
-        add(&self.connect, since.elapsed());
+    pub(crate) fn add_connect_time(&self, since: Instant) {
+        add_duration(&self.connect, since.elapsed());
     }
 
     /// Records the reason why the stream ended.
-    pub(crate) fn ended(&self, result: &Result<(), ProxyError>) {
+    pub(crate) fn record_end_reason(&self, result: &Result<(), ProxyError>) {
         self.reason.set(match result {
             Ok(()) if self.endpoint.borrow().is_none() => CLIENT_LEFT_REASON,
-            result => reason_of(&self.carried, result),
+            result => relay_end_reason(&self.carried, result),
         });
     }
 }
@@ -577,16 +578,16 @@ impl Drop for StreamRecord {
 }
 
 /// Returns the reason code for a finished tunnel or TCP stream.
-fn reason_of(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'static str {
+fn relay_end_reason(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'static str {
     match ended {
         Err(error) => error.row().reason,
-        Ok(()) if carried.reset.get() => RESET,
-        Ok(()) => COMPLETE,
+        Ok(()) if carried.reset.get() => CONNECTION_RESET_REASON,
+        Ok(()) => COMPLETE_REASON,
     }
 }
 
 /// Returns the name of an HTTP version in the access log.
-fn protocol(version: Version) -> &'static str {
+fn http_version_name(version: Version) -> &'static str {
     match version {
         Version::HTTP_10 => "HTTP/1.0",
         Version::HTTP_2 => "HTTP/2.0",
@@ -596,7 +597,7 @@ fn protocol(version: Version) -> &'static str {
 
 /// Counts and logs a rejection that happens before a request is parsed. Returns a request id for the
 /// response.
-pub(crate) fn refuse(
+pub(crate) fn report_early_rejection(
     worker: &Worker,
     listener: &ListenerState,
     client: &[u8],
@@ -627,7 +628,7 @@ pub(crate) fn refuse(
         lines.add(&Entry {
             client,
             listener: &listener.name.borrow(),
-            protocol: protocol(version),
+            protocol: http_version_name(version),
             status: Some(row.status.as_u16()),
             reason: row.reason,
             request_id: Some(id.as_bytes()),

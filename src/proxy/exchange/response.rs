@@ -98,7 +98,7 @@ impl RequestContext {
         let EndpointResponse { mut head, mut exchange, limit, upload } = endpoint;
         let mut lines = exchange.pooled.connection().and_then(Connection::take_lines);
         self.finish_endpoint_head(&mut head, lines.as_mut());
-        let web = self.web.take().filter(|web| web.respond(&mut head.headers));
+        let web = self.web.take().filter(|web| web.translate_response(&mut head.headers));
         let length = exchange.pooled.data_left();
         if length.is_none() && is_event_stream(&head) {
             self.record.begin_stream();
@@ -125,17 +125,17 @@ impl RequestContext {
         opened: UpgradedConnection,
     ) -> ClientResponse {
         self.finish_endpoint_head(&mut head, None);
-        upgrade::grant(&mut head.headers, &opened);
+        upgrade::restore_upgrade_headers(&mut head.headers, &opened);
         self.record.begin_stream();
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
         (Response::from_parts(head, ResponseBody::empty(client)), Some(Box::new(tunnel)))
     }
 
     fn finish_endpoint_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
-        self.record.responded(head.status);
+        self.record.record_endpoint_response(head.status);
         self.record.record_grpc_status(&head.headers);
         match lines {
-            Some(lines) => headers::prepare_response_in_lines(&mut head.headers, lines),
+            Some(lines) => headers::prepare_raw_response_headers(&mut head.headers, lines),
             None => headers::prepare_response(&mut head.headers, head.version),
         }
         if head.status == StatusCode::NO_CONTENT {
@@ -156,7 +156,7 @@ impl RequestContext {
         client: &Rc<Client>,
         mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
-        self.record.responded_by_route(response.status());
+        self.record.record_local_response(response.status());
         response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
         self.respond_locally(client, response)
     }
@@ -165,7 +165,7 @@ impl RequestContext {
     /// generated.
     pub(super) fn count_failure(&mut self, client: &Client, error: &ProxyError, request: &request::Parts) {
         let row = error.row();
-        self.record.failed(&row);
+        self.record.record_error(&row);
         let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri.host()).unwrap_or_default();
         self.note_failure(Target { host, path: request.uri.path() }, row.status);
@@ -195,7 +195,7 @@ impl RequestContext {
         };
         self.record.record_grpc_status(response.headers());
         if let Some(web) = self.web.take() {
-            web.respond(response.headers_mut());
+            web.translate_response(response.headers_mut());
         }
         self.respond_locally(client, response)
     }

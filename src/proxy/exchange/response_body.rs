@@ -39,7 +39,7 @@ use crate::proxy::{
 pub(crate) struct ResponseBody {
     /// Raw header lines that bypass the header map. They are used only for HTTP/1 clients.
     pub(crate) lines: Option<FieldLines>,
-    content: Content,
+    content: BodySource,
     client: Rc<Client>,
     /// Whether this is a gRPC response, which must end with trailers even after an error.
     is_grpc: bool,
@@ -53,7 +53,7 @@ pub(crate) struct ResponseBody {
 }
 
 #[derive(Debug)]
-enum Content {
+enum BodySource {
     Full(Option<Bytes>),
     Stream(UnsyncBoxBody<Bytes, std::io::Error>),
     /// An endpoint's body. `exchange` becomes `None` when the body is complete.
@@ -73,7 +73,7 @@ enum Content {
 impl ResponseBody {
     #[inline]
     fn new(
-        content: Content,
+        content: BodySource,
         client: &Rc<Client>,
         record: Option<Record>,
         policies: Option<Box<ResponsePolicies>>,
@@ -94,15 +94,15 @@ impl ResponseBody {
     /// Wraps a body that the gateway has generated.
     pub(crate) fn local(body: LocalBody, client: &Rc<Client>, context: RequestContext) -> Box<Self> {
         let content = match body {
-            LocalBody::Full(bytes) => Content::Full(Some(bytes)),
-            LocalBody::Stream(stream) => Content::Stream(stream),
+            LocalBody::Full(bytes) => BodySource::Full(Some(bytes)),
+            LocalBody::Stream(stream) => BodySource::Stream(stream),
         };
         Self::new(content, client, Some(context.record), context.policies)
     }
 
     /// Returns the empty body of a response that opens a tunnel.
     pub(crate) fn empty(client: &Rc<Client>) -> Box<Self> {
-        Self::new(Content::Full(None), client, None, None)
+        Self::new(BodySource::Full(None), client, None, None)
     }
 
     /// Wraps an endpoint's body, with `limit` as its idle timeout and deadline.
@@ -114,11 +114,11 @@ impl ResponseBody {
         context: RequestContext,
     ) -> Box<Self> {
         let wait = Wait::default();
-        let content = Content::Endpoint { exchange: Some(exchange), limit, wait, upload };
+        let content = BodySource::Endpoint { exchange: Some(exchange), limit, wait, upload };
         let mut body = Self::new(content, client, Some(context.record), context.policies);
         body.is_grpc = context.is_grpc;
         if body.is_end_stream() {
-            body.end(false);
+            body.finish_upstream_exchange(false);
         }
         body
     }
@@ -134,17 +134,17 @@ impl ResponseBody {
     }
 
     /// Returns how long the client may go without reading any of the body.
-    pub(crate) fn patience(&self) -> Limit {
+    pub(crate) fn client_read_timeout(&self) -> Limit {
         match &self.content {
-            Content::Endpoint { limit, .. } => *limit,
+            BodySource::Endpoint { limit, .. } => *limit,
             _ => self.client.keep_alive.into(),
         }
     }
 
     /// Aborts the response because its source failed or timed out.
     fn source_failed<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
-        self.ended(record::UPSTREAM_CUT);
-        if let Content::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
+        self.record_end_reason(record::UPSTREAM_ABORTED_REASON);
+        if let BodySource::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
             // An expired gRPC deadline is the client's choice, so it does not count as an endpoint failure.
             if grpc::is_over(limit.until) {
                 return self.abort(cx, ErrorKind::TimedOut);
@@ -161,25 +161,25 @@ impl ResponseBody {
                 ErrorKind::TimedOut => ProxyError::UpstreamTimeout,
                 _ => ProxyError::UpstreamReset,
             };
-            Content::Status(Some(error.grpc_trailers()))
+            BodySource::Status(Some(error.grpc_trailers()))
         } else {
-            Content::Broken(kind)
+            BodySource::Broken(kind)
         };
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
-    fn ended(&mut self, reason: &'static str) {
+    fn record_end_reason(&mut self, reason: &'static str) {
         if let Some(record) = &mut self.record {
-            record.ended(reason);
+            record.record_end_reason(reason);
         }
     }
 
     /// Releases the upstream connection after a complete response. Adds a status to a gRPC call that ended
     /// without a status and without trailers.
-    fn end(&mut self, has_trailers: bool) {
-        self.ended(record::COMPLETE);
-        if let Content::Endpoint { exchange, .. } = &mut self.content
+    fn finish_upstream_exchange(&mut self, has_trailers: bool) {
+        self.record_end_reason(record::COMPLETE_REASON);
+        if let BodySource::Endpoint { exchange, .. } = &mut self.content
             && let Some(UpstreamExchange { pooled, selected }) = exchange.take()
         {
             match self.client.private_connections() {
@@ -191,8 +191,8 @@ impl ResponseBody {
                 None => pooled.give_back(),
             }
         }
-        if !has_trailers && self.record.as_ref().is_some_and(Record::lacks_status) {
-            self.content = Content::Status(Some(grpc::no_status()));
+        if !has_trailers && self.record.as_ref().is_some_and(Record::lacks_grpc_status) {
+            self.content = BodySource::Status(Some(grpc::missing_status_trailers()));
         }
     }
 
@@ -213,25 +213,25 @@ impl ResponseBody {
     fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
         let this = self;
         let (exchange, limit, wait, upload) = match &mut this.content {
-            Content::Full(content) => {
+            BodySource::Full(content) => {
                 return Poll::Ready(content.take().map(|bytes| Ok(Frame::data(bytes))));
             }
-            Content::Stream(stream) => {
+            BodySource::Stream(stream) => {
                 return match Pin::new(stream).poll_frame(cx) {
                     Poll::Ready(Some(Err(error))) => this.source_failed(cx, error.kind()),
                     frame => frame,
                 };
             }
-            Content::Endpoint { exchange, limit, wait, upload } => (exchange, *limit, wait, upload),
-            Content::Broken(kind) => return Poll::Ready(Some(Err((*kind).into()))),
-            Content::Status(trailers) => {
+            BodySource::Endpoint { exchange, limit, wait, upload } => (exchange, *limit, wait, upload),
+            BodySource::Broken(kind) => return Poll::Ready(Some(Err((*kind).into()))),
+            BodySource::Status(trailers) => {
                 return Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))));
             }
         };
         let connection = exchange.as_mut().and_then(|exchange| exchange.pooled.connection());
         let Some(connection) = connection else { return Poll::Ready(None) };
         let Poll::Ready(part) = connection.poll_part(cx) else {
-            if upload.as_ref().is_some_and(|upload| upload.take_progress()) {
+            if upload.as_ref().is_some_and(|upload| upload.take_progress_flag()) {
                 wait.restart();
             }
             let is_late = wait.is_over(&this.client.deadline, cx, limit);
@@ -254,11 +254,12 @@ impl ResponseBody {
         };
         let has_ended = connection.has_ended();
         if has_ended {
-            this.end(frame.as_ref().is_some_and(Frame::is_trailers));
+            this.finish_upstream_exchange(frame.as_ref().is_some_and(Frame::is_trailers));
         }
         match (frame, &mut this.content) {
-            // The endpoint sent no final frame, so the generated trailers are due now.
-            (None, Content::Status(trailers)) => {
+            // The endpoint's body ended without trailers, so send the gRPC status trailers that the gateway
+            // generated.
+            (None, BodySource::Status(trailers)) => {
                 Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
             }
             (frame, _) => Poll::Ready(frame.map(Ok)),
@@ -278,15 +279,15 @@ impl Body for ResponseBody {
         let Some(polled) = recovery::catch(|| this.poll_encoded(cx)) else {
             let reason = ProxyError::Panicked.row().reason;
             this.client.worker.metrics.reject(reason);
-            this.ended(reason);
-            this.content = Content::Broken(ErrorKind::Other);
+            this.record_end_reason(reason);
+            this.content = BodySource::Broken(ErrorKind::Other);
             return Poll::Ready(Some(Err(ErrorKind::Other.into())));
         };
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(record) = &mut this.record
         {
             match (frame.data_ref(), frame.trailers_ref()) {
-                (Some(data), _) => record.sent(data.len()),
+                (Some(data), _) => record.add_sent_bytes(data.len()),
                 (_, Some(trailers)) => record.record_grpc_status(trailers),
                 (None, None) => {}
             }
@@ -302,13 +303,13 @@ impl Body for ResponseBody {
             return compressor.is_end();
         }
         match &self.content {
-            Content::Full(content) => content.as_ref().is_none_or(Bytes::is_empty),
-            Content::Stream(stream) => stream.is_end_stream(),
-            Content::Endpoint { exchange, .. } => {
+            BodySource::Full(content) => content.as_ref().is_none_or(Bytes::is_empty),
+            BodySource::Stream(stream) => stream.is_end_stream(),
+            BodySource::Endpoint { exchange, .. } => {
                 exchange.as_ref().is_none_or(|exchange| exchange.pooled.data_left() == Some(0))
             }
-            Content::Broken(_) => false,
-            Content::Status(trailers) => trailers.is_none(),
+            BodySource::Broken(_) => false,
+            BodySource::Status(trailers) => trailers.is_none(),
         }
     }
 
@@ -317,13 +318,13 @@ impl Body for ResponseBody {
             return SizeHint::default();
         }
         match &self.content {
-            Content::Full(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
-            Content::Stream(stream) => stream.size_hint(),
-            Content::Endpoint { exchange, .. } => {
+            BodySource::Full(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
+            BodySource::Stream(stream) => stream.size_hint(),
+            BodySource::Endpoint { exchange, .. } => {
                 let left = exchange.as_ref().map_or(Some(0), |exchange| exchange.pooled.data_left());
                 left.map_or_else(SizeHint::default, SizeHint::with_exact)
             }
-            Content::Broken(_) | Content::Status(_) => SizeHint::default(),
+            BodySource::Broken(_) | BodySource::Status(_) => SizeHint::default(),
         }
     }
 }

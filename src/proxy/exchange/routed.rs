@@ -74,7 +74,7 @@ impl<'a> RoutedRequest<'a> {
         if own_bytes_max.is_none() && body_bytes_max.is_some_and(|bytes_max| body_bytes_min > bytes_max) {
             return Err(ProxyError::BodyTooLarge);
         }
-        if policies.is_some_and(|policies| policies.takes_grpc_web()) {
+        if policies.is_some_and(|policies| policies.accepts_grpc_web()) {
             context.translate_grpc_web(&mut parts.headers);
         }
         let call_time = if context.is_grpc { grpc::timeout(&parts.headers) } else { None };
@@ -91,7 +91,8 @@ impl<'a> RoutedRequest<'a> {
             body_bytes_max,
             until: route.timeout.into_iter().chain(call_time).min().map(after),
             grpc_deadline: call_time.map(after),
-            // Classify the request now, because headers that `Connection` names are removed after routing.
+            // Detect a protocol upgrade now, because the headers listed in `Connection` are removed after
+            // routing.
             upgrade: upgrade::requested(parts),
             is_preflight: policy::is_preflight(&parts.method, &parts.headers),
         })
@@ -120,7 +121,7 @@ impl<'a> RoutedRequest<'a> {
         self.is_plain = !trusted
             && self.policies.is_none()
             && self.ambiguity.is_none()
-            && only_forwards(self.route, view);
+            && forwards_without_reading_headers(self.route, view);
         if self.is_plain {
             headers::clean_request(&mut parts.headers, &context.request_id, false);
         } else {
@@ -149,7 +150,7 @@ impl<'a> RoutedRequest<'a> {
 }
 
 /// Returns whether a route forwards to one service without needing the headers for balancing or mirroring.
-fn only_forwards(route: &CompiledRoute, view: &View) -> bool {
+fn forwards_without_reading_headers(route: &CompiledRoute, view: &View) -> bool {
     let Action::Send(branch) = &route.action else { return false };
     let service = &view.upstreams[branch.upstream].plan.service;
     route.mirror.is_none()

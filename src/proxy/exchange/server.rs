@@ -40,7 +40,7 @@ pub(crate) struct Server {
 }
 
 /// A connect that takes this long probably needed a SYN retransmission, which happens after a second.
-const SLOW_CONNECT: Duration = Duration::from_millis(500);
+const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
 
 impl Server {
     pub(crate) fn new(worker: Rc<Worker>, node: Arc<NodeState>) -> Rc<Self> {
@@ -69,7 +69,7 @@ impl Server {
         target: &Target,
         begun: Instant,
     ) -> bool {
-        if begun.elapsed() < SLOW_CONNECT {
+        if begun.elapsed() < SLOW_CONNECT_THRESHOLD {
             return false;
         }
         let view = self.view();

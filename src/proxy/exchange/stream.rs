@@ -45,7 +45,7 @@ impl ClientStream {
 
     /// Returns the unsent size of the last response chunk. Wakes the task when that changes or the stream is
     /// reset.
-    pub(crate) fn watch(&self, cx: &Context<'_>) -> Result<usize, Reset> {
+    pub(crate) fn watch_unsent_bytes(&self, cx: &Context<'_>) -> Result<usize, Reset> {
         self.session.borrow_mut().watch(self.id, cx)
     }
 
@@ -68,7 +68,7 @@ impl ClientStream {
     }
 
     /// Sends an informational (1xx) response.
-    pub(crate) fn hint(&self, status: StatusCode, fields: &HeaderMap) {
+    pub(crate) fn send_informational(&self, status: StatusCode, fields: &HeaderMap) {
         // A reset is ignored here, because reading the body reports it.
         let _ = self.session.borrow_mut().send_fields(self.id, Some(status), fields, false);
     }
@@ -100,15 +100,16 @@ impl ClientStream {
 
     /// Polls for the next frame of the request body.
     pub(crate) fn poll_frame(&self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
-        const BROKEN: ProxyError = ProxyError::Malformed("the request body is broken or ended early");
+        const BROKEN_BODY_ERROR: ProxyError =
+            ProxyError::Malformed("the request body is broken or ended early");
         if self.awaits_continue.replace(false) {
-            self.hint(StatusCode::CONTINUE, &HeaderMap::new());
+            self.send_informational(StatusCode::CONTINUE, &HeaderMap::new());
         }
         if self.has_ended.get() {
             return Poll::Ready(None);
         }
         let mut session = self.session.borrow_mut();
-        let frame = ready!(session.poll_body(self.id, cx)).map_err(|Reset| BROKEN)?;
+        let frame = ready!(session.poll_body(self.id, cx)).map_err(|Reset| BROKEN_BODY_ERROR)?;
         let bytes = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
         self.left.set(self.left.get().map(|left| left.saturating_sub(bytes as u64)));
         self.has_ended.set(session.is_read(self.id));

@@ -24,15 +24,15 @@ pub(crate) struct StreamRelay<'a> {
     client: &'a Client,
     stream: &'a ClientStream,
     endpoint: &'a Io,
-    up: Direction,
-    down: Direction,
+    up: RelayDirection,
+    down: RelayDirection,
     /// The number of bytes of the last chunk that are still queued on the stream.
     unsent: usize,
     pub(crate) carried: Rc<RelayStats>,
 }
 
 #[derive(Default)]
-struct Direction {
+struct RelayDirection {
     /// Bytes that have been read but not written yet.
     pending: Bytes,
     has_ended: bool,
@@ -41,8 +41,16 @@ struct Direction {
 impl<'a> StreamRelay<'a> {
     /// Creates a relay. `early` holds the bytes that arrived together with the endpoint's 101 response.
     pub(crate) fn new(client: &'a Client, stream: &'a ClientStream, endpoint: &'a Io, early: Bytes) -> Self {
-        let down = Direction { pending: early, has_ended: false };
-        Self { client, stream, endpoint, up: Direction::default(), down, unsent: 0, carried: Rc::default() }
+        let down = RelayDirection { pending: early, has_ended: false };
+        Self {
+            client,
+            stream,
+            endpoint,
+            up: RelayDirection::default(),
+            down,
+            unsent: 0,
+            carried: Rc::default(),
+        }
     }
 
     /// Relays until both directions have ended, or no bytes are transferred for `idle`.
@@ -50,7 +58,7 @@ impl<'a> StreamRelay<'a> {
         let mut wait = Wait::default();
         let mut watch = DisconnectWatch::new(self.endpoint.tcp());
         let ended: io::Result<()> = poll_fn(|cx| {
-            let carried = self.carried();
+            let carried = self.bytes_relayed();
             if self.poll(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
@@ -58,7 +66,7 @@ impl<'a> StreamRelay<'a> {
             if self.down.has_ended && watch.gone(cx).is_some() {
                 return Poll::Ready(Ok(()));
             }
-            if self.carried() != carried {
+            if self.bytes_relayed() != carried {
                 wait.restart();
             }
             if wait.is_over(&self.client.deadline, cx, idle) {
@@ -78,28 +86,28 @@ impl<'a> StreamRelay<'a> {
         Ok(())
     }
 
-    fn carried(&self) -> (u64, u64) {
+    fn bytes_relayed(&self) -> (u64, u64) {
         (self.carried.up.get(), self.carried.down.get())
     }
 
     /// Transfers bytes until both directions have ended. Returns an error if either side has disconnected.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Read from the endpoint first, because its last bytes are still readable when writing to it fails.
-        let down = if self.down.has_ended { Poll::Ready(Ok(())) } else { self.poll_down(cx) };
+        let down = if self.down.has_ended { Poll::Ready(Ok(())) } else { self.poll_endpoint_to_client(cx) };
         // Poll the client even if sending to it failed, because its last message may arrive with its reset.
         if !self.up.has_ended {
-            self.up.has_ended = self.poll_up(cx)?.is_ready();
+            self.up.has_ended = self.poll_client_to_endpoint(cx)?.is_ready();
         }
         self.down.has_ended = down?.is_ready();
         if self.up.has_ended && self.down.has_ended {
             return Poll::Ready(Ok(()));
         }
-        self.stream.watch(cx).map_err(reset_error)?;
+        self.stream.watch_unsent_bytes(cx).map_err(reset_error)?;
         Poll::Pending
     }
 
     /// Copies from the client to the endpoint.
-    fn poll_up(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_client_to_endpoint(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             while !self.up.pending.is_empty() {
                 let written = match ready!(self.endpoint.poll_write(cx, &self.up.pending)) {
@@ -126,13 +134,13 @@ impl<'a> StreamRelay<'a> {
     }
 
     /// Copies from the endpoint to the client.
-    fn poll_down(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_endpoint_to_client(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             if !self.down.pending.is_empty() {
                 self.unsent = self.down.pending.len();
                 self.stream.send_data(std::mem::take(&mut self.down.pending), false).map_err(reset_error)?;
             }
-            let unsent = self.stream.watch(cx).map_err(reset_error)?;
+            let unsent = self.stream.watch_unsent_bytes(cx).map_err(reset_error)?;
             let sent = (std::mem::replace(&mut self.unsent, unsent) - unsent) as u64;
             self.client.listener.bytes_out.add(sent);
             self.carried.down.set(self.carried.down.get() + sent);

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Maximum size of a client-supplied attribute, because spans are buffered in memory until export.
-const TEXT_MAX: usize = 1 << 10;
+const ATTRIBUTE_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Debug)]
 pub(crate) struct Trace {
@@ -55,14 +55,14 @@ pub(crate) struct FinishedRequest<'a> {
 struct ChildSpan {
     span: u64,
     parent: u64,
-    operation: Operation,
+    operation: SpanOperation,
     started: Instant,
     /// The end time, or `None` while the span is open.
     ended: Option<Instant>,
 }
 
 #[derive(Debug)]
-enum Operation {
+enum SpanOperation {
     /// An attempt to reach an endpoint. It has no outcome if the request was cancelled first.
     Attempt { endpoint: Arc<str>, outcome: Option<Result<StatusCode, &'static str>> },
     /// A remote call by the policy of this kind.
@@ -95,10 +95,11 @@ impl Trace {
         span: u64,
         samples: impl FnOnce(u64) -> bool,
     ) -> Option<Rc<Self>> {
-        let (context, parent) = match request_id.begun_trace() {
+        let (context, parent) = match request_id.generated_trace_context() {
             Some(begun) => (begun, None),
             None => {
-                let incoming = TraceContext::of(headers).filter(|incoming| samples(incoming.last_half()))?;
+                let incoming =
+                    TraceContext::of(headers).filter(|incoming| samples(incoming.trace_id_low_bits()))?;
                 (TraceContext { span, ..incoming }, Some(incoming.span))
             }
         };
@@ -115,12 +116,12 @@ impl Trace {
 
     /// Starts an attempt's span with the new id `span`. Returns the trace context to send to the endpoint.
     pub(crate) fn begin_attempt(&self, span: u64, endpoint: &Arc<str>) -> TraceContext {
-        self.begin_child(span, Operation::Attempt { endpoint: Arc::clone(endpoint), outcome: None });
+        self.begin_child(span, SpanOperation::Attempt { endpoint: Arc::clone(endpoint), outcome: None });
         TraceContext { span, ..self.context }
     }
 
     pub(crate) fn end_attempt(&self, result: Result<StatusCode, &'static str>) {
-        if let Some(ChildSpan { operation: Operation::Attempt { outcome, .. }, ended, .. }) =
+        if let Some(ChildSpan { operation: SpanOperation::Attempt { outcome, .. }, ended, .. }) =
             self.children.borrow_mut().last_mut()
         {
             (*outcome, *ended) = (Some(result), Some(Instant::now()));
@@ -128,13 +129,13 @@ impl Trace {
     }
 
     /// Starts a policy's span with the new id `span`.
-    pub(crate) fn begin_policy(self: &Rc<Self>, span: u64, policy: &'static str) -> PolicySpan {
-        self.begin_child(span, Operation::Policy(policy));
+    pub(crate) fn begin_policy_span(self: &Rc<Self>, span: u64, policy: &'static str) -> PolicySpan {
+        self.begin_child(span, SpanOperation::Policy(policy));
         self.current_parent.set(span);
         PolicySpan(Rc::clone(self))
     }
 
-    fn begin_child(&self, span: u64, operation: Operation) {
+    fn begin_child(&self, span: u64, operation: SpanOperation) {
         let (parent, started) = (self.current_parent.get(), Instant::now());
         self.children.borrow_mut().push(ChildSpan { span, parent, operation, started, ended: None });
     }
@@ -146,7 +147,7 @@ impl Trace {
         let mut spans = Vec::with_capacity(children.len() + 1);
         spans.push(self.span_data(self.server_span(request)));
         let is_sending = |child: &ChildSpan| {
-            child.parent == self.context.span && matches!(child.operation, Operation::Attempt { .. })
+            child.parent == self.context.span && matches!(child.operation, SpanOperation::Attempt { .. })
         };
         let last = children.iter().rposition(is_sending);
         let mut sent = 0;
@@ -156,10 +157,10 @@ impl Trace {
             let resent = is_sending(&child).then_some(sent).filter(|sent| *sent > 0);
             sent += i64::from(is_sending(&child));
             let (kind, name, attributes, status) = match child.operation {
-                Operation::Policy(policy) => {
+                SpanOperation::Policy(policy) => {
                     (SpanKind::Internal, Cow::Borrowed(policy), Vec::new(), Status::Unset)
                 }
-                Operation::Attempt { endpoint, outcome } => {
+                SpanOperation::Attempt { endpoint, outcome } => {
                     let outcome = outcome.unwrap_or(Err("no_response"));
                     if outcome.is_ok() && Some(index) == last {
                         // The last attempt supplied the response, so its span includes the transfer of the
@@ -189,7 +190,9 @@ impl Trace {
 
     fn server_span(&self, request: &FinishedRequest<'_>) -> SpanParts {
         let FinishedRequest { entry, grpc_status, error, .. } = request;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_MAX)]).into_owned();
+        let text = |bytes: &[u8]| {
+            String::from_utf8_lossy(&bytes[..bytes.len().min(ATTRIBUTE_BYTES_MAX)]).into_owned()
+        };
         let method = entry.method.unwrap_or_default();
         let target = text(entry.target.unwrap_or_default());
         let path = target.split('?').next().unwrap_or_default();

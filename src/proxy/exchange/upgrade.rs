@@ -72,7 +72,7 @@ pub(crate) fn convert_extended_connect(headers: &mut HeaderMap) {
 
 /// Returns whether this is a converted extended CONNECT. Only the gateway can add `Upgrade` to such a
 /// request.
-pub(crate) fn is_on_stream(parts: &Parts) -> bool {
+pub(crate) fn is_extended_connect(parts: &Parts) -> bool {
     Capabilities::of(parts.version).tunnels == Some(TunnelMechanism::ExtendedConnect)
         && parts.headers.contains_key(header::UPGRADE)
 }
@@ -93,7 +93,7 @@ pub(crate) fn requested(parts: &Parts) -> Option<UpgradeRequest> {
         return None;
     }
     let protocols = HeaderValue::from_bytes(&allowed.join(&b", "[..])).ok()?;
-    let own_key = parts.headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_on_stream(parts));
+    let own_key = parts.headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| is_extended_connect(parts));
     Some(UpgradeRequest { protocols, accept: own_key.and_then(websocket_accept) })
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn open(
     idle: Duration,
 ) -> Option<UpgradedConnection> {
     let UpstreamExchange { pooled, selected } = exchange;
-    let protocols = requested.and_then(|requested| granted(response, &requested));
+    let protocols = requested.and_then(|requested| accepted_protocols(response, &requested));
     let opened = protocols.and_then(|protocols| Some((protocols, pooled.into_stream()?)));
     let Some((protocols, (endpoint, early, slot))) = opened else {
         selected.failed_before_response(&ProxyError::UpstreamMalformed);
@@ -126,7 +126,7 @@ pub(crate) fn open(
 }
 
 /// Returns the protocols of a 101 response, if all of them were requested.
-fn granted(response: &HeaderMap, requested: &UpgradeRequest) -> Option<HeaderValue> {
+fn accepted_protocols(response: &HeaderMap, requested: &UpgradeRequest) -> Option<HeaderValue> {
     if requested.accept.is_some() && response.get(header::SEC_WEBSOCKET_ACCEPT) != requested.accept.as_ref() {
         return None;
     }
@@ -139,14 +139,14 @@ fn granted(response: &HeaderMap, requested: &UpgradeRequest) -> Option<HeaderVal
 }
 
 /// Restores the upgrade headers of a 101 response after hop-by-hop headers have been removed.
-pub(crate) fn grant(headers: &mut HeaderMap, opened: &UpgradedConnection) {
+pub(crate) fn restore_upgrade_headers(headers: &mut HeaderMap, opened: &UpgradedConnection) {
     // A 1xx response must not have a length (RFC 9110, section 8.6).
     headers.remove(header::CONTENT_LENGTH);
     set_headers(headers, opened.protocols.clone());
 }
 
 /// Turns a 101 into the 200 that opens a WebSocket over HTTP/2.
-pub(crate) fn grant_on_stream(head: &mut response::Parts) {
+pub(crate) fn accept_extended_connect(head: &mut response::Parts) {
     head.status = StatusCode::OK;
     for name in [header::UPGRADE, header::CONNECTION, header::SEC_WEBSOCKET_ACCEPT] {
         head.headers.remove(name);
@@ -154,7 +154,7 @@ pub(crate) fn grant_on_stream(head: &mut response::Parts) {
 }
 
 /// Relays a tunnel until it ends. `first` holds the bytes that the client sent before the 101.
-pub(crate) async fn carry(client: &Client, io: Io, first: Bytes, tunnel: Box<Tunnel>) {
+pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: Box<Tunnel>) {
     let Tunnel { opened, mut record, policies: _policies } = *tunnel;
     let UpgradedConnection { endpoint, early, exchange, idle, .. } = opened;
     let (worker, listener) = (Rc::clone(&client.worker), Rc::clone(&client.listener));
@@ -167,12 +167,12 @@ pub(crate) async fn carry(client: &Client, io: Io, first: Bytes, tunnel: Box<Tun
     if let Err(error) = &ended {
         client.worker.metrics.reject(error.row().reason);
     }
-    record.carried(&carried, &ended);
+    record.record_tunnel_result(&carried, &ended);
     drop(exchange);
 }
 
 /// Relays a tunnel on an HTTP/2 stream until it ends.
-pub(crate) async fn carry_on_stream(client: &Client, stream: &ClientStream, tunnel: Box<Tunnel>) {
+pub(crate) async fn relay_http2_tunnel(client: &Client, stream: &ClientStream, tunnel: Box<Tunnel>) {
     let Tunnel { opened, mut record, policies: _policies } = *tunnel;
     let UpgradedConnection { endpoint, early, exchange, idle, .. } = opened;
     let relay = StreamRelay::new(client, stream, &endpoint, early);
@@ -181,7 +181,7 @@ pub(crate) async fn carry_on_stream(client: &Client, stream: &ClientStream, tunn
     if let Err(error) = &ended {
         client.worker.metrics.reject(error.row().reason);
     }
-    record.carried(&carried, &ended);
+    record.record_tunnel_result(&carried, &ended);
     drop(exchange);
 }
 
@@ -247,7 +247,7 @@ mod tests {
         ] {
             let mut response = HeaderMap::new();
             response.extend(granted.map(|granted| (header::UPGRADE, HeaderValue::from_static(granted))));
-            let protocols = crate::proxy::exchange::upgrade::granted(&response, &requested);
+            let protocols = crate::proxy::exchange::upgrade::accepted_protocols(&response, &requested);
             assert_eq!(protocols.is_some(), expected, "{granted:?}");
         }
     }
@@ -268,7 +268,7 @@ mod tests {
             response.extend(
                 accept.map(|accept| (header::SEC_WEBSOCKET_ACCEPT, HeaderValue::from_static(accept))),
             );
-            assert_eq!(granted(&response, &requested).is_some(), expected, "{accept:?}");
+            assert_eq!(accepted_protocols(&response, &requested).is_some(), expected, "{accept:?}");
         }
     }
 }

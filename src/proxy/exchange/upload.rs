@@ -56,9 +56,10 @@ pub(crate) struct Upload {
     ended: Cell<bool>,
     /// Whether the upload is waiting for the client rather than the endpoint.
     waits: Cell<bool>,
-    /// Whether the timeout should restart, because the upload has progressed since [`Upload::take_progress`].
+    /// Whether the timeout should restart, because the upload has progressed since [`Upload::take_progress_flag`].
     has_progressed: Cell<bool>,
-    /// Whether the endpoint has responded, which ends buffering and the minimum rate.
+    /// Whether the endpoint has responded. After that, the body is not buffered for retries and the minimum
+    /// upload rate is not enforced.
     is_responded: Cell<bool>,
     failure: RefCell<Option<ProxyError>>,
     drops_trailers: Cell<bool>,
@@ -144,7 +145,7 @@ impl Upload {
     }
 
     /// Returns whether the upload has progressed since the last call, so that its timeout should restart.
-    pub(crate) fn take_progress(&self) -> bool {
+    pub(crate) fn take_progress_flag(&self) -> bool {
         self.has_progressed.take()
     }
 
@@ -176,7 +177,7 @@ impl Upload {
     }
 
     /// Copies the body to a mirrored request, which is sent when the body is complete.
-    pub(crate) fn copy_to(&self, copy: MirroredRequest) {
+    pub(crate) fn mirror_to(&self, copy: MirroredRequest) {
         *self.copy.borrow_mut() = Some(copy);
     }
 
@@ -195,7 +196,7 @@ impl Upload {
     }
 
     /// Takes the buffered bytes that the current endpoint has not received yet.
-    fn take_replay(&self) -> Option<Bytes> {
+    fn take_unsent_replay_bytes(&self) -> Option<Bytes> {
         let mut replay = self.replay.borrow_mut();
         let replay = replay.as_mut().filter(|replay| !replay.is_sent())?;
         let bytes = Bytes::copy_from_slice(&replay.bytes[replay.sent..]);
@@ -204,14 +205,15 @@ impl Upload {
         Some(bytes)
     }
 
-    fn finish_copy(&self) {
+    fn start_mirrored_request(&self) {
         if let Some(copy) = self.copy.take() {
             copy.start();
         }
     }
 
-    /// Starts charging waiting time to the client's credit.
-    fn wait(&self) {
+    /// Marks the start of a wait for the client's data. The waiting time counts against the minimum upload
+    /// rate.
+    fn begin_client_wait(&self) {
         if !self.waits.replace(true)
             && let Some(min_rate) = self.min_rate()
         {
@@ -234,11 +236,11 @@ impl Upload {
 
 impl StreamingBody for Upload {
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if let Some(bytes) = self.take_replay() {
+        if let Some(bytes) = self.take_unsent_replay_bytes() {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
         let Poll::Ready(frame) = self.incoming.poll_frame(cx) else {
-            self.wait();
+            self.begin_client_wait();
             return Poll::Pending;
         };
         self.has_progressed.set(true);
@@ -260,11 +262,11 @@ impl StreamingBody for Upload {
                 frame
             }
             Some(Err(error)) => return self.fail(error),
-            None if self.text.borrow().as_ref().is_some_and(|text| !text.is_whole()) => {
+            None if self.text.borrow().as_ref().is_some_and(|text| !text.is_at_group_boundary()) => {
                 return self.fail(NOT_BASE64);
             }
             None => {
-                self.finish_copy();
+                self.start_mirrored_request();
                 self.ended.set(true);
                 return Poll::Ready(None);
             }
@@ -272,7 +274,7 @@ impl StreamingBody for Upload {
         if let (Some(data), Some(text)) = (frame.data_ref(), &mut *self.text.borrow_mut()) {
             match text.decode(data) {
                 // Check for truncated base64 now, because the body is not polled again after its last chunk.
-                Some(decoded) if text.is_whole() || !self.incoming.has_ended() => {
+                Some(decoded) if text.is_at_group_boundary() || !self.incoming.has_ended() => {
                     frame = Frame::data(decoded);
                 }
                 _ => return self.fail(NOT_BASE64),
@@ -287,7 +289,7 @@ impl StreamingBody for Upload {
                 return self.fail(ProxyError::BodyTooLarge);
             }
             if let Some(min_rate) = &self.min_rate {
-                min_rate.earn(data.len() as u64);
+                min_rate.add_time_credit(data.len() as u64);
             }
             let endpoint = self.endpoint.borrow();
             let counted = [&self.client.worker.metrics.bytes, &self.route.bytes].into_iter();
@@ -295,16 +297,16 @@ impl StreamingBody for Upload {
                 bytes.request.add(data.len() as u64);
             }
             if let Some(log) = &self.log {
-                log.received(data.len());
+                log.add_received_bytes(data.len());
             }
             let mut copy = self.copy.borrow_mut();
             if let Some(grown) = copy.take() {
-                *copy = grown.take(data);
+                *copy = grown.append_body_chunk(data);
             }
         }
         self.ended.set(frame.is_trailers() || self.incoming.has_ended());
         if self.ended.get() {
-            self.finish_copy();
+            self.start_mirrored_request();
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -348,7 +350,8 @@ impl MinimumRate {
         })
     }
 
-    /// Charges the waiting time to the credit, and returns whether the credit was sufficient.
+    /// Ends a wait for the client's data and subtracts its duration from the client's time credit. Returns
+    /// `false` if the credit ran out, which means that the upload is too slow.
     fn end_wait(&self, now: Instant) -> bool {
         let waited = now.saturating_duration_since(self.waits_since.get());
         let left = self.credit.get().checked_sub(waited);
@@ -356,7 +359,7 @@ impl MinimumRate {
         left.is_some()
     }
 
-    fn earn(&self, bytes: u64) {
+    fn add_time_credit(&self, bytes: u64) {
         let bought = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         self.credit.set((self.credit.get() + bought).min(self.credit_max));
     }

@@ -23,7 +23,8 @@ pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 pub(crate) struct TrustedProxies {
     ipv4: Networks,
     ipv6: Networks,
-    /// All configured entries, longest prefix first. Empty if no entry has a `sets` list.
+    /// The configured trusted proxies, longest network prefix first. Empty if none limits its trusted headers
+    /// with the `sets` option.
     entries: Vec<(Networks, TrustedProxy)>,
 }
 
@@ -41,7 +42,7 @@ impl TrustedProxies {
 
     /// Returns the headers that the proxy at `address` sets, or `None` if it is untrusted or trusted for all
     /// headers.
-    pub(crate) fn sets(&self, address: IpAddr) -> Option<&[HeaderName]> {
+    pub(crate) fn headers_set_by_proxy(&self, address: IpAddr) -> Option<&[HeaderName]> {
         let (_, proxy) = self.entries.iter().find(|(network, proxy)| {
             proxy.address.address.is_ipv4() == address.to_canonical().is_ipv4() && network.contains(address)
         })?;
@@ -65,7 +66,8 @@ pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &Truste
         return address;
     }
     let has_x_forwarded_for = headers.contains_key(X_FORWARDED_FOR);
-    let mut hops = items(headers, if has_x_forwarded_for { X_FORWARDED_FOR } else { FORWARDED });
+    let mut hops =
+        header_items_reversed(headers, if has_x_forwarded_for { X_FORWARDED_FOR } else { FORWARDED });
     // Stop at an item that is not an address, because the items before it come from an unknown source.
     while let Some(hop) =
         hops.next().and_then(|item| if has_x_forwarded_for { parse(item) } else { parse_for_parameter(item) })
@@ -79,21 +81,21 @@ pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &Truste
 }
 
 /// Iterates over the comma-separated items of a header in reverse, starting with the nearest proxy's item.
-fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
+fn header_items_reversed(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     let lines = headers.get_all(name).iter().rev();
     lines.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
 
 /// Returns the element of the `Forwarded` header (RFC 7239) that describes `client`.
 pub(crate) fn forwarded_for(headers: &HeaderMap, client: IpAddr) -> Option<&[u8]> {
-    items(headers, FORWARDED).find(|item| parse_for_parameter(item) == Some(client))
+    header_items_reversed(headers, FORWARDED).find(|item| parse_for_parameter(item) == Some(client))
 }
 
 fn parse_for_parameter(item: &[u8]) -> Option<IpAddr> {
     parse(parameter(item, b"for")?)
 }
 
-/// A parameter of an item of Forwarded, without its quotes.
+/// Returns a parameter, such as `for`, from one element of the `Forwarded` header, without its quotes.
 pub(crate) fn parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     item.split(|byte| *byte == b';').find_map(|pair| {
         let (key, value) = pair.trim_ascii().split_at_checked(name.len())?;
@@ -104,7 +106,7 @@ pub(crate) fn parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
 
 /// Returns a nonzero key that identifies a client: its IPv4 address, or its IPv6 /64 prefix, because a
 /// subscriber can use any address in that prefix.
-pub(crate) fn subscriber(address: IpAddr) -> u128 {
+pub(crate) fn client_network_key(address: IpAddr) -> u128 {
     match address.to_canonical() {
         address @ IpAddr::V4(_) => number(address),
         IpAddr::V6(address) => address.to_bits() >> 64 << 64 | 1,
@@ -126,13 +128,13 @@ mod tests {
     use super::*;
     use crate::proxy::head::networks::networks;
 
-    fn trusting(texts: &[&str]) -> TrustedProxies {
+    fn trusted_proxies(texts: &[&str]) -> TrustedProxies {
         TrustedProxies::new(&networks(texts).into_iter().map(TrustedProxy::from).collect::<Vec<_>>())
     }
 
     #[track_caller]
-    fn check(peer: &str, forwarded_for: &[&'static str], expected: &str) {
-        let trusted = trusting(&["10.0.0.0/8", "::/0"]);
+    fn assert_client_address(peer: &str, forwarded_for: &[&'static str], expected: &str) {
+        let trusted = trusted_proxies(&["10.0.0.0/8", "::/0"]);
         let mut headers = HeaderMap::new();
         for value in forwarded_for {
             headers.append(X_FORWARDED_FOR, HeaderValue::from_static(value));
@@ -143,7 +145,7 @@ mod tests {
 
     #[test]
     fn forwarded_is_used_only_without_x_forwarded_for() {
-        let trusted = trusting(&["10.0.0.0/8"]);
+        let trusted = trusted_proxies(&["10.0.0.0/8"]);
         let client = |fields: &[(&'static str, &'static str)]| {
             let fields =
                 fields.iter().map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value)));
@@ -158,16 +160,20 @@ mod tests {
 
     #[test]
     fn the_client_is_the_last_untrusted_address() {
-        check("192.0.2.1", &["198.51.100.7"], "192.0.2.1");
-        check("10.0.0.1", &[], "10.0.0.1");
-        check("10.0.0.1", &["198.51.100.7"], "198.51.100.7");
-        check("10.0.0.1", &["203.0.113.9, 198.51.100.7, 10.0.0.2"], "198.51.100.7");
-        check("10.0.0.1", &["203.0.113.9", "198.51.100.7,10.0.0.2", "10.0.0.1"], "198.51.100.7");
-        check("10.0.0.1", &["10.0.0.3, 10.0.0.2"], "10.0.0.3");
-        check("10.0.0.1", &["198.51.100.7, unknown, 10.0.0.2"], "10.0.0.2");
-        check("10.0.0.1", &["198.51.100.7:4711"], "198.51.100.7");
-        check("10.0.0.1", &["[2001:db8::7]:4711"], "2001:db8::7");
-        check("10.0.0.1", &["[2001:db8::7]"], "2001:db8::7");
-        check("10.0.0.1", &["::ffff:198.51.100.7"], "198.51.100.7");
+        assert_client_address("192.0.2.1", &["198.51.100.7"], "192.0.2.1");
+        assert_client_address("10.0.0.1", &[], "10.0.0.1");
+        assert_client_address("10.0.0.1", &["198.51.100.7"], "198.51.100.7");
+        assert_client_address("10.0.0.1", &["203.0.113.9, 198.51.100.7, 10.0.0.2"], "198.51.100.7");
+        assert_client_address(
+            "10.0.0.1",
+            &["203.0.113.9", "198.51.100.7,10.0.0.2", "10.0.0.1"],
+            "198.51.100.7",
+        );
+        assert_client_address("10.0.0.1", &["10.0.0.3, 10.0.0.2"], "10.0.0.3");
+        assert_client_address("10.0.0.1", &["198.51.100.7, unknown, 10.0.0.2"], "10.0.0.2");
+        assert_client_address("10.0.0.1", &["198.51.100.7:4711"], "198.51.100.7");
+        assert_client_address("10.0.0.1", &["[2001:db8::7]:4711"], "2001:db8::7");
+        assert_client_address("10.0.0.1", &["[2001:db8::7]"], "2001:db8::7");
+        assert_client_address("10.0.0.1", &["::ffff:198.51.100.7"], "198.51.100.7");
     }
 }

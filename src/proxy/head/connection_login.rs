@@ -5,7 +5,7 @@
 
 use http::{HeaderMap, HeaderName, StatusCode, header};
 
-const SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"kerberos"];
+const CONNECTION_AUTH_SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"kerberos"];
 
 /// Returns whether the request uses a connection-based authentication scheme.
 pub(crate) fn is_sent(request: &HeaderMap) -> bool {
@@ -23,7 +23,7 @@ fn has_connection_scheme(headers: &HeaderMap, field: &HeaderName) -> bool {
     let values = headers.get_all(field).iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).any(|challenge| {
         let scheme = challenge.trim_ascii_start().split(|byte| *byte == b' ').next().unwrap_or_default();
-        SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known))
+        CONNECTION_AUTH_SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known))
     })
 }
 

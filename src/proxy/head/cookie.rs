@@ -10,7 +10,9 @@ pub(crate) fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> 
 /// Removes every cookie whose name a service could parse as `name`, except an exact match with the value
 /// `kept`.
 pub(crate) fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {
-    remove_if(headers, |pair| may_be_named(pair, name) && (kept.is_none() || value_of(pair, name) != kept));
+    remove_if(headers, |pair| {
+        may_contain_cookie_named(pair, name) && (kept.is_none() || value_of(pair, name) != kept)
+    });
 }
 
 /// Removes all cookies except those with the value `kept`.
@@ -40,7 +42,7 @@ fn value_of<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
 
 /// Returns whether a lenient parser could find a cookie called `name` in `pair`. Some libraries allow spaces
 /// before `=`, ignore case, split at commas or spaces, or read `.` as `_` (PHP).
-fn may_be_named(pair: &[u8], name: &str) -> bool {
+fn may_contain_cookie_named(pair: &[u8], name: &str) -> bool {
     let plain = |byte: &u8| if *byte == b'.' { b'_' } else { byte.to_ascii_lowercase() };
     // Skip the text after the last `=`, which cannot be a name.
     pair.split(|byte| *byte == b'=').rev().skip(1).any(|before| {

@@ -12,7 +12,7 @@ use crate::proxy::{
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The units of `grpc-timeout`, the finest first.
-const UNITS: [(u8, Duration); 6] = [
+const TIMEOUT_UNITS: [(u8, Duration); 6] = [
     (b'n', Duration::from_nanos(1)),
     (b'u', Duration::from_micros(1)),
     (b'm', Duration::from_millis(1)),
@@ -30,10 +30,11 @@ pub(crate) fn is_server_error(status: u8) -> bool {
 }
 
 /// Maximum number of digits in a `grpc-timeout` value.
-const DIGITS_MAX: usize = 8;
+const TIMEOUT_DIGITS_MAX: usize = 8;
 
-/// How early a service may end a call: gRPC's libraries round deadlines to milliseconds, and count from a cached time.
-const SERVICE_CLOCK_ERROR: Duration = Duration::from_millis(5);
+/// How long before its deadline a service may time out a gRPC call, because gRPC libraries round deadlines to
+/// milliseconds and use a cached clock.
+const DEADLINE_TOLERANCE: Duration = Duration::from_millis(5);
 
 pub(crate) fn is_call(parts: &Parts) -> bool {
     Capabilities::of(parts.version).carries_grpc
@@ -47,16 +48,16 @@ pub(crate) fn is_call(parts: &Parts) -> bool {
 /// Parses the `grpc-timeout` header.
 pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let (unit, digits) = headers.get(GRPC_TIMEOUT)?.as_bytes().split_last()?;
-    let (_, unit) = UNITS.iter().find(|(name, _)| name == unit)?;
-    let is_number = (1..=DIGITS_MAX).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
+    let (_, unit) = TIMEOUT_UNITS.iter().find(|(name, _)| name == unit)?;
+    let is_number = (1..=TIMEOUT_DIGITS_MAX).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(digits).ok().filter(|_| is_number)?.parse().ok()?;
     unit.checked_mul(number)
 }
 
 /// Sets `grpc-timeout` to the remaining time, in the finest unit that fits.
 pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
-    let fits = |unit: &Duration| left.as_nanos() / unit.as_nanos() < 10_u128.pow(DIGITS_MAX as u32);
-    let Some((name, unit)) = UNITS.iter().find(|(_, unit)| fits(unit)) else { return };
+    let fits = |unit: &Duration| left.as_nanos() / unit.as_nanos() < 10_u128.pow(TIMEOUT_DIGITS_MAX as u32);
+    let Some((name, unit)) = TIMEOUT_UNITS.iter().find(|(_, unit)| fits(unit)) else { return };
     let text = format!("{}{}", left.as_nanos() / unit.as_nanos(), char::from(*name));
     if let Ok(value) = HeaderValue::try_from(text) {
         headers.insert(GRPC_TIMEOUT, value);
@@ -66,7 +67,7 @@ pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
 /// Returns whether the deadline may have passed by the service's clock. The service's stream reset often
 /// arrives before the gateway's own timer fires.
 pub(crate) fn is_over(until: Option<Instant>) -> bool {
-    until.is_some_and(|until| Instant::now() + SERVICE_CLOCK_ERROR >= until)
+    until.is_some_and(|until| Instant::now() + DEADLINE_TOLERANCE >= until)
 }
 
 /// The status of a call whose response has only an HTTP status (grpc/grpc, doc/http-grpc-status-mapping.md).
@@ -82,7 +83,7 @@ pub(crate) fn status_of_http(status: u16) -> u8 {
 }
 
 /// The trailers of a call that its service has ended without a status.
-pub(crate) fn no_status() -> HeaderMap {
+pub(crate) fn missing_status_trailers() -> HeaderMap {
     HeaderMap::from_iter([
         (GRPC_STATUS, HeaderValue::from_static("2")),
         (GRPC_MESSAGE, HeaderValue::from_static("the service ended the call without a status")),

@@ -42,9 +42,9 @@ const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 const TE: HeaderValue = HeaderValue::from_static("TE");
 
 /// Upper bound on the number of headers that the gateway adds to a request.
-const FIELDS_ADDED: usize = 11;
+const ADDED_HEADERS_MAX: usize = 11;
 /// Maximum length of a client-supplied request id.
-const REQUEST_ID_MAX: usize = 128;
+const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The peer of a client connection, formatted for forwarding headers.
 #[derive(Debug, Clone)]
@@ -174,7 +174,7 @@ impl RequestId {
     }
 
     /// Returns the trace context if the gateway started a new trace for this request.
-    pub(crate) fn begun_trace(&self) -> Option<TraceContext> {
+    pub(crate) fn generated_trace_context(&self) -> Option<TraceContext> {
         TraceContext::parse(self.traceparent.as_ref().filter(|_| !self.is_translated)?)
     }
 
@@ -188,7 +188,7 @@ impl RequestId {
 
 /// Formats `value` as hex with a table of digit pairs, because this runs up to three times per request.
 fn hex(value: u64) -> [u8; 16] {
-    static PAIRS: [[u8; 2]; 256] = {
+    static HEX_DIGIT_PAIRS: [[u8; 2]; 256] = {
         let (digits, mut pairs, mut byte) = (b"0123456789abcdef", [[0; 2]; 256], 0);
         while byte < pairs.len() {
             pairs[byte] = [digits[byte >> 4], digits[byte & 15]];
@@ -198,14 +198,14 @@ fn hex(value: u64) -> [u8; 16] {
     };
     let mut text = [0; 16];
     for (pair, byte) in text.chunks_exact_mut(2).zip(value.to_be_bytes()) {
-        pair.copy_from_slice(&PAIRS[usize::from(byte)]);
+        pair.copy_from_slice(&HEX_DIGIT_PAIRS[usize::from(byte)]);
     }
     text
 }
 
 pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
     let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:+/=@|;~".contains(byte);
-    (1..=REQUEST_ID_MAX).contains(&id.len()) && id.iter().all(allowed)
+    (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(allowed)
 }
 
 // === requests ===
@@ -213,7 +213,7 @@ pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
 /// Removes the forwarding headers that a trusted proxy does not set itself, because its client could have
 /// forged them. Call this before anything reads the headers.
 pub(crate) fn remove_untrusted_forwarding(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
-    let Some(sets) = trusted.sets(peer) else { return };
+    let Some(sets) = trusted.headers_set_by_proxy(peer) else { return };
     let is_set = |name: &str| sets.iter().any(|set| set == name);
     // A proxy that sets `Forwarded` may pass on the client's `X-Forwarded-For` unchecked.
     let names_client = |name: &str| X_FORWARDED_FOR == name && !sets.contains(&FORWARDED);
@@ -244,10 +244,10 @@ pub(crate) fn is_https(headers: &HeaderMap) -> bool {
 /// trusted proxy.
 pub(crate) fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouched: Option<IpAddr>) {
     // Reserve once to avoid repeated reallocation.
-    headers.reserve(FIELDS_ADDED);
+    headers.reserve(ADDED_HEADERS_MAX);
     clean_request(headers, fields.request_id, vouched.is_some());
     let Some(client) = vouched else { return fields.add_to(headers) };
-    forward_as_trusted(headers, fields.peer, client, fields.host);
+    extend_trusted_forwarding_headers(headers, fields.peer, client, fields.host);
     fields.each_gateway_header(|name, value| _ = headers.append(name, value.clone()));
 }
 
@@ -297,7 +297,12 @@ pub(crate) fn takes_trailers(headers: &HeaderMap) -> bool {
 }
 
 /// Keeps a trusted proxy's forwarding headers, appends this hop, and adds any missing headers.
-fn forward_as_trusted(headers: &mut HeaderMap, peer: &Peer, client: IpAddr, host: Option<&HeaderValue>) {
+fn extend_trusted_forwarding_headers(
+    headers: &mut HeaderMap,
+    peer: &Peer,
+    client: IpAddr,
+    host: Option<&HeaderValue>,
+) {
     if !headers.contains_key(X_FORWARDED_FOR) && headers.contains_key(FORWARDED) {
         translate_forwarded(headers, client);
     }
@@ -438,7 +443,7 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
 }
 
 /// Like [`prepare_response`], for an HTTP/1.1 response whose other headers are stored as raw lines.
-pub(crate) fn prepare_response_in_lines(headers: &mut HeaderMap, lines: &mut FieldLines) {
+pub(crate) fn prepare_raw_response_headers(headers: &mut HeaderMap, lines: &mut FieldLines) {
     remove_hop_by_hop(headers);
     lines.add(header::VIA.as_str(), VIA_1_1.as_bytes());
 }
@@ -455,7 +460,7 @@ pub(crate) fn is_event_stream(kind: &[u8]) -> bool {
 }
 
 /// Headers that remain even if `Connection` lists them, because routing and framing depend on them.
-static END_TO_END: [HeaderName; 2] = [header::HOST, header::CONTENT_LENGTH];
+static END_TO_END_HEADERS: [HeaderName; 2] = [header::HOST, header::CONTENT_LENGTH];
 
 /// Returns whether a header is never forwarded, even if `Connection` does not list it. The gateway handles
 /// `Expect` itself. `Proxy` is included because CGI turns it into `HTTP_PROXY` (CVE-2016-5385).
@@ -491,7 +496,8 @@ fn remove_named_in_connection(headers: &mut HeaderMap) {
             if token.eq_ignore_ascii_case(b"keep-alive") || token.eq_ignore_ascii_case(b"close") {
                 continue;
             }
-            named.extend(HeaderName::from_bytes(token).ok().filter(|name| !END_TO_END.contains(name)));
+            named
+                .extend(HeaderName::from_bytes(token).ok().filter(|name| !END_TO_END_HEADERS.contains(name)));
         }
     }
     for name in named {
@@ -517,7 +523,7 @@ fn has_token(list: &[u8], token: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn prepared(fields: &[(&'static str, &'static str)], vouched: Option<[u8; 4]>) -> HeaderMap {
+    fn prepared_headers(fields: &[(&'static str, &'static str)], vouched: Option<[u8; 4]>) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
@@ -533,13 +539,13 @@ mod tests {
         headers
     }
 
-    fn all(headers: &HeaderMap, name: &str) -> Vec<String> {
+    fn header_values(headers: &HeaderMap, name: &str) -> Vec<String> {
         headers.get_all(name).iter().map(|value| value.to_str().unwrap().to_owned()).collect()
     }
 
     #[test]
     fn headers_listed_in_connection_are_removed() {
-        let headers = prepared(
+        let headers = prepared_headers(
             &[
                 ("host", "a"),
                 ("connection", "close, X-Secret"),
@@ -551,17 +557,17 @@ mod tests {
             ],
             None,
         );
-        assert_eq!(all(&headers, "connection"), ["TE"]);
+        assert_eq!(header_values(&headers, "connection"), ["TE"]);
         for gone in ["x-secret", "keep-alive", "upgrade"] {
             assert!(!headers.contains_key(gone), "{gone}");
         }
-        assert_eq!(all(&headers, "te"), ["trailers"]);
-        assert_eq!(all(&headers, "host"), ["a"], "a client cannot take the host away");
+        assert_eq!(header_values(&headers, "te"), ["trailers"]);
+        assert_eq!(header_values(&headers, "host"), ["a"], "a client cannot take the host away");
     }
 
     #[test]
     fn forwarding_headers_from_an_untrusted_peer_are_replaced() {
-        let headers = prepared(
+        let headers = prepared_headers(
             &[
                 ("host", "a"),
                 ("x-forwarded-for", "10.0.0.1"),
@@ -574,11 +580,11 @@ mod tests {
             ],
             None,
         );
-        assert_eq!(all(&headers, "x-forwarded-for"), ["192.0.2.7"]);
-        assert_eq!(all(&headers, "x-real-ip"), ["192.0.2.7"]);
-        assert_eq!(all(&headers, "x-forwarded-proto"), ["http"]);
-        assert_eq!(all(&headers, "x-forwarded-host"), ["a"]);
-        assert_eq!(all(&headers, "x-forwarded-port"), ["80"]);
+        assert_eq!(header_values(&headers, "x-forwarded-for"), ["192.0.2.7"]);
+        assert_eq!(header_values(&headers, "x-real-ip"), ["192.0.2.7"]);
+        assert_eq!(header_values(&headers, "x-forwarded-proto"), ["http"]);
+        assert_eq!(header_values(&headers, "x-forwarded-host"), ["a"]);
+        assert_eq!(header_values(&headers, "x-forwarded-port"), ["80"]);
         for gone in ["forwarded", "x-forwarded-user", "x-forwarded-scheme", "proxy"] {
             assert!(!headers.contains_key(gone), "{gone}");
         }
@@ -587,7 +593,7 @@ mod tests {
 
     #[test]
     fn forwarding_headers_from_a_trusted_proxy_are_extended() {
-        let headers = prepared(
+        let headers = prepared_headers(
             &[
                 ("host", "a"),
                 ("x-forwarded-for", "10.0.0.1"),
@@ -596,10 +602,10 @@ mod tests {
             ],
             Some([10, 0, 0, 1]),
         );
-        assert_eq!(all(&headers, "x-forwarded-for"), ["10.0.0.1", "192.0.2.7"]);
-        assert_eq!(all(&headers, "x-real-ip"), ["10.0.0.1"]);
-        assert_eq!(all(&headers, "x-forwarded-proto"), ["https"]);
-        assert_eq!(all(&headers, "via"), ["1.1 edge"]);
+        assert_eq!(header_values(&headers, "x-forwarded-for"), ["10.0.0.1", "192.0.2.7"]);
+        assert_eq!(header_values(&headers, "x-real-ip"), ["10.0.0.1"]);
+        assert_eq!(header_values(&headers, "x-forwarded-proto"), ["https"]);
+        assert_eq!(header_values(&headers, "via"), ["1.1 edge"]);
     }
 
     #[test]
@@ -615,11 +621,11 @@ mod tests {
     #[test]
     fn forwarded_from_a_trusted_proxy_is_translated_to_x_forwarded() {
         let forwarded = "for=10.0.0.1;proto=https;host=\"shop.example:8443\"";
-        let headers = prepared(&[("host", "a"), ("forwarded", forwarded)], Some([10, 0, 0, 1]));
+        let headers = prepared_headers(&[("host", "a"), ("forwarded", forwarded)], Some([10, 0, 0, 1]));
         for (name, expected) in
             [("for", "10.0.0.1"), ("proto", "https"), ("host", "shop.example:8443"), ("port", "8443")]
         {
-            assert_eq!(all(&headers, &format!("x-forwarded-{name}"))[0], expected);
+            assert_eq!(header_values(&headers, &format!("x-forwarded-{name}"))[0], expected);
         }
     }
 
@@ -633,7 +639,11 @@ mod tests {
             (&[("host", "in:1"), ("x-forwarded-host", "a:81")], Some([10, 0, 0, 1]), "81"),
             (&[("host", "a"), ("x-forwarded-port", "82")], Some([10, 0, 0, 1]), "82"),
         ] {
-            assert_eq!(all(&prepared(fields, vouched), "x-forwarded-port"), [expected], "{fields:?}");
+            assert_eq!(
+                header_values(&prepared_headers(fields, vouched), "x-forwarded-port"),
+                [expected],
+                "{fields:?}"
+            );
         }
     }
 
@@ -646,7 +656,7 @@ mod tests {
             let peer = Peer { ip: HeaderValue::from_static(ip), tls: None };
             let mut headers = HeaderMap::new();
             add_forwarded(&mut headers, &peer, Some(&HeaderValue::from_static("a:80")));
-            assert_eq!(all(&headers, "forwarded"), [expected]);
+            assert_eq!(header_values(&headers, "forwarded"), [expected]);
         }
     }
 
@@ -665,18 +675,18 @@ mod tests {
     #[test]
     fn ids_and_traces_are_kept_if_well_formed_and_generated_otherwise() {
         const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let headers = prepared(&[("x-request-id", "order-7"), ("traceparent", TRACE)], None);
-        assert_eq!(all(&headers, "x-request-id"), ["order-7"]);
-        assert_eq!(all(&headers, "traceparent"), [TRACE]);
+        let headers = prepared_headers(&[("x-request-id", "order-7"), ("traceparent", TRACE)], None);
+        assert_eq!(header_values(&headers, "x-request-id"), ["order-7"]);
+        assert_eq!(header_values(&headers, "traceparent"), [TRACE]);
         let later: &'static str = (TRACE.replacen("00", "01", 1) + "-more").leak();
-        let headers = prepared(&[("traceparent", later), ("tracestate", "a=1")], None);
+        let headers = prepared_headers(&[("traceparent", later), ("tracestate", "a=1")], None);
         assert_eq!(
-            (all(&headers, "traceparent"), all(&headers, "tracestate")),
+            (header_values(&headers, "traceparent"), header_values(&headers, "tracestate")),
             (vec![TRACE.into()], vec!["a=1".into()])
         );
-        let headers = prepared(&[("x-request-id", "a b\"<"), ("traceparent", "00-zz")], None);
-        let id = all(&headers, "x-request-id").remove(0);
+        let headers = prepared_headers(&[("x-request-id", "a b\"<"), ("traceparent", "00-zz")], None);
+        let id = header_values(&headers, "x-request-id").remove(0);
         assert_eq!(id, "0000000000000abc0000000000000abc");
-        assert_eq!(all(&headers, "traceparent"), [format!("00-{id}-0000000000000abc-01")]);
+        assert_eq!(header_values(&headers, "traceparent"), [format!("00-{id}-0000000000000abc-01")]);
     }
 }

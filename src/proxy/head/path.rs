@@ -15,7 +15,7 @@ use crate::config::{
 /// The result of [`normalize`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NormalPath<'a> {
-    /// Begins with `/`, except for the `*` of OPTIONS, which never comes here.
+    /// The normalized path, which always begins with `/`. The `*` target of OPTIONS is never normalized.
     pub(crate) text: Cow<'a, str>,
     /// Whether the path contains `%2F`, which requires a route with `allow_encoded_slash`.
     pub(crate) encoded_slash: bool,
@@ -63,7 +63,8 @@ pub(crate) fn normalize(path: &str) -> Result<NormalPath<'_>, BadPath> {
 }
 
 impl PathInterpretations {
-    /// Returns whether the predicate holds for every interpretation. `path` must be the original path.
+    /// Returns whether the predicate holds for every way in which a service could interpret the path. `path`
+    /// must be the original path.
     pub(crate) fn all(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
         if self.all.is_empty() { holds(path) } else { self.all.iter().all(|reading| holds(reading)) }
     }
@@ -74,7 +75,7 @@ impl PathInterpretations {
     }
 }
 
-/// A path with more interpretations than this is rejected.
+/// A path is rejected if services could interpret it in more ways than this.
 const INTERPRETATIONS_MAX: usize = 32;
 
 /// Transformations that servers and frameworks apply to paths, in the order in which they would be combined.
@@ -93,7 +94,7 @@ const SLASH_DECODING_TRANSFORMS: usize = 2;
 
 /// Returns every way in which a service could interpret `path`. If `encoded_slashes` is set, this includes
 /// decoding `%2F` to a slash.
-pub(crate) fn readings(path: &str, encoded_slashes: bool) -> Result<PathInterpretations, BadPath> {
+pub(crate) fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<PathInterpretations, BadPath> {
     let normal = match normalize(path)?.text {
         Cow::Borrowed(_) => return Ok(PathInterpretations::default()),
         Cow::Owned(normal) => normal,
@@ -178,9 +179,9 @@ fn merge_slashes(path: &str) -> String {
 
 fn hides_a_dot_segment(segment: &str) -> bool {
     // Fast path: a segment without any of these sequences cannot hide a dot segment.
-    const ENDS: [&str; 5] = [";", "%25", "%2F", "%3B", "%5C"];
+    const SEGMENT_TERMINATORS: [&str; 5] = [";", "%25", "%2F", "%3B", "%5C"];
     // A literal `.` or `..` is not hidden, because normalization resolves it.
-    if matches!(segment, "." | "..") || !ENDS.iter().any(|end| segment.contains(end)) {
+    if matches!(segment, "." | "..") || !SEGMENT_TERMINATORS.iter().any(|end| segment.contains(end)) {
         return false;
     }
     let decoded = decoded_fully(segment);
@@ -280,13 +281,13 @@ mod tests {
             ("/a;b/c", &["/a;b/c", "/a/c"]),
             ("//h/a", &["/h/a", "//h/a", "/a"]),
         ] {
-            let found = readings(path, true).unwrap();
+            let found = interpretations_of(path, true).unwrap();
             assert_eq!(found.all, expected, "{path}");
             assert_eq!(found.is_resolved, path.contains("..") || path.contains("%61"), "{path}");
         }
-        assert_eq!(readings("/a%2Fb//c", false).unwrap().all, ["/a%2Fb/c", "/a%2Fb//c"]);
-        assert_eq!(readings("/a%2F..", true).err(), Some(BadPath));
-        assert_eq!(readings(&format!("/%{}41", "25".repeat(100)), true).err(), Some(BadPath));
+        assert_eq!(interpretations_of("/a%2Fb//c", false).unwrap().all, ["/a%2Fb/c", "/a%2Fb//c"]);
+        assert_eq!(interpretations_of("/a%2F..", true).err(), Some(BadPath));
+        assert_eq!(interpretations_of(&format!("/%{}41", "25".repeat(100)), true).err(), Some(BadPath));
     }
 
     #[test]

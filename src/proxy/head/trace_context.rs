@@ -37,7 +37,7 @@ impl TraceContext {
     }
 
     /// Returns the low 64 bits of the trace id, where the standard places its randomness.
-    pub(crate) fn last_half(&self) -> u64 {
+    pub(crate) fn trace_id_low_bits(&self) -> u64 {
         let [.., a, b, c, d, e, f, g, h] = self.trace.to_be_bytes();
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }

@@ -16,7 +16,8 @@ use crate::{
     proxy::{
         policy::{
             credential::{
-                Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential, in_query,
+                Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential,
+                query_parameter_values,
             },
             refresher::{Refreshable, WatchedFiles},
         },
@@ -60,7 +61,7 @@ impl ApiKey {
         })
     }
 
-    pub(super) fn kept(&self) -> Option<Arc<dyn Refreshable>> {
+    pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
             Keys::Fixed(_) => None,
             Keys::File(file) => Some(Arc::clone(file) as _),
@@ -97,7 +98,7 @@ impl ApiKey {
     }
 
     /// Whether the request's bearer token is one of the keys.
-    pub(super) fn is_bearer(&self, headers: &HeaderMap) -> bool {
+    pub(super) fn matches_bearer_token(&self, headers: &HeaderMap) -> bool {
         matches!(credential(headers, "bearer"), Ok(Some(key)) if self.name_of(key.as_bytes()).is_some())
     }
 
@@ -119,8 +120,9 @@ impl ApiKey {
         let bearer = if is_bearer { credential(headers, "bearer")? } else { None };
         let fields = headers.get_all(&self.policy.header).iter().filter(|_| !is_bearer);
         let in_head = bearer.map(str::as_bytes).into_iter().chain(fields.map(HeaderValue::as_bytes));
-        let mut keys =
-            in_head.map(Cow::Borrowed).chain(self.policy.query.iter().flat_map(|name| in_query(uri, name)));
+        let mut keys = in_head
+            .map(Cow::Borrowed)
+            .chain(self.policy.query.iter().flat_map(|name| query_parameter_values(uri, name)));
         match (keys.next(), keys.next()) {
             (key, None) => Ok(key.filter(|key| !key.is_empty())),
             _ => Err("there is more than one API key"),
@@ -143,10 +145,13 @@ impl KeyIndex {
     /// Returns the name of a key. The binary search uses only a prefix of the hash, which an attacker cannot
     /// choose, and the full hash is compared in constant time.
     fn find_name(&self, key: &[u8]) -> Option<&HeaderValue> {
-        const PREFIX: usize = 8;
+        const HASH_PREFIX_BYTES: usize = 8;
         let hash = sha256(key);
-        let first = self.0.partition_point(|(stored, _)| stored[..PREFIX] < hash[..PREFIX]);
-        let near = self.0[first..].iter().take_while(|(stored, _)| stored[..PREFIX] == hash[..PREFIX]);
+        let first =
+            self.0.partition_point(|(stored, _)| stored[..HASH_PREFIX_BYTES] < hash[..HASH_PREFIX_BYTES]);
+        let near = self.0[first..]
+            .iter()
+            .take_while(|(stored, _)| stored[..HASH_PREFIX_BYTES] == hash[..HASH_PREFIX_BYTES]);
         near.filter(|(stored, _)| verify_slices_are_equal(stored, &hash).is_ok()).map(|(_, name)| name).next()
     }
 }

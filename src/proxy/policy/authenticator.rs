@@ -107,15 +107,17 @@ impl Authenticator {
             let mut response = None;
             let outcome = match method {
                 AuthMethod::Address(networks) if networks.contains(request.client) => {
-                    Ok(Grant::by(GrantBasis::Address))
+                    Ok(Grant::without_user(GrantBasis::Address))
                 }
                 AuthMethod::Address(_) => continue,
                 AuthMethod::Credential(auth) => {
                     verify(auth, request, verifiers.passwords, verifiers.verified).await
                 }
                 AuthMethod::Service(service) => {
-                    let subrequest = service
-                        .subrequest(request.parts, &without_tokens(request.uri, request.authenticators));
+                    let subrequest = service.subrequest(
+                        request.parts,
+                        &without_token_parameters(request.uri, request.authenticators),
+                    );
                     let verdict = (verifiers.send_subrequest)(service, subrequest)
                         .await
                         .and_then(|reply| service.evaluate(&response.insert(reply).0, &mut request.cookies));
@@ -157,14 +159,15 @@ impl Authenticator {
         };
         for location in &self.locations {
             match (&grant.basis, location) {
-                // The endpoint expects no verification on a skipped path, and handles non-bearer schemes
+                // Leave credentials in place on a `skip_paths` path, where the endpoint expects no
+                // verification. With an optional JWT, the endpoint handles other `Authorization` schemes
                 // itself.
                 (GrantBasis::SkippedPath, _) | (GrantBasis::Optional, CredentialPlace::Bearer) => {}
                 _ => remove_credentials(location, forwarded, headers, request.uri),
             }
         }
         // Remove a bearer token only if it is an API key. Other tokens are meant for the endpoint.
-        let is_key = |method: &AuthMethod| matches!(method, AuthMethod::Credential(CredentialVerifier::ApiKey(keys)) if keys.is_bearer(headers));
+        let is_key = |method: &AuthMethod| matches!(method, AuthMethod::Credential(CredentialVerifier::ApiKey(keys)) if keys.matches_bearer_token(headers));
         if request.accepts_bearer_key && self.methods.iter().any(is_key) {
             remove_credentials(&CredentialPlace::Bearer, forwarded, headers, request.uri);
         }
@@ -178,7 +181,7 @@ impl Authenticator {
 }
 
 /// Returns the target without the token parameters of any authenticator, including those that run later.
-fn without_tokens(uri: &Uri, authenticators: &[Authenticator]) -> Uri {
+fn without_token_parameters(uri: &Uri, authenticators: &[Authenticator]) -> Uri {
     let mut uri = uri.clone();
     for name in authenticators.iter().flat_map(|authenticator| &authenticator.token_parameters) {
         remove_parameter(&mut uri, name, None);

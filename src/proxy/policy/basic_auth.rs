@@ -49,12 +49,12 @@ pub(super) struct BasicAuth {
     challenge: HeaderValue,
 }
 
-type Hashes = BTreeMap<String, PasswordHash>;
+type PasswordHashesByUser = BTreeMap<String, PasswordHash>;
 
 #[derive(Debug)]
 enum UserSource {
-    Fixed(Hashes),
-    File(Arc<WatchedFiles<Hashes>>),
+    Fixed(PasswordHashesByUser),
+    File(Arc<WatchedFiles<PasswordHashesByUser>>),
 }
 
 impl BasicAuth {
@@ -85,7 +85,7 @@ impl BasicAuth {
         })
     }
 
-    pub(super) fn kept(&self) -> Option<Arc<dyn Refreshable>> {
+    pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.users {
             UserSource::Fixed(_) => None,
             UserSource::File(file) => Some(Arc::clone(file) as _),
@@ -100,7 +100,7 @@ impl BasicAuth {
         passwords: &Passwords,
         verified: &PasswordCache,
     ) -> Result<Grant, Refusal> {
-        const WRONG: &str = "the user or the password is wrong";
+        const WRONG_CREDENTIALS_MESSAGE: &str = "the user or the password is wrong";
         let wrong = |reason| self.refuse(RefusalCause::WrongCredential, reason);
         let text = credential(headers, "basic").map_err(wrong)?;
         let text = text.ok_or_else(|| {
@@ -111,11 +111,11 @@ impl BasicAuth {
             UserSource::Fixed(users) => find_hash(users, &user),
             UserSource::File(file) => find_hash(&file.value(), &user),
         };
-        let (hash, is_known) = known.ok_or_else(|| wrong(WRONG))?;
+        let (hash, is_known) = known.ok_or_else(|| wrong(WRONG_CREDENTIALS_MESSAGE))?;
         if !passwords.verify(&user, Login { hash, is_known, password }, client, verified).await? {
-            return Err(wrong(WRONG));
+            return Err(wrong(WRONG_CREDENTIALS_MESSAGE));
         }
-        let user_header = HeaderValue::from_str(&user).map_err(|_| wrong(WRONG))?;
+        let user_header = HeaderValue::from_str(&user).map_err(|_| wrong(WRONG_CREDENTIALS_MESSAGE))?;
         Ok(Grant {
             basis: GrantBasis::Credential(VerifiedCredential {
                 text: text.into(),
@@ -134,7 +134,7 @@ impl BasicAuth {
 }
 
 /// Parses an htpasswd file. Invalid lines are logged and skipped, so that other users can still log in.
-fn parse_users(file: &str, text: &str) -> Hashes {
+fn parse_users(file: &str, text: &str) -> PasswordHashesByUser {
     password::htpasswd(text, |(problem, suggestion)| {
         tracing::warn!(file, suggestion, "problem in a line of a users file: {problem}");
     })
@@ -152,7 +152,7 @@ fn parse(text: &str) -> Option<(String, Vec<u8>)> {
 
 /// Returns a hash to verify and whether the user exists. An unknown user gets another user's hash, so that
 /// verification takes equally long. Returns `None` only if there are no users.
-fn find_hash(users: &Hashes, user: &str) -> Option<(PasswordHash, bool)> {
+fn find_hash(users: &PasswordHashesByUser, user: &str) -> Option<(PasswordHash, bool)> {
     let known = users.get(user);
     known.or_else(|| users.values().next()).map(|hash| (hash.clone(), known.is_some()))
 }
@@ -177,9 +177,9 @@ mod tests {
     #[test]
     fn an_unknown_user_is_verified_against_another_hash() {
         let hash = PasswordHash::new(HASH).unwrap();
-        let users = Hashes::from([("ada".to_owned(), hash.clone())]);
+        let users = PasswordHashesByUser::from([("ada".to_owned(), hash.clone())]);
         assert_eq!(find_hash(&users, "ada"), Some((hash.clone(), true)));
         assert_eq!(find_hash(&users, "eve"), Some((hash, false)));
-        assert_eq!(find_hash(&Hashes::new(), "ada"), None);
+        assert_eq!(find_hash(&PasswordHashesByUser::new(), "ada"), None);
     }
 }

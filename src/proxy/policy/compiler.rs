@@ -30,7 +30,8 @@ use crate::{
     },
 };
 
-/// The name of a budget, and the name of the route if the budget is counted per route.
+/// Identifies a rate limiter by the name of its budget and, if the budget is counted per route, the name of
+/// the route.
 type LimiterKey = (String, Option<String>);
 
 /// The node-wide limiters and counters, which are passed from one routing table to the next.
@@ -71,7 +72,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the limiters and counters to pass to the compiler of the next document.
-    pub(crate) fn into_memory(self) -> PolicyCounters {
+    pub(crate) fn into_counters(self) -> PolicyCounters {
         let memory = self.memory;
         let mut live_limiters = memory.live_limiters.lock();
         live_limiters.retain(|_, limiter| limiter.strong_count() > 0);
@@ -129,7 +130,7 @@ impl<'a> Compiler<'a> {
                     let service = *self.services.get(settings.service.as_str())?;
                     AuthMethod::Service(Box::new(ForwardAuth::new(settings, service)))
                 }
-                _ => AuthMethod::Credential(self.resources.of(name, kind)?.clone()),
+                _ => AuthMethod::Credential(self.resources.verifier_of(name, kind)?.clone()),
             };
             authenticator.add(kind, method);
         }
@@ -137,7 +138,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Returns the rate limit for a listener's new connections. `key: route` counts each listener separately.
-    pub(crate) fn of_listener(&mut self, name: &str, listener: &Listener) -> Option<RateLimit> {
+    pub(crate) fn listener_rate_limit(&mut self, name: &str, listener: &Listener) -> Option<RateLimit> {
         let budget = listener.budget.as_ref()?;
         let limiter = self.limiter(budget, self.document.budgets.get(budget)?, name);
         Some(RateLimit::new(budget, limiter))
@@ -200,7 +201,8 @@ impl RouteBuilder<'_, '_> {
         self.policies.before_auth.extend(limit.map(MaxInFlight::step));
     }
 
-    /// Adds a rate limit and returns its step. A small budget has no step, because the node that owns it decides.
+    /// Adds a rate limit and returns the request step that enforces it. A limit too small to divide among
+    /// nodes has no step, because it is checked by a call to the node that counts it.
     pub(super) fn rate_limit(&mut self, budget: &str) -> Option<RequestStep> {
         let limit = Arc::new(RateLimit::new(budget, self.limiter(budget)?));
         let index = self.policies.rate_limits.len();
@@ -260,23 +262,23 @@ routes:
         check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"))
     }
 
-    fn compiled(
+    fn compile_policies(
         document: &Document,
         previous: &PolicyCounters,
     ) -> (Vec<Option<Arc<RoutePolicies>>>, PolicyCounters) {
         let (resources, services) = (PolicyResources::default(), HashMap::new());
         let mut compiler = Compiler::new(document, &resources, &services, previous);
         let routes = document.routes.iter().map(|route| compiler.compile(route, &[])).collect();
-        (routes, compiler.into_memory())
+        (routes, compiler.into_counters())
     }
 
     #[test]
     fn a_limiter_is_reused_until_its_budget_changes() {
         const BUDGET: &str = "{ rate: 1, per: 1h, scope: node }";
-        let (first, memory) = compiled(&document(BUDGET), &PolicyCounters::default());
+        let (first, memory) = compile_policies(&document(BUDGET), &PolicyCounters::default());
         let counter = Arc::clone(&memory.in_flight["q"]);
-        let (second, memory) = compiled(&document(BUDGET), &memory);
-        let (third, memory) = compiled(&document("{ rate: 2, per: 1h, scope: node }"), &memory);
+        let (second, memory) = compile_policies(&document(BUDGET), &memory);
+        let (third, memory) = compile_policies(&document("{ rate: 2, per: 1h, scope: node }"), &memory);
         let [first, second, third] =
             [&first, &second, &third].map(|routes| Arc::clone(routes[0].as_ref().unwrap()));
         let limiter = |policies: &RoutePolicies| Arc::clone(&policies.rate_limits[0].limiter);
@@ -293,7 +295,7 @@ routes:
     #[test]
     fn routes_with_the_same_policies_share_them() {
         let document = document("{ rate: 1, per: 1h, key: global, scope: node }");
-        let (routes, _) = compiled(&document, &PolicyCounters::default());
+        let (routes, _) = compile_policies(&document, &PolicyCounters::default());
         assert!(Arc::ptr_eq(routes[0].as_ref().unwrap(), routes[1].as_ref().unwrap()));
         assert!(routes[2].is_none());
     }
@@ -301,7 +303,7 @@ routes:
     #[test]
     fn a_budget_keyed_by_route_has_one_limiter_per_route() {
         let document = document("{ rate: 1, per: 1h, key: route, scope: node }");
-        let (routes, _) = compiled(&document, &PolicyCounters::default());
+        let (routes, _) = compile_policies(&document, &PolicyCounters::default());
         let limiter = |place: usize| Arc::clone(&routes[place].as_ref().unwrap().rate_limits[0].limiter);
         assert!(!Arc::ptr_eq(&limiter(0), &limiter(1)));
     }

@@ -26,26 +26,26 @@ use crate::{
 /// Compressed output is sent once it reaches this size.
 const CHUNK_BYTES: usize = 16 << 10;
 /// Input bytes to compress before yielding to other tasks: about 0.5 ms of work for JSON, and 2 ms at worst.
-const YIELD_BYTES: usize = 4 * CHUNK_BYTES;
+const INPUT_BYTES_PER_YIELD: usize = 4 * CHUNK_BYTES;
 /// The encoder is flushed after this much input if it has not produced a full chunk.
-const FLUSH_BYTES: usize = 16 * CHUNK_BYTES;
+const INPUT_BYTES_PER_FLUSH: usize = 16 * CHUNK_BYTES;
 /// A 256 KiB compression window, which accounts for most of a stream's memory.
-const WINDOW_LOG: u32 = 18;
+const WINDOW_SIZE_LOG2: u32 = 18;
 /// Compression levels for dynamic content, with about the CPU cost of nginx's and Envoy's defaults.
 const GZIP_LEVEL: u32 = 4;
 const BROTLI_LEVEL: u32 = 4;
 const ZSTD_LEVEL: i32 = 3;
 
-/// The maximum size of an encoder. Together they may use an eighth of the memory, as stalled clients retain
-/// theirs.
-const ENCODER_BYTES: usize = 3 << 20;
-const MEMORY_SHARE: usize = 8;
+/// The maximum memory use of one encoder. All encoders together are limited to an eighth of the node's
+/// memory, because a stalled client keeps its encoder allocated.
+const ENCODER_MEMORY_BYTES: usize = 3 << 20;
+const MEMORY_LIMIT_DIVISOR: usize = 8;
 /// The number of active encoders on all workers.
-static ENCODERS: AtomicUsize = AtomicUsize::new(0);
+static ACTIVE_ENCODERS: AtomicUsize = AtomicUsize::new(0);
 
-const VARY_CODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
+const VARY_ACCEPT_ENCODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
 /// Headers with a checksum of the body, which compression would invalidate.
-const DIGESTS: [HeaderName; 3] = [
+const DIGEST_HEADERS: [HeaderName; 3] = [
     HeaderName::from_static("content-digest"),
     HeaderName::from_static("digest"),
     HeaderName::from_static("content-md5"),
@@ -60,7 +60,7 @@ pub(crate) struct Compressor {
     unflushed: bool,
     /// The number of input bytes since output was last sent.
     unsent: usize,
-    /// The number of input bytes since the task last yielded, which is less than [`YIELD_BYTES`].
+    /// The number of input bytes since the task last yielded, which is less than [`INPUT_BYTES_PER_YIELD`].
     taken: usize,
     should_yield: bool,
     /// An error of the source, which is returned after the flushed output.
@@ -165,7 +165,7 @@ pub(super) fn begin(
     if !is_compressible(policy, status, headers, length) {
         return None;
     }
-    headers.append(header::VARY, VARY_CODING);
+    headers.append(header::VARY, VARY_ACCEPT_ENCODING);
     let coding = coding?;
     let compressor = Compressor::new(coding)?;
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
@@ -191,7 +191,7 @@ fn is_compressible(policy: &Compress, status: StatusCode, headers: &HeaderMap, l
         || length.is_some_and(|length| length < policy.min_bytes)
         || headers.contains_key(header::CONTENT_ENCODING)
         || headers.contains_key(header::CONTENT_RANGE)
-        || DIGESTS.iter().any(|digest| headers.contains_key(digest))
+        || DIGEST_HEADERS.iter().any(|digest| headers.contains_key(digest))
     {
         return false;
     }
@@ -221,34 +221,34 @@ fn matches_media_type(media: &[u8], pattern: &[u8]) -> bool {
 }
 
 impl EncoderPermit {
-    fn take() -> Option<Self> {
-        let taken = ENCODERS.fetch_add(1, Ordering::Relaxed);
+    fn try_acquire() -> Option<Self> {
+        let taken = ACTIVE_ENCODERS.fetch_add(1, Ordering::Relaxed);
         let permit = Self(());
-        (taken < memory_max() / MEMORY_SHARE / ENCODER_BYTES).then_some(permit)
+        (taken < memory_max() / MEMORY_LIMIT_DIVISOR / ENCODER_MEMORY_BYTES).then_some(permit)
     }
 }
 
 impl Drop for EncoderPermit {
     fn drop(&mut self) {
-        ENCODERS.fetch_sub(1, Ordering::Relaxed);
+        ACTIVE_ENCODERS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Compressor {
     /// Returns `None` if there is no memory for another encoder. The response is then sent uncompressed.
     fn new(coding: Coding) -> Option<Self> {
-        let permit = EncoderPermit::take()?;
+        let permit = EncoderPermit::try_acquire()?;
         let encoder = match coding {
             Coding::Gzip => Encoder::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
             Coding::Brotli => Encoder::Brotli(Box::new(brotli::CompressorWriter::new(
                 Vec::new(),
                 CHUNK_BYTES,
                 BROTLI_LEVEL,
-                WINDOW_LOG,
+                WINDOW_SIZE_LOG2,
             ))),
             Coding::Zstd => {
                 let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL).ok()?;
-                encoder.window_log(WINDOW_LOG).ok()?;
+                encoder.window_log(WINDOW_SIZE_LOG2).ok()?;
                 Encoder::Zstd(encoder)
             }
         };
@@ -299,23 +299,23 @@ impl Compressor {
                     }
                 }
             }
-            let chunk = self.rest.split_to(self.rest.len().min(YIELD_BYTES - self.taken));
+            let chunk = self.rest.split_to(self.rest.len().min(INPUT_BYTES_PER_YIELD - self.taken));
             if let Err(error) = encoder.write(&chunk) {
                 return Poll::Ready(Some(Err(error)));
             }
             self.taken += chunk.len();
             self.unsent += chunk.len();
             self.unflushed = true;
-            if self.taken == YIELD_BYTES {
+            if self.taken == INPUT_BYTES_PER_YIELD {
                 (self.taken, self.should_yield) = (0, true);
             }
             if encoder.output_len() >= CHUNK_BYTES {
                 self.unsent = 0;
-                return Poll::Ready(Some(Ok(Frame::data(encoder.take()))));
+                return Poll::Ready(Some(Ok(Frame::data(encoder.take_output()))));
             }
             // Flush highly compressible input periodically, because otherwise the client would receive
             // nothing.
-            if self.unsent >= FLUSH_BYTES {
+            if self.unsent >= INPUT_BYTES_PER_FLUSH {
                 return Poll::Ready(self.flush());
             }
             if self.should_yield {
@@ -328,7 +328,7 @@ impl Compressor {
     fn flush(&mut self) -> Option<io::Result<Frame<Bytes>>> {
         let encoder = self.encoder.as_mut()?;
         (self.unflushed, self.unsent) = (false, 0);
-        Some(encoder.flush().map(|()| Frame::data(encoder.take())))
+        Some(encoder.flush().map(|()| Frame::data(encoder.take_output())))
     }
 
     /// Returns and clears the request to yield, which keeps a fast stream from starving the worker's other
@@ -378,7 +378,7 @@ impl Encoder {
         self.output().len()
     }
 
-    fn take(&mut self) -> Bytes {
+    fn take_output(&mut self) -> Bytes {
         std::mem::take(self.output()).into()
     }
 
@@ -397,7 +397,7 @@ mod tests {
 
     use super::*;
 
-    fn fields(fields: &[(&'static str, &'static str)]) -> HeaderMap {
+    fn header_map(fields: &[(&'static str, &'static str)]) -> HeaderMap {
         let field = |(name, value): &(&'static str, &'static str)| {
             (HeaderName::from_static(name), HeaderValue::from_static(value))
         };
@@ -448,14 +448,14 @@ mod tests {
             (200, vec![TEXT, ("content-digest", "sha-256=:abc=:")], None, false),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let fit = is_compressible(&Compress::default(), status, &fields(&response), length);
+            let fit = is_compressible(&Compress::default(), status, &header_map(&response), length);
             assert_eq!(fit, expected, "{status} {response:?} {length:?}");
         }
     }
 
     #[test]
     fn compression_updates_the_response_headers() {
-        let mut headers = fields(&[
+        let mut headers = header_map(&[
             ("content-type", "text/html"),
             ("content-length", "5000"),
             ("accept-ranges", "bytes"),
@@ -464,7 +464,7 @@ mod tests {
         let policy = Compress::default();
         let plain = headers.clone();
         assert!(begin(&policy, Some(Coding::Gzip), StatusCode::OK, &mut headers, Some(5_000)).is_some());
-        let expected = fields(&[
+        let expected = header_map(&[
             ("content-type", "text/html"),
             ("content-encoding", "gzip"),
             ("etag", "W/\"abc\""),
@@ -479,10 +479,10 @@ mod tests {
 
     #[test]
     fn the_compressor_yields_regularly_for_any_chunk_size() {
-        const LENGTH: usize = 4 * FLUSH_BYTES;
+        const LENGTH: usize = 4 * INPUT_BYTES_PER_FLUSH;
         for coding in [Coding::Gzip, Coding::Brotli, Coding::Zstd] {
             // The largest sizes exceed a single socket read.
-            for size in [CHUNK_BYTES, YIELD_BYTES, FLUSH_BYTES, LENGTH] {
+            for size in [CHUNK_BYTES, INPUT_BYTES_PER_YIELD, INPUT_BYTES_PER_FLUSH, LENGTH] {
                 let mut compressor = Compressor::new(coding).unwrap();
                 let content = Bytes::from(vec![b'a'; size]);
                 let (mut left, mut yields, mut empty) = (LENGTH, 0, 0);
@@ -496,7 +496,7 @@ mod tests {
                     yields += usize::from(compressor.should_yield());
                     empty += usize::from(frame.data_ref().is_some_and(Bytes::is_empty));
                 }
-                assert_eq!(yields, LENGTH / YIELD_BYTES, "{coding:?} {size}");
+                assert_eq!(yields, LENGTH / INPUT_BYTES_PER_YIELD, "{coding:?} {size}");
                 assert!(empty < yields, "{coding:?} {size}: the encoder was never flushed");
                 assert!(!compressor.should_yield(), "each yield is requested once");
             }
@@ -524,7 +524,7 @@ mod tests {
             let mut script: VecDeque<Poll<Option<io::Result<Frame<Bytes>>>>> = VecDeque::new();
             script.extend([frame(b"data: 1\n\n"), Poll::Pending, Poll::Pending]);
             script.extend(long.chunks(50_000).map(frame));
-            let trailers = fields(&[("x-end", "1")]);
+            let trailers = header_map(&[("x-end", "1")]);
             script.push_back(Poll::Ready(Some(Ok(Frame::trailers(trailers.clone())))));
             let mut encoded = Vec::new();
             let mut next = |compressor: &mut Compressor| {

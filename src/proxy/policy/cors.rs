@@ -21,8 +21,9 @@ pub(super) struct Cors {
     any_origin: bool,
     origins: Vec<Origin>,
     credentials: bool,
-    /// The allowed methods, or `None` to echo the preflight's, as with `headers`. A configured `*` also
-    /// echoes, because browsers take `*` literally with credentials, and never let it cover `Authorization`.
+    /// The value of `Access-Control-Allow-Methods`, or `None` to echo what the preflight requests. The same
+    /// holds for `headers`. A configured `*` becomes `None`, because browsers take `*` literally with
+    /// credentials, and never let it cover `Authorization`.
     methods: Option<HeaderValue>,
     headers: Option<HeaderValue>,
     exposed: Option<HeaderValue>,

@@ -62,7 +62,8 @@ pub(super) struct Refusal {
 pub(super) enum RefusalCause {
     Address,
     NoCredential,
-    /// A cookie is invalid. This ranks low, because a `forward_auth` login page is the way to renew it.
+    /// The token in a cookie is invalid. Most other rejections take precedence, so that the client receives
+    /// the `forward_auth` login page and can renew the cookie.
     Cookie,
     Service,
     WrongCredential,
@@ -74,7 +75,7 @@ pub(super) enum RefusalCause {
 
 impl Grant {
     /// Creates a grant that identifies no user.
-    pub(super) fn by(basis: GrantBasis) -> Self {
+    pub(super) fn without_user(basis: GrantBasis) -> Self {
         Self { basis, user: None, fields: Vec::new() }
     }
 }
@@ -125,7 +126,8 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = fields.next() else { return Ok(None) };
     if fields.next().is_some() {
-        // The gateway and the endpoint might otherwise use different credentials.
+        // Reject duplicate `Authorization` headers, because the gateway and the endpoint might each use a
+        // different one.
         return Err("there is more than one Authorization");
     }
     let text = value.to_str().map_err(|_| "Authorization is malformed")?;
@@ -145,7 +147,7 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
 }
 
 /// Returns the values of a query parameter. Names are percent-decoded first, as an endpoint would do.
-pub(super) fn in_query<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
+pub(super) fn query_parameter_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
     let named =
         parameters(uri.query().unwrap_or_default()).filter(move |(sent, _)| decoded(sent).eq(name.bytes()));
     named.map(|(_, value)| query_value(value))
@@ -173,8 +175,8 @@ pub(super) fn remove_credentials(
 ) {
     match location {
         CredentialPlace::Basic if credential(headers, "basic") == Ok(None) => {}
-        // Remove any scheme, because services often take the second word as the token without checking the
-        // first.
+        // Remove `Authorization` regardless of its scheme, because services often use the token without
+        // checking the scheme.
         CredentialPlace::Basic | CredentialPlace::Bearer => {
             let is_forwarded = |scheme| matches!(credential(headers, scheme), Ok(Some(text)) if Some(text.as_bytes()) == forwarded);
             if !is_forwarded("bearer") && !is_forwarded("basic") {

@@ -47,7 +47,7 @@ impl ErrorPages {
         Ok(Self { pages, templates })
     }
 
-    pub(super) fn kept(&self) -> Arc<dyn Refreshable> {
+    pub(super) fn refreshable(&self) -> Arc<dyn Refreshable> {
         Arc::clone(&self.templates) as Arc<dyn Refreshable>
     }
 
@@ -82,7 +82,8 @@ struct PageBody {
 }
 
 impl PageBody {
-    /// Splits the template into placeholders and literal text. Yields each segment's length in the template and its output.
+    /// Splits the error page template into placeholders and literal text. For each segment, yields its length
+    /// in the template and the bytes to send in its place.
     fn segments(&self) -> impl Iterator<Item = (usize, &[u8])> {
         let mut rest = &self.template[..];
         std::iter::from_fn(move || {

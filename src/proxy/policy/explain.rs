@@ -20,7 +20,11 @@ pub struct PolicyStep {
 }
 
 /// Lists the steps of `route` and of the policies `inherited` from its listener, in execution order.
-pub(crate) fn in_order(document: &Document, route: &Route, inherited: &[String]) -> Vec<PolicyStep> {
+pub(crate) fn steps_in_execution_order(
+    document: &Document,
+    route: &Route,
+    inherited: &[String],
+) -> Vec<PolicyStep> {
     let mut steps = Vec::new();
     for name in route.policies_with(inherited) {
         let from = if inherited.contains(name) { "listener" } else { "route" };
@@ -56,7 +60,7 @@ policies:
 routes: [{ name: r, match: { path: /a }, service: s, policies: [tidy, user, login, more, fair] }]",
         );
         let document = document.unwrap_or_else(|problems| panic!("{problems:#?}"));
-        let steps: Vec<String> = in_order(&document, &document.routes[0], &[])
+        let steps: Vec<String> = steps_in_execution_order(&document, &document.routes[0], &[])
             .iter()
             .map(|step| format!("{}.{}", step.policy, step.kind))
             .collect();

@@ -100,7 +100,7 @@ impl ForwardAuth {
             headers::prepare_response(&mut headers, head.version);
             return Err(ProxyError::AuthDenied(Box::new(Denial { status: head.status, headers })));
         }
-        let mut grant = Grant::by(GrantBasis::Service);
+        let mut grant = Grant::without_user(GrantBasis::Service);
         for name in &self.policy.response_headers {
             for value in head.headers.get_all(name) {
                 if *name == header::SET_COOKIE {

@@ -24,7 +24,8 @@ use crate::{
         head::{cookie, path::PathInterpretations},
         policy::{
             credential::{
-                self, Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, credential, in_query,
+                self, Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, credential,
+                query_parameter_values,
             },
             refresher::{Refreshable, WatchedFiles},
         },
@@ -35,7 +36,8 @@ use crate::{
 pub(super) use self::token::Claims;
 
 const NO_KEYS: ProxyError = ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");
-const FOREIGN_COOKIE: Reason = "the token in the cookie does not count for this request of another origin";
+const CROSS_ORIGIN_COOKIE_REASON: Reason =
+    "the token in the cookie does not count for this request of another origin";
 
 #[derive(Debug)]
 pub(super) struct Jwt {
@@ -52,20 +54,20 @@ enum Keys {
 
 /// The part of the request that carried the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum TokenSource {
     Authorization,
     Query,
     Cookie,
 }
 
-type PresentedToken<'a> = (Cow<'a, [u8]>, Source);
+type PresentedToken<'a> = (Cow<'a, [u8]>, TokenSource);
 
 impl Jwt {
     pub(super) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
         Ok(Jwt { keys: Keys::new(name, policy)?, policy: policy.clone() })
     }
 
-    pub(super) fn kept(&self) -> Option<Arc<dyn Refreshable>> {
+    pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
             Keys::Fixed(_) => None,
             Keys::File(file) => Some(Arc::clone(file) as _),
@@ -84,12 +86,12 @@ impl Jwt {
     ) -> Result<(Grant, Option<Box<Claims>>), Refusal> {
         let is_skipped = |path: &str| self.policy.skip_paths.iter().any(|skipped| skipped.matches(path));
         if readings.all(uri.path(), is_skipped) {
-            return Ok((Grant::by(GrantBasis::SkippedPath), None));
+            return Ok((Grant::without_user(GrantBasis::SkippedPath), None));
         }
         let (text, source) = match self.find_token(headers, uri) {
-            Ok(Some((text, source))) if accepts_cookies || source != Source::Cookie => (text, source),
-            Ok(_) if self.policy.optional => return Ok((Grant::by(GrantBasis::Optional), None)),
-            Ok(Some(_)) => return Err(self.refuse(RefusalCause::Cookie, None, FOREIGN_COOKIE)),
+            Ok(Some((text, source))) if accepts_cookies || source != TokenSource::Cookie => (text, source),
+            Ok(_) if self.policy.optional => return Ok((Grant::without_user(GrantBasis::Optional), None)),
+            Ok(Some(_)) => return Err(self.refuse(RefusalCause::Cookie, None, CROSS_ORIGIN_COOKIE_REASON)),
             Ok(None) if self.policy.cookie.is_some() => {
                 return Err(self.refuse(
                     RefusalCause::NoCredential,
@@ -109,7 +111,7 @@ impl Jwt {
         let mut fields: Vec<_> = forwarded
             .filter_map(|(claim, field)| Some((field.clone(), claim_header(claim, &claims)?)))
             .collect();
-        if source == Source::Query && self.policy.forward_credential {
+        if source == TokenSource::Query && self.policy.forward_credential {
             // The token is removed from the URL, so forward it in `Authorization` instead.
             let bearer = HeaderValue::try_from([b"Bearer ", &*text].concat());
             fields.extend(bearer.ok().map(|bearer| (header::AUTHORIZATION, bearer)));
@@ -117,7 +119,7 @@ impl Jwt {
         let basis = GrantBasis::Credential(VerifiedCredential {
             text: text.into_owned(),
             field: header::AUTHORIZATION,
-            is_in_authorization: source == Source::Authorization,
+            is_in_authorization: source == TokenSource::Authorization,
             is_forwarded: self.policy.forward_credential,
         });
         let user = claims.text("sub").map(|subject| subject.as_bytes().to_vec());
@@ -131,18 +133,19 @@ impl Jwt {
         uri: &'a Uri,
     ) -> Result<Option<PresentedToken<'a>>, Reason> {
         if let Some(text) = credential(headers, "bearer")? {
-            return Ok(Some((text.as_bytes().into(), Source::Authorization)));
+            return Ok(Some((text.as_bytes().into(), TokenSource::Authorization)));
         }
-        let query = self.policy.query.as_ref().and_then(|name| in_query(uri, name).next());
+        let query = self.policy.query.as_ref().and_then(|name| query_parameter_values(uri, name).next());
         let cookie = self.policy.cookie.as_ref().and_then(|name| cookie::value(headers, name));
-        let all = [query.zip(Some(Source::Query)), cookie.map(|text| (text.into(), Source::Cookie))];
+        let all =
+            [query.zip(Some(TokenSource::Query)), cookie.map(|text| (text.into(), TokenSource::Cookie))];
         Ok(all.into_iter().flatten().find(|(text, _)| !text.is_empty()))
     }
 
     /// Verifies a token and returns its claims.
-    async fn verify(&self, text: &[u8], source: Source) -> Result<Claims, Refusal> {
+    async fn verify(&self, text: &[u8], source: TokenSource) -> Result<Claims, Refusal> {
         let refuse = |cause, reason| {
-            let cause = if source == Source::Cookie { RefusalCause::Cookie } else { cause };
+            let cause = if source == TokenSource::Cookie { RefusalCause::Cookie } else { cause };
             self.refuse(cause, Some("invalid_token"), reason)
         };
         let wrong = |reason| refuse(RefusalCause::WrongCredential, reason);
@@ -229,6 +232,11 @@ impl Keys {
 
 fn warn_of_short_secret(policy: &str, bytes: usize, algorithms: &[Algorithm]) {
     if let Some((name, needed)) = jose::requires_more(bytes, algorithms) {
-        tracing::warn!(policy, bytes, needed, "the secret is shorter than {name} requires");
+        tracing::warn!(
+            policy,
+            bytes,
+            needed,
+            "weak JWT policy: the HMAC secret is shorter than {name} requires"
+        );
     }
 }

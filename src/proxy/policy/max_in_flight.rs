@@ -28,12 +28,16 @@ pub(super) enum MaxInFlight {
 impl MaxInFlight {
     pub(super) fn step(self) -> RequestStep {
         Box::new(move |request, state| {
-            state.in_flight.extend(self.enter(request.at, request.metrics)?);
+            state.in_flight.extend(self.try_acquire(request.at, request.metrics)?);
             Ok(None)
         })
     }
 
-    fn enter(&self, at: Instant, metrics: &WorkerMetrics) -> Result<Option<InFlightPermit>, ProxyError> {
+    fn try_acquire(
+        &self,
+        at: Instant,
+        metrics: &WorkerMetrics,
+    ) -> Result<Option<InFlightPermit>, ProxyError> {
         let allowed = match self {
             Self::Node(max, count) => {
                 let before = count.fetch_add(1, Ordering::Relaxed);
@@ -68,7 +72,7 @@ mod tests {
             MaxInFlight::Node(2, Arc::default()),
             MaxInFlight::Budget("b".into(), Arc::new(Limiter::concurrency(budget, None))),
         ] {
-            let enter = || limit.enter(Instant::now(), &metrics);
+            let enter = || limit.try_acquire(Instant::now(), &metrics);
             let first = enter().unwrap();
             let _second = enter().unwrap();
             assert!(enter().is_err() && enter().is_err());

@@ -46,7 +46,7 @@ pub(crate) use self::{
     compress::Compressor,
     cors::is_preflight,
     credential::strip,
-    explain::{PolicyStep, in_order},
+    explain::{PolicyStep, steps_in_execution_order},
     forward_auth::ForwardAuth,
     https_only::to_https,
     passwords::{PasswordCache, Passwords},
@@ -74,7 +74,8 @@ macro_rules! policy_order {
             })*
         }
 
-        /// Returns the index of the first arm that matches a policy.
+        /// Returns the position of a policy in the execution order, which is the index of its first arm in
+        /// `policy_order!`.
         #[expect(unused_variables, unreachable_patterns, reason = "the patterns are written for `add_steps`")]
         fn position($document: &Document, $kind: &PolicyKind) -> Option<usize> {
             use PolicyKind::*;
@@ -86,7 +87,7 @@ macro_rules! policy_order {
 
 policy_order! { |document, route, name, kind|
     // These settings take effect as soon as the route is found.
-    GrpcWeb => route.policies.takes_grpc_web = true,
+    GrpcWeb => route.policies.accepts_grpc_web = true,
     RequestId(settings) => route.policies.request_id = Some(settings.clone()),
 
     HttpsOnly => {
@@ -111,7 +112,8 @@ policy_order! { |document, route, name, kind|
     BasicAuth(_) => route.authenticate(name, kind),
     ForwardAuth(_) => route.authenticate(name, kind),
 
-    // A budget keyed by a header or a claim follows authentication, so that a client cannot spend another user's budget.
+    // A rate limit keyed by a header or a claim runs after authentication, so that a client cannot spend
+    // another user's quota.
     RateLimit(budget) if is_keyed_by_identity(document, budget) => {
         let step = route.rate_limit(budget);
         route.policies.after_auth.extend(step);
@@ -125,9 +127,10 @@ policy_order! { |document, route, name, kind|
     AddPrefix(_) => route.rewrite(),
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
-    Buffer(buffer) => route.policies.buffered_max = Some(buffer.request),
+    Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),
 
-    // The route's action runs here. Its response first receives the cookies of `forward_auth` and the rate limit headers.
+    // The entries from here on apply to the response. They run after the route's action, and after the
+    // cookies of `forward_auth` and the rate limit headers have been added.
     RequestId(settings) => route.policies.on_response.push(request_id::response_step(settings.header.clone())),
     ResponseHeaders(edit) => route.policies.on_response.push(headers::response_step(edit)),
     Cors(_) => route.policies.on_response.extend(route.policies.cors.clone().map(cors::Cors::response_step)),
@@ -137,7 +140,7 @@ policy_order! { |document, route, name, kind|
         route.policies.compress = Some(settings.clone());
         route.policies.after_auth.push(compress::request_step());
     },
-    ErrorPages(_) => route.policies.error_pages = route.compiler.resources.pages_of(name),
+    ErrorPages(_) => route.policies.error_pages = route.compiler.resources.error_pages_of(name),
 }
 
 fn is_keyed_by_identity(document: &Document, budget: &str) -> bool {

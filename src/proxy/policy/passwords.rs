@@ -23,23 +23,23 @@ use tokio::sync::watch;
 
 use crate::{
     config::password::PasswordHash,
-    proxy::{head::client_address::subscriber, policy::recovery, worker::error::ProxyError},
+    proxy::{head::client_address::client_network_key, policy::recovery, worker::error::ProxyError},
 };
 
 /// A verified password stays cached for between one and two times this duration after its last use.
 const CACHE_TTL: Duration = Duration::from_secs(300);
 /// The capacity of each of the cache's two generations, which together use 2 MiB.
-const GENERATION_CAPACITY: usize = 50_000;
+const CACHE_GENERATION_CAPACITY: usize = 50_000;
 /// Maximum number of queued verifications per thread.
-const WAITING_MAX: usize = 16;
+const QUEUED_JOBS_PER_THREAD_MAX: usize = 16;
 
 /// A digest of user, hash and password, keyed with a secret of this process.
-type Key = u128;
+type CacheKey = u128;
 
 /// The thread pool that verifies passwords. It starts on first use and stops when dropped.
 pub(crate) struct Passwords {
     secret: [u8; 32],
-    queue: OnceLock<Option<Queue>>,
+    queue: OnceLock<Option<VerificationQueue>>,
 }
 
 /// One worker's cache of verified passwords.
@@ -54,8 +54,8 @@ pub(super) struct Login {
     pub(super) password: Vec<u8>,
 }
 
-struct Queue {
-    jobs: SyncSender<Job>,
+struct VerificationQueue {
+    jobs: SyncSender<VerificationJob>,
     slots: usize,
     state: Arc<Mutex<QueueState>>,
 }
@@ -64,12 +64,12 @@ struct QueueState {
     /// The client address of each queued job, unordered.
     waiting: Vec<u128>,
     /// The result channel of each queued or running job.
-    pending: HashMap<Key, watch::Sender<Option<bool>>>,
+    pending: HashMap<CacheKey, watch::Sender<Option<bool>>>,
     cache: RecentKeys,
 }
 
-struct Job {
-    key: Key,
+struct VerificationJob {
+    key: CacheKey,
     client: u128,
     login: Login,
 }
@@ -77,8 +77,8 @@ struct Job {
 /// Recently used keys in two generations. The old generation is dropped when a new one starts.
 #[derive(Debug)]
 struct RecentKeys {
-    young: HashSet<Key>,
-    old: HashSet<Key>,
+    young: HashSet<CacheKey>,
+    old: HashSet<CacheKey>,
     since: Instant,
 }
 
@@ -104,10 +104,11 @@ impl Passwords {
         verified: &PasswordCache,
     ) -> Result<bool, ProxyError> {
         let key = self.key(user, &login);
-        if verified.0.borrow_mut().renew(key, Instant::now()) {
+        if verified.0.borrow_mut().renew_if_cached(key, Instant::now()) {
             return Ok(true);
         }
-        let mut outcome = self.queue()?.submit(Job { key, client: subscriber(client), login })?;
+        let mut outcome =
+            self.queue()?.submit(VerificationJob { key, client: client_network_key(client), login })?;
         let is_correct = outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true));
         if is_correct {
             verified.0.borrow_mut().insert(key, Instant::now());
@@ -115,20 +116,21 @@ impl Passwords {
         Ok(is_correct)
     }
 
-    fn queue(&self) -> Result<&Queue, ProxyError> {
-        self.queue.get_or_init(Queue::start).as_ref().ok_or(ProxyError::AuthOverload)
+    fn queue(&self) -> Result<&VerificationQueue, ProxyError> {
+        self.queue.get_or_init(VerificationQueue::start).as_ref().ok_or(ProxyError::AuthOverload)
     }
 
-    fn key(&self, user: &str, login: &Login) -> Key {
+    fn key(&self, user: &str, login: &Login) -> CacheKey {
         let mut digest = Context::new(&SHA256);
         digest.update(&self.secret);
-        // A deleted user is checked against another user's hash, which could equal the cached one.
+        // Include whether the user exists in the cache key. A deleted user is checked against another user's
+        // hash, and could otherwise still match an old cache entry.
         digest.update(&[u8::from(login.is_known)]);
         for part in [user.as_bytes(), login.hash.as_bytes(), &login.password] {
             digest.update(&(part.len() as u64).to_le_bytes());
             digest.update(part);
         }
-        Key::from_le_bytes(*digest.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+        CacheKey::from_le_bytes(*digest.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
     }
 }
 
@@ -138,11 +140,11 @@ impl PasswordCache {
     }
 }
 
-impl Queue {
+impl VerificationQueue {
     /// Starts threads for half of the cores, so that password hashing cannot starve the workers.
     fn start() -> Option<Self> {
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
-        let (queue, jobs) = Self::new(WAITING_MAX * threads);
+        let (queue, jobs) = Self::new(QUEUED_JOBS_PER_THREAD_MAX * threads);
         let jobs = Arc::new(Mutex::new(jobs));
         let mut started = 0;
         for number in 0..threads {
@@ -156,7 +158,7 @@ impl Queue {
         (started > 0).then_some(queue)
     }
 
-    fn new(slots: usize) -> (Self, Receiver<Job>) {
+    fn new(slots: usize) -> (Self, Receiver<VerificationJob>) {
         let (jobs, receiver) = sync_channel(slots);
         let cache = RecentKeys::new(Instant::now());
         let state = QueueState { waiting: Vec::new(), pending: HashMap::new(), cache };
@@ -167,15 +169,15 @@ impl Queue {
     ///
     /// A client may occupy as many slots as remain free: half of the queue if it is alone, a third if there
     /// are two clients. This leaves slots for new clients unless a flood comes from many addresses.
-    fn submit(&self, job: Job) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
+    fn submit(&self, job: VerificationJob) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
         let mut state = self.state.lock();
-        if state.cache.renew(job.key, Instant::now()) {
+        if state.cache.renew_if_cached(job.key, Instant::now()) {
             return Ok(watch::channel(Some(true)).1);
         }
         if let Some(same) = state.pending.get(&job.key) {
             return Ok(same.subscribe());
         }
-        let Job { key, client, .. } = job;
+        let VerificationJob { key, client, .. } = job;
         let own = state.waiting.iter().filter(|other| **other == client).count();
         if own >= self.slots - state.waiting.len() {
             return Err(ProxyError::AuthOverload);
@@ -189,7 +191,7 @@ impl Queue {
     }
 }
 
-fn run_jobs(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
+fn run_jobs(jobs: &Mutex<Receiver<VerificationJob>>, state: &Mutex<QueueState>) {
     loop {
         // One idle thread holds the lock while it waits for a job, and the others wait for the lock.
         let job = jobs.lock().recv();
@@ -198,7 +200,7 @@ fn run_jobs(jobs: &Mutex<Receiver<Job>>, state: &Mutex<QueueState>) {
     }
 }
 
-fn run(Job { key, client, login }: Job, state: &Mutex<QueueState>) {
+fn run(VerificationJob { key, client, login }: VerificationJob, state: &Mutex<QueueState>) {
     {
         let mut state = state.lock();
         if let Some(index) = state.waiting.iter().position(|other| *other == client) {
@@ -226,23 +228,23 @@ impl RecentKeys {
     }
 
     /// Returns whether the key is cached, and extends its lifetime if so.
-    fn renew(&mut self, key: Key, now: Instant) -> bool {
-        self.age(now);
+    fn renew_if_cached(&mut self, key: CacheKey, now: Instant) -> bool {
+        self.rotate_generations(now);
         if self.old.remove(&key) {
             self.insert(key, now);
         }
         self.young.contains(&key)
     }
 
-    fn insert(&mut self, key: Key, now: Instant) {
-        self.age(now);
-        if self.young.len() >= GENERATION_CAPACITY {
+    fn insert(&mut self, key: CacheKey, now: Instant) {
+        self.rotate_generations(now);
+        if self.young.len() >= CACHE_GENERATION_CAPACITY {
             (self.old, self.since) = (mem::take(&mut self.young), now);
         }
         self.young.insert(key);
     }
 
-    fn age(&mut self, now: Instant) {
+    fn rotate_generations(&mut self, now: Instant) {
         let age = now.saturating_duration_since(self.since);
         if age >= 2 * CACHE_TTL {
             *self = Self::new(now);
@@ -262,8 +264,8 @@ mod tests {
         Login { hash: PasswordHash::new(HASH).unwrap(), is_known: true, password: password.into() }
     }
 
-    fn job(key: Key, client: u128, password: &str) -> Job {
-        Job { key, client, login: login(password) }
+    fn job(key: CacheKey, client: u128, password: &str) -> VerificationJob {
+        VerificationJob { key, client, login: login(password) }
     }
 
     #[test]
@@ -284,7 +286,7 @@ mod tests {
 
     #[test]
     fn equal_credentials_share_a_verification_and_only_successes_are_cached() {
-        let (queue, jobs) = Queue::new(4);
+        let (queue, jobs) = VerificationQueue::new(4);
         for (key, password, is_correct) in [(1, "secret", true), (2, "wrong", false), (2, "wrong", false)] {
             let mut outcomes: Vec<_> =
                 (0..100).map(|_| queue.submit(job(key, 1, password)).unwrap()).collect();
@@ -299,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_cancelled_verification_is_skipped_and_leaves_no_state() {
-        let (queue, jobs) = Queue::new(4);
+        let (queue, jobs) = VerificationQueue::new(4);
         drop(queue.submit(job(1, 1, "secret")));
         run(jobs.try_recv().unwrap(), &queue.state);
         let state = queue.state.lock();
@@ -308,7 +310,7 @@ mod tests {
 
     #[test]
     fn one_client_cannot_fill_the_verification_queue() {
-        let (queue, _jobs) = Queue::new(16);
+        let (queue, _jobs) = VerificationQueue::new(16);
         let slots = |client: u128| {
             (0..100).filter(|n| queue.submit(job(client * 100 + n, client, "x")).is_ok()).count()
         };
@@ -322,20 +324,22 @@ mod tests {
         recent.insert(1, start);
         recent.insert(2, start);
         for step in 1..20 {
-            assert!(recent.renew(1, start + CACHE_TTL * step), "{step}");
+            assert!(recent.renew_if_cached(1, start + CACHE_TTL * step), "{step}");
         }
-        assert!(!recent.renew(2, start + CACHE_TTL * 19));
-        assert!(!recent.renew(1, start + CACHE_TTL * 21));
+        assert!(!recent.renew_if_cached(2, start + CACHE_TTL * 19));
+        assert!(!recent.renew_if_cached(1, start + CACHE_TTL * 21));
     }
 
     #[test]
     fn a_full_cache_evicts_the_oldest_entries() {
         let now = Instant::now();
         let mut recent = RecentKeys::new(now);
-        let last = 3 * GENERATION_CAPACITY as u128 + 7;
+        let last = 3 * CACHE_GENERATION_CAPACITY as u128 + 7;
         (1..=last).for_each(|key| recent.insert(key, now));
-        assert!(recent.young.len() + recent.old.len() <= 2 * GENERATION_CAPACITY);
-        assert!(!recent.renew(1, now));
-        assert!((last - GENERATION_CAPACITY as u128..=last).all(|key| recent.renew(key, now)));
+        assert!(recent.young.len() + recent.old.len() <= 2 * CACHE_GENERATION_CAPACITY);
+        assert!(!recent.renew_if_cached(1, now));
+        assert!(
+            (last - CACHE_GENERATION_CAPACITY as u128..=last).all(|key| recent.renew_if_cached(key, now))
+        );
     }
 }

@@ -21,7 +21,7 @@ use crate::{
         sha256_hex,
     },
     proxy::{
-        head::client_address::subscriber,
+        head::client_address::client_network_key,
         limiter::{Decision, Limiter},
         policy::{jwt::Claims, step::RequestStep},
         worker::{error::ProxyError, metrics::WorkerMetrics},
@@ -32,7 +32,7 @@ const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
 /// The number of hex digits shown of a key's hash, which is enough to distinguish a few keys.
-const HASH_DIGITS: usize = 6;
+const KEY_HASH_HEX_DIGITS: usize = 6;
 
 /// The rate limit of a route or a listener.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ struct RejectedClient<'a> {
 /// The key of a rate limit bucket. The variant is hashed too, so a header value cannot impersonate an
 /// address.
 #[derive(Hash)]
-enum Key<'a> {
+enum BucketKey<'a> {
     Global,
     Address(u128),
     Header(Vec<&'a [u8]>),
@@ -68,7 +68,8 @@ impl RateLimit {
         Self { name: name.into(), limiter, policy, remaining: format!("\"{name}\";r=") }
     }
 
-    /// Returns the step that spends the budget. `index` is the position of this limit among the route's limits.
+    /// Returns the request step that enforces this rate limit. `index` is its position among the route's rate
+    /// limits.
     pub(super) fn step(self: Arc<Self>, index: usize) -> RequestStep {
         let no_headers = HeaderMap::new();
         Box::new(move |request, state| {
@@ -78,7 +79,7 @@ impl RateLimit {
                 (BudgetKey::Header(name), Some(credentials)) if credentials.contains_key(name) => credentials,
                 _ => &request.parts.headers,
             };
-            let decision = self.spend(headers, client, claims, request.at);
+            let decision = self.charge_request(headers, client, claims, request.at);
             request.metrics.decide(&self.name, decision.allowed, budget.enforce);
             if !decision.allowed {
                 let rejected =
@@ -96,7 +97,13 @@ impl RateLimit {
     }
 
     /// Charges one request to the budget.
-    fn spend(&self, headers: &HeaderMap, client: IpAddr, claims: Option<&Claims>, at: Instant) -> Decision {
+    fn charge_request(
+        &self,
+        headers: &HeaderMap,
+        client: IpAddr,
+        claims: Option<&Claims>,
+        at: Instant,
+    ) -> Decision {
         self.limiter.spend(self.key(headers, client, claims), at)
     }
 
@@ -105,14 +112,14 @@ impl RateLimit {
     #[cold]
     fn count_refusal(&self, rejected: &RejectedClient<'_>, metrics: &WorkerMetrics, at: Instant) {
         let key = match self.key(rejected.headers, rejected.client, rejected.claims) {
-            Key::Global => Key::Address(subscriber(rejected.client)),
+            BucketKey::Global => BucketKey::Address(client_network_key(rejected.client)),
             key => key,
         };
-        let hashed = |value: &[u8]| format!("sha256:{}", &sha256_hex(value)[..HASH_DIGITS]);
+        let hashed = |value: &[u8]| format!("sha256:{}", &sha256_hex(value)[..KEY_HASH_HEX_DIGITS]);
         let name = || match &key {
-            Key::Header(values) => hashed(&values.join(&b", "[..])),
-            Key::Claim(claim) => hashed(claim.as_bytes()),
-            Key::Global | Key::Address(_) => match rejected.client.to_canonical() {
+            BucketKey::Header(values) => hashed(&values.join(&b", "[..])),
+            BucketKey::Claim(claim) => hashed(claim.as_bytes()),
+            BucketKey::Global | BucketKey::Address(_) => match rejected.client.to_canonical() {
                 IpAddr::V4(address) => address.to_string(),
                 IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64)),
             },
@@ -131,25 +138,29 @@ impl RateLimit {
         self.count_refusal(&rejected, metrics, at);
     }
 
-    fn key<'a>(&self, headers: &'a HeaderMap, client: IpAddr, claims: Option<&'a Claims>) -> Key<'a> {
+    fn key<'a>(&self, headers: &'a HeaderMap, client: IpAddr, claims: Option<&'a Claims>) -> BucketKey<'a> {
         match &self.limiter.budget().key {
-            BudgetKey::Global | BudgetKey::Route => Key::Global,
-            BudgetKey::ClientAddress => Key::Address(subscriber(client)),
+            BudgetKey::Global | BudgetKey::Route => BucketKey::Global,
+            BudgetKey::ClientAddress => BucketKey::Address(client_network_key(client)),
             BudgetKey::Header(name) => {
                 let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
                 // Fall back to the address, so that omitting the header does not bypass the limit.
-                if values.is_empty() { Key::Address(subscriber(client)) } else { Key::Header(values) }
+                if values.is_empty() {
+                    BucketKey::Address(client_network_key(client))
+                } else {
+                    BucketKey::Header(values)
+                }
             }
             BudgetKey::Claim(name) => {
                 let claim = claims.and_then(|claims| claims.text(name));
-                claim.map_or_else(|| Key::Address(subscriber(client)), Key::Claim)
+                claim.map_or_else(|| BucketKey::Address(client_network_key(client)), BucketKey::Claim)
             }
         }
     }
 
     /// Charges a new connection to the budget, and returns whether it is allowed.
-    pub(crate) fn connect(&self, client: IpAddr, at: Instant, metrics: &WorkerMetrics) -> bool {
-        let decision = self.spend(&HeaderMap::new(), client, None, at);
+    pub(crate) fn admit_connection(&self, client: IpAddr, at: Instant, metrics: &WorkerMetrics) -> bool {
+        let decision = self.charge_request(&HeaderMap::new(), client, None, at);
         let enforced = self.limiter.budget().enforce;
         metrics.decide(&self.name, decision.allowed, enforced);
         if !decision.allowed {
@@ -208,7 +219,7 @@ mod tests {
     fn ipv6_clients_are_limited_by_their_64_bit_prefix() {
         let limit = limit(BudgetKey::ClientAddress);
         let now = Instant::now();
-        let is_allowed = |client| limit.spend(&HeaderMap::new(), address(client), None, now).allowed;
+        let is_allowed = |client| limit.charge_request(&HeaderMap::new(), address(client), None, now).allowed;
         assert!(is_allowed("2001:db8::1") && !is_allowed("2001:db8::2") && is_allowed("2001:db8:0:1::1"));
         assert!(is_allowed("192.0.2.1") && is_allowed("192.0.2.2") && !is_allowed("::ffff:192.0.2.1"));
     }
@@ -221,11 +232,11 @@ mod tests {
             [(HeaderName::from_static("x-key"), HeaderValue::from_static(value))].into_iter().collect()
         };
         let client = address("192.0.2.1");
-        assert!(limit.spend(&with("a"), client, None, now).allowed);
-        assert!(!limit.spend(&with("a"), address("192.0.2.2"), None, now).allowed);
-        assert!(limit.spend(&with("b"), client, None, now).allowed);
-        assert!(limit.spend(&HeaderMap::new(), client, None, now).allowed);
-        assert!(!limit.spend(&HeaderMap::new(), client, None, now).allowed);
+        assert!(limit.charge_request(&with("a"), client, None, now).allowed);
+        assert!(!limit.charge_request(&with("a"), address("192.0.2.2"), None, now).allowed);
+        assert!(limit.charge_request(&with("b"), client, None, now).allowed);
+        assert!(limit.charge_request(&HeaderMap::new(), client, None, now).allowed);
+        assert!(!limit.charge_request(&HeaderMap::new(), client, None, now).allowed);
     }
 
     #[test]
@@ -234,8 +245,8 @@ mod tests {
         let now = Instant::now();
         let client = address("192.0.2.1");
         let mut headers = HeaderMap::new();
-        limit.add_headers(&limit.spend(&headers, client, None, now), &mut headers);
-        let refused = limit.spend(&headers, client, None, now);
+        limit.add_headers(&limit.charge_request(&headers, client, None, now), &mut headers);
+        let refused = limit.charge_request(&headers, client, None, now);
         limit.add_headers(&refused, &mut headers);
         let values: Vec<_> = headers.get_all(RATELIMIT).iter().collect();
         assert_eq!(values, ["\"free\";r=0;t=60", "\"free\";r=0;t=60"]);

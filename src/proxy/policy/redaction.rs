@@ -40,7 +40,7 @@ impl Credentials {
     /// Removes credentials from the query of a request target.
     pub(crate) fn redact_query(&self, target: &mut Uri) {
         if !self.parameters.is_empty() {
-            remove_parameters(target, |pair| self.has_key(pair));
+            remove_parameters(target, |pair| self.contains_credential(pair));
         }
     }
 
@@ -53,7 +53,7 @@ impl Credentials {
 
     /// Returns whether a query parameter contains a credential. A misplaced key is still secret, so this
     /// ignores case and also searches after `?` or `;` and inside nested URLs.
-    fn has_key(&self, pair: &str) -> bool {
+    fn contains_credential(&self, pair: &str) -> bool {
         let is_key = |part: &[u8]| {
             let name = part.split(|byte| *byte == b'=').next().unwrap_or_default();
             self.parameters.iter().any(|parameter| name.eq_ignore_ascii_case(parameter.as_bytes()))

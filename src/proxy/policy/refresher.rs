@@ -49,14 +49,14 @@ pub(crate) struct FileRefresher {
 /// A group of files and the last value that was parsed from them.
 pub(crate) struct WatchedFiles<T> {
     paths: Vec<PathBuf>,
-    parse: Box<Parse<T>>,
+    parse: Box<ParseFn<T>>,
     value: ArcSwap<T>,
     stamps: ArcSwap<Vec<Option<Stamp>>>,
     changing: Mutex<Changing>,
     problem: ArcSwapOption<String>,
 }
 
-type Parse<T> = dyn Fn(&[String]) -> Result<T, Refusal> + Send + Sync;
+type ParseFn<T> = dyn Fn(&[String]) -> Result<T, Refusal> + Send + Sync;
 
 impl FileRefresher {
     pub(crate) fn start() -> io::Result<FileRefresher> {
@@ -69,7 +69,7 @@ impl FileRefresher {
     }
 
     /// Replaces the list of values to refresh.
-    pub(crate) fn keep(&self, all: Vec<Arc<dyn Refreshable>>) {
+    pub(crate) fn set_refreshables(&self, all: Vec<Arc<dyn Refreshable>>) {
         self.all.send_replace(all);
     }
 }
@@ -81,7 +81,8 @@ async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Refreshable>>>
         let list = lists.borrow_and_update().clone();
         let mut before = std::mem::take(&mut running);
         for kept in list {
-            // The address is a unique id, because the running task keeps its value allocated.
+            // The memory address of a refreshable value is a unique id, because its running task keeps it
+            // allocated.
             let id = Arc::as_ptr(&kept).cast::<()>() as usize;
             let task = before.remove(&id).unwrap_or_else(|| tasks.spawn(kept.refresh_loop()));
             running.insert(id, task);
@@ -106,7 +107,7 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         paths: Vec<PathBuf>,
         parse: impl Fn(&[String]) -> Result<T, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
-        let (texts, stamps) = read(&paths)?;
+        let (texts, stamps) = read_files(&paths)?;
         let value = parse_files(&paths, &texts, &parse)?;
         Ok(Arc::new(Self {
             paths,
@@ -136,13 +137,14 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         }
         if let Some(index) = (0..now.len()).find(|index| Stamp::lost_its_name(before[*index], now[*index])) {
             let reason = format!("{}: {LOST_ITS_NAME}", self.paths[index].display());
-            tracing::warn!(%reason, "the previous content stays in use");
+            tracing::warn!(%reason, "cannot reload a replaced file: the previous content stays in use");
             self.stamps.store(Arc::new(now));
             return self.problem.store(Some(Arc::new(reason)));
         }
-        let (stamps, value) = match read(&self.paths) {
+        let (stamps, value) = match read_files(&self.paths) {
             Ok((texts, stamps)) => (stamps, parse_files(&self.paths, &texts, &self.parse)),
-            // Clear the stamps, so that the files are read again but the error is logged only once.
+            // Forget the files' recorded metadata, so that they are read again but the error is logged only
+            // once.
             Err(reason) => (vec![None; self.paths.len()], Err(reason)),
         };
         let is_reported = stamps == *before;
@@ -189,7 +191,7 @@ impl<T> fmt::Debug for WatchedFiles<T> {
     }
 }
 
-fn read(paths: &[PathBuf]) -> Result<(Vec<String>, Vec<Option<Stamp>>), String> {
+fn read_files(paths: &[PathBuf]) -> Result<(Vec<String>, Vec<Option<Stamp>>), String> {
     let read = |path: &PathBuf| match named_file::read(path, FILE_BYTES_MAX) {
         Ok((text, stamps)) => Ok((text, Some(stamps))),
         // Report the absolute path, because the operator's working directory differs from the node's.
@@ -202,7 +204,7 @@ fn read(paths: &[PathBuf]) -> Result<(Vec<String>, Vec<Option<Stamp>>), String> 
 }
 
 /// Parses the files' contents. An error names the files but does not quote them.
-fn parse_files<T>(paths: &[PathBuf], texts: &[String], parse: &Parse<T>) -> Result<T, String> {
+fn parse_files<T>(paths: &[PathBuf], texts: &[String], parse: &ParseFn<T>) -> Result<T, String> {
     let file = paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" and ");
     parse(texts).map_err(|(problem, suggestion)| match suggestion {
         Some(suggestion) => format!("{file}: {problem} ({suggestion})"),
@@ -267,7 +269,7 @@ mod tests {
 
     #[test]
     fn files_that_change_together_are_all_read_again() {
-        // This exceeds the limit on concurrent file reads.
+        // The number of watched files, chosen to exceed the limit on concurrent file reads.
         const FILES: usize = 300;
         let directory = tempfile::tempdir().unwrap();
         let paths: Vec<_> = (0..FILES).map(|file| directory.path().join(file.to_string())).collect();

@@ -69,7 +69,7 @@ impl PolicyResources {
                     })?,
                 };
                 if let Some(more) =
-                    resource.as_ref().and_then(Resource::kept).and_then(|kept| kept.file_bytes())
+                    resource.as_ref().and_then(Resource::refreshable).and_then(|kept| kept.file_bytes())
                 {
                     (files, bytes) = (files + 1, bytes + more);
                 }
@@ -89,14 +89,14 @@ impl PolicyResources {
         Ok(PolicyResources(resources))
     }
 
-    pub(super) fn of(&self, policy: &str, kind: &PolicyKind) -> Option<&CredentialVerifier> {
+    pub(super) fn verifier_of(&self, policy: &str, kind: &PolicyKind) -> Option<&CredentialVerifier> {
         self.0.get(policy)?.iter().find_map(|(loaded, resource)| match resource {
             Resource::CredentialVerifier(auth) if loaded.name() == kind.name() => Some(auth),
             Resource::CredentialVerifier(_) | Resource::Pages(_) => None,
         })
     }
 
-    pub(super) fn pages_of(&self, policy: &str) -> Option<Arc<ErrorPages>> {
+    pub(super) fn error_pages_of(&self, policy: &str) -> Option<Arc<ErrorPages>> {
         self.0.get(policy)?.iter().find_map(|(_, resource)| match resource {
             Resource::CredentialVerifier(_) => None,
             Resource::Pages(pages) => Some(Arc::clone(pages)),
@@ -104,8 +104,8 @@ impl PolicyResources {
     }
 
     /// Returns all files and key sets that need periodic refreshing.
-    pub(crate) fn kept(&self) -> Vec<Arc<dyn Refreshable>> {
-        self.0.values().flatten().filter_map(|(_, resource)| resource.kept()).collect()
+    pub(crate) fn refreshables(&self) -> Vec<Arc<dyn Refreshable>> {
+        self.0.values().flatten().filter_map(|(_, resource)| resource.refreshable()).collect()
     }
 }
 
@@ -122,12 +122,12 @@ impl Resource {
         })))
     }
 
-    fn kept(&self) -> Option<Arc<dyn Refreshable>> {
+    fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match self {
-            Self::CredentialVerifier(CredentialVerifier::Jwt(jwt)) => jwt.kept(),
-            Self::CredentialVerifier(CredentialVerifier::ApiKey(api_key)) => api_key.kept(),
-            Self::CredentialVerifier(CredentialVerifier::Basic(basic_auth)) => basic_auth.kept(),
-            Self::Pages(pages) => Some(pages.kept()),
+            Self::CredentialVerifier(CredentialVerifier::Jwt(jwt)) => jwt.refreshable(),
+            Self::CredentialVerifier(CredentialVerifier::ApiKey(api_key)) => api_key.refreshable(),
+            Self::CredentialVerifier(CredentialVerifier::Basic(basic_auth)) => basic_auth.refreshable(),
+            Self::Pages(pages) => Some(pages.refreshable()),
         }
     }
 }
@@ -147,7 +147,7 @@ mod tests {
                 .collect();
             let document = crate::config::check::document(&format!("policies:\n{policies}")).unwrap();
             PolicyResources::compile(&document, &PolicyResources::default())
-                .map(|resources| resources.kept().len())
+                .map(|resources| resources.refreshables().len())
         };
         assert_eq!(compiled(FILES_MAX).unwrap(), FILES_MAX);
         let PolicyLoadError { policy, reason, .. } = compiled(FILES_MAX + 1).unwrap_err();

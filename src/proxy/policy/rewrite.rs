@@ -69,12 +69,14 @@ impl Rewrite {
         }
         let original = uri.path();
         let normal = readings.normal(original);
-        let replaced = self.replaced(normal)?;
+        let replaced = self.replaced_path(normal)?;
         let path = replaced.as_deref().unwrap_or(normal);
-        let is_stripped = self.stripped(path).is_some();
-        let is_alike = |reading: &str| match self.replaced(reading) {
-            Ok(Some(other)) => replaced.is_some() && self.stripped(&other).is_some() == is_stripped,
-            Ok(None) => replaced.is_none() && self.stripped(reading).is_some() == is_stripped,
+        let is_stripped = self.path_without_prefix(path).is_some();
+        let is_alike = |reading: &str| match self.replaced_path(reading) {
+            Ok(Some(other)) => {
+                replaced.is_some() && self.path_without_prefix(&other).is_some() == is_stripped
+            }
+            Ok(None) => replaced.is_none() && self.path_without_prefix(reading).is_some() == is_stripped,
             Err(_) => false,
         };
         if !readings.all(original, is_alike) {
@@ -83,10 +85,14 @@ impl Rewrite {
         if replaced.is_none() && !is_stripped && self.add.is_none() {
             return Ok(());
         }
-        // Keep the client's spelling, unless the prefix is visible only after normalization.
+        // Rewrite the path as the client sent it, unless the prefix to strip matches only the normalized
+        // path.
         let path = replaced.as_deref().unwrap_or(original);
-        let path =
-            if is_stripped { self.stripped(path).or_else(|| self.stripped(normal)) } else { Some(path) };
+        let path = if is_stripped {
+            self.path_without_prefix(path).or_else(|| self.path_without_prefix(normal))
+        } else {
+            Some(path)
+        };
         let path = path.unwrap_or("/").trim_start_matches('/');
         let prefix = self.add.as_deref().unwrap_or_default().trim_end_matches('/');
         let target = match uri.query() {
@@ -101,7 +107,7 @@ impl Rewrite {
     }
 
     /// Returns the normalized result of `replace_path`, or `None` if it does not apply.
-    fn replaced(&self, path: &str) -> Result<Option<String>, ProxyError> {
+    fn replaced_path(&self, path: &str) -> Result<Option<String>, ProxyError> {
         let Some((regex, with)) = &self.replace else { return Ok(None) };
         let Cow::Owned(mut replaced) = regex.replace_all(path, with) else { return Ok(None) };
         if !replaced.starts_with('/') {
@@ -115,7 +121,7 @@ impl Rewrite {
         Ok(Some(normal.text.into_owned()))
     }
 
-    fn stripped<'a>(&self, path: &'a str) -> Option<&'a str> {
+    fn path_without_prefix<'a>(&self, path: &'a str) -> Option<&'a str> {
         self.strip.as_ref().and_then(|(prefix, _)| strip(path, prefix))
     }
 }
@@ -137,15 +143,15 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(rewrite: &Rewrite, from: &str, to: &str) -> HeaderMap {
+    fn assert_rewrite(rewrite: &Rewrite, from: &str, to: &str) -> HeaderMap {
         let (mut uri, mut headers) = (Uri::try_from(from).unwrap(), HeaderMap::new());
-        let readings = paths::readings(uri.path(), true).unwrap_or_default();
+        let readings = paths::interpretations_of(uri.path(), true).unwrap_or_default();
         rewrite.apply(&mut uri, &readings, &mut headers).unwrap();
         assert_eq!(uri, to, "{from}");
         headers
     }
 
-    fn replacing(regex: &str, with: &str) -> Rewrite {
+    fn regex_rewrite(regex: &str, with: &str) -> Rewrite {
         Rewrite { replace: Some((Regex::new(regex).unwrap(), with.to_owned())), ..Rewrite::default() }
     }
 
@@ -153,16 +159,17 @@ mod tests {
     fn a_prefix_is_stripped_by_segments() {
         let strip = Some(("/v1".to_owned(), HeaderValue::from_static("/v1")));
         let rewrite = Rewrite { strip, ..Rewrite::default() };
-        assert_eq!(check(&rewrite, "/v1/a/b?q=1", "/a/b?q=1")["x-forwarded-prefix"], "/v1");
-        check(&rewrite, "/v1", "/");
-        check(&rewrite, "/v1/?x", "/?x");
-        assert!(check(&rewrite, "/v10/a", "/v10/a").is_empty());
-        check(&rewrite, "*", "*");
-        check(&rewrite, "/v1/https://a/%7Eb%2fc;d?x", "/https://a/%7Eb%2fc;d?x");
-        check(&rewrite, "/%76%31//%7Eb", "/~b");
-        check(&rewrite, "/v1//evil.example/a", "/evil.example/a");
+        assert_eq!(assert_rewrite(&rewrite, "/v1/a/b?q=1", "/a/b?q=1")["x-forwarded-prefix"], "/v1");
+        assert_rewrite(&rewrite, "/v1", "/");
+        assert_rewrite(&rewrite, "/v1/?x", "/?x");
+        assert!(assert_rewrite(&rewrite, "/v10/a", "/v10/a").is_empty());
+        assert_rewrite(&rewrite, "*", "*");
+        assert_rewrite(&rewrite, "/v1/https://a/%7Eb%2fc;d?x", "/https://a/%7Eb%2fc;d?x");
+        assert_rewrite(&rewrite, "/%76%31//%7Eb", "/~b");
+        assert_rewrite(&rewrite, "/v1//evil.example/a", "/evil.example/a");
         for path in ["//v1/a", "/v1%2Fa", "/v1;x/a"] {
-            let (mut uri, readings) = (Uri::try_from(path).unwrap(), paths::readings(path, true).unwrap());
+            let (mut uri, readings) =
+                (Uri::try_from(path).unwrap(), paths::interpretations_of(path, true).unwrap());
             let refused = rewrite.apply(&mut uri, &readings, &mut HeaderMap::new());
             assert!(refused.is_err(), "{path} may have the prefix or not: {uri}");
         }
@@ -170,18 +177,21 @@ mod tests {
 
     #[test]
     fn groups_of_the_regex_are_in_the_new_path() {
-        check(&replacing("^/users/([^/]+)/(.*)$", "/u-${1}/$2"), "/users/7/x/y?z", "/u-7/x/y?z");
-        check(&replacing("^/a$", "/b"), "/c", "/c");
-        check(&replacing("o", "0"), "/foo/o", "/f00/0");
+        assert_rewrite(&regex_rewrite("^/users/([^/]+)/(.*)$", "/u-${1}/$2"), "/users/7/x/y?z", "/u-7/x/y?z");
+        assert_rewrite(&regex_rewrite("^/a$", "/b"), "/c", "/c");
+        assert_rewrite(&regex_rewrite("o", "0"), "/foo/o", "/f00/0");
     }
 
     #[test]
     fn a_replaced_path_is_normalized() {
-        check(&replacing("^/x", "a//b/../c"), "/x/d", "/a/c/d");
-        check(&replacing("^/.*", ""), "/x", "/");
+        assert_rewrite(&regex_rewrite("^/x", "a//b/../c"), "/x/d", "/a/c/d");
+        assert_rewrite(&regex_rewrite("^/.*", ""), "/x", "/");
         let mut uri = Uri::from_static("/x/2Fb");
-        let refused =
-            replacing("^/x/", "/%").apply(&mut uri, &PathInterpretations::default(), &mut HeaderMap::new());
+        let refused = regex_rewrite("^/x/", "/%").apply(
+            &mut uri,
+            &PathInterpretations::default(),
+            &mut HeaderMap::new(),
+        );
         assert!(refused.is_err(), "{uri}");
     }
 
@@ -192,7 +202,7 @@ mod tests {
             strip: Some(("/v1".to_owned(), HeaderValue::from_static("/v1"))),
             add: Some("/api".to_owned()),
         };
-        check(&rewrite, "/old/x", "/api/x");
-        check(&rewrite, "/other", "/api/other");
+        assert_rewrite(&rewrite, "/old/x", "/api/x");
+        assert_rewrite(&rewrite, "/other", "/api/other");
     }
 }

@@ -42,10 +42,10 @@ pub(crate) struct RoutePolicies {
     /// Whether an authentication policy reads the `Authorization` header.
     pub(super) reads_authorization: bool,
     pub(super) body_bytes_max: Option<u64>,
-    pub(super) buffered_max: Option<u64>,
+    pub(super) buffered_body_bytes_max: Option<u64>,
     pub(super) rewrite: Option<Arc<Rewrite>>,
     pub(super) compress: Option<Compress>,
-    pub(super) takes_grpc_web: bool,
+    pub(super) accepts_grpc_web: bool,
     pub(super) is_https_only: bool,
     pub(super) error_pages: Option<Arc<ErrorPages>>,
 }
@@ -82,8 +82,8 @@ impl RoutePolicies {
         self.cors.as_ref().map(|cors| cors.preflight(headers))
     }
 
-    pub(crate) fn takes_grpc_web(&self) -> bool {
-        self.takes_grpc_web
+    pub(crate) fn accepts_grpc_web(&self) -> bool {
+        self.accepts_grpc_web
     }
 
     pub(crate) fn is_https_only(&self) -> bool {
@@ -96,8 +96,8 @@ impl RoutePolicies {
     }
 
     /// Returns the maximum size of a buffered request body, or `None` if bodies are streamed.
-    pub(crate) fn buffered_max(&self) -> Option<u64> {
-        self.buffered_max
+    pub(crate) fn buffered_body_bytes_max(&self) -> Option<u64> {
+        self.buffered_body_bytes_max
     }
 
     /// Selects the request's id, if the route has the `request_id` policy.
@@ -154,7 +154,8 @@ impl RoutePolicies {
             if let Some(user) = &grant.user {
                 set_user(user);
             }
-            // A JWT's subject is not used as the consumer name, because claims may be secret rate limit keys.
+            // Rate limit rejections are reported by consumer name. A JWT's subject is not used as that name,
+            // because claims may be secret.
             if auth_request.claims.is_none() && request.consumer.is_none() {
                 request.consumer = grant.user;
             }
@@ -197,7 +198,8 @@ impl RoutePolicies {
         self.rate_limits.iter().any(|limit| limit.limiter.budget().is_small())
     }
 
-    /// Charges the budgets that are too small to divide among nodes, by calling the node that owns each.
+    /// Checks the rate limits that are too small to divide among nodes, by calling the node that counts each
+    /// limit.
     pub(crate) async fn check_remote_rate_limits(
         &self,
         client: IpAddr,

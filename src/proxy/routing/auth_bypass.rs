@@ -15,14 +15,15 @@ use crate::config::{
 };
 
 /// Maximum number of probe requests per document.
-const PROBES_MAX: usize = 100_000;
+const PROBE_REQUESTS_MAX: usize = 100_000;
 /// Maximum number of hosts probed per route.
-const HOSTS_MAX: usize = 100;
+const PROBED_HOSTS_PER_ROUTE_MAX: usize = 100;
 
-const METHODS: [Method; 5] = [Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
+const PROBED_METHODS: [Method; 5] = [Method::GET, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
 
-/// A request that narrowly misses a protected route, with advice on how to cover it.
-struct Probe {
+/// A hypothetical request that almost matches a protected route, with advice on how to protect that request
+/// too.
+struct ProbeRequest {
     host: String,
     path: String,
     method: Method,
@@ -45,7 +46,7 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
         })
         .collect();
     let mut warnings = BTreeMap::new();
-    let mut left = PROBES_MAX;
+    let mut left = PROBE_REQUESTS_MAX;
     for (listener, settings) in document.listeners.iter().filter(|(_, listener)| listener.is_http()) {
         let inherited = &settings.policies;
         let guarded: Vec<bool> = document
@@ -64,7 +65,7 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
             }
             for request in near_miss_probes(guard, &hosts).into_iter().take(left) {
                 left -= 1;
-                let Probe { host, path, method, remedy } = &request;
+                let ProbeRequest { host, path, method, remedy } = &request;
                 let headers = HeaderMap::new();
                 let asked = MatchRequest { host, path, query: None, method, headers: &headers };
                 let LookupResult::Route(other) = index.find(&asked) else { continue };
@@ -155,7 +156,7 @@ fn find_lone_unauthenticated_routes(
 }
 
 /// Generates requests that narrowly miss the protected route `guard`.
-fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Probe> {
+fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeRequest> {
     let matches = &guard.matches;
     let (path, is_exact) = match &matches.path {
         PathPattern::Exact(path) => (path, true),
@@ -167,11 +168,11 @@ fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Probe> {
         HostPattern::Exact(host) => host.clone(),
         HostPattern::Wildcard(suffix) => format!("any.{suffix}"),
     };
-    let method = METHODS.into_iter().find(|method| {
+    let method = PROBED_METHODS.into_iter().find(|method| {
         matches.methods.is_empty() || matches.methods.iter().any(|known| known == method.as_str())
     });
     let method = method.unwrap_or(Method::GET);
-    let left = |host: &str, path: &str, method: &Method, remedy: String| Probe {
+    let left = |host: &str, path: &str, method: &Method, remedy: String| ProbeRequest {
         host: host.to_owned(),
         path: path.to_owned(),
         method: method.clone(),
@@ -184,7 +185,7 @@ fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Probe> {
     }
     if !matches.methods.is_empty()
         && let Some(other) =
-            METHODS.iter().find(|other| !matches.methods.iter().any(|known| known == other.as_str()))
+            PROBED_METHODS.iter().find(|other| !matches.methods.iter().any(|known| known == other.as_str()))
     {
         all.push(left(&own, path, other, "leave `methods` out to guard every method".into()));
     }
@@ -200,7 +201,7 @@ fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<Probe> {
             labels.is_some_and(|labels| !(matches.one_level && labels.contains('.')))
         }
     };
-    for host in hosts.iter().filter(|host| is_covered(host)).take(HOSTS_MAX) {
+    for host in hosts.iter().filter(|host| is_covered(host)).take(PROBED_HOSTS_PER_ROUTE_MAX) {
         let remedy = format!("a route with a host comes first: add the same route with `host: {host}`");
         all.push(left(host, path, &method, remedy));
     }
@@ -236,7 +237,7 @@ fn is_wider(path: &PathPattern, other: &PathPattern) -> bool {
 mod tests {
     use super::*;
 
-    fn check(routes: &str, expected: &[&str]) {
+    fn assert_warnings(routes: &str, expected: &[&str]) {
         let text = format!(
             "services: {{ shop: {{}}, blog: {{}} }}
 policies: {{ office: {{ ip_allow: [10.0.0.0/8] }}, login: {{ jwt: {{ algorithms: [HS256], secret: {} }} }} }}
@@ -259,11 +260,11 @@ routes:
             )
         };
         let deeper = "routes[0]: GET below.any.a.com/admin goes to route `shop`, without office (leave `one_level` out to guard deeper names)";
-        check(&routes(true, false), &[deeper]);
+        assert_warnings(&routes(true, false), &[deeper]);
         let first = "routes[0]: GET any.a.com/admin goes to route `shop`, without office (a route with `one_level` comes first: add the same route with `one_level: true`)";
-        check(&routes(false, true), &[first]);
-        check(&routes(true, true), &[]);
-        check(&routes(false, false), &[]);
+        assert_warnings(&routes(false, true), &[first]);
+        assert_warnings(&routes(true, true), &[]);
+        assert_warnings(&routes(false, false), &[]);
     }
 
     #[test]
@@ -292,19 +293,22 @@ routes:
         ] {
             let guard =
                 format!("  - {{ name: admin, match: {{ {guard} }}, service: shop, policies: [office] }}\n");
-            check(&(guard + open), expected);
+            assert_warnings(&(guard + open), expected);
         }
         let guard =
             "  - { name: admin, match: { path_prefix: /admin }, service: shop, policies: [office] }\n";
-        check(
+        assert_warnings(
             &format!("{guard}  - {{ name: shop, match: {{ host: a.com }}, service: shop }}\n"),
             &[
                 "routes[0]: GET a.com/admin goes to route `shop`, without office (a route with a host comes first: add the same route with `host: a.com`)",
             ],
         );
         // There is no bypass if the other route leads to a different service or is also protected.
-        check(&format!("{guard}  - {{ name: blog, match: {{ host: a.com }}, service: blog }}\n"), &[]);
-        check(
+        assert_warnings(
+            &format!("{guard}  - {{ name: blog, match: {{ host: a.com }}, service: blog }}\n"),
+            &[],
+        );
+        assert_warnings(
             &format!(
                 "{guard}  - {{ name: b, match: {{ host: a.com }}, service: shop, policies: [office] }}\n"
             ),
@@ -321,9 +325,9 @@ routes:
 listeners: {{ web: {{ address: '0.0.0.0:80', policies: [office] }} }}"
             )
         };
-        check(&routes(""), &[]);
+        assert_warnings(&routes(""), &[]);
         let reported = "routes[0]: GET /admin/ goes to route `shop`, without office (write path_prefix: /admin to guard what is below, too)";
-        check(&routes("without: [office]"), &[reported]);
+        assert_warnings(&routes("without: [office]"), &[reported]);
     }
 
     #[test]
@@ -335,9 +339,9 @@ listeners: {{ web: {{ address: '0.0.0.0:80', policies: [office] }} }}"
         };
         let open = "  - { name: c, match: { path_prefix: /c }, service: shop }\n";
         let reported = "routes[2]: the 2 other routes of its host have a login, and this one has none (add it to `policies` unless everybody may come)";
-        check(&format!("{}{}{open}", login("a"), login("b")), &[reported]);
-        check(&format!("{}{open}", login("a")), &[]);
-        check(
+        assert_warnings(&format!("{}{}{open}", login("a"), login("b")), &[reported]);
+        assert_warnings(&format!("{}{open}", login("a")), &[]);
+        assert_warnings(
             &format!(
                 "{}{}{open}{}",
                 login("a"),

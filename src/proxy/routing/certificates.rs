@@ -70,9 +70,9 @@ impl Certificates {
         }
         for (name, listener) in &document.listeners {
             let Some(tls) = &listener.tls else { continue };
-            let named: Arc<[Source]> = compiled.named(tls).into();
+            let named: Arc<[Source]> = compiled.configured_certificates(tls).into();
             for host in tls.hosts() {
-                let redirected = compiled.redirected.entry(key_of(host).to_owned());
+                let redirected = compiled.redirected.entry(host_lookup_key(host).to_owned());
                 let to = redirected.or_insert_with(|| name.clone());
                 if listener.address.port() == 443 {
                     to.clone_from(name);
@@ -90,26 +90,26 @@ impl Certificates {
     /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener
     /// has a configured certificate for that host.
     pub(crate) fn is_superseded(&self, name: &str) -> bool {
-        let has_other = |named: &Arc<[Source]>| named.iter().any(|source| source.is_for(name));
+        let has_other = |named: &Arc<[Source]>| named.iter().any(|source| source.covers_host(name));
         matches!(self.all.get(name), Some((Certificate::Acme { is_of_route: true, .. }, _)))
             && self.others.get(name).is_some_and(|listeners| listeners.iter().all(has_other))
     }
 
     /// Returns the ACME certificates that the cluster must order and renew.
     pub(crate) fn managed(&self) -> impl Iterator<Item = (&str, &Arc<Managed>)> {
-        self.needed().filter_map(|(name, source)| match source {
+        self.needed_certificates().filter_map(|(name, source)| match source {
             Source::Managed(managed) => Some((name, managed)),
             Source::Given(_) => None,
         })
     }
 
-    fn needed(&self) -> impl Iterator<Item = (&str, &Source)> {
+    fn needed_certificates(&self) -> impl Iterator<Item = (&str, &Source)> {
         let all = self.all.iter().map(|(name, (_, source))| (name.as_str(), source));
         all.filter(|(name, _)| !self.is_superseded(name))
     }
 
     /// Whether requests of some host are redirected to HTTPS.
-    pub(crate) fn redirects(&self) -> bool {
+    pub(crate) fn has_https_redirects(&self) -> bool {
         !self.redirected.is_empty()
     }
 
@@ -122,11 +122,13 @@ impl Certificates {
 
     /// Returns the non-fatal problems of the certificates, by name.
     pub(crate) fn warnings(&self) -> BTreeMap<String, String> {
-        self.needed().filter_map(|(name, source)| Some((name.to_owned(), source.warning()?))).collect()
+        self.needed_certificates()
+            .filter_map(|(name, source)| Some((name.to_owned(), source.warning()?)))
+            .collect()
     }
 
     /// Returns the certificates that the file refresher must watch.
-    pub(super) fn kept(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
+    pub(super) fn refreshables(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
         self.all.values().filter_map(|(_, source)| match source {
             Source::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Refreshable>),
             Source::Managed(_) => None,
@@ -134,8 +136,8 @@ impl Certificates {
     }
 
     /// Returns the gauge of seconds until each certificate expires, or `None` if there are no certificates.
-    pub(crate) fn family(&self) -> Option<MetricFamily> {
-        let samples = self.needed().filter_map(|(name, source)| {
+    pub(crate) fn expiry_metric_family(&self) -> Option<MetricFamily> {
+        let samples = self.needed_certificates().filter_map(|(name, source)| {
             Some((vec![("certificate", name)], source.certified()?.seconds_left() as f64))
         });
         let help = "seconds until a certificate ends";
@@ -144,17 +146,20 @@ impl Certificates {
     }
 
     pub(super) fn resolver(&self, tls: &ListenerTls) -> CertificateResolver {
-        let host = |host: &String| Some((key_of(host).to_owned(), self.get(host)?.clone()));
-        CertificateResolver { named: self.named(tls), hosts: tls.hosts().iter().filter_map(host).collect() }
+        let host = |host: &String| Some((host_lookup_key(host).to_owned(), self.get(host)?.clone()));
+        CertificateResolver {
+            named: self.configured_certificates(tls),
+            hosts: tls.hosts().iter().filter_map(host).collect(),
+        }
     }
 
-    fn named(&self, tls: &ListenerTls) -> Vec<Source> {
+    fn configured_certificates(&self, tls: &ListenerTls) -> Vec<Source> {
         tls.certificates.iter().filter_map(|name| self.get(name).cloned()).collect()
     }
 }
 
 /// Strips the `*` of a wildcard, so that it can be looked up by a host's suffix without allocating.
-fn key_of(host: &str) -> &str {
+fn host_lookup_key(host: &str) -> &str {
     host.trim_start_matches('*')
 }
 
@@ -206,7 +211,7 @@ impl Source {
     }
 
     /// Returns whether the certificate covers `host`, or will cover it once issued.
-    fn is_for(&self, host: &str) -> bool {
+    fn covers_host(&self, host: &str) -> bool {
         match self {
             Self::Given(kept) => kept.value().covers(host),
             Self::Managed(managed) => managed.acme.is_for(host),

@@ -53,30 +53,39 @@ impl ListenerRoutes {
         self.policies(position).is_some_and(|policies| policies.handles_preflights())
     }
 
-    fn allows(&self, position: usize, origin: &HeaderValue) -> bool {
+    fn route_allows_origin(&self, position: usize, origin: &HeaderValue) -> bool {
         self.policies(position).is_some_and(|policies| policies.allows_origin(origin))
     }
 
     /// Returns the route that answers a CORS preflight, which is the route of the actual request. A preflight
     /// lists header names without values, so among the routes that match on those headers, the first that
     /// allows the origin wins.
-    pub(crate) fn of_preflight(&self, request: &MatchRequest<'_>, origin: &HeaderValue) -> Option<usize> {
+    pub(crate) fn route_for_preflight(
+        &self,
+        request: &MatchRequest<'_>,
+        origin: &HeaderValue,
+    ) -> Option<usize> {
         let names = if self.has_uncertain_preflights {
             headers_listed_in_preflight(request.headers)
         } else {
             Vec::new()
         };
-        let may_take = |position| self.allows(position, origin);
-        let (position, _) =
-            self.index.find_by_names(request, PreflightHeaders { names: &names, may_take: &may_take })?;
+        let may_take = |position| self.route_allows_origin(position, origin);
+        let (position, _) = self
+            .index
+            .find_by_header_names(request, PreflightHeaders { names: &names, may_take: &may_take })?;
         self.handles_preflights(position).then_some(position)
     }
 
     /// Returns whether the actual request, without the headers listed in the preflight, would match a route
     /// that does not allow the origin. A browser that caches the preflight could send such a request
     /// unchecked.
-    pub(crate) fn depends_on_names(&self, request: &MatchRequest<'_>, origin: &HeaderValue) -> bool {
-        matches!(self.index.find(request), LookupResult::Route(other) if !self.allows(other, origin))
+    pub(crate) fn preflight_depends_on_header_names(
+        &self,
+        request: &MatchRequest<'_>,
+        origin: &HeaderValue,
+    ) -> bool {
+        matches!(self.index.find(request), LookupResult::Route(other) if !self.route_allows_origin(other, origin))
     }
 
     /// Returns whether the route at `position` disallows the origin although another route may have approved the
@@ -87,11 +96,11 @@ impl ListenerRoutes {
         request: &MatchRequest<'_>,
         origin: &HeaderValue,
     ) -> bool {
-        if self.allows(position, origin) {
+        if self.route_allows_origin(position, origin) {
             return false;
         }
         let may_take = |position| self.handles_preflights(position);
-        let found = self.index.find_by_names(
+        let found = self.index.find_by_header_names(
             request,
             PreflightHeaders { names: &headers_needing_preflight(request.headers), may_take: &may_take },
         );

@@ -76,7 +76,7 @@ impl ListenerTls {
     }
 
     /// Returns the ACME challenge responses, or `None` if no tls-alpn-01 challenge is pending.
-    pub(crate) fn answers(&self) -> Option<Arc<ChallengeResponses>> {
+    pub(crate) fn acme_challenge_responses(&self) -> Option<Arc<ChallengeResponses>> {
         let answers = self.answers.load();
         answers.has_tls().then(|| Arc::clone(&answers))
     }
@@ -86,15 +86,15 @@ impl ListenerTls {
         Arc::clone(&self.config.value())
     }
 
-    fn kept(&self) -> Arc<dyn Refreshable> {
+    fn refreshable(&self) -> Arc<dyn Refreshable> {
         Arc::clone(&self.config) as Arc<dyn Refreshable>
     }
 }
 
 /// Returns the certificates and client CA bundles that the file refresher must watch.
-pub(super) fn kept<'a>(
+pub(super) fn refreshables<'a>(
     certificates: &Certificates,
     listeners: impl Iterator<Item = &'a Arc<ListenerTls>>,
 ) -> Vec<Arc<dyn Refreshable>> {
-    certificates.kept().chain(listeners.map(|listener| listener.kept())).collect()
+    certificates.refreshables().chain(listeners.map(|listener| listener.refreshable())).collect()
 }

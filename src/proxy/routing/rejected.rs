@@ -17,13 +17,13 @@ use crate::{
 };
 
 /// Maximum number of routes in an explanation.
-const LISTED_MAX: usize = 10;
+const LISTED_ROUTES_MAX: usize = 10;
 
 /// Maximum number of listed routes that match but lose by precedence.
-const RUNNERS_UP_MAX: usize = 3;
+const LOWER_PRECEDENCE_ROUTES_MAX: usize = 3;
 
 /// Maximum number of `path_regex` routes examined, because each expression must be compiled.
-const EXPRESSIONS_MAX: usize = 100;
+const EXAMINED_REGEX_ROUTES_MAX: usize = 100;
 
 /// A route that was not selected for a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -58,28 +58,28 @@ pub(crate) fn rejected(
     for (position, route) in routes.iter().enumerate().filter(|(position, _)| Some(*position) != taken_by) {
         if let PathPattern::Regex(_) = route.matches.path {
             expressions += 1;
-            if expressions > EXPRESSIONS_MAX {
+            if expressions > EXAMINED_REGEX_ROUTES_MAX {
                 continue;
             }
         }
-        let unmet = unmet(route, listener, request);
+        let unmet = unmet_conditions(route, listener, request);
         if unmet.is_empty() { next.push(position) } else { others.push((unmet, position)) }
     }
     let mut listed = Vec::new();
     let winner = taken_by.and_then(|position| routes.get(position));
-    while let Some(winner) = winner.filter(|_| listed.len() < RUNNERS_UP_MAX) {
+    while let Some(winner) = winner.filter(|_| listed.len() < LOWER_PRECEDENCE_ROUTES_MAX) {
         let index = RouteIndex::of(next.iter().map(|position| (*position, &routes[*position].matches)));
         let Ok(LookupResult::Route(best)) = index.map(|index| index.find(request)) else { break };
         next.retain(|position| *position != best);
-        let reason = precedence(&winner.matches, &routes[best].matches, request);
+        let reason = precedence_reason(&winner.matches, &routes[best].matches, request);
         let because = format!("{} takes precedence: {reason}", winner.name);
         listed.push(Rejected { route: routes[best].name.clone(), because });
     }
     others.sort_by_cached_key(|(unmet, position)| {
-        let distances: Vec<u8> = unmet.iter().map(Condition::distance).collect();
+        let distances: Vec<u8> = unmet.iter().map(Condition::mismatch_severity).collect();
         (distances, Reverse(similarity(&routes[*position].matches, request)), *position)
     });
-    let nearest = others.iter().take(LISTED_MAX - listed.len()).map(|(unmet, position)| {
+    let nearest = others.iter().take(LISTED_ROUTES_MAX - listed.len()).map(|(unmet, position)| {
         let reasons: Vec<String> =
             unmet.iter().map(|condition| condition.reason(listener, request)).collect();
         Rejected { route: routes[*position].name.clone(), because: reasons.join("; ") }
@@ -89,7 +89,7 @@ pub(crate) fn rejected(
 }
 
 /// Returns the route's conditions that the request fails, the most significant first.
-fn unmet<'a>(route: &'a Route, listener: &str, request: &MatchRequest<'_>) -> Vec<Condition<'a>> {
+fn unmet_conditions<'a>(route: &'a Route, listener: &str, request: &MatchRequest<'_>) -> Vec<Condition<'a>> {
     let Match { host, one_level, path, methods, headers, query } = &route.matches;
     let mut conditions =
         vec![Condition::Listeners(route), Condition::Host(host, *one_level), Condition::Path(path)];
@@ -101,9 +101,9 @@ fn unmet<'a>(route: &'a Route, listener: &str, request: &MatchRequest<'_>) -> Ve
 }
 
 /// Returns the reason why `first` takes precedence over `second` when both match.
-fn precedence(first: &Match, second: &Match, request: &MatchRequest<'_>) -> &'static str {
-    type Add = fn(&mut Match, &Match);
-    let steps: [(Add, &str); 5] = [
+fn precedence_reason(first: &Match, second: &Match, request: &MatchRequest<'_>) -> &'static str {
+    type CopyConditionFn = fn(&mut Match, &Match);
+    let steps: [(CopyConditionFn, &str); 5] = [
         (
             |part, whole| (part.host, part.one_level) = (whole.host.clone(), whole.one_level),
             "its host is more specific",
@@ -142,7 +142,7 @@ fn similarity(matches: &Match, request: &MatchRequest<'_>) -> usize {
 }
 
 /// Describes a failed header or parameter condition without its value, which may be a secret.
-fn required(kind: &str, name: &str, is_there: bool) -> String {
+fn describe_unmet_condition(kind: &str, name: &str, is_there: bool) -> String {
     let what = if is_there { "another value of the" } else { "the" };
     format!("it requires {what} {kind} {}", shown(name))
 }
@@ -164,7 +164,7 @@ impl Condition<'_> {
     }
 
     /// Ranks the significance of failing this condition. A wrong method is a nearer miss than a wrong host.
-    fn distance(&self) -> u8 {
+    fn mismatch_severity(&self) -> u8 {
         match self {
             Self::Methods(_) => 0,
             Self::Query(_) => 1,
@@ -199,11 +199,11 @@ impl Condition<'_> {
             }
             Self::Header((name, _)) => {
                 let present = (name.clone(), Wanted::Present);
-                required("header", name, is_there(Condition::Header(&present)))
+                describe_unmet_condition("header", name, is_there(Condition::Header(&present)))
             }
             Self::Query((name, _)) => {
                 let present = (name.clone(), Wanted::Present);
-                required("query parameter", name, is_there(Condition::Query(&present)))
+                describe_unmet_condition("query parameter", name, is_there(Condition::Query(&present)))
             }
             Self::Methods(methods) => {
                 format!("it takes {}, not {}", shown(&methods.join(", ")), shown(request.method.as_str()))
@@ -299,6 +299,6 @@ mod tests {
             writeln!(routes, "- {{ name: r{number}, match: {{ {path}: /v2/{number} }}, service: s }}")
                 .unwrap();
         }
-        assert_eq!(rejections(&routes, None).len(), LISTED_MAX);
+        assert_eq!(rejections(&routes, None).len(), LISTED_ROUTES_MAX);
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! The cost of a lookup depends on the length of the request and not on the number of routes. Hosts and path
 //! segments are hashed, the expressions of a host form one automaton, and many routes on one path are hashed
-//! by one of their conditions. Only [`RouteIndex::find_by_names`] scans the routes of a path. Keys come from
+//! by one of their conditions. Only [`RouteIndex::find_by_header_names`] scans the routes of a path. Keys come from
 //! the operator and hashes are seeded, so clients cannot cause collisions.
 
 use std::{borrow::Cow, cmp::Reverse, hash::BuildHasher, sync::Arc};
@@ -54,7 +54,8 @@ pub(crate) struct MatchRequest<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct PreflightHeaders<'a> {
     pub(crate) names: &'a [HeaderName],
-    /// Decides, given a route's index, whether its conditions on these headers count as met.
+    /// Returns whether the route with this index may match on the header names that a CORS preflight lists,
+    /// without knowing their values.
     pub(crate) may_take: &'a dyn Fn(usize) -> bool,
 }
 
@@ -71,59 +72,59 @@ pub(crate) enum LookupResult {
 /// A host's routes by path.
 #[derive(Debug, Default)]
 struct PathIndex {
-    tree: Tree,
+    tree: PathTrie,
     /// `None` if no route of this host has a `path_regex`.
-    expressions: Option<Box<Expressions>>,
+    expressions: Option<Box<PathRegexes>>,
     /// Routes without a path.
-    rest: Candidates,
+    rest: CandidateRoutes,
 }
 
 /// A trie of path segments for exact paths and prefixes. All edges share one hash table, so each segment
 /// costs one lookup.
 #[derive(Debug)]
-struct Tree {
-    edges: HashTable<Edge>,
+struct PathTrie {
+    edges: HashTable<TrieEdge>,
     hasher: DefaultHashBuilder,
     /// The nodes of the trie, with the root at index 0.
-    nodes: Vec<Node>,
+    nodes: Vec<TrieNode>,
 }
 
 #[derive(Debug)]
-struct Edge {
+struct TrieEdge {
     from: usize,
     segment: Box<str>,
     to: usize,
 }
 
 #[derive(Debug, Default)]
-struct Node {
+struct TrieNode {
     parent: usize,
-    exact: Candidates,
-    prefix: Candidates,
+    exact: CandidateRoutes,
+    prefix: CandidateRoutes,
 }
 
 /// A host's regular expressions.
 #[derive(Debug, Default)]
-struct Expressions {
+struct PathRegexes {
     /// The distinct expressions in document order.
     texts: Vec<Box<str>>,
     positions: HashMap<Box<str>, usize>,
     /// The routes of each expression, parallel to `texts`.
-    candidates: Vec<Candidates>,
+    candidates: Vec<CandidateRoutes>,
     /// Built by `finish` after all expressions have been added.
     automaton: Option<Arc<Automaton>>,
 }
 
 /// The routes that share a host and path, in order of precedence.
 #[derive(Debug, Default)]
-struct Candidates {
-    list: Vec<Candidate>,
+struct CandidateRoutes {
+    list: Vec<CandidateRoute>,
     /// Built only if there are more than [`LINEAR_SCAN_MAX`] routes.
     by_condition: Option<Box<ConditionIndex>>,
 }
 
 #[derive(Debug)]
-struct Candidate {
+struct CandidateRoute {
     route: usize,
     /// `None` if the route has no method, header or query conditions.
     conditions: Option<Box<Conditions>>,
@@ -148,7 +149,7 @@ struct ConditionIndex {
 
 #[derive(Debug)]
 struct Condition {
-    kind: Kind,
+    kind: ConditionKind,
     name: Box<str>,
     wanted: Wanted,
     /// The positions of the candidates with this condition, in ascending order.
@@ -156,13 +157,13 @@ struct Condition {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Kind {
+enum ConditionKind {
     Header,
     Query,
 }
 
 /// The state of one route lookup.
-struct Search<'a> {
+struct RouteSearch<'a> {
     request: &'a MatchRequest<'a>,
     other_methods: Vec<Method>,
     announced: Option<PreflightHeaders<'a>>,
@@ -172,7 +173,7 @@ struct Search<'a> {
 
 /// Maximum number of routes on one path that are scanned linearly. Longer lists get a hash index.
 const LINEAR_SCAN_MAX: usize = 8;
-const ROOT: usize = 0;
+const ROOT_NODE_INDEX: usize = 0;
 
 impl RouteIndex {
     /// Indexes the routes for which `serves` returns `true`.
@@ -201,7 +202,7 @@ impl RouteIndex {
                 PathPattern::Prefix(prefix) => paths.tree.prefix(prefix),
                 PathPattern::Regex(text) => paths.expressions.get_or_insert_default().of(text),
             };
-            candidates.list.push(Candidate { route: position, conditions: Conditions::of(matches) });
+            candidates.list.push(CandidateRoute { route: position, conditions: Conditions::of(matches) });
         }
         let hosts = [&mut index.exact_hosts, &mut index.one_level_hosts, &mut index.wildcard_hosts];
         let hosts = hosts.into_iter().flat_map(HashMap::values_mut);
@@ -210,7 +211,8 @@ impl RouteIndex {
     }
 
     pub(crate) fn find(&self, request: &MatchRequest<'_>) -> LookupResult {
-        let mut search = Search { request, other_methods: Vec::new(), announced: None, is_by_name: false };
+        let mut search =
+            RouteSearch { request, other_methods: Vec::new(), announced: None, is_by_name: false };
         match self.find_by_host(&mut search) {
             Some(route) => LookupResult::Route(route),
             None if search.other_methods.is_empty() => LookupResult::Nothing,
@@ -223,13 +225,13 @@ impl RouteIndex {
 
     /// Finds the route for a request when only the names of some headers are known. Also returns whether the
     /// match depends on such a header.
-    pub(crate) fn find_by_names(
+    pub(crate) fn find_by_header_names(
         &self,
         request: &MatchRequest<'_>,
         announced: PreflightHeaders<'_>,
     ) -> Option<(usize, bool)> {
         let announced = Some(announced).filter(|announced| !announced.names.is_empty());
-        let mut search = Search { request, other_methods: Vec::new(), announced, is_by_name: false };
+        let mut search = RouteSearch { request, other_methods: Vec::new(), announced, is_by_name: false };
         self.find_by_host(&mut search).map(|route| (route, search.is_by_name))
     }
 
@@ -238,7 +240,7 @@ impl RouteIndex {
         self.exact_hosts.contains_key(&*host.to_ascii_lowercase())
     }
 
-    fn find_by_host(&self, search: &mut Search<'_>) -> Option<usize> {
+    fn find_by_host(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
         let host = search.request.host;
         let host: Cow<'_, str> = if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
             host.to_ascii_lowercase().into()
@@ -277,10 +279,10 @@ impl PathIndex {
             node.prefix.finish();
         }
         self.rest.finish();
-        self.expressions.as_deref_mut().map_or(Ok(()), Expressions::finish)
+        self.expressions.as_deref_mut().map_or(Ok(()), PathRegexes::finish)
     }
 
-    fn find(&self, search: &mut Search<'_>) -> Option<usize> {
+    fn find(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
         if let Some(route) = self.tree.find(search) {
             return Some(route);
         }
@@ -289,48 +291,48 @@ impl PathIndex {
         {
             return Some(route);
         }
-        search.choose(&self.rest)
+        search.best_matching_route(&self.rest)
     }
 }
 
-impl Default for Tree {
+impl Default for PathTrie {
     fn default() -> Self {
         let hasher = DefaultHashBuilder::default();
-        Self { edges: HashTable::new(), hasher, nodes: vec![Node::default()] }
+        Self { edges: HashTable::new(), hasher, nodes: vec![TrieNode::default()] }
     }
 }
 
-impl Tree {
+impl PathTrie {
     /// Returns the candidates for an exact path, inserting nodes as needed. A trailing slash adds an empty
     /// segment.
-    fn exact(&mut self, path: &str) -> &mut Candidates {
+    fn exact(&mut self, path: &str) -> &mut CandidateRoutes {
         let segments = path.strip_prefix('/').unwrap_or(path).split('/');
-        let node = segments.fold(ROOT, |node, segment| self.get_or_insert_child(node, segment));
+        let node = segments.fold(ROOT_NODE_INDEX, |node, segment| self.get_or_insert_child(node, segment));
         &mut self.nodes[node].exact
     }
 
     /// Returns the candidates for a prefix, inserting nodes as needed. A trailing slash is ignored, as in the
     /// Gateway API.
-    fn prefix(&mut self, prefix: &str) -> &mut Candidates {
+    fn prefix(&mut self, prefix: &str) -> &mut CandidateRoutes {
         let segments = prefix.split('/').filter(|segment| !segment.is_empty());
-        let node = segments.fold(ROOT, |node, segment| self.get_or_insert_child(node, segment));
+        let node = segments.fold(ROOT_NODE_INDEX, |node, segment| self.get_or_insert_child(node, segment));
         &mut self.nodes[node].prefix
     }
 
     fn get_or_insert_child(&mut self, from: usize, segment: &str) -> usize {
-        if let Some(to) = self.step(from, segment) {
+        if let Some(to) = self.find_child(from, segment) {
             return to;
         }
         let to = self.nodes.len();
-        self.nodes.push(Node { parent: from, ..Node::default() });
+        self.nodes.push(TrieNode { parent: from, ..TrieNode::default() });
         let Self { edges, hasher, .. } = self;
-        let edge = Edge { from, segment: segment.into(), to };
-        let hash = |edge: &Edge| hasher.hash_one((edge.from, &*edge.segment));
+        let edge = TrieEdge { from, segment: segment.into(), to };
+        let hash = |edge: &TrieEdge| hasher.hash_one((edge.from, &*edge.segment));
         edges.insert_unique(hash(&edge), edge, hash);
         to
     }
 
-    fn step(&self, from: usize, segment: &str) -> Option<usize> {
+    fn find_child(&self, from: usize, segment: &str) -> Option<usize> {
         let hash = self.hasher.hash_one((from, segment));
         let edge = self.edges.find(hash, |edge| edge.from == from && *edge.segment == *segment)?;
         Some(edge.to)
@@ -338,8 +340,8 @@ impl Tree {
 
     /// Tries the exact path, then the prefixes from longest to shortest. The longest configured path bounds
     /// the depth.
-    fn find(&self, search: &mut Search<'_>) -> Option<usize> {
-        let mut node = ROOT;
+    fn find(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
+        let mut node = ROOT_NODE_INDEX;
         if !self.edges.is_empty()
             && let Some(mut rest) = search.request.path.strip_prefix('/')
         {
@@ -348,10 +350,10 @@ impl Tree {
                     Some((segment, after)) => (segment, Some(after)),
                     None => (rest, None),
                 };
-                let Some(next) = self.step(node, segment) else { break };
+                let Some(next) = self.find_child(node, segment) else { break };
                 node = next;
                 let Some(after) = after else {
-                    if let Some(route) = search.choose(&self.nodes[node].exact) {
+                    if let Some(route) = search.best_matching_route(&self.nodes[node].exact) {
                         return Some(route);
                     }
                     break;
@@ -360,10 +362,10 @@ impl Tree {
             }
         }
         loop {
-            if let Some(route) = search.choose(&self.nodes[node].prefix) {
+            if let Some(route) = search.best_matching_route(&self.nodes[node].prefix) {
                 return Some(route);
             }
-            if node == ROOT {
+            if node == ROOT_NODE_INDEX {
                 return None;
             }
             node = self.nodes[node].parent;
@@ -371,29 +373,29 @@ impl Tree {
     }
 }
 
-impl Expressions {
+impl PathRegexes {
     /// Returns the candidates for an expression. A repeated expression has the precedence of its first
     /// occurrence.
-    fn of(&mut self, text: &str) -> &mut Candidates {
+    fn of(&mut self, text: &str) -> &mut CandidateRoutes {
         let Self { texts, positions, candidates, .. } = self;
         let position = *positions.entry_ref(text).or_insert_with(|| {
             texts.push(text.into());
-            candidates.push(Candidates::default());
+            candidates.push(CandidateRoutes::default());
             texts.len() - 1
         });
         &mut candidates[position]
     }
 
     fn finish(&mut self) -> Result<(), BuildError> {
-        self.candidates.iter_mut().for_each(Candidates::finish);
+        self.candidates.iter_mut().for_each(CandidateRoutes::finish);
         self.automaton = Some(Automaton::of(&self.texts)?);
         Ok(())
     }
 
-    fn find(&self, search: &mut Search<'_>) -> Option<usize> {
+    fn find(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
         let automaton = self.automaton.as_ref()?;
         let first = automaton.first(search.request.path)?;
-        if let Some(route) = search.choose(&self.candidates[first]) {
+        if let Some(route) = search.best_matching_route(&self.candidates[first]) {
             return Some(route);
         }
         if first + 1 == self.candidates.len() {
@@ -402,23 +404,23 @@ impl Expressions {
         let every = automaton.every(search.request.path);
         let mut after_first =
             every.iter().map(|position| position.as_usize()).filter(|position| *position > first);
-        after_first.find_map(|position| search.choose(&self.candidates[position]))
+        after_first.find_map(|position| search.best_matching_route(&self.candidates[position]))
     }
 }
 
-impl Candidates {
+impl CandidateRoutes {
     fn finish(&mut self) {
         // The sort is stable, so that document order breaks ties.
-        self.list.sort_by_key(|candidate| Reverse(candidate.rank()));
+        self.list.sort_by_key(|candidate| Reverse(candidate.specificity()));
         if self.list.len() > LINEAR_SCAN_MAX {
             self.by_condition = Some(Box::new(ConditionIndex::of(&self.list)));
         }
     }
 }
 
-impl Candidate {
+impl CandidateRoute {
     /// Returns the specificity of the route's conditions. A higher rank takes precedence.
-    fn rank(&self) -> (bool, usize, usize) {
+    fn specificity(&self) -> (bool, usize, usize) {
         self.conditions.as_ref().map_or((false, 0, 0), |conditions| {
             (!conditions.methods.is_empty(), conditions.headers.len(), conditions.query.len())
         })
@@ -447,15 +449,16 @@ impl Conditions {
     }
 
     /// Returns the most selective condition, preferring a value match to a presence check.
-    fn most_selective(&self) -> Option<(Kind, &str, &Wanted)> {
-        let headers = self.headers.iter().map(|(name, wanted)| (Kind::Header, name.as_str(), wanted));
-        let query = self.query.iter().map(|(name, wanted)| (Kind::Query, &**name, wanted));
+    fn most_selective(&self) -> Option<(ConditionKind, &str, &Wanted)> {
+        let headers =
+            self.headers.iter().map(|(name, wanted)| (ConditionKind::Header, name.as_str(), wanted));
+        let query = self.query.iter().map(|(name, wanted)| (ConditionKind::Query, &**name, wanted));
         headers.chain(query).min_by_key(|(_, _, wanted)| **wanted == Wanted::Present)
     }
 }
 
 impl ConditionIndex {
-    fn of(candidates: &[Candidate]) -> Self {
+    fn of(candidates: &[CandidateRoute]) -> Self {
         let mut index = Self::default();
         for (position, candidate) in candidates.iter().enumerate() {
             let conditions = candidate.conditions.as_deref();
@@ -467,10 +470,10 @@ impl ConditionIndex {
         index
     }
 
-    fn add(&mut self, kind: Kind, name: &str, wanted: &Wanted, position: usize) {
+    fn add(&mut self, kind: ConditionKind, name: &str, wanted: &Wanted, position: usize) {
         let Self { table, hasher, .. } = self;
-        let hash = |kind: Kind, name: &str, wanted: &Wanted| {
-            hasher.hash_one((kind, name.as_bytes(), bytes_of(wanted)))
+        let hash = |kind: ConditionKind, name: &str, wanted: &Wanted| {
+            hasher.hash_one((kind, name.as_bytes(), required_value(wanted)))
         };
         let entry = table.entry(
             hash(kind, name, wanted),
@@ -482,10 +485,15 @@ impl ConditionIndex {
     }
 
     /// Returns the candidates indexed under this header or parameter, first by value and then by presence.
-    fn positions<'a>(&'a self, kind: Kind, name: &[u8], value: &[u8]) -> impl Iterator<Item = &'a [usize]> {
+    fn candidate_positions<'a>(
+        &'a self,
+        kind: ConditionKind,
+        name: &[u8],
+        value: &[u8],
+    ) -> impl Iterator<Item = &'a [usize]> {
         [Some(value), None].into_iter().filter_map(move |value| {
             let same = |known: &Condition| {
-                known.kind == kind && known.name.as_bytes() == name && bytes_of(&known.wanted) == value
+                known.kind == kind && known.name.as_bytes() == name && required_value(&known.wanted) == value
             };
             let found = self.table.find(self.hasher.hash_one((kind, name, value)), same)?;
             Some(&*found.positions)
@@ -493,26 +501,26 @@ impl ConditionIndex {
     }
 }
 
-fn bytes_of(wanted: &Wanted) -> Option<&[u8]> {
+fn required_value(wanted: &Wanted) -> Option<&[u8]> {
     match wanted {
         Wanted::Present => None,
         Wanted::Value(value) => Some(value.as_bytes()),
     }
 }
 
-impl Search<'_> {
-    fn choose(&mut self, candidates: &Candidates) -> Option<usize> {
+impl RouteSearch<'_> {
+    fn best_matching_route(&mut self, candidates: &CandidateRoutes) -> Option<usize> {
         if let Some(by_condition) = &candidates.by_condition
             && self.announced.is_none()
         {
-            return self.look_up(&candidates.list, by_condition);
+            return self.best_indexed_route(&candidates.list, by_condition);
         }
         candidates.list.iter().find(|candidate| self.is_match(candidate)).map(|candidate| candidate.route)
     }
 
     /// Returns the best matching route, skipping candidates whose indexed condition the request does not
     /// meet.
-    fn look_up(&mut self, list: &[Candidate], index: &ConditionIndex) -> Option<usize> {
+    fn best_indexed_route(&mut self, list: &[CandidateRoute], index: &ConditionIndex) -> Option<usize> {
         let request = self.request;
         let mut best = list.len();
         let mut try_candidates = |positions: &[usize]| {
@@ -524,18 +532,20 @@ impl Search<'_> {
         if !index.table.is_empty() {
             for (name, value) in request.headers {
                 let name = name.as_str().as_bytes();
-                index.positions(Kind::Header, name, value.as_bytes()).for_each(&mut try_candidates);
+                index
+                    .candidate_positions(ConditionKind::Header, name, value.as_bytes())
+                    .for_each(&mut try_candidates);
             }
             for (name, value) in parameters(request.query.unwrap_or_default()) {
                 let (name, value) = (decode_to_bytes(name), decode_to_bytes(value));
-                index.positions(Kind::Query, &name, &value).for_each(&mut try_candidates);
+                index.candidate_positions(ConditionKind::Query, &name, &value).for_each(&mut try_candidates);
             }
         }
         try_candidates(&index.rest);
         list.get(best).map(|candidate| candidate.route)
     }
 
-    fn is_match(&mut self, candidate: &Candidate) -> bool {
+    fn is_match(&mut self, candidate: &CandidateRoute) -> bool {
         let Some(conditions) = &candidate.conditions else { return true };
         let request = self.request;
         let announced = self.announced;

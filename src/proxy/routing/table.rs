@@ -297,8 +297,9 @@ impl RoutingTable {
         })
     }
 
-    /// Rebases this table's upstreams on `previous`. `registered` must hold the instances of each service
-    /// that [differs](RoutingTable::differs_from). The other upstreams are reused.
+    /// Updates this table to reuse the upstreams of `previous` where possible. `registered` must hold the
+    /// instances of each service that [differs](RoutingTable::differs_from), because those upstreams are
+    /// rebuilt.
     #[must_use]
     pub fn following(
         mut self,
@@ -377,14 +378,14 @@ impl RoutingTable {
         self.upstream(service).is_some_and(|upstream| upstream.service.allow_loopback)
     }
 
-    /// The document's version; 0 before the first.
+    /// Returns the version of the gateway document, or 0 if no document has been activated yet.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
     /// Associates the ids of the open listeners with their routes and settings.
-    pub(crate) fn serve<'a>(&mut self, listeners: impl Iterator<Item = (u64, &'a str)>) {
+    pub(crate) fn assign_listener_ids<'a>(&mut self, listeners: impl Iterator<Item = (u64, &'a str)>) {
         let (mut indexes, mut served) = (HashMap::new(), HashMap::new());
         for (id, name) in listeners {
             indexes.extend(self.routing.indexes.get(name).map(|index| (id, Arc::clone(index))));
@@ -458,15 +459,15 @@ impl Routing {
             .map_err(|(certificate, reason)| CompileError::Certificate { certificate, reason })?;
         let mut compiled: HashMap<Box<str>, _> = HashMap::new();
         for (name, listener) in &document.listeners {
-            let budget = policies.of_listener(name, listener);
+            let budget = policies.listener_rate_limit(name, listener);
             let before = previous.compiled.get(name.as_str()).and_then(|before| before.tls.as_ref());
             let tls = ListenerTls::compile(listener, &certificates, before)
                 .map_err(|reason| CompileError::ListenerTls { listener: name.clone(), reason })?;
             let listener = CompiledListener::new(listener, budget, tls, &services);
             compiled.insert(name.as_str().into(), Arc::new(listener));
         }
-        let indexes = Self::indexes(document, &mut policies)?;
-        let (counted, policy_counters) = (compiler.counted, policies.into_memory());
+        let indexes = Self::compile_listener_routes(document, &mut policies)?;
+        let (counted, policy_counters) = (compiler.counted, policies.into_counters());
         Ok(Routing {
             listeners: document.listeners.clone(),
             indexes,
@@ -497,16 +498,16 @@ impl Routing {
     }
 
     /// Returns the resources that the refresher must reload while this table is active.
-    pub(crate) fn kept(&self) -> Vec<Arc<dyn Refreshable>> {
+    pub(crate) fn refreshables(&self) -> Vec<Arc<dyn Refreshable>> {
         let listeners = self.compiled.values().filter_map(|listener| listener.tls.as_ref());
-        let mut kept = listener_tls::kept(&self.certificates, listeners);
+        let mut kept = listener_tls::refreshables(&self.certificates, listeners);
         kept.extend(self.service_tls.kept());
-        kept.extend(self.auths.kept());
+        kept.extend(self.auths.refreshables());
         kept
     }
 
-    /// The routes of each listener; listeners that no route names share one index.
-    fn indexes<'a>(
+    /// Compiles the routes of each listener. Listeners that no route names explicitly share one route index.
+    fn compile_listener_routes<'a>(
         document: &'a Document,
         policies: &mut Compiler<'a>,
     ) -> Result<HashMap<Box<str>, Arc<ListenerRoutes>>, CompileError> {

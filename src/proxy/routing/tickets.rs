@@ -25,13 +25,13 @@ use crate::clock::wall_clock;
 /// How long a TLS session ticket is valid.
 pub const LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
-const ID_BYTES: usize = 8;
+const KEY_ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 16;
 
 /// The cluster-wide keys for TLS session tickets.
 pub struct TicketKeys(
     /// The keys with their ids. The first key encrypts new tickets.
-    Vec<([u8; ID_BYTES], hmac::Key)>,
+    Vec<([u8; KEY_ID_BYTES], hmac::Key)>,
 );
 
 /// The node's current ticket keys, shared by its listeners.
@@ -55,8 +55,8 @@ impl TicketKeys {
     #[must_use]
     pub fn new(current: &[u8; 32], others: &[[u8; 32]]) -> Self {
         let with_id = |secret: &[u8; 32]| {
-            let (key, mut id) = (hmac::Key::new(hmac::HMAC_SHA256, secret), [0; ID_BYTES]);
-            id.copy_from_slice(&hmac::sign(&key, b"id").as_ref()[..ID_BYTES]);
+            let (key, mut id) = (hmac::Key::new(hmac::HMAC_SHA256, secret), [0; KEY_ID_BYTES]);
+            id.copy_from_slice(&hmac::sign(&key, b"id").as_ref()[..KEY_ID_BYTES]);
             (id, key)
         };
         Self([current].into_iter().chain(others).map(with_id).collect())
@@ -112,19 +112,19 @@ impl Tickets {
         let salt: [u8; SALT_BYTES] = rand::random();
         let (cipher, nonce) = self.cipher(key, &salt, listener)?;
         let mut ticket =
-            Vec::with_capacity(ID_BYTES + SALT_BYTES + 8 + session.len() + AES_256_GCM.tag_len());
+            Vec::with_capacity(KEY_ID_BYTES + SALT_BYTES + 8 + session.len() + AES_256_GCM.tag_len());
         for part in [&id[..], &salt, &now_s.to_be_bytes(), session] {
             ticket.extend_from_slice(part);
         }
         let tag =
-            cipher.seal_in_place_separate_tag(nonce, Aad::empty(), &mut ticket[ID_BYTES + SALT_BYTES..]);
+            cipher.seal_in_place_separate_tag(nonce, Aad::empty(), &mut ticket[KEY_ID_BYTES + SALT_BYTES..]);
         ticket.extend_from_slice(tag.ok()?.as_ref());
         Some(ticket)
     }
 
     fn open(&self, ticket: &[u8], now_s: u64) -> Option<Vec<u8>> {
         let (listener, keys) = self.scope.get()?;
-        let (id, rest) = ticket.split_first_chunk::<ID_BYTES>()?;
+        let (id, rest) = ticket.split_first_chunk::<KEY_ID_BYTES>()?;
         let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
         let keys = keys.load();
         let (_, key) = keys.as_ref()?.0.iter().find(|(known, _)| known == id)?;
@@ -147,11 +147,11 @@ impl ProducesTickets for Tickets {
     }
 
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
-        self.seal(session, now_s()).or_else(|| self.local.encrypt(session))
+        self.seal(session, unix_time_seconds()).or_else(|| self.local.encrypt(session))
     }
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
-        let session = self.open(ticket, now_s()).or_else(|| self.local.decrypt(ticket));
+        let session = self.open(ticket, unix_time_seconds()).or_else(|| self.local.decrypt(ticket));
         session.filter(|session| !(self.asks_for_certificates && has_expired_certificate(session)))
     }
 }
@@ -167,7 +167,7 @@ fn has_expired_certificate(session: &[u8]) -> bool {
     first.is_some_and(|(_, certificate)| !certificate.validity().is_valid())
 }
 
-fn now_s() -> u64 {
+fn unix_time_seconds() -> u64 {
     wall_clock().as_secs()
 }
 

@@ -19,7 +19,8 @@ pub(crate) struct WeightedRoundRobin {
     /// One full cycle of selections, as indexes into `shares`.
     cycle: Box<[u16]>,
     taken: AtomicU64,
-    /// Each share's deficit from earlier weights that the position in the cycle does not account for.
+    /// For each share, the number of selections that it is still owed from before the weights changed, beyond
+    /// those that the starting position in the cycle makes up for.
     carried: Vec<f64>,
 }
 
@@ -34,11 +35,12 @@ impl WeightedRoundRobin {
             return Arc::clone(previous);
         }
         let weights: Vec<u32> = shares.iter().map(|(_, weight)| *weight).collect();
-        let cycle = cycle(&weights);
+        let cycle = build_cycle(&weights);
         let owed = previous.map_or_else(|| vec![0.0; shares.len()], |previous| previous.deficits(&shares));
-        // Start at the position in the new cycle whose deficits are closest to those carried over.
+        // Start at the position in the new cycle that best makes up for the selections that each share was
+        // still owed under the previous weights.
         let (mut start, mut carried, mut least) = (0, owed.clone(), f64::INFINITY);
-        walk(&weights, &cycle, |index, there| {
+        for_each_cycle_position(&weights, &cycle, |index, there| {
             let rest = owed.iter().zip(there).map(|(owed, there)| owed - there);
             let distance = rest.clone().map(|rest| rest * rest).sum();
             if distance < least {
@@ -53,7 +55,7 @@ impl WeightedRoundRobin {
         let weights: Vec<u32> = self.shares.iter().map(|(_, weight)| *weight).collect();
         let now = self.taken.load(Ordering::Relaxed).checked_rem(self.cycle.len() as u64).unwrap_or_default();
         let mut own = self.carried.clone();
-        walk(&weights, &self.cycle, |index, there| {
+        for_each_cycle_position(&weights, &self.cycle, |index, there| {
             if index as u64 == now {
                 own.iter_mut().zip(there).for_each(|(own, there)| *own += there);
             }
@@ -68,7 +70,7 @@ impl WeightedRoundRobin {
     }
 
     /// Advances the cycle and returns the index of the selected share.
-    pub(crate) fn take(&self) -> usize {
+    pub(crate) fn next_index(&self) -> usize {
         // Relaxed ordering suffices, because each request only needs a unique counter value.
         let taken = self.taken.fetch_add(1, Ordering::Relaxed);
         let index = taken.checked_rem(self.cycle.len() as u64).unwrap_or_default();
@@ -76,8 +78,9 @@ impl WeightedRoundRobin {
     }
 }
 
-/// Calls `visit` with each position of the cycle and the deficit of each share at that position.
-fn walk(weights: &[u32], cycle: &[u16], mut visit: impl FnMut(usize, &[f64])) {
+/// Calls `visit` for each position of the round-robin cycle, with the number of selections by which each
+/// share is then behind its weight.
+fn for_each_cycle_position(weights: &[u32], cycle: &[u16], mut visit: impl FnMut(usize, &[f64])) {
     let total = f64::from(weights.iter().sum::<u32>());
     let mut owed = vec![0.0; weights.len()];
     for (index, share) in cycle.iter().enumerate() {
@@ -88,7 +91,7 @@ fn walk(weights: &[u32], cycle: &[u16], mut visit: impl FnMut(usize, &[f64])) {
 }
 
 /// Computes one cycle of nginx's smooth weighted round robin.
-fn cycle(weights: &[u32]) -> Box<[u16]> {
+fn build_cycle(weights: &[u32]) -> Box<[u16]> {
     let divisor = weights.iter().copied().fold(0, common_divisor).max(1);
     let weights: Vec<i64> = weights.iter().map(|weight| i64::from(weight / divisor)).collect();
     let sum: i64 = weights.iter().sum();
@@ -131,7 +134,7 @@ mod tests {
         {
             let sum: u32 = weights.iter().sum();
             let round_robin = round_robin(weights);
-            let taken: Vec<usize> = (0..500).map(|_| round_robin.take()).collect();
+            let taken: Vec<usize> = (0..500).map(|_| round_robin.next_index()).collect();
             for window in taken.windows(100) {
                 for (index, weight) in weights.iter().enumerate() {
                     let count = window.iter().filter(|share| **share == index).count();
@@ -144,16 +147,16 @@ mod tests {
     #[test]
     fn shares_are_spread_evenly() {
         let round_robin = round_robin(&[95, 5]);
-        let places: Vec<usize> = (0..200).filter(|_| round_robin.take() == 1).collect();
+        let places: Vec<usize> = (0..200).filter(|_| round_robin.next_index() == 1).collect();
         assert!(places.windows(2).all(|pair| pair[1] - pair[0] == 20), "{places:?}");
-        assert_eq!(cycle(&[5, 1, 1]), [0, 0, 1, 0, 2, 0, 0].into());
+        assert_eq!(build_cycle(&[5, 1, 1]), [0, 0, 1, 0, 2, 0, 0].into());
     }
 
     #[test]
     fn workers_share_the_count() {
         let round_robin = round_robin(&[9, 1]);
         let seconds: usize = std::thread::scope(|scope| {
-            let count = || (0..250).filter(|_| round_robin.take() == 1).count();
+            let count = || (0..250).filter(|_| round_robin.next_index() == 1).count();
             let workers: Vec<_> = (0..4).map(|_| scope.spawn(count)).collect();
             workers.into_iter().map(|worker| worker.join().unwrap()).sum()
         });
@@ -166,7 +169,7 @@ mod tests {
             let (mut round_robin, mut taken, mut due) = (round_robin(&[100, 0]), 0, 0);
             for weights in [&[99, 1][..], &[98, 2], &[90, 1, 9]].into_iter().cycle().take(900) {
                 round_robin = WeightedRoundRobin::new(shares(weights), Some(&round_robin));
-                let own = (0..requests).filter(|_| round_robin.take() == 1).count();
+                let own = (0..requests).filter(|_| round_robin.next_index() == 1).count();
                 (taken, due) = (taken + own, due + requests * weights[1] as usize);
             }
             assert!(taken.abs_diff(due / 100) <= 1, "{requests} at a time: {taken} of {}", due / 100);
@@ -176,9 +179,9 @@ mod tests {
     #[test]
     fn the_counter_is_kept_when_the_weights_are_unchanged() {
         let before = round_robin(&[1, 1]);
-        assert_eq!(before.take(), 0);
+        assert_eq!(before.next_index(), 0);
         let same = WeightedRoundRobin::new(shares(&[1, 1]), Some(&before));
-        assert_eq!(same.take(), 1);
+        assert_eq!(same.next_index(), 1);
         let other = WeightedRoundRobin::new(shares(&[1, 2]), Some(&before));
         assert!(!Arc::ptr_eq(&before, &other));
     }

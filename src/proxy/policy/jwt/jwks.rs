@@ -1,7 +1,7 @@
 //! Fetches and caches a JWK set.
 //!
 //! The set is fetched again when `Cache-Control` expires it or a token has an unknown key id. Tokens trigger
-//! at most one fetch per [`NEW_KEY_PAUSE`]. Ids that an earlier fetch did not find have a separate, slower
+//! at most one fetch per [`NEW_KEY_FETCH_INTERVAL`]. Ids that an earlier fetch did not find have a separate, slower
 //! limit, so that stale tokens cannot delay an issuer's new key.
 //!
 //! Only one fetch runs at a time, and a failed fetch leaves the cached keys in use. Redirects are not
@@ -37,23 +37,23 @@ use crate::{
 /// The timeout for a fetch, from connecting to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time that a request waits for a fetch.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(6);
+const FETCH_WAIT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The maximum size of a JWKS response.
-const BYTES_MAX: usize = 256 << 10;
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// The cache lifetime of a response without `max-age`.
-const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
+const DEFAULT_CACHE_LIFETIME: Duration = Duration::from_secs(300);
 /// The bounds on the cache lifetime that a response can specify.
-const LIFETIME_MIN: Duration = Duration::from_secs(30);
-const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
+const CACHE_LIFETIME_MIN: Duration = Duration::from_secs(30);
+const CACHE_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The minimum interval between fetches triggered by new key ids.
-const NEW_KEY_PAUSE: Duration = Duration::from_secs(1);
+const NEW_KEY_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval before fetching again for a key id that an earlier fetch did not find.
-const STALE_KEY_PAUSE: Duration = Duration::from_secs(10);
+const MISSING_KEY_REFETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of unknown key ids to track. An evicted id counts as new again.
 const UNKNOWN_KEYS_MAX: usize = 256;
 /// The initial backoff after a failed fetch, which doubles with each failure.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Jwks {
@@ -120,7 +120,7 @@ impl Jwks {
         };
         let mut ended = self.ended.subscribe();
         // On a timeout, continue with the cached keys.
-        drop(tokio::time::timeout(WAIT_TIMEOUT, ended.wait_for(|ended| *ended >= fetch)).await);
+        drop(tokio::time::timeout(FETCH_WAIT_TIMEOUT, ended.wait_for(|ended| *ended >= fetch)).await);
         self.keys()
     }
 
@@ -138,7 +138,7 @@ impl Jwks {
             self.new_key.notify_one();
             return next;
         };
-        if now.saturating_duration_since(unknown.requested_at) < STALE_KEY_PAUSE {
+        if now.saturating_duration_since(unknown.requested_at) < MISSING_KEY_REFETCH_INTERVAL {
             return fetch;
         }
         unknown.requested_at = now;
@@ -164,7 +164,7 @@ impl Jwks {
             Err(reason) => {
                 let (host, known) = (&self.url.host, self.keys.load().is_some());
                 tracing::warn!(%host, %reason, known, "cannot fetch the JWKS; cached keys stay in use");
-                let pause = RETRY_MIN.saturating_mul(1 << failures.min(10)).min(RETRY_MAX);
+                let pause = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(RETRY_BACKOFF_MAX);
                 // Jitter keeps the nodes from retrying at the same moment.
                 Err(pause.mul_f64(rand::random_range(0.5..1.0)))
             }
@@ -186,12 +186,13 @@ impl Jwks {
         if response.status() != 200 {
             return Err(format!("the response status is {}", response.status()));
         }
-        Ok((lifetime(response.headers()), read_body(response.into_body(), BYTES_MAX).await?))
+        Ok((cache_lifetime(response.headers()), read_body(response.into_body(), RESPONSE_BYTES_MAX).await?))
     }
 }
 
 impl Refreshable for Jwks {
-    /// An HTTPS source counts as a file of size 0, because its CA file is not held in memory.
+    /// An HTTPS JWKS source counts towards the limit on policy files with size 0, because its CA file is not
+    /// held in memory.
     fn file_bytes(&self) -> Option<u64> {
         self.url.is_secure.then_some(0)
     }
@@ -219,7 +220,7 @@ impl Refreshable for Jwks {
                 tokio::select! {
                     () = tokio::time::sleep(pause) => {}
                     () = self.stale_key.notified() => {}
-                    () = new_key => new_key_from = tokio::time::Instant::now() + NEW_KEY_PAUSE,
+                    () = new_key => new_key_from = tokio::time::Instant::now() + NEW_KEY_FETCH_INTERVAL,
                 }
             }
         })
@@ -227,7 +228,7 @@ impl Refreshable for Jwks {
 }
 
 /// Returns the cache lifetime from `Cache-Control`, clamped to its bounds (RFC 9111, section 5.2.2.1).
-fn lifetime(headers: &HeaderMap) -> Duration {
+fn cache_lifetime(headers: &HeaderMap) -> Duration {
     let directives = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|value| value.to_str().ok());
     for directive in directives.flat_map(|value| value.split(',')).map(str::trim) {
         let (name, value) = directive.split_once('=').unwrap_or((directive, ""));
@@ -237,10 +238,10 @@ fn lifetime(headers: &HeaderMap) -> Duration {
             _ => None,
         };
         if let Some(seconds) = seconds {
-            return Duration::from_secs(seconds).clamp(LIFETIME_MIN, LIFETIME_MAX);
+            return Duration::from_secs(seconds).clamp(CACHE_LIFETIME_MIN, CACHE_LIFETIME_MAX);
         }
     }
-    DEFAULT_LIFETIME
+    DEFAULT_CACHE_LIFETIME
 }
 
 #[cfg(test)]
@@ -261,7 +262,7 @@ mod tests {
             ("max-age=99999999999999999999999", 300),
         ] {
             let headers = HeaderMap::from_iter([(header::CACHE_CONTROL, value.parse().unwrap())]);
-            assert_eq!(lifetime(&headers).as_secs(), seconds, "{value}");
+            assert_eq!(cache_lifetime(&headers).as_secs(), seconds, "{value}");
         }
     }
 
@@ -290,7 +291,7 @@ mod tests {
         fetch();
         assert_eq!([jwks.request_fetch("stale", now), jwks.request_fetch("new", now)], [1, 2]);
         fetch();
-        let later = now + STALE_KEY_PAUSE;
+        let later = now + MISSING_KEY_REFETCH_INTERVAL;
         assert_eq!([jwks.request_fetch("stale", later), jwks.request_fetch("new", later)], [3, 2]);
         for number in 0..2 * UNKNOWN_KEYS_MAX {
             jwks.request_fetch(&number.to_string(), later);

@@ -33,19 +33,19 @@ fn policy(algorithms: &[Algorithm]) -> Jwt {
     }
 }
 
-fn part(json: &str) -> String {
+fn encode_segment(json: &str) -> String {
     URL_SAFE_NO_PAD.encode(json)
 }
 
 /// Builds a validly signed token from a header and claims.
-fn signed(header: &str, claims: &str, algorithm: Algorithm, key: &EncodingKey) -> String {
-    let message = format!("{}.{}", part(header), part(claims));
+fn signed_token(header: &str, claims: &str, algorithm: Algorithm, key: &EncodingKey) -> String {
+    let message = format!("{}.{}", encode_segment(header), encode_segment(claims));
     let signature = sign(message.as_bytes(), key, algorithm).unwrap();
     format!("{message}.{signature}")
 }
 
 fn hs256(header: &str, claims: &str) -> String {
-    signed(header, claims, Algorithm::HS256, &EncodingKey::from_secret(SECRET))
+    signed_token(header, claims, Algorithm::HS256, &EncodingKey::from_secret(SECRET))
 }
 
 fn validate(token: &str, policy: &Jwt, keys: &KeySet, now: f64) -> Result<Claims, Reason> {
@@ -101,9 +101,9 @@ fn rfc_7515_tokens_are_accepted_only_before_they_expire() {
 
 #[test]
 fn unsigned_tokens_are_rejected_for_every_spelling_of_none() {
-    let claims = part(&json!({ "sub": "eve", "exp": NOW + 60 }).to_string());
+    let claims = encode_segment(&json!({ "sub": "eve", "exp": NOW + 60 }).to_string());
     for algorithm in ["none", "None", "NONE", "nOnE", "noNe", "", " none", "HS256 ", "hs256", "Hs256"] {
-        let header = part(&json!({ "alg": algorithm, "typ": "JWT" }).to_string());
+        let header = encode_segment(&json!({ "alg": algorithm, "typ": "JWT" }).to_string());
         for signature in ["", "AAAA"] {
             let token = format!("{header}.{claims}.{signature}");
             let refused = validate_hs256(&token, &policy(&[Algorithm::HS256]));
@@ -130,20 +130,20 @@ fn a_public_key_is_never_an_hmac_secret() {
     for secret in bodies {
         for (name, algorithm) in &jose::ALGORITHMS[..3] {
             let header = json!({ "alg": name }).to_string();
-            let forged = signed(&header, &claims, *algorithm, &EncodingKey::from_secret(secret));
+            let forged = signed_token(&header, &claims, *algorithm, &EncodingKey::from_secret(secret));
             for accepted in [&[Algorithm::RS256][..], &all_algorithms()] {
                 assert!(validate(&forged, &policy(accepted), &keys, f64::from(NOW)).is_err(), "{name}");
             }
         }
     }
     let key = EncodingKey::from_rsa_pem(RSA_PRIVATE.as_bytes()).unwrap();
-    let good = signed(r#"{"alg":"RS256"}"#, &claims, Algorithm::RS256, &key);
+    let good = signed_token(r#"{"alg":"RS256"}"#, &claims, Algorithm::RS256, &key);
     assert!(validate(&good, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_ok());
     // The key is correct, but the policy does not allow this algorithm.
-    let other = signed(r#"{"alg":"RS384"}"#, &claims, Algorithm::RS384, &key);
+    let other = signed_token(r#"{"alg":"RS384"}"#, &claims, Algorithm::RS384, &key);
     assert!(validate(&other, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_err());
     // The header declares RS256, but the token is signed with PS256.
-    let mislabelled = signed(r#"{"alg":"RS256"}"#, &claims, Algorithm::PS256, &key);
+    let mislabelled = signed_token(r#"{"alg":"RS256"}"#, &claims, Algorithm::PS256, &key);
     assert_eq!(
         validate(&mislabelled, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)),
         Err("the token's signature is wrong")
@@ -180,7 +180,7 @@ fn every_algorithm_accepts_a_valid_signature() {
                 .or_else(|_| EncodingKey::from_ec_pem(bytes))
                 .or_else(|_| EncodingKey::from_ed_pem(bytes))
                 .unwrap();
-            let token = signed(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
+            let token = signed_token(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
             let keys = KeySet::of_pem(public, &[algorithm]).unwrap();
             assert!(validate(&token, &policy(&[algorithm]), &keys, f64::from(NOW)).is_ok(), "{name}");
             seen += 1;
@@ -188,7 +188,7 @@ fn every_algorithm_accepts_a_valid_signature() {
     }
     for (name, algorithm) in &jose::ALGORITHMS[..3] {
         let header = json!({ "alg": name }).to_string();
-        let token = signed(&header, &claims, *algorithm, &EncodingKey::from_secret(SECRET));
+        let token = signed_token(&header, &claims, *algorithm, &EncodingKey::from_secret(SECRET));
         assert!(validate_hs256(&token, &policy(&[*algorithm])).is_ok(), "{name}");
         seen += 1;
     }
@@ -201,7 +201,7 @@ fn a_token_with_any_bit_changed_is_refused() {
     let key = EncodingKey::from_ed_pem(include_bytes!("../../../../tests/data/ed25519.private.pem")).unwrap();
     let public = include_str!("../../../../tests/data/ed25519.public.pem");
     let claims = json!({ "sub": "ada", "exp": NOW + 60 }).to_string();
-    let eddsa = signed(r#"{"alg":"EdDSA"}"#, &claims, Algorithm::EdDSA, &key);
+    let eddsa = signed_token(r#"{"alg":"EdDSA"}"#, &claims, Algorithm::EdDSA, &key);
     let secret = KeySet::of_secret(SECRET, &[Algorithm::HS256]).unwrap();
     let tokens = [
         (hs256(r#"{"alg":"HS256"}"#, &claims), Algorithm::HS256, secret),
@@ -377,7 +377,7 @@ fn prints_the_cost_of_token_verification() {
         ),
     ] {
         let (algorithm, keys) = (jose::algorithm(name).unwrap(), keys.unwrap());
-        let token = signed(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
+        let token = signed_token(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
         let policy = policy(&[algorithm]);
         crate::cost::print(&format!("a token, {name}"), || {
             validate(&token, &policy, &keys, f64::from(NOW)).unwrap()

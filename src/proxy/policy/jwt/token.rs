@@ -69,7 +69,8 @@ impl<'a> Token<'a> {
 
     /// Returns whether the unverified issuer is acceptable. Use this only to decide whether to fetch keys.
     pub(super) fn claims_to_be_from(&self, issuers: &[String]) -> bool {
-        issuers.is_empty() || decode_object(self.payload).is_ok_and(|claims| Claims(claims).is_from(issuers))
+        issuers.is_empty()
+            || decode_object(self.payload).is_ok_and(|claims| Claims(claims).is_issued_by(issuers))
     }
 
     /// Verifies the signature and returns the claims.
@@ -110,16 +111,16 @@ impl Claims {
         if self.timestamp("iat")?.is_some_and(|made| now + skew < made) {
             return Err("the token was issued in the future");
         }
-        if !policy.issuers.is_empty() && !self.is_from(&policy.issuers) {
+        if !policy.issuers.is_empty() && !self.is_issued_by(&policy.issuers) {
             return Err(OTHER_ISSUER);
         }
         if !policy.audiences.is_empty()
-            && !self.strings("aud", true).any(|name| policy.audiences.iter().any(|a| a == name))
+            && !self.claim_strings("aud", true).any(|name| policy.audiences.iter().any(|a| a == name))
         {
             return Err("the token is for another audience");
         }
         let is_good = |(claim, texts): &(String, Vec<String>)| {
-            self.strings(claim, true).any(|text| texts.iter().any(|value| value == text))
+            self.claim_strings(claim, true).any(|text| texts.iter().any(|value| value == text))
         };
         if !policy.required.iter().all(is_good) {
             return Err("a claim of the token is not what is required");
@@ -136,8 +137,8 @@ impl Claims {
         }
     }
 
-    fn is_from(&self, issuers: &[String]) -> bool {
-        self.strings("iss", false).any(|name| issuers.iter().any(|issuer| issuer == name))
+    fn is_issued_by(&self, issuers: &[String]) -> bool {
+        self.claim_strings("iss", false).any(|name| issuers.iter().any(|issuer| issuer == name))
     }
 
     /// Reads a claim as a NumericDate (RFC 7519, section 2).
@@ -150,7 +151,7 @@ impl Claims {
     }
 
     /// Returns the value of a string claim or, if `list` is set, the strings of an array claim.
-    fn strings<'a>(&'a self, claim: &str, list: bool) -> impl Iterator<Item = &'a str> {
+    fn claim_strings<'a>(&'a self, claim: &str, list: bool) -> impl Iterator<Item = &'a str> {
         let values = match self.0.get(claim) {
             Some(Value::Array(values)) if list => values.as_slice(),
             Some(value @ Value::String(_)) => std::slice::from_ref(value),

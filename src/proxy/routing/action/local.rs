@@ -15,10 +15,11 @@ pub(crate) struct ActionRequest<'a> {
 }
 
 pub(crate) trait LocalAction: std::fmt::Debug + Send + Sync {
-    /// Generates the response. It must have no side effects, because requests are also explained with it.
+    /// Generates the response. This must have no side effects, because the `explain` dry run also calls it.
     fn respond(&self, request: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError>;
 
-    /// Returns whether an explanation may show the `Location` header. The headers of other actions may contain secrets.
+    /// Returns whether this action is a redirect. `explain` shows `Location` only for redirects, because the
+    /// headers of other actions may contain secrets.
     fn is_redirect(&self) -> bool {
         false
     }

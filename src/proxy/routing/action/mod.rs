@@ -31,7 +31,8 @@ pub(crate) struct CompiledRoute {
     pub(crate) allow_encoded_slash: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) retries: Option<Retries>,
-    /// The headers in which any route passes the authenticated identity to this route's services.
+    /// The identity headers that any route's authentication sends to this route's services. Clients must not
+    /// set them.
     pub(crate) reserved_fields: Arc<[HeaderName]>,
 }
 
@@ -46,7 +47,7 @@ pub(crate) enum Action {
 /// Sends a copy of a percentage of requests to another service.
 #[derive(Debug)]
 pub(crate) struct Mirror {
-    /// A request is mirrored when this selects index 0.
+    /// Samples the requests to mirror. A request is mirrored when the round robin selects index 0.
     pub(crate) round_robin: Arc<WeightedRoundRobin>,
     pub(crate) upstream: usize,
     /// Whether mirrored requests keep the client's credentials.
@@ -73,14 +74,18 @@ impl RouteCompiler<'_> {
         let previous = self.previous.get(&*name).copied().unwrap_or_default();
         let counted = self.counted.len();
         let action = match &route.action {
-            document::Action::Service(service) => Action::Send(self.branch(&name, service)),
+            document::Action::Service(service) => Action::Send(self.service_branch(&name, service)),
             document::Action::Split(shares) => {
-                self.count(&name, "".into());
-                Action::Split(Split::new(shares, previous.split, |share| self.branch(&name, &share.service)))
+                self.allocate_metrics_index(&name, "".into());
+                Action::Split(Split::new(shares, previous.split, |share| {
+                    self.service_branch(&name, &share.service)
+                }))
             }
-            document::Action::Redirect(redirect) => self.local(&name, redirect.clone()),
-            document::Action::Respond(respond) => self.local(&name, respond::FixedResponse::new(respond)),
-            document::Action::Unavailable => self.local(&name, local::Unavailable),
+            document::Action::Redirect(redirect) => self.local_action(&name, redirect.clone()),
+            document::Action::Respond(respond) => {
+                self.local_action(&name, respond::FixedResponse::new(respond))
+            }
+            document::Action::Unavailable => self.local_action(&name, local::Unavailable),
         };
         let mirror = route.mirror.as_ref().filter(|mirror| mirror.percent > 0).map(|mirror| {
             let (service, upstream) = service::resolve(self.services, &mirror.service);
@@ -101,18 +106,18 @@ impl RouteCompiler<'_> {
         }
     }
 
-    fn branch(&mut self, route: &Arc<str>, service: &str) -> Branch {
+    fn service_branch(&mut self, route: &Arc<str>, service: &str) -> Branch {
         let (service, upstream) = service::resolve(self.services, service);
-        Branch { upstream, counted: self.count(route, service) }
+        Branch { upstream, counted: self.allocate_metrics_index(route, service) }
     }
 
-    fn count(&mut self, route: &Arc<str>, service: Arc<str>) -> usize {
+    fn allocate_metrics_index(&mut self, route: &Arc<str>, service: Arc<str>) -> usize {
         self.counted.push((Arc::clone(route), service));
         self.counted.len() - 1
     }
 
-    fn local(&mut self, route: &Arc<str>, action: impl LocalAction + 'static) -> Action {
-        self.count(route, "".into());
+    fn local_action(&mut self, route: &Arc<str>, action: impl LocalAction + 'static) -> Action {
+        self.allocate_metrics_index(route, "".into());
         Action::Local(Box::new(action))
     }
 }

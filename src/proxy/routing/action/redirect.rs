@@ -20,7 +20,7 @@ use crate::{
 
 /// The URL component that a placeholder is in, determined by the template text before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Position {
+enum UrlComponent {
     BeforeQuery,
     Name,
     /// The value of a query parameter. Substitutions are percent-encoded here, because the recipient splits
@@ -29,7 +29,7 @@ enum Position {
     Fragment,
 }
 
-impl Position {
+impl UrlComponent {
     fn after(self, byte: u8) -> Self {
         match (self, byte) {
             (_, b'#') => Self::Fragment,
@@ -61,7 +61,7 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
     let path = if request.uri.path().starts_with('/') { request.uri.path() } else { "/" };
     let (host, query) = (host_name(request.headers), request.uri.query().unwrap_or(""));
     let mut location = String::with_capacity(64 + path.len() + query.len());
-    let mut position = Position::BeforeQuery;
+    let mut position = UrlComponent::BeforeQuery;
     // Set when the `?` before an empty query was removed, so that a following `&` must become `?`.
     let mut lacks_mark = false;
     for part in to {
@@ -71,7 +71,7 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
                     Some(rest) => location.extend(["?", rest]),
                     None => location.push_str(text),
                 }
-                (position, lacks_mark) = (text.bytes().fold(position, Position::after), false);
+                (position, lacks_mark) = (text.bytes().fold(position, UrlComponent::after), false);
                 continue;
             }
             Part::Scheme => [request.scheme, "", ""],
@@ -81,7 +81,7 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
             Part::Host => [host, "", ""],
             Part::Query if query.is_empty() => {
                 if location.ends_with(['?', '&']) {
-                    lacks_mark = location.pop() == Some('?') && position != Position::Value;
+                    lacks_mark = location.pop() == Some('?') && position != UrlComponent::Value;
                 }
                 continue;
             }
@@ -89,7 +89,7 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
             Part::Uri if !query.is_empty() => [path, "?", query],
             Part::Path | Part::Uri => [path, "", ""],
         };
-        if position == Position::Value {
+        if position == UrlComponent::Value {
             substitution
                 .iter()
                 .flat_map(|text| text.bytes())

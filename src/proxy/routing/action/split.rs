@@ -41,6 +41,6 @@ impl Split {
 
     /// Selects the service of the client's sticky cookie, or else the next service by weight.
     pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &Branch {
-        self.pinned(upstreams, headers).unwrap_or_else(|| &self.branches[self.round_robin.take()])
+        self.pinned(upstreams, headers).unwrap_or_else(|| &self.branches[self.round_robin.next_index()])
     }
 }

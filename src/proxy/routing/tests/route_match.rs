@@ -108,7 +108,7 @@ fn find_route(index: &RouteIndex, test_request: &TestRequest) -> LookupResult {
 
 /// Asserts that each request matches the route with the expected index, or no route for `None`.
 #[track_caller]
-fn check(written: &[RouteSpec], expected: &[(&'static str, Option<usize>)]) {
+fn assert_matched_routes(written: &[RouteSpec], expected: &[(&'static str, Option<usize>)]) {
     let index = RouteIndex::new(&routes(written), |_| true).unwrap();
     for (request, route) in expected {
         let route = route.map_or(LookupResult::Nothing, LookupResult::Route);
@@ -128,7 +128,7 @@ fn an_exact_host_beats_a_wildcard_beats_none() {
         route_at("*.b.example.com", ""),
         route_at("a.example.com", ""),
     ];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("GET a.example.com/a", Some(3)),
@@ -144,7 +144,7 @@ fn an_exact_host_beats_a_wildcard_beats_none() {
 #[test]
 fn a_one_level_wildcard_takes_precedence_but_matches_no_deeper_host() {
     let written = &[route_at("*.example.com", "/a"), route_at("?.example.com", "")];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("GET x.example.com/a", Some(1)),
@@ -164,7 +164,7 @@ fn an_exact_path_beats_the_longest_prefix() {
         route_at("", "/v1/users"),
         route_at("", "/v1/teams/"),
     ];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("GET h/v1/users", Some(3)),
@@ -190,7 +190,7 @@ fn expressions_match_whole_paths_in_order_after_prefixes_and_before_no_path() {
         route_at("", ""),
         route_at("h", "~/.+x"),
     ];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("GET g/users/7", Some(0)),
@@ -215,7 +215,7 @@ fn a_regex_route_is_skipped_if_its_other_conditions_fail() {
         route_at("", "~/a[0-9]*"),
         RouteSpec { methods: &["PUT"], ..route_at("", "~/.*") },
     ];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("POST h/a1", Some(1)),
@@ -244,7 +244,7 @@ fn the_matching_route_with_the_most_conditions_wins() {
         RouteSpec { methods: &["POST"], ..route_at("", "/a*") },
         RouteSpec { methods: &["POST"], headers: &[("x-team", "a b")], ..route_at("", "/a*") },
     ];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("GET h/a", Some(0)),
@@ -264,7 +264,7 @@ fn the_matching_route_with_the_most_conditions_wins() {
 #[test]
 fn names_and_values_of_the_query_are_decoded_once() {
     let written = &[RouteSpec { query: &[("a b", "c/d"), ("e", "")], ..route_at("", "/x") }];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("GET h/x?a+b=c/d&e", Some(0)),
@@ -301,7 +301,7 @@ fn matching_falls_back_to_less_specific_hosts() {
         route_at("*.c", "/z"),
         route_at("", "/x"),
     ];
-    check(
+    assert_matched_routes(
         written,
         &[
             ("POST a.b.c/x", Some(0)),
@@ -348,7 +348,7 @@ fn many_routes_on_one_path_are_indexed_by_condition() {
     let index = RouteIndex::new(&many, |_| true).unwrap();
     let by_condition = |index: &RouteIndex| {
         let paths = &index.any_host;
-        let exact = &paths.tree.nodes[paths.tree.step(ROOT, "a").unwrap()].exact;
+        let exact = &paths.tree.nodes[paths.tree.find_child(ROOT_NODE_INDEX, "a").unwrap()].exact;
         let by_condition = exact.by_condition.as_ref().unwrap();
         (by_condition.rest.len(), by_condition.table.iter().map(|known| known.positions.len()).max())
     };
@@ -366,15 +366,15 @@ fn many_routes_on_one_path_are_indexed_by_condition() {
 }
 
 /// A sort key that encodes the documented precedence rules. The highest rank wins.
-type Rank = ((u8, usize), (u8, usize, Reverse<usize>), bool, usize, usize, Reverse<usize>);
+type PrecedenceRank = ((u8, usize), (u8, usize, Reverse<usize>), bool, usize, usize, Reverse<usize>);
 
 /// The reference matcher, which ranks every route without an index.
-fn naive(routes: &[Route], test_request: &TestRequest) -> LookupResult {
-    let mut best: Option<(Rank, usize)> = None;
+fn naive_lookup(routes: &[Route], test_request: &TestRequest) -> LookupResult {
+    let mut best: Option<(PrecedenceRank, usize)> = None;
     let mut methods: Vec<Method> = Vec::new();
     for (position, route) in routes.iter().enumerate() {
         let Some((host, path)) =
-            naive_host(&route.matches, test_request).zip(naive_path(routes, route, test_request))
+            naive_host_rank(&route.matches, test_request).zip(naive_path_rank(routes, route, test_request))
         else {
             continue;
         };
@@ -418,7 +418,7 @@ fn naive(routes: &[Route], test_request: &TestRequest) -> LookupResult {
     }
 }
 
-fn naive_host(matches: &Match, test_request: &TestRequest) -> Option<(u8, usize)> {
+fn naive_host_rank(matches: &Match, test_request: &TestRequest) -> Option<(u8, usize)> {
     let host = test_request.host.to_lowercase();
     match &matches.host {
         HostPattern::Any => Some((0, 0)),
@@ -433,7 +433,7 @@ fn naive_host(matches: &Match, test_request: &TestRequest) -> Option<(u8, usize)
     }
 }
 
-fn naive_path(
+fn naive_path_rank(
     routes: &[Route],
     route: &Route,
     test_request: &TestRequest,
@@ -523,7 +523,7 @@ proptest! {
         let routes = routes(&written);
         let index = RouteIndex::new(&routes, |_| true).unwrap();
         for test_request in &requests {
-            prop_assert_eq!(find_route(&index, test_request), naive(&routes, test_request), "{:?}", test_request);
+            prop_assert_eq!(find_route(&index, test_request), naive_lookup(&routes, test_request), "{:?}", test_request);
         }
     }
 }
@@ -535,35 +535,35 @@ fn fuzzed_lookups_agree_with_the_naive_matcher() {
     const REQUEST_HOSTS: [&str; 8] = ["", "a.b.c", "A.B.C", "x.b.c", "y.x.b.c", "b.c", "c", "z"];
     const REQUEST_PATHS: [&str; 12] =
         ["/", "/a", "/a/", "/a/b", "/a/b/", "/a/b/c", "/a/bc", "/ab", "/b", "/b/a", "/a/c/b", "/c/c"];
-    const ARGUMENTS: [Option<&str>; 6] =
+    const REQUEST_QUERIES: [Option<&str>; 6] =
         [None, Some(""), Some("a=1"), Some("a=%61&b"), Some("b=&a=1"), Some("%61=1")];
-    const FIELDS: [Pairs; 5] =
+    const REQUEST_HEADERS: [Pairs; 5] =
         [&[], &[("h", "1")], &[("h", "2"), ("g", "1")], &[("i", "1")], &[("h", "2"), ("h", "1")]];
-    fn of<T: Copy>(values: &[T], byte: u8) -> T {
+    fn pick_by_byte<T: Copy>(values: &[T], byte: u8) -> T {
         values[usize::from(byte) % values.len()]
     }
     bolero::check!().with_iterations(300).with_type::<(Vec<[u8; 5]>, Vec<[u8; 5]>)>().for_each(
         |(routes, requests)| {
             let written = routes.iter().take(40).map(|&[host, path, methods, headers, query]| RouteSpec {
-                host: of(&HOSTS, host),
-                path: of(PATHS, path),
-                methods: of(METHODS, methods),
-                headers: of(HEADERS, headers),
-                query: of(QUERIES, query),
+                host: pick_by_byte(&HOSTS, host),
+                path: pick_by_byte(PATHS, path),
+                methods: pick_by_byte(METHODS, methods),
+                headers: pick_by_byte(HEADERS, headers),
+                query: pick_by_byte(QUERIES, query),
             });
             let routes = self::routes(&written.collect::<Vec<_>>());
             let index = RouteIndex::new(&routes, |_| true).unwrap();
             for &[method, host, path, query, fields] in requests {
                 let test_request = TestRequest {
-                    method: of(&["GET", "POST", "PUT"], method),
-                    host: of(&REQUEST_HOSTS, host),
-                    path: of(&REQUEST_PATHS, path).to_owned(),
-                    query: of(&ARGUMENTS, query).map(str::to_owned),
-                    headers: of(&FIELDS, fields).to_vec(),
+                    method: pick_by_byte(&["GET", "POST", "PUT"], method),
+                    host: pick_by_byte(&REQUEST_HOSTS, host),
+                    path: pick_by_byte(&REQUEST_PATHS, path).to_owned(),
+                    query: pick_by_byte(&REQUEST_QUERIES, query).map(str::to_owned),
+                    headers: pick_by_byte(&REQUEST_HEADERS, fields).to_vec(),
                 };
                 assert_eq!(
                     find_route(&index, &test_request),
-                    naive(&routes, &test_request),
+                    naive_lookup(&routes, &test_request),
                     "{test_request:?}"
                 );
             }
