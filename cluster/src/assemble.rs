@@ -186,8 +186,8 @@ impl AssembledNode {
     ) -> Arc<Node> {
         let Self { node, batcher, read_batcher, duties, leadership, log_bytes: (appended_bytes, step) } =
             self;
-        // Publish the node before its tasks can vote or append, because until then `Identify` reports the
-        // disk's state at startup.
+        // Make the node visible to peer calls before it can vote or append. Until then, the `Identify` call
+        // reports the disk's state at startup, and could wrongly claim that the node has never voted.
         node_identity.open(node.clone());
         tasks.spawn(batcher.run(stop.clone()));
         tasks.spawn(until_stopped(stop.clone(), read_batcher.run()));

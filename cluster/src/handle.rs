@@ -423,7 +423,8 @@ impl Cluster {
         self.node().copied.borrow().clone()
     }
 
-    /// Returns whether this node's data directory is known to be from before the cluster grew. Its state is not the cluster's.
+    /// Returns whether this node is known to run on an old copy of its data directory, made before other
+    /// voters joined. Its state then differs from the cluster's.
     pub fn is_outdated(&self) -> bool {
         self.node().election.suspension() == Some(Suspension::Outdated)
     }

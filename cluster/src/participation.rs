@@ -164,8 +164,8 @@ pub(crate) async fn supervise(
                         diverged_state = Some(found);
                         DIVERGED_REASON.to_owned()
                     }
-                    // The state is never discarded without a backup file. The next session detects the
-                    // divergence again.
+                    // Keep the diverged state if no backup of it can be made. The divergence is detected
+                    // again after Raft restarts.
                     Err(error) => format!("its state differs from the majority's and cannot be saved: {error}"),
                 },
                 reason = core.stopped() => reason,
@@ -188,7 +188,8 @@ pub(crate) async fn supervise(
         published.absence.send_replace(Some(why.to_owned()));
         let has_caught_up = tokio::select! {
             () = wait_for_stop(&mut stop) => return next.end(&node_identity).await,
-            // The new session has failed too, so readers keep the previous node's state.
+            // Raft has stopped again after the restart, so readers keep seeing the state from before the
+            // first failure.
             _ = next.node.group.core.stopped() => false,
             _ = wait_for_divergence(&next.node) => false,
             () = next.node.replica.reaches(target_index) => true,

@@ -12,7 +12,8 @@ use crate::{
     state::{Command, Grant, NodeId, State},
 };
 
-/// An older lease request is dropped, because its node is down or now talks to another leader.
+/// Maximum age of a node's rate-limit lease request. Older requests are dropped, because their node is down
+/// or follows another leader.
 const ASK_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of names in one lease request: 10,000 budgets and `ANY_BUDGET`. Further budgets count as
@@ -60,8 +61,8 @@ impl LeaseDemands {
         self.news.notified().await;
     }
 
-    /// Returns the grants to propose. With `renew` they cover all requests, and otherwise only the urgent
-    /// changes.
+    /// Returns the rate-limit lease grants that the leader should propose. With `renew`, every requesting
+    /// node gets a grant. Otherwise only urgent changes are granted.
     pub(crate) fn grants(&self, replica: &Replica, renew: bool) -> Vec<Grant> {
         let mut latest = self.latest.lock();
         let now = Instant::now();

@@ -21,13 +21,14 @@ use crate::state::{ANY_BUDGET, Budgets, Grant, LEASED, NodeId};
 /// At a renewal, leases stay unchanged if their total deviation from the fair shares is at most this much.
 const SLACK_AT_RENEWAL: u32 = LEASED / 64;
 
-/// A total shortfall of at most this much waits for the next tick instead of causing an immediate grant.
+/// If the nodes together lack at most this share of a rate limit, the leader corrects their leases at its
+/// next periodic renewal instead of immediately.
 const SLACK_BETWEEN_TICKS: u32 = LEASED / 16;
 
 /// A node's request for leases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseDemand {
-    /// The number of grants that the node has seen.
+    /// The number of lease grants that the node has seen, by which outdated requests are detected.
     pub turn: u64,
     /// The sequence number of the request, by which the node looks up when it sent the request.
     pub number: u64,
@@ -125,8 +126,8 @@ impl<'a> DivisionInput<'a> {
     fn changes(self, asking: &BTreeMap<NodeId, &LeaseDemand>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
         if renew && self.is_covered_by_wildcard(budget) {
-            // The state machine grants as much as is free, and drops the named lease once it equals the
-            // wildcard lease.
+            // Move the budget back to the wildcard lease, by proposing each node's wildcard share for it. The
+            // state machine drops a per-budget lease once it equals the wildcard lease.
             let any = asking.keys().map(|node| (*node, budgets.part(*node, ANY_BUDGET)));
             return any.filter(|(node, any)| budgets.part(*node, budget) != *any).collect();
         }
@@ -149,8 +150,8 @@ impl<'a> DivisionInput<'a> {
             let first =
                 (0..sharing.len()).filter(|at| held[*at] == 0 && asking.contains_key(&sharing[*at].0));
             let mut grant = |at: usize| {
-                // With unequal weights, earlier requesters may hold more than their fair share. A tiny
-                // remainder is not granted.
+                // Limit the grant to the free capacity, because with unequal weights other nodes may hold
+                // more than their fair share. If very little is free, grant nothing.
                 let part = Some(fair[at].min(free))
                     .filter(|part| *part > 0 && *part >= fair[at].min(LEASED / divisor(members)) / 2)?;
                 free -= part;
@@ -158,7 +159,8 @@ impl<'a> DivisionInput<'a> {
             };
             return first.filter_map(&mut grant).collect();
         }
-        // A new budget waits for all members or a tick. Otherwise the first requester would get all of it.
+        // Divide a new budget only once all members have requested it, or at the periodic renewal. Otherwise
+        // the first requester would get all of it.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
         let slack = if renew { SLACK_AT_RENEWAL } else { SLACK_BETWEEN_TICKS };
         let lacks = (0..sharing.len()).map(|at| fair[at].min(wants[at].0).saturating_sub(held[at]));
@@ -168,8 +170,8 @@ impl<'a> DivisionInput<'a> {
         if lacks <= slack && !is_new && !(renew && (free > slack || is_uneven())) {
             return Vec::new();
         }
-        // In a large cluster each node gives up only a tiny share to a new member, so the slack must not
-        // suppress that change.
+        // Disable the tolerance for small lease changes while the wildcard shares are uneven. In a large
+        // cluster, a new member's share consists of tiny amounts from all other nodes.
         let slack = if is_any && is_uneven() { 0 } else { slack };
         let slack_each = slack / divisor(sharing.len());
         let mut changes = Vec::new();

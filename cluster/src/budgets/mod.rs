@@ -1,4 +1,4 @@
-//! Cluster-wide budgets, divided among the nodes.
+//! Cluster-wide rate limits (budgets), divided among the nodes.
 
 pub(super) mod asks;
 pub(super) mod division;

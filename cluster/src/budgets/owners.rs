@@ -18,16 +18,16 @@ use tokio::time::Instant;
 
 use crate::{consensus::group::Group, raft::Membership, state::NodeId};
 
-/// Timeout for reporting usage to the owner of a key.
+/// Timeout for reporting the usage of a rate-limit key to the node that counts that key.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for an admission call to a budget's owner. A client's request waits for this call.
 const ADMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Maximum number of owners that are tried for one request.
+/// Maximum number of nodes that are called to decide whether one request is within its rate limit.
 const OWNER_ATTEMPTS_MAX: usize = 2;
 
-/// How long an unresponsive owner is skipped.
+/// How long an unresponsive node is skipped when choosing the node that counts a rate limit.
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Maximum number of keys in one usage report.

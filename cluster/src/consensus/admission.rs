@@ -279,7 +279,8 @@ impl Admission {
         }
     }
 
-    /// Returns the process that responds at `address` with the data directory of `incarnation`.
+    /// Returns the process id of the node at `address`, if that node responds and its data directory has the
+    /// id `incarnation`.
     async fn process_at(&self, address: &str, incarnation: u64) -> Option<u64> {
         let link = self.group.links.for_address(address);
         let message = v1::IdentifyRequest { cluster_name: self.cluster_name().to_owned() };
@@ -338,7 +339,8 @@ impl Admission {
                     node.peer, node.name
                 )));
             }
-            // The unresponsive member may only be restarting.
+            // Wait before replacing an unresponsive member of the same name, because that member may only be
+            // restarting.
             if self.group.core.liveness().silence_of(*id) < self.replacement {
                 return Err(JoinError::Retry(format!(
                     "node {id} at {} is also named `{}`: a new node takes its place once it has been silent for {} s",
@@ -418,8 +420,8 @@ impl Admission {
         self.group.core.change_voters(wanted.clone()).await?;
         tracing::info!(node = id, name, ?replaced, "node promoted to voter");
         for replaced in replaced {
-            // A failure is harmless, because the replaced node is also refused for having the name of a newer
-            // member.
+            // Mark the replaced node as removed. A failure is harmless, because that node also cannot rejoin
+            // while a newer member has its name.
             let retire = Command::RetireNode { node: *replaced };
             let _ = self.proposer.propose_as_leader(vec![retire], self.timeout()).await;
         }

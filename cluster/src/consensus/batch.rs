@@ -396,8 +396,8 @@ impl Batcher {
         }
     }
 
-    /// Queues a submission. A tick goes to the front, because the other commands of its batch are stamped
-    /// relative to it.
+    /// Queues a submission. A clock tick goes to the front, because the timestamps of the other commands in
+    /// its batch are relative to that tick.
     fn accept(&mut self, submission: Submission) {
         match submission.is_tick() {
             true => self.pending.push_front(submission),
@@ -467,7 +467,8 @@ impl Batcher {
             }
             let fits = flight.commands.len() + next.commands.len() <= BATCH_COMMANDS_MAX
                 && bytes + next.bytes <= BATCH_BYTES_MAX;
-            // Only the first command of a batch is stamped with the elapsed time, and a retried write may be ahead of a tick.
+            // End the batch when it is full or the next command is a clock tick. A tick must be first in its
+            // batch, because the elapsed time is filled in only there.
             if (!fits || next.is_tick()) && !flight.commands.is_empty() {
                 self.pending.push_front(next);
                 break;

@@ -46,7 +46,8 @@ const DOUBLINGS_MAX: u32 = 5;
 pub(crate) enum Suspension {
     /// The node is at another address than the membership states, so it may be a copy of a member that still runs.
     UnconfirmedMove,
-    /// The node's disk is from before the cluster grew, and the node has applied entries of its own since.
+    /// The node runs on an old copy of its disk, made before other voters joined, and has since applied
+    /// entries that the cluster does not have.
     Outdated,
     /// The node has discarded a diverged state, and its log is still shorter than what it may have
     /// acknowledged.
@@ -72,7 +73,7 @@ pub(crate) struct Election {
     /// This node was removed, and never campaigns again.
     removed: AtomicBool,
     is_outdated: AtomicBool,
-    /// The log index from which this node may vote.
+    /// The index that this node's log must reach before the node may vote.
     votes_from: AtomicU64,
 }
 
@@ -136,7 +137,8 @@ impl Election {
         !self.is_outdated.swap(true, Ordering::AcqRel)
     }
 
-    /// Lets this node vote with a log that ends at `index`. Returns false if it already could.
+    /// Lowers to `index` the log index that this node must reach before it may vote. Returns false if the
+    /// threshold was already that low.
     pub(crate) fn lower_votes_from(&self, index: u64) -> bool {
         self.votes_from.fetch_min(index, Ordering::AcqRel) > index
     }
@@ -146,7 +148,7 @@ impl Election {
         self.is_draining.store(true, Ordering::Release);
     }
 
-    /// Returns whether other voters campaign first.
+    /// Returns whether this node is about to stop, and therefore lets other voters start an election first.
     pub(crate) fn is_draining(&self) -> bool {
         self.is_draining.load(Ordering::Acquire)
     }
@@ -364,7 +366,8 @@ impl Election {
     /// [`PROBE_TIMEOUT`].
     async fn win_pre_vote(&self) -> bool {
         let membership = self.group.core.roles().membership();
-        // A node that cannot win must not block a competitor for ever, so its precedence covers half of each attempt.
+        // While this node requests pre-votes, it refuses those of lower-ranked candidates. Do that for only
+        // half of the attempt, so that a node which cannot win does not block the others forever.
         let precedence = Instant::now() + PROBE_TIMEOUT / 2;
         let voters = membership.other_voters(self.group.id());
         let mut polls: FuturesUnordered<_> = voters

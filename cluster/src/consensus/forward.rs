@@ -56,7 +56,7 @@ pub(crate) async fn to_leader(
             true => ForwardOutcome::NotDone,
             false => ForwardOutcome::Unknown,
         },
-        // The call's own timeout starts only when there is a connection.
+        // Enforce the deadline here too, because the gRPC timeout does not cover the time to connect.
         () = tokio::time::sleep_until(deadline) => ForwardOutcome::Unknown,
     }
 }
@@ -101,7 +101,8 @@ pub(crate) async fn replaced(mut roles: Roles, leader: NodeId) {
     }
 }
 
-/// Completes shortly after [`replaced`], which leaves time for a last response of the old leader.
+/// Completes shortly after another node has replaced `leader`. The delay leaves time for a last response of
+/// the old leader.
 pub(crate) async fn deposed(roles: Roles, leader: NodeId) {
     replaced(roles, leader).await;
     tokio::time::sleep(OLD_LEADER_GRACE).await;

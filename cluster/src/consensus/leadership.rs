@@ -31,7 +31,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// replace them.
 const TICKS_AS_HEARTBEATS_SINCE: u8 = 6;
 
-/// Keeps this node's leadership alive, or ends it. Idle unless this node leads.
+/// The task that sends the leader's Raft heartbeats, and steps down when no majority responds. It is idle on
+/// other nodes.
 pub(crate) struct Leadership {
     pub(crate) group: Group,
     pub(crate) replica: Arc<Replica>,
@@ -53,7 +54,8 @@ impl Leadership {
             if roles.is_leader() {
                 let term = roles.term();
                 self.lead(term, &mut roles).await;
-                // Until openraft reports the end of the term, the expired deadline keeps writes out.
+                // Wait until openraft reports that this leadership has ended. Writes are refused meanwhile,
+                // because the quorum deadline has expired.
                 while roles.is_leader() && roles.term() == term {
                     roles.changed().await;
                 }
@@ -70,7 +72,7 @@ impl Leadership {
         let vote = v1::Vote { term, node: self.group.id(), committed: true };
         let mut periods = interval(self.timers.heartbeat);
         periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Each heartbeat ends after `PROBE_TIMEOUT`, which bounds their number.
+        // The number of heartbeats in flight is bounded, because each call times out after `PROBE_TIMEOUT`.
         let mut in_flight = FuturesUnordered::new();
         let mut cannot_call = BTreeSet::new();
         while roles.is_leader() && roles.term() == term {
@@ -89,7 +91,8 @@ impl Leadership {
                     Some(HeartbeatReply::Accepted { leader_unreachable }) => {
                         liveness.record_response(id);
                         _ = if leader_unreachable { cannot_call.insert(id) } else { cannot_call.remove(&id) };
-                        // An unresponsive voter cannot report anything, but it may be partitioned only from this leader.
+                        // Check whether a majority cannot connect to this leader. Unresponsive voters count
+                        // too, because they may be partitioned from this leader only.
                         if leader_unreachable && membership.is_majority(&(&cannot_call | &liveness.silent_for(QUORUM_TIMEOUT))) {
                             self.unreachable.notify_waiters();
                         }
@@ -103,10 +106,11 @@ impl Leadership {
         }
     }
 
-    /// Returns each other member with the time by which its silence grows in one heartbeat period.
+    /// Returns, for each other member, how much to add to its unresponsive time in this heartbeat period.
     ///
-    /// A learner responds only to ticks, and a leader with a stalled disk commits none. That silence is not counted, because
-    /// the next document would otherwise be activated without the learners.
+    /// Learners receive only committed entries, so they have nothing to respond to while the leader's disk is
+    /// stalled. That time is not counted, because the next document would otherwise be activated without the
+    /// learners.
     fn silence_per_period(&self, membership: &Membership) -> impl Iterator<Item = (NodeId, Duration)> {
         let is_stalled = self.group.latency().is_disk_stalled();
         let others = membership.nodes.keys().copied().filter(|id| *id != self.group.id());
@@ -130,7 +134,8 @@ impl Leadership {
         if self.election.suspension() == Some(Suspension::Outdated) {
             return Some(Suspension::Outdated.to_string());
         }
-        // A voter can be elected in the middle of its own demotion. openraft would step down on a timer, which is turned off.
+        // Step down if this leader is no longer a voter, which happens when a node is elected during its own
+        // demotion. openraft does not do so itself, because its timers are disabled.
         if !membership.is_voter(self.group.id()) && *self.replica.applied().borrow() >= membership.index {
             return Some("it is no longer a voter".to_owned());
         }
@@ -144,7 +149,8 @@ impl Leadership {
         (!membership.is_majority(&responsive) && !bugs::is("leader-stays")).then(|| reason.to_owned())
     }
 
-    /// Returns when the last responses of a majority expire, or `None` if this node is a majority by itself.
+    /// Returns the time at which this leader loses its quorum unless voters respond again, or `None` if this
+    /// node is a majority by itself.
     fn quorum_deadline(&self, membership: &Membership) -> Option<Instant> {
         let mut majority = BTreeSet::from([self.group.id()]);
         let last_response = |id| self.group.core.liveness().last_response(id).unwrap_or_else(Instant::now);

@@ -117,7 +117,8 @@ impl ReadBatcher {
         let leader = self.roles.leader()?;
         let round = async {
             match self.group.leader() {
-                // The leader's own history needs no comparison.
+                // The leader returns no log hash to itself, because only followers have to check that their
+                // log matches the leader's.
                 Leader::Here { .. } => {
                     Some(v1::ReadIndexReply { index: self.group.core.read_index().await.ok()?, entries: 0 })
                 }

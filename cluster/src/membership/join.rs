@@ -39,7 +39,8 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
         let has_moved =
             membership.nodes.get(&node.id).is_some_and(|known| *known != node_identity.profile.record());
         if has_moved && membership.is_voter(node.id) && !node.profile.wants_vote() {
-            // The leader demotes a voter that moves, and a promoted learner would not request its vote again.
+            // Persist that this node is a voter, because the leader demotes it during the address change. A
+            // node that is configured as a learner would otherwise not request promotion again.
             let saved = node_identity.update(|identity| {
                 identity.moved_as_voter = true;
                 Ok::<_, String>(())
@@ -70,8 +71,9 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
         if !has_moved {
             node.set_clone_reason(None);
         } else if let Some(reply) = reply.filter(|reply| reply.retry.is_empty()) {
-            // Update the clone status only on a final reply, so that a cloned node does not become ready
-            // while there is no leader.
+            // Record whether the leader considers this node a copy of a running member. Temporary errors
+            // leave that status unchanged, so that a copy does not report itself ready while there is no
+            // leader.
             node.set_clone_reason(Some(reply.refused).filter(|_| reply.copied));
         }
         if !roles.is_running() {

@@ -90,7 +90,8 @@ pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> R
     let deadline = Instant::now() + timeout;
     let mut roles = node.group.core.roles();
     let mut last = NO_LEADER.to_owned();
-    // A move is confirmed first, because the cluster may need the moved voter to elect a leader.
+    // If the node to add is an existing voter at a new address, confirm that address first, because its vote
+    // may be needed to elect a leader.
     let confirmed_move = match &change {
         Change::Add { address, .. } => confirm_move(node, address).await?,
         _ => false,
@@ -456,7 +457,8 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
         let nodes = node.group.core.roles().membership().nodes.clone();
         nodes.into_iter().find(|(_, record)| record.incarnation == reply.incarnation).map(|(id, _)| id)
     };
-    // A learner that was promoted is still configured as a learner.
+    // Take the role from the membership, because a learner that was promoted to voter is still configured as
+    // a learner.
     let is_voter = known().is_some_and(|id| node.group.core.roles().membership().is_voter(id));
     if reply.role != role_name(learner) && !is_voter {
         return refused(format!(

@@ -25,7 +25,8 @@ use crate::{
 /// The pause between two attempts to have this node's new address confirmed.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Timeout of a confirmation, which includes the voter's call to the old address and a write to its disk.
+/// Timeout for another voter to confirm this node's new address, which includes probing the old address and a
+/// disk write.
 const CONFIRM_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(3);
 
 /// After this many failed attempts, a warning advises the operator to confirm the new address manually.
@@ -90,7 +91,8 @@ async fn seek_confirmation(
     }
     let voters = locate_voters(membership, &processes, node.id);
     let voters: Vec<_> = voters.iter().map(|(id, record)| node.group.links.member(*id, record)).collect();
-    // The first round has no effect, so that a voter never drops the old address for a move that another voter refuses.
+    // Confirm the new address in two phases. The first is a dry run, so that no voter drops the old address
+    // if another voter refuses the change.
     for commit in [false, true] {
         let replies = join_all(voters.iter().map(|link| request_confirmation(node, link, commit))).await;
         let mut confirmed = BTreeSet::from([node.id]);
@@ -124,7 +126,7 @@ async fn request_confirmation(node: &Node, link: &Link, commit: bool) -> Option<
     Some(reply.ok()?.ok()?.into_inner())
 }
 
-/// Answers a moved voter's request for confirmation.
+/// Handles a voter's request to confirm its new address.
 pub(crate) async fn respond(
     node_identity: &NodeIdentity,
     node: &Node,

@@ -45,7 +45,7 @@ impl Upgrade {
         Self { node, logged_reason: String::new() }
     }
 
-    /// Runs until Raft stops.
+    /// Raises the cluster's data format whenever all members support a newer one. Runs until Raft stops.
     pub(crate) async fn run(mut self) {
         let mut roles = self.node.group.core.roles();
         loop {

@@ -24,17 +24,19 @@ use crate::{
     storage::codec::NodeRecord,
 };
 
-/// The interval between two comparisons.
+/// The interval at which this node compares its log hashes with a peer's to detect divergence.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum number of comparisons that all learners together make in a period.
+/// Maximum number of log hash comparisons that all learners together request per period, which limits the
+/// load on the leader.
 const LEARNER_COMPARISONS_MAX: usize = 30;
 
 /// The leader counts as unreachable after this many failed calls in a row. They follow each other after [`RETRY_PAUSE`].
 const FAILURES_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A difference without a majority is reported after this many comparisons in a row, because a slow voter may still decide it.
+/// If replicas have diverged and no state has a majority, an error is logged after this many consecutive
+/// checks. The delay lets a slow voter complete a majority.
 const UNDECIDED_MAX: u32 = 5;
 
 /// Maximum number of voters that are accepted from a peer's report.
@@ -42,14 +44,15 @@ const REPORTED_VOTERS_MAX: usize = 64;
 
 type Replies = BTreeMap<NodeId, v1::CompareReply>;
 
-/// Selects one hash from a reply: of the entries, of the last hash checkpoint, or of the whole state.
+/// Accessors for the three hashes in a peer's reply: the rolling log hash, its last checkpoint, and the hash
+/// of the whole state.
 const HASHES: [fn(&v1::CompareReply) -> HashAt; 3] = [
     |reply| HashAt { index: reply.index, hash: reply.entries },
     |reply| HashAt { index: reply.lineage_index, hash: reply.lineage },
     |reply| HashAt { index: reply.state_index, hash: reply.state },
 ];
 
-/// The result of querying all voters.
+/// The result of comparing this node's log hashes with those of all voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     /// No node differs, or a majority agrees with this node.
@@ -64,7 +67,7 @@ enum Verdict {
 /// node has diverged.
 pub(crate) struct Comparison<F> {
     node: Arc<Node>,
-    /// Stores the log index from which this node may vote.
+    /// A callback that persists the index which this node's log must reach before the node may vote.
     save_votes_from: F,
     round: usize,
     failures: u32,
@@ -102,7 +105,8 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         if (1..FAILURES_MAX).contains(&self.failures) { RETRY_PAUSE } else { PERIOD }
     }
 
-    /// Compares with one voter, and with all voters if needed. Returns `None` if the voter does not respond.
+    /// Compares this node's log hashes with one voter's, and with all voters' if divergence is suspected.
+    /// Returns `None` if that voter does not respond.
     async fn compare(&mut self, refused: Option<v1::Vote>) -> Option<Verdict> {
         let node = self.node.clone();
         let roles = node.group.core.roles();
@@ -123,7 +127,8 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
         if leader == Some(id) && reply.follows.is_some_and(|vote| vote.node == id) {
             self.lower_votes_from(reply.last_log);
         }
-        // The node that has applied less determines the index at which both can be compared.
+        // Hashes are comparable only at the same log index, so use the index in the reply, which is lower if
+        // the peer lags behind.
         let index = reply.index.max(reply.lineage_index);
         let index = if index == 0 { applied } else { index };
         let own = describe_history(&node, index);
@@ -233,7 +238,7 @@ fn has_grown(node: &Node, reported: &Membership) -> bool {
         && node.replica.read(|state| reported.nodes.keys().all(|id| !state.members().is_retired(*id)))
 }
 
-/// Describes this node's history up to `index`.
+/// Returns this node's log and state hashes up to `index`, for comparison with another replica.
 fn describe_history(node: &Node, index: u64) -> v1::CompareReply {
     let hashes = [node.replica.log_hash_at(index), node.replica.lineage_at(index), node.replica.checkpoint()];
     let [entries, lineage, state] = hashes.map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));
@@ -290,7 +295,8 @@ fn follows_contradicting_leader(
     })
 }
 
-/// Groups the voters by each of their hashes. Only a node that has applied the index counts, so an empty disk never does.
+/// Decides whether this node has diverged, by looking for a majority of voters with equal hashes. Only voters
+/// that have applied the compared index count, so a node with an empty disk never does.
 fn compare_hashes(electorate: &Membership, id: NodeId, own: &v1::CompareReply, replies: &Replies) -> Verdict {
     let mut verdict = Verdict::Confirmed;
     for select in HASHES {

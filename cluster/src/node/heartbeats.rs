@@ -58,14 +58,15 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct HeartbeatAck {
     /// The id of the leader's in-memory inbox that holds the heartbeats.
     inbox: u64,
-    /// The number of ticks that the leader had begun, all of which are applied. The next tick carries the
-    /// heartbeats.
+    /// The number of periodic `Tick` commands that the leader had started, all of which are applied. The next
+    /// `Tick` commits these heartbeats.
     ticks: u64,
     /// The indexes of the heartbeats whose instance is not registered or has another epoch.
     unknown: Vec<usize>,
 }
 
-/// The id of the leader's inbox, with its numbers of begun (`ticks`) and applied (`ticked`) ticks.
+/// Identifies the leader's heartbeat buffer, and how many `Tick` commands the leader has started (`ticks`)
+/// and applied (`ticked`).
 struct InboxPosition {
     inbox: u64,
     ticks: u64,
@@ -130,7 +131,8 @@ pub(crate) async fn resend_to_new_leaders(node: Arc<Node>) {
 }
 
 async fn resend_lost(node: &Node) -> Result<(), ProposeError> {
-    // An empty batch only queries the id of the current leader's inbox.
+    // Send an empty batch to learn the id of the current leader's heartbeat buffer. Heartbeats that went to
+    // another buffer must be resent.
     let mut inbox = send_to_leader(node, Vec::new()).await?.inbox;
     node.unlogged.set_leader_inbox(inbox);
     loop {

@@ -50,7 +50,7 @@ pub(crate) struct Inbox {
 #[derive(Default)]
 struct PendingHeartbeats {
     heartbeats: BTreeMap<Arc<str>, LastHeartbeat>,
-    /// The number of ticks that this node has begun.
+    /// The number of `Tick` commands that this node has started to propose.
     begun: u64,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct UnloggedHeartbeats {
 #[derive(Debug, Default)]
 struct RetainedHeartbeats {
     heartbeats: VecDeque<UnloggedHeartbeat>,
-    /// The last known id of the leader's inbox.
+    /// The last known id of the leader's heartbeat buffer.
     inbox: u64,
 }
 
@@ -221,9 +221,11 @@ impl HeartbeatBatch {
 }
 
 impl UnloggedHeartbeats {
-    /// Retains heartbeats that `inbox` accepted after it had begun `ticks` ticks, and drops those that its
-    /// `ticked` applied ticks have committed. Heartbeats of a previous leader's inbox stay until they are
-    /// resent.
+    /// Retains heartbeats that the leader has accepted, so that they can be resent if it fails, and drops
+    /// those that are now committed.
+    ///
+    /// `inbox` identifies the leader's buffer. `ticks` and `ticked` count the `Tick` commands that it has
+    /// started and applied. Heartbeats that went to a previous leader stay until they are resent.
     pub(crate) fn record(
         &self,
         inbox: u64,

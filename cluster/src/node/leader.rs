@@ -65,15 +65,15 @@ impl LeaderDuties {
         self.group.latency().extend(TICK_TIMEOUT)
     }
 
-    /// Runs until Raft stops.
+    /// Does the leader's periodic work in every term that this node leads. Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.group.core.roles();
         let mut changes = None;
         loop {
             if let Some(term) = roles.leading() {
                 tracing::info!(term, "this node is the leader");
-                // The inbox is not cleared afterwards, because this node may lead again and an old heartbeat
-                // is harmless.
+                // Buffered instance heartbeats are retained when the leadership ends, because this node may
+                // lead again and an old heartbeat is harmless.
                 self.lead(term, &mut roles, &mut changes).await;
             }
             if !roles.is_leader() {
@@ -101,7 +101,8 @@ impl LeaderDuties {
                 _ = ticks.tick() => {
                     if self.tick().await {
                         if std::mem::take(&mut is_first) {
-                            // The next tick moves the clock, so the other nodes get time to resend the old leader's heartbeats.
+                            // Delay the next tick, which can expire instances, so that other nodes have time
+                            // to resend the heartbeats that the old leader did not commit.
                             ticks.reset_after(TICK_PERIOD + 4 * self.group.latency().round_trip());
                         }
                         self.report_expired(term, changes);

@@ -63,7 +63,7 @@ pub struct Leases {
 #[derive(Debug, Clone)]
 pub struct LeaseTracker {
     node: NodeId,
-    /// The number of grants that this node has seen.
+    /// The number of rate-limit lease grants that this node has seen.
     turn: u64,
     supports_wildcard: bool,
     /// The sequence number of the latest request.
@@ -99,7 +99,8 @@ impl Leases {
     /// replicated state.
     pub async fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, held: BTreeMap<Arc<str>, u32>, weight: u32) {
         let node = self.node.borrow().clone();
-        // A node at a new address may be a clone. Its request would declare the original's lease ended, so it waits for that end.
+        // A node at an unconfirmed address may be a copy of a running member. It waits for that member's
+        // rate-limit lease to expire, because a new request would release a share that is still in use.
         if node.election.suspension() == Some(Suspension::UnconfirmedMove) {
             self.requests_from = now() + LEASE;
         }
@@ -139,7 +140,7 @@ impl Leases {
     }
 }
 
-/// Returns the runtime's time as the standard type, in which the limiters keep their deadlines.
+/// Returns tokio's current time as a `std::time::Instant`, the type that the rate limiters use for deadlines.
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }

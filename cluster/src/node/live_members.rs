@@ -26,7 +26,7 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 /// which saves that query.
 const FIRST_CHECK: Duration = Duration::from_millis(20);
 
-/// The interval at which the leader is consulted while members are outstanding.
+/// The interval at which the leader is queried for unresponsive members while replies are still missing.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs one call for each member, and returns the results when all live members have theirs, or when `is_final` accepts one.

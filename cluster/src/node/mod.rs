@@ -72,9 +72,10 @@ pub(crate) struct Node {
     /// Holds the reason while this node is considered a clone of a member that runs elsewhere.
     pub(crate) copied: watch::Sender<Option<String>>,
     pub(crate) differences: Arc<DivergenceStats>,
-    /// Set once a majority has confirmed another history than this node's.
+    /// Set once this node's log is known to have diverged from that of a majority.
     pub(crate) diverged: watch::Sender<Option<Divergence>>,
-    /// The voters that a peer reported, if they include all voters that this node knows and more.
+    /// A larger set of voters that a peer has reported, which suggests that this node runs on an outdated
+    /// copy of its disk.
     pub(crate) grown_cluster: Mutex<Option<Arc<Membership>>>,
     /// The id of the leader that this node's calls do not reach, or 0.
     pub(crate) unreachable_leader: AtomicU64,

@@ -18,13 +18,14 @@ use crate::{
     storage::codec::{self, Batch},
 };
 
-/// A leader's entries that do not contradict this node's history.
+/// An `AppendEntries` request that was verified not to conflict with this node's committed log.
 pub(crate) struct CheckedAppend {
-    /// `None` if the log does not contain the entry that precedes the leader's entries.
+    /// The request for openraft, or `None` if this node's log lacks the entry that precedes the new entries.
     request: Option<AppendEntriesRequest<TypeConfig>>,
     /// Whether the entries replace writes that may have been acknowledged.
     pub(crate) replaces_writes: bool,
-    /// Keeps this node from electing itself, which would invalidate the check.
+    /// Prevents this node from electing itself and committing entries between validating the request and
+    /// appending it.
     guard: OwnedRwLockReadGuard<()>,
 }
 
@@ -33,7 +34,8 @@ pub(crate) struct CheckedSnapshot {
     chunk: v1::SnapshotChunk,
     /// Whether installing the snapshot replaces writes that may have been acknowledged.
     pub(crate) replaces_writes: bool,
-    /// Keeps this node from electing itself, which would invalidate the check.
+    /// Prevents this node from electing itself and committing entries between validating the snapshot and
+    /// installing it.
     guard: OwnedRwLockReadGuard<()>,
 }
 
@@ -63,7 +65,8 @@ fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
 }
 
 impl Core {
-    /// Returns whether this node has not seen a higher vote than `vote`.
+    /// Returns whether the sender's term and node id (`vote`) are at least as high as any that this node has
+    /// seen.
     pub(crate) fn is_current(&self, vote: Option<&v1::Vote>) -> bool {
         vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::message_vote(vote) >= saved)
     }
@@ -99,14 +102,16 @@ impl Core {
         };
         let guard = self.checked_messages.clone().read_owned().await;
         let log_match = self.log.compare_append(&request).await.map_err(stopped)?;
-        // openraft rejects a deposed leader before it looks at the log.
+        // A deposed leader's entries need no validation, because openraft rejects them without changing the
+        // log.
         if self.is_deposed(&request.vote)? {
             return Ok(CheckedAppend { request: Some(request), replaces_writes: false, guard });
         }
         let replaces_writes = match log_match {
             LogMatch::Continues => false,
             LogMatch::Mismatch | LogMatch::Replaces(_) if bugs::is("probe-truncates") => false,
-            // openraft would truncate the log here, before anything shows that the leader shares its committed part.
+            // Keep a mismatching request from openraft, which would truncate the log before the leader is
+            // known to have this node's committed entries.
             LogMatch::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
             LogMatch::Replaces(from) => self.has_writes_from(from).await?,
             LogMatch::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
@@ -143,7 +148,8 @@ impl Core {
         v1::AppendReply { result: Some(result), fingerprint, leader_unreachable: false }
     }
 
-    /// Records that the leader with `vote` has another history. `node::comparison` decides which of the two gives way.
+    /// Records that a leader's log conflicts with this node's at `index`, and returns the error for that
+    /// leader. `node::comparison` later decides which node has diverged.
     fn refuse_leader(&self, vote: &Vote<NodeId>, index: u64) -> Status {
         let vote = Some(convert::vote_message(vote));
         self.refused_leader.send_if_modified(|refused| std::mem::replace(refused, vote) != vote);
@@ -155,7 +161,8 @@ impl Core {
         let entries = self.log.entries(from..u64::MAX).await.map_err(stopped)?;
         Ok(entries.iter().any(|entry| {
             let leader = entry.log_id.leader_id;
-            // Only the leader of an entry acknowledges it, and this process has not committed its own entry.
+            // An uncommitted entry that this process created as the leader cannot have been acknowledged,
+            // because only this process could have done so.
             let is_own = leader.node_id == self.id && leader.term > self.term_at_start;
             let EntryPayload::Normal(proposal) = &entry.payload else { return false };
             let batch = || codec::decode::<Batch>("a batch of commands", &proposal.batch);
@@ -191,11 +198,13 @@ impl Core {
         if !message.done || Some(last) <= committed || !self.has_writes_from(uncommitted_from).await? {
             return Ok(false);
         }
-        // A snapshot contains the entries of its last leader. It does not show which entries of earlier leaders it contains.
+        // Local entries can be matched against the snapshot only if both end with entries of the same leader.
+        // The snapshot does not record which entries of earlier leaders it contains.
         let Some(own) = self.log.last().filter(|own| own.leader_id == last.leader_id) else {
             return Ok(true);
         };
-        // A node with a restored disk can lead the same term a second time, with other entries.
+        // Compare hashes as well as entry ids, because a node with a restored disk can lead the same term
+        // twice and write different entries.
         let (state, end) = (self.state_of_whole_log().await.map_err(stopped)?, own.index.min(last.index));
         Ok(state.lineage().at(end).zip(lineage.at(end)).is_some_and(|(own, theirs)| own != theirs))
     }
@@ -232,7 +241,8 @@ impl Core {
         let entries =
             self.log.entries(committed.map_or(0, |id| id.index + 1)..u64::MAX).await.map_err(stopped)?;
         let Some(first) = entries.iter().find(|entry| entry.log_id > snapshot) else { return Ok(()) };
-        // openraft truncates the log at the preceding entry of an append, if it has another entry there.
+        // Make openraft truncate the log, by sending it an append whose `prev_log_id` conflicts with the
+        // first entry to remove.
         let prev_log_id = Some(LogId::new(snapshot.leader_id, first.log_id.index));
         let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
         self.raft.append_entries(request).await.map(drop).map_err(stopped)
@@ -263,8 +273,8 @@ impl Core {
 
     /// Ends this node's leadership of `term`.
     pub(crate) async fn step_down(&self, term: u64) {
-        // Votes are ordered by term and then by node id, so this is the lowest vote above this node's own. It cannot depose any
-        // other leader.
+        // Make openraft step down by giving it a higher vote. Votes are ordered by term and then node id, so
+        // `id + 1` is the smallest increase and deposes no other leader.
         self.adopt_vote(Vote::new(term, self.id + 1)).await;
     }
 

@@ -50,11 +50,13 @@ impl Samples {
 }
 
 impl Latency {
-    /// Records a call to `peer`. A short partition delays all calls that are in flight, and must count as one outlier.
+    /// Records the round-trip time of a call to `peer`. Overlapping calls count as one sample, because a
+    /// short partition delays all of them.
     pub(super) fn record_round_trip(&self, peer: NodeId, started: Instant, ended: Instant) {
         let round_trips = &mut self.measurements.lock().round_trips;
         if !round_trips.contains_key(&peer) {
-            // The estimate starts from that of the other peers, because the first sample may be an outlier too.
+            // Initialize a new peer's round-trip estimate from the other peers, because its first sample may
+            // be an outlier.
             let usual = round_trips.values().map(|(samples, _)| samples.median()).max();
             round_trips.retain(|_, (_, measured)| ended - *measured < SAMPLE_AGE_MAX);
             round_trips.insert(peer, (Samples(usual.map(|usual| [usual; 3])), started));

@@ -16,7 +16,8 @@ use crate::state::{NodeId, TICK_PERIOD};
 /// The longest time that a leader leaves a learner without a message, allowing for a late tick.
 pub(crate) const LEARNER_HEARTBEAT: Duration = TICK_PERIOD.saturating_add(Duration::from_millis(200));
 
-/// How long entries are held back. The wait is bounded, because the commit may depend on a learner that is being promoted.
+/// How long the leader delays sending entries to a learner while it waits for their commit. The wait is
+/// bounded, because the commit may depend on a learner that is being promoted.
 const COMMIT_WAIT: Duration = Duration::from_millis(30);
 
 type Position = Option<LogId<NodeId>>;

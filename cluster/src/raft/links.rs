@@ -46,7 +46,7 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A message above this size gets a connection of its own, because a thin link may not carry it within the keep-alive timeout.
 const SHARED_MESSAGE_BYTES_MAX: usize = 128 << 10;
 
-/// Maximum number of distinct refusals that are logged.
+/// Maximum number of distinct errors that are logged when peers refuse this node's calls.
 const REFUSALS_MAX: usize = 64;
 
 /// The connections to all peers. Cheap to clone.
@@ -68,7 +68,7 @@ struct Shared {
     moves: RwLock<BTreeMap<NodeId, ConfirmedMove>>,
     legacy_peers: Arc<LegacyPeers>,
     latency: Arc<Latency>,
-    /// The refusals that were logged, so that each is logged once.
+    /// The connection and authentication errors that were already logged, so that each is logged once.
     refusals: Arc<Mutex<BTreeSet<String>>>,
 }
 

@@ -38,7 +38,8 @@ impl Liveness {
         *self.record.lock() = Record::default();
     }
 
-    /// Adds to the silence of each of `members`, and forgets all other nodes. A new member starts as if it had just responded.
+    /// Adds the given duration to each member's time without a response, and forgets nodes that are not
+    /// listed. A new member starts as if it had just responded.
     pub(crate) fn advance(&self, members: impl Iterator<Item = (NodeId, Duration)>) {
         let mut record = self.record.lock();
         let mut before = std::mem::take(&mut record.members);

@@ -88,7 +88,7 @@ pub(crate) struct Core {
     log: LogView,
     replica: Arc<Replica>,
     liveness: Arc<Liveness>,
-    /// The vote of the last leader whose history contradicted this node's.
+    /// The term and node id of the last leader that this node refused because their logs had diverged.
     refused_leader: watch::Sender<Option<v1::Vote>>,
     /// The term in which this node campaigns at the leader's request, or 0.
     transfer_term: Arc<AtomicU64>,
@@ -239,7 +239,8 @@ impl Core {
         &self.liveness
     }
 
-    /// Watches the vote of the last leader whose history contradicted this node's.
+    /// Watches the term and node id of the last leader that this node refused because their logs had
+    /// diverged.
     pub(crate) fn refused_leader(&self) -> watch::Receiver<Option<v1::Vote>> {
         self.refused_leader.subscribe()
     }
@@ -265,7 +266,8 @@ impl Core {
         self.log.last().map(convert::position)
     }
 
-    /// Returns the vote of this node's leader, which may be this node, once an entry of that leader is applied here.
+    /// Returns the term and node id of the current leader, once this node has applied an entry of that
+    /// leader.
     pub(crate) fn followed_vote(&self) -> Option<v1::Vote> {
         let vote = self.log.saved_vote().filter(|vote| vote.committed)?;
         let applied = self.raft.data_metrics().borrow().last_applied?;
@@ -315,13 +317,15 @@ impl Core {
         self.raft.is_initialized().await.is_ok_and(|initialized| !initialized)
     }
 
-    /// Makes openraft send an append to every member, so that it learns of a higher vote from the responses.
+    /// Makes openraft send an append to every member, so that a deposed leader learns of the newer election
+    /// from the responses.
     pub(crate) async fn contact_members(&self) {
         // An error means that Raft has stopped, which `stopped` reports.
         let _ = self.raft.trigger().heartbeat().await;
     }
 
-    /// Marks the vote requests of `term` as authorized by the leader.
+    /// Marks this node's election in `term` as a leadership transfer, so that voters grant their vote
+    /// although they have a leader.
     pub(crate) fn set_transfer_term(&self, term: u64) {
         self.transfer_term.store(term, Ordering::Release);
     }
@@ -494,7 +498,8 @@ fn config(cluster: &str, timers: &Timers) -> Config {
     let snapshot_entries = timers.snapshot_entries.unwrap_or(SNAPSHOT_ENTRIES_DEFAULT);
     Config {
         cluster_name: cluster.to_owned(),
-        // These three are the timeouts of appends and votes, and the lease that `Core::vote` overrides. They must ascend.
+        // openraft uses the next three settings as the timeouts of append and vote calls, and as its leader
+        // lease, which `Core::vote` overrides. It requires ascending values.
         heartbeat_interval: CALL_TIMEOUT_MS,
         election_timeout_min: CALL_TIMEOUT_MS + 1,
         election_timeout_max: CALL_TIMEOUT_MS + 2,

@@ -47,7 +47,8 @@ use crate::{
 /// The pause after a failed call. It is short, because a leader must reach a returning voter before that voter campaigns.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// For a learner the pause doubles up to this maximum, because hundreds of learners may be down at once.
+/// Maximum backoff between retries of a call to a learner. The backoff grows because hundreds of learners may
+/// be down at once.
 const LEARNER_PAUSE_MAX: Duration = Duration::from_millis(800);
 
 /// The maximum pause between retries of a call to a temporary node.
@@ -68,10 +69,11 @@ const LEARNER_TRANSFER_WAIT: Duration = Duration::from_secs(1);
 /// The interval between the heartbeats that check a peer during a large message.
 const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A large message is abandoned after this many checks in a row have failed.
+/// Sending a large message is abandoned after this many consecutive heartbeats to its receiver have failed.
 const TRANSFER_CHECK_FAILURES_MAX: u32 = 3;
 
-/// Maximum number of read confirmations in flight to one voter. A read does not wait for a silent voter, so they would pile up.
+/// Maximum number of leadership checks for linearizable reads in flight to one voter. Reads need only a
+/// majority, so calls to an unresponsive voter would pile up.
 const CONFIRMATIONS_MAX: usize = 128;
 
 /// The state that the Raft clients for all peers share.
@@ -100,7 +102,8 @@ pub(super) struct PeerNetwork {
     dedicated: Option<(Link, Instant)>,
     learner_transfers: Arc<Semaphore>,
     confirmations: Arc<Semaphore>,
-    /// Whether this client has sent entries, which a client for a read never does.
+    /// Whether this client has sent log entries, which distinguishes replication from a leadership check for
+    /// a read.
     replicates: bool,
     feed: LearnerFeed,
     is_temporary: bool,
@@ -114,13 +117,13 @@ pub(crate) enum HeartbeatReply {
         /// The peer's own calls to the leader fail.
         leader_unreachable: bool,
     },
-    /// The peer has seen a higher vote.
+    /// The peer has seen a newer election, and no longer accepts this leader.
     Superseded,
 }
 
 type RpcError<E> = RPCError<NodeId, NodeRecord, RaftError<NodeId, E>>;
 
-/// Sends a heartbeat of the leader that holds `vote`.
+/// Sends a Raft heartbeat. `vote` holds the sending leader's term and node id.
 pub(crate) async fn send_heartbeat(link: &Link, vote: v1::Vote) -> Result<HeartbeatReply, Status> {
     let message = v1::AppendRequest { vote: Some(vote), heartbeat: true, ..v1::AppendRequest::default() };
     let reply = link.probe(link.client().append_entries(link.request(message, None))).await?;
@@ -258,7 +261,8 @@ impl PeerNetwork {
                     failures = 0;
                     self.context.liveness.record_response(self.link.id());
                 }
-                // The response to the large message reports the higher vote to openraft.
+                // The peer has seen a newer election. Continue the transfer, because openraft learns of that
+                // election from the transfer's response.
                 Ok(HeartbeatReply::Superseded) => {}
                 Err(status) if failures + 1 == TRANSFER_CHECK_FAILURES_MAX => return status,
                 Err(_) => failures += 1,
@@ -300,7 +304,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             offset: rpc.offset,
             data: rpc.data.into(),
             done: rpc.done,
-            // The receiver compares again at the end, because its own history may have continued during the transfer.
+            // Send the log hash checkpoints with the first and the last chunk. The receiver checks for
+            // divergence twice, because it may apply entries during the transfer.
             lineage: match rpc.offset == 0 || rpc.done {
                 true => self.context.replica.read(|state| codec::encode(state.lineage())),
                 false => Bytes::new(),

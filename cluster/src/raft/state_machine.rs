@@ -164,8 +164,8 @@ impl Replica {
         Some(v1::Fingerprint { index, entries: hash, lineage })
     }
 
-    /// Returns whether another node's fingerprint proves that it has another history. Only the node that has applied more can
-    /// find that out.
+    /// Returns whether another node's log hash proves that its log has diverged from this node's. Divergence
+    /// is detectable only at an index that this node has applied.
     pub(crate) fn contradicts(&self, other: Option<v1::Fingerprint>) -> bool {
         let Some(other) = other.filter(|other| other.index <= *self.applied.borrow()) else { return false };
         match self.log_hash_at(other.index) {

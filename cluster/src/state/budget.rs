@@ -41,7 +41,7 @@ pub const LEASE: Duration = Duration::from_secs(3);
 /// The wildcard name under which all budgets are leased at once. It is not a valid budget name.
 pub const ANY_BUDGET: &str = "*";
 
-/// The first format with leases of [`ANY_BUDGET`].
+/// The first storage format that supports the wildcard lease, [`ANY_BUDGET`].
 pub(crate) const ANY_BUDGET_SINCE: u8 = 6;
 
 /// The leases of all nodes.
@@ -53,7 +53,7 @@ pub struct Budgets {
 /// The leases of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeLeases {
-    /// The number of grants that the node has received.
+    /// The number of lease grants that the node has received, by which outdated requests are detected.
     turn: u64,
     /// The sequence number of the last granted request.
     ask: u64,
@@ -90,7 +90,7 @@ pub struct Grant {
 /// A node's current leases, as read from its own replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GrantedLeases {
-    /// The number of grants that the node has received.
+    /// The number of lease grants that the node has received, by which outdated requests are detected.
     pub turn: u64,
     /// The sequence number of the last granted request.
     pub ask: u64,
@@ -98,8 +98,9 @@ pub struct GrantedLeases {
     pub parts: BTreeMap<Arc<str>, u32>,
 }
 
-/// Returns the number of slots into which the reserve for floors is split. It is `spenders` rounded up to a
-/// power of four, so that a partitioned node's floor usually stays valid while other nodes join.
+/// Returns for how many nodes a guaranteed minimum share of each rate limit is reserved. The node count
+/// `spenders` is rounded up to a power of four, so that a partitioned node's minimum usually stays valid
+/// while other nodes join.
 #[must_use]
 pub fn places(spenders: usize) -> u32 {
     let mut places = 4;
@@ -157,8 +158,8 @@ impl Budgets {
         LEASED.saturating_sub(used.fold(0, u32::saturating_add))
     }
 
-    /// Returns whether `node` is still charged for a previous share of `budget` that exceeds both its lease
-    /// and `held`.
+    /// Returns whether `node` has capacity of `budget` to release, because its previous share is still
+    /// reserved and exceeds both its current lease and its actual use, `held`.
     #[must_use]
     pub fn is_shrinking(&self, node: NodeId, budget: &str, held: u32) -> bool {
         let lease = self.lease(node, budget);

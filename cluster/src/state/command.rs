@@ -128,18 +128,19 @@ pub enum Command {
     HoldBack {
         /// The instance id.
         id: Arc<str>,
-        /// The reason for the hold. An existing hold with this reason gets the new duration.
+        /// Why the instance is taken out of load balancing. Repeating a reason replaces its duration.
         reason: HoldReason,
-        /// The duration of the hold, or `None` to hold until `Release`.
+        /// How long the instance gets no new requests, or `None` for until a `Release` command.
         for_ms: Option<u64>,
         /// The proposer's Unix time in milliseconds, for display only.
         at_ms: u64,
     },
-    /// Removes one hold from an instance.
+    /// Undoes a `HoldBack` command. The instance gets requests again unless it is held back for another
+    /// reason.
     Release {
         /// The instance id.
         id: Arc<str>,
-        /// The reason of the hold to remove.
+        /// The reason that was given in the `HoldBack` command to undo.
         reason: HoldReason,
     },
     /// Changes an encrypted secret, or the wrapped copies of the encryption key.
@@ -160,17 +161,20 @@ pub enum Command {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "`key` and `node` mean the same in all")]
 pub enum Seal {
-    /// Stores a value. If `expected` is set, the current value must have that revision, where 0 means absent.
+    /// Stores an encrypted secret. If `expected` is set, the current secret must have that revision, where 0
+    /// means absent.
     Put { key: u64, name: Arc<str>, bytes: Bytes, is_backed_up: bool, expected: Option<u64> },
-    /// Removes a value, if it is there.
+    /// Removes an encrypted secret, if it exists.
     Remove { name: Arc<str>, expected: Option<u64> },
-    /// Installs a new key and deletes all values, provided that the current revision is `expected`.
+    /// Installs a new encryption key and deletes all secrets, provided that the current revision is
+    /// `expected`.
     NewKey { key: u64, node: NodeId, wraps: Vec<Bytes>, expected: u64 },
-    /// Replaces a node's wrapped copies of the key, and removes those of former members.
+    /// Replaces a node's wrapped copies of the cluster's encryption key, and removes those of former members.
     Wrap { key: u64, node: NodeId, wraps: Vec<Bytes> },
     /// Requests the encryption key, wrapped for `public`, for a node that shares no secret with the others.
     Request { key: u64, node: NodeId, public: Bytes },
-    /// The key, wrapped for the public key of a node's request.
+    /// Delivers the cluster's encryption key to a node that requested it, encrypted for that node's public
+    /// key.
     Grant { key: u64, node: NodeId, public: Bytes, wrap: Bytes },
 }
 
@@ -306,7 +310,7 @@ pub struct NewNode {
 /// The result of applying a [`Command`]. A refusal is a normal outcome, and is recorded like any other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The tick was applied.
+    /// The replicated clock was advanced and the instance heartbeats were applied.
     Ticked,
     /// The instance was registered.
     Registered {
@@ -319,7 +323,7 @@ pub enum Outcome {
     },
     /// The instance was removed.
     Deregistered {
-        /// The index of the removal.
+        /// The state's change index after the instance was removed.
         index: u64,
     },
     /// A staged document was activated or discarded, or the proposed document was already current.
@@ -352,7 +356,7 @@ pub enum Outcome {
     Gathered,
     /// The backup was restored.
     Restored {
-        /// The index of the change.
+        /// The state's change index after the restore.
         index: u64,
     },
     /// The cluster's format is now at least the requested one.
@@ -360,9 +364,9 @@ pub enum Outcome {
         /// The cluster's current format.
         format: u8,
     },
-    /// The grants were applied. Nodes read their leases from the state.
+    /// The rate-limit leases were granted. Nodes read their shares from the state.
     Leased,
-    /// The hold on the instance was added or removed.
+    /// A `HoldBack` or `Release` command, which stops or resumes requests to an instance, was applied.
     Held {
         /// The index of the last change.
         index: u64,

@@ -31,7 +31,8 @@ const HISTORY_BYTES: usize = 64 << 20;
 /// used after the backup.
 const RESTORE_VERSION_GAP: u64 = 1_000_000;
 
-/// The number of refusals that are retained for callers that are still waiting for a result.
+/// The number of rejected document versions whose errors are retained for callers that still wait for the
+/// result.
 const REFUSED_MAX: usize = 16;
 
 /// The activation status of a document version.

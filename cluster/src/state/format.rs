@@ -32,10 +32,10 @@ pub const FORMAT: u8 = if cfg!(feature = "next-format") { 8 } else { 7 };
 /// released.
 pub const OLDEST: u8 = 2;
 
-/// The first format with secrets.
+/// The first storage format version that supports encrypted secrets.
 pub const SEALED_SINCE: u8 = 6;
 
-/// The format that a cluster writes.
+/// The storage format version in which a cluster writes its log and snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Format(pub(super) u8);
 

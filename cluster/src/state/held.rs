@@ -34,7 +34,7 @@ pub struct Hold {
     pub until_ms: Option<u64>,
 }
 
-/// The start and the end of one hold.
+/// The period for which an instance is excluded from load balancing for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HoldPeriod {
     /// When the hold began, on the log clock.
@@ -44,7 +44,7 @@ struct HoldPeriod {
     note: Option<Arc<str>>,
 }
 
-/// The expiry time of a hold.
+/// The time at which an instance's exclusion from load balancing ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HoldExpiry {
     /// The expiry time on the log clock.
@@ -53,7 +53,7 @@ pub(super) struct HoldExpiry {
     pub(super) until_ms: u64,
 }
 
-/// All holds, by instance id.
+/// The exclusions from load balancing (holds), by instance id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holds {
     reasons: BTreeMap<Arc<str>, BTreeMap<HoldReason, HoldPeriod>>,
@@ -76,7 +76,8 @@ impl HoldReason {
 }
 
 impl Holds {
-    /// Returns the first hold on the instance `id`, which is the one that readers see.
+    /// Returns why the instance `id` gets no new requests. If several reasons apply, only the first is
+    /// reported.
     pub(super) fn of(&self, id: &str) -> Option<Hold> {
         let (reason, span) = self.reasons.get(id)?.first_key_value()?;
         Some(Hold { reason: *reason, until_ms: span.end.map(|end| end.until_ms) })

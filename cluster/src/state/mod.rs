@@ -205,8 +205,8 @@ impl State {
                         self.change(ChangeKind::Updated { was, now }, changes);
                     }
                 }
-                // A tick without elapsed time is followed by more heartbeats, which may renew overdue
-                // instances.
+                // Since format 6, a tick with no elapsed time expires no instance, because it is part of a
+                // split batch whose later heartbeats may still renew them.
                 let may_expire = elapsed_ms > 0 || self.format() < 6;
                 let expired =
                     if may_expire { self.registry.expire(now_ms, self.format()) } else { Vec::new() };
@@ -368,7 +368,8 @@ impl State {
             ..6 => Vec::new(),
             6.. => self.registry.take_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms),
         };
-        // The hold is not serialized, so omit it here to make local and forwarded outcomes equal.
+        // Clear the instance's `held` field, which is not serialized, so that callers on the leader and on
+        // followers get the same outcome.
         let instance = match now.held {
             None => now.clone(),
             Some(_) => Arc::new(Instance { held: None, ..Instance::clone(&now) }),
@@ -405,7 +406,7 @@ impl State {
         match result {
             Err(refusal) => return Outcome::Refused(refusal),
             Ok(Some((was, now))) => self.change(ChangeKind::Updated { was, now }, changes),
-            // The hold that readers see is unchanged.
+            // The instance's reported `held` status is unchanged, so watchers need no event.
             Ok(None) => {}
         }
         Outcome::Held { index: self.index }

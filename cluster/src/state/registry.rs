@@ -364,7 +364,7 @@ impl Registry {
                 .get(*id)
                 .is_some_and(|other| other.deadline_ms.is_some() || other.has_failed(now_ms))
         };
-        // Every release reports the changes in the order of the ids.
+        // Sort the instances by id, because nodes of all releases must emit these changes in the same order.
         let others: BTreeSet<_> =
             self.addresses.of_other_services(address, name).filter(can_be_held).cloned().collect();
         let mut held = Vec::new();
@@ -385,7 +385,8 @@ impl Registry {
         }
     }
 
-    /// Adds a hold. Returns the old and the new instance if the visible hold changed.
+    /// Excludes an instance from load balancing. Returns the old and the new instance if its `held` field
+    /// changed.
     pub(super) fn hold_back(
         &mut self,
         id: Arc<str>,

@@ -33,7 +33,7 @@ pub struct Sealed {
     key: Option<u64>,
     holders: BTreeMap<NodeId, KeyHolder>,
     values: BTreeMap<Arc<str>, SealedValue>,
-    /// The values of a restore that is not finished.
+    /// The encrypted secrets of a backup, buffered until its restore finishes.
     restored: BTreeMap<Arc<str>, Bytes>,
 }
 
@@ -48,7 +48,7 @@ pub struct KeyHolder {
     pub grant: Option<Bytes>,
 }
 
-/// One secret.
+/// An encrypted secret and its revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedValue {
     /// The revision at which the secret last changed.
@@ -65,7 +65,7 @@ pub struct SealedBackup {
     pub key: u64,
     /// All wrapped copies of the encryption key.
     pub wraps: Vec<Bytes>,
-    /// Names and encrypted values.
+    /// The name and the ciphertext of each secret.
     pub values: Vec<(Arc<str>, Bytes)>,
 }
 
@@ -82,7 +82,7 @@ impl Sealed {
         self.key
     }
 
-    /// The nodes that have the key, or have requested it.
+    /// Returns the nodes that have the cluster's encryption key or have requested it.
     #[must_use]
     pub fn holders(&self) -> &BTreeMap<NodeId, KeyHolder> {
         &self.holders

@@ -17,18 +17,18 @@ const STATE: &str = "the state";
 /// An error while decoding a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Written by a newer build.
+    /// The data was written by a newer build, in a format that this build cannot read.
     #[error("format {found} is newer than this build's {FORMAT}: run the newer build")]
     Newer {
-        /// The format found.
+        /// The format version of the encoded data.
         found: u8,
     },
-    /// Written by a build that is too old.
+    /// The data was written in a format that this build no longer supports.
     #[error(
         "format {found} is older than {OLDEST}, the oldest that this build reads: start with an empty data folder"
     )]
     Older {
-        /// The format found.
+        /// The format version of the encoded data.
         found: u8,
     },
     /// The bytes are not a valid encoding.

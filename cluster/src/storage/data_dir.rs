@@ -26,11 +26,13 @@ const NO_IDENTITY_MESSAGE: &str = "no node has its data here";
 
 /// The prefix of the numbered files in which a node saves a diverged state.
 const SET_ASIDE: &str = "set-aside-";
-/// The files with uncommitted entries are numbered separately, so that they never displace a diverged state.
+/// The prefix of the backup files with uncommitted writes. They are rotated separately, so that they never
+/// displace the backup of a diverged state.
 const SET_ASIDE_UNCOMMITTED: &str = "set-aside-uncommitted-";
 const SET_ASIDE_SUFFIX: &str = ".backup";
 
-/// Maximum number of set-aside files of each kind, so that repeated divergence cannot fill the disk.
+/// Maximum number of backup files of discarded state per file prefix, so that repeated divergence cannot fill
+/// the disk.
 const SET_ASIDE_MAX: usize = 8;
 
 /// The node that opens a data directory. An existing directory must belong to this node.
@@ -233,7 +235,8 @@ fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError>
     Ok(identity)
 }
 
-/// Returns an unused name for a set-aside file, after deleting the oldest files beyond the limit.
+/// Returns an unused path for a backup of discarded state, after deleting the oldest such backups beyond the
+/// limit.
 fn set_aside_file(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let mut numbers = Vec::new();

@@ -10,7 +10,7 @@ const VERSION: u8 = 1;
 /// The size of the frame header, which holds the version, the length and the checksum.
 const HEADER_BYTES: usize = 1 + 4 + 4;
 
-/// A chained payload begins with the checksum of the value before it.
+/// The size of the previous record's checksum, with which the payload of each log record begins.
 pub(super) const CHAIN_BYTES: usize = 4;
 
 /// Concatenates `parts` into a frame whose checksum also covers `key`.

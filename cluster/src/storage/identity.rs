@@ -53,10 +53,12 @@ pub struct Identity {
     /// possible.
     #[serde(default)]
     pub holds_format: bool,
-    /// The moves of voters that were confirmed without a leader, until the membership contains them.
+    /// The voters' address changes that were confirmed without a leader and are not in the Raft membership
+    /// yet.
     #[serde(default)]
     pub moves: BTreeMap<NodeId, ConfirmedMove>,
-    /// Whether the node was a voter when it moved. A promoted learner then requests its vote again.
+    /// Whether the node was a voter when its address changed. It then requests promotion again, even if it is
+    /// configured as a learner.
     #[serde(default)]
     pub moved_as_voter: bool,
 }

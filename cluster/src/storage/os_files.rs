@@ -25,7 +25,8 @@ struct LockedDirectory(File);
 
 impl Drop for LockedDirectory {
     fn drop(&mut self) {
-        // Closing is not enough, because a child process shares the descriptor until it has executed its program.
+        // Unlock explicitly, because a forked child process shares the descriptor, and with it the lock,
+        // until it calls exec.
         let _ = self.0.unlock();
     }
 }
@@ -141,7 +142,7 @@ pub(super) fn read_from_disk(path: &Path) -> Result<(), StorageError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file.map_err(io)?,
     };
-    // Only clean pages are dropped.
+    // Sync first, because the kernel evicts only clean pages from the page cache.
     file.sync_data().map_err(io)?;
     fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| io(error.into()))
 }

@@ -25,7 +25,8 @@ const COPY_BATCH_RECORDS: u64 = 32;
 /// Rewrites the log at `path`. The old log is replaced only after the new one is durable.
 pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
     complete(path)?;
-    // An attempt that must fail would repeatedly take the last free space from the other users of this disk.
+    // Check the free space before copying the log. Otherwise every retry on a nearly full disk would fill it
+    // up for other programs too.
     disk().check_space_for_copy(path)?;
     replace(path, |from, to| {
         for meta in Meta::ALL {

@@ -100,7 +100,8 @@ use super::{
 };
 use crate::bugs;
 
-/// sled's default segment size. A quarter of a segment must hold 20 chunks.
+/// sled's default segment size. A tree leaf with 20 record chunks must fit into a quarter of a segment,
+/// because sled otherwise writes it to an unsynced blob file.
 const SEGMENT_BYTES: usize = 512 * 1024;
 
 /// The size of sled's page cache, measured as on disk. In memory the pages take several times as much. A
@@ -132,7 +133,7 @@ pub struct SledLog {
     file: File,
     head: RwLock<Head>,
     watermark: Mutex<Watermark>,
-    /// The number of bytes added or removed since the last barrier.
+    /// The number of bytes added or removed since the last disk sync.
     unsynced_bytes: AtomicUsize,
     /// Set after a failed write or barrier. Further writes are refused, because the state of the disk is
     /// unknown.
@@ -188,8 +189,8 @@ impl SledLog {
             _lock: lock,
         };
         if durable == 0 {
-            // Initialize the store. Its files and their names must be durable before the watermark rises
-            // above 0.
+            // Initialize a new store. Its files must be synced before the `watermark` file records the first
+            // write as durable.
             log.write(0, |_, _| Ok(()))?;
             log.db.flush().map_err(|error| sled_error(path, error))?;
             log.file.sync_all().map_err(io)?;
@@ -235,7 +236,7 @@ impl SledLog {
         written
     }
 
-    /// Runs a barrier first if writing `bytes` would leave too much data unsynced.
+    /// Syncs the log first if writing `bytes` would leave too much data unsynced.
     fn begin_write(&self, bytes: usize) -> Result<(), StorageError> {
         let unsynced = self.unsynced_bytes.load(Ordering::Relaxed);
         if unsynced > 0 && unsynced + bytes > UNSYNCED_BYTES_MAX {
@@ -573,7 +574,8 @@ fn verify_log(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sle
     }
     let mut records = Records::new(db, path, head.next..u64::MAX);
     let mut torn = Vec::new();
-    // Recover the records that were appended without updating the head. An empty log has none.
+    // Recover the records of small appends, which do not update the stored log summary (`Head`). An append to
+    // an empty log always updates it.
     while head.first < head.next
         && let Some(sealed) = records.next(head.next)?
     {

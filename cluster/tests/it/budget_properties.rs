@@ -297,8 +297,8 @@ fn bytes(state: &State) -> bytes::Bytes {
 
 // === invariants ===
 
-/// The total may exceed the budget only by the floors of removed nodes that still run, and of nodes that have
-/// not yet seen their floor shrink.
+/// Asserts that the nodes' shares add up to at most the rate limit. The only allowed excess is the guaranteed
+/// minimum share of a removed node, or of a node that has not yet seen that minimum shrink.
 fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
     let members = world.state.members();
     let floor = floor(members.count());

@@ -20,7 +20,8 @@ use crate::harness::{
     NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, shutdown_all, start_all,
 };
 
-/// A lead in log entries that is twice what ticks can add while a test waits.
+/// The number of entries by which one node's log is ahead. It is twice what the leader's one tick per second
+/// can add to the other logs before a test times out.
 const ENTRIES_AHEAD: usize = 2 * TIMEOUT.as_secs() as usize;
 
 fn copy(from: &Path, to: &Path) {

@@ -234,7 +234,8 @@ impl Drop for Gate {
     }
 }
 
-/// Copies both ways until the gate is shut; then holds the connection until it opens, and drops it.
+/// Relays a connection until the proxy starts to block traffic. The connection then stalls, and is closed
+/// when the proxy is unblocked.
 async fn forward(mut near: tokio::net::TcpStream, target: String, mut open: watch::Receiver<bool>) {
     if *open.borrow() {
         let Ok(mut far) = tokio::net::TcpStream::connect(target).await else { return };

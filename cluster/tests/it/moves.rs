@@ -167,8 +167,8 @@ async fn two_nodes_write_again_after_the_follower_has_moved() {
     shutdown_all(nodes).await;
 }
 
-/// Confirmation is needed because a moved node and a dead one look like a clone and a partition, whose other
-/// side may be writing.
+/// The operator must confirm the new address, because the remaining node cannot rule out that the moved node
+/// is a copy whose original still writes with the third node behind a partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_it() {
     let fixtures = fixtures(3);

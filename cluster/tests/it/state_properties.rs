@@ -186,7 +186,7 @@ struct Model {
     held: BTreeMap<u8, Option<u64>>,
     admitted: BTreeMap<NodeId, u64>,
     retired: BTreeSet<NodeId>,
-    /// The log clock.
+    /// The replicated clock in milliseconds, which only the leader's ticks advance.
     clock_ms: u64,
     index: u64,
     format: u8,
@@ -748,7 +748,7 @@ fn invariant_instances_match_the_model(state: &State, model: &Model) {
     let expected: Vec<_> =
         model.registrations.iter().map(|(number, modelled)| (id(*number), modelled.epoch)).collect();
     assert_eq!(registrations, expected);
-    // A hold survives new registrations and restores.
+    // A disabled instance stays disabled when it registers again or a backup is restored.
     for number in model.registrations.keys() {
         let instance = state.registry().get(&id(*number)).unwrap();
         let is_disabled = instance.held.is_some_and(|held| held.reason == HoldReason::Disabled);

@@ -22,7 +22,8 @@ pub async fn inject_faults(world: &World) {
         let Some(fault) = world.choose(&world.plan.faults).filter(|_| now() < world.plan.duration) else {
             return;
         };
-        // Short faults hit the races around an election, and long ones outlast the bound on progress.
+        // Short faults provoke races around an election. Long faults last beyond the time within which the
+        // remaining majority must commit a write.
         let duration = match world.number(1..=10) {
             1..=4 => world.millis(20..=1000),
             5..=8 => world.millis(1000..=6000),

@@ -29,7 +29,7 @@ use crate::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A sweep of this many seeds must reach every rare path.
+/// When at least this many seeds are simulated, every code path in `RARE_PATHS` must be reached by some run.
 const SEEDS_FOR_COVERAGE: u64 = 500;
 
 #[expect(clippy::disallowed_methods, reason = "a test has no other way to receive arguments")]

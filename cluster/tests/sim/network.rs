@@ -114,7 +114,7 @@ impl Impairment {
 }
 
 impl Network {
-    /// A packet takes one step of the simulation, plus up to `jitter`.
+    /// Creates a network in which a packet's latency is one simulation step plus up to `jitter`.
     pub fn new(jitter: Duration, rng: SmallRng) -> Self {
         const BUFFER_BYTES: usize = 64 << 20;
         let config = KernelConfig::default().mtu(9000).retx_threshold(u32::MAX);
@@ -194,7 +194,8 @@ impl Network {
                 payload: Transport::Tcp(reset),
             });
         }
-        // The stack frees closed sockets when it sends.
+        // Collect the outgoing packets now, because the simulated TCP stack frees closed sockets only in that
+        // step.
         self.collect();
     }
 

@@ -329,7 +329,8 @@ impl<'a> Operator<'a> {
             if world.chance(0.6) {
                 world.sleep(world.millis(0..=3000)).await;
             }
-            // Directly after an acknowledgement, the disks that have the write do not record yet that it is committed.
+            // Wait for a write to be acknowledged, so that the nodes are stopped before their disks record
+            // that write as committed.
             let (writes, end) = (&world.workloads.writes, now() + Duration::from_secs(2));
             let acknowledged = writes.acknowledged();
             world.wait_until(|| writes.acknowledged() > acknowledged || now() >= end).await;

@@ -41,7 +41,8 @@ pub fn simulate_until(plan: Plan, end: Duration) -> Report {
     timeline::begin();
     let (timeline, acknowledged_writes) = real_clock::while_stopped(|| {
         let world = World::new(plan.clone());
-        // The panic hook records a panic as the violation.
+        // The result is ignored, because the panic hook has already recorded any panic as a failure of the
+        // run.
         let _ = panic::catch_unwind(AssertUnwindSafe(|| drive(&world, end)));
         (timeline::finish(), world.workloads.writes.acknowledged())
     });
@@ -90,7 +91,7 @@ impl fmt::Display for Report {
         self.timeline.lines.iter().try_for_each(|line| writeln!(formatter, "{line}"))?;
         let (seed, verdict) = (self.plan.seed, self.timeline.violation.as_deref().unwrap_or("no violation"));
         writeln!(formatter, "\nseed {seed}: {verdict}")?;
-        // A test that has changed the plan is repeated by running that test.
+        // Print the command to reproduce the run only if the seed alone determines the plan.
         if self.plan == (Plan { shows_entries: self.plan.shows_entries, ..Plan::from_seed(seed) }) {
             let bug = enabled_bug().map(|bug| format!("GOGATE_BUG={bug} ")).unwrap_or_default();
             writeln!(formatter, "To repeat this run: {bug}.ci/simulate replay {seed}")?;

@@ -33,7 +33,7 @@ pub struct Timeline {
     source: Option<usize>,
 }
 
-/// Starts a new record at time zero.
+/// Starts recording a new simulation run at time zero.
 pub fn begin() {
     static HOOKS: Once = Once::new();
     HOOKS.call_once(|| {
@@ -51,7 +51,7 @@ pub fn begin() {
     TIMELINE.set(Some(Timeline::default()));
 }
 
-/// Ends the record and returns it.
+/// Stops recording the simulation run and returns its timeline.
 pub fn finish() -> Timeline {
     TIMELINE.take().unwrap()
 }

@@ -37,7 +37,8 @@ pub struct World {
     rng: RefCell<SmallRng>,
 }
 
-/// A node with a restored disk, which has forgotten votes or entries that it acknowledged. Its vote may fork the history (P2).
+/// A node with a restored disk, which has forgotten votes or entries that it acknowledged. If it votes, the
+/// nodes' logs may diverge.
 #[derive(Debug, Clone, Copy)]
 pub struct Amnesiac {
     pub machine: usize,

@@ -22,7 +22,8 @@ use crate::{
 
 const STOPPED: &str = "this node has stopped";
 
-/// How long an operator's confirmation of a move is valid. It expires so that it cannot apply to a later situation.
+/// How long an operator's confirmation of this node's new address is valid. It expires so that it cannot
+/// authorize a later address change.
 const OPERATOR_CONFIRMATION_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) struct NodeIdentity {
@@ -202,8 +203,9 @@ impl NodeIdentity {
                 // not bootstrap another.
                 _ => identity.node.is_none(),
             };
-            // A coordinator sends `Adopt` only before the first election. If this node has already voted, the
-            // coordinator's disk was restored.
+            // Refuse a conflicting identity, and any `Adopt` request after this node has voted. The bootstrap
+            // coordinator sends `Adopt` only before the first election, so a later request means that its
+            // disk was restored.
             if !same_id || !pristine || !(same_uuid || coordinator_was_wiped) {
                 return Err(format!("node `{name}` is already part of a cluster"));
             }

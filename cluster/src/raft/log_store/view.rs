@@ -139,7 +139,8 @@ impl LogView {
             sent.entries.partition_point(|entry| last.is_some_and(|last| entry.log_id.index <= last.index));
         Ok(match self.first_difference(&sent.entries[..present]).await? {
             None => LogMatch::Continues,
-            // Two histories share an id if the same node led the same term in both.
+            // The logs have diverged if a committed entry differs, or if entries with the same id differ. The
+            // latter happens when a node with a restored disk leads the same term twice.
             Some((own, theirs)) if own == theirs || is_committed(own.index) => {
                 LogMatch::Contradicts(own.index)
             }

@@ -111,7 +111,8 @@ impl RegistryEntry {
         self.checks.as_deref().unwrap_or_default()
     }
 
-    /// Whether a check is critical, and not just because it is new.
+    /// Returns whether a health check has failed. A new check that is critical only because it has no result
+    /// yet does not count.
     pub(super) fn has_failed(&self, now_ms: u64) -> bool {
         self.checks().iter().any(|check| check.status == CheckStatus::Critical && check.since_ms <= now_ms)
     }
@@ -227,8 +228,8 @@ impl Registry {
             let has_ttl = |other: &InstanceHealth| {
                 other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some())
             };
-            // A lapsed instance of the same service is left over from an earlier process, and does not block
-            // the check id.
+            // A TTL check's id must be unique among instances. An expired instance of the same service is no
+            // conflict, because it is left over from an earlier process.
             let conflicts = |other: &InstanceHealth| {
                 other.instance.id != *id && !(other.is_lapsed && other.instance.name == *name)
             };
@@ -278,7 +279,8 @@ impl Registry {
         let instance = self.alive_or_lapsed(id)?.instance.clone();
         let disabled = self.held.of(id).filter(|hold| hold.reason == HoldReason::Disabled);
         match (note, disabled.map(|hold| hold.until_ms)) {
-            // Maintenance replaces a timed hold, because that hold could expire before the maintenance ends.
+            // Maintenance mode replaces a temporary disabling of the instance, which could otherwise expire
+            // before the maintenance ends.
             (Some(note), None | Some(Some(_))) => {
                 self.held.add_maintenance(instance.id.clone(), now_ms, note);
             }
@@ -290,7 +292,7 @@ impl Registry {
         Some(self.refresh_hold(id).map_or(CheckEffect::Checked(instance), CheckEffect::Replaced))
     }
 
-    /// Removes an instance, alive or lapsed.
+    /// Removes an instance, whether it is live or has expired and is retained for its health checks.
     pub(in crate::state) fn remove_listed(&mut self, id: &str) -> Option<CheckEffect> {
         if let Some(instance) = self.take_lapsed(id) {
             self.held.mark_unregistered(&instance.id, instance.epoch);

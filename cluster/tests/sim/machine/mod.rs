@@ -37,7 +37,7 @@ pub const DRIFT_MAX: f64 = 0.01;
 /// A supervisor starts a process again this long after it has exited.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The node file of a machine.
+/// The startup configuration of a simulated node.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub name: String,
@@ -140,7 +140,7 @@ impl Machine {
         }
     }
 
-    /// Lets `step` of true time pass.
+    /// Advances this machine by `step` of simulated time.
     pub fn step(&mut self, step: Duration) {
         let (is_slow, is_broken) = {
             let faults = &self.disk.device().faults;

@@ -1,4 +1,4 @@
-//! The shares of a budget that the nodes may spend never add up to more than the budget (P9).
+//! Checks that the nodes' shares of a cluster-wide rate limit never add up to more than the limit.
 
 use std::{
     cell::RefCell,
@@ -39,10 +39,10 @@ pub struct Budgets {
 #[derive(Debug, Default, Clone, Copy)]
 struct Share {
     leased: u32,
-    /// The true time at which the lease ends.
+    /// When the lease expires, in global simulation time.
     until: Duration,
     floor: u32,
-    /// The number of floors that the node has reserved.
+    /// The number of nodes for which this node assumes that a guaranteed minimum share is reserved.
     places: u32,
 }
 
@@ -55,7 +55,8 @@ impl Budgets {
         loop {
             let lease = leases.held();
             let left = lease.until.map_or(Duration::ZERO, |until| Instant::from_std(until) - Instant::now());
-            // The leader's clock may be fast while this one is slow, and the overlap that results is allowed.
+            // Shorten the lease by the maximum clock drift, because leases may overlap by that much if the
+            // leader's clock is fast and this node's is slow.
             let until = (now() + left).saturating_sub(LEASE.mul_f64(2.0 * DRIFT_MAX));
             share.replace(Share {
                 leased: lease.part(BUDGET),
@@ -92,7 +93,8 @@ impl Workload for Budgets {
         {
             return;
         }
-        // A single node's floor is the whole budget, and its limiter spends no more than that.
+        // Cap each node's share at the whole rate limit, as the real limiter does. A single node's guaranteed
+        // minimum is already the whole limit.
         let spendable =
             |share: Share| WHOLE.min(share.floor + if now() < share.until { share.leased } else { 0 });
         let uncounted = (shares.clone().count() as u32).saturating_sub(places);

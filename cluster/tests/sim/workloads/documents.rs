@@ -1,4 +1,5 @@
-//! A document is active everywhere or nowhere (P7), and it is never activated against a live node that cannot run it.
+//! Checks that a gateway document is activated on all nodes or on none, and never while a live node cannot
+//! run it.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 

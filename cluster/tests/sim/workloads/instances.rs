@@ -1,4 +1,4 @@
-//! No instance expires early (P6).
+//! Checks that no registered service instance expires before its TTL has passed.
 //!
 //! An instance lives for its TTL after its registration, whatever happens. A heartbeat is acknowledged once two nodes have it in
 //! memory, so it extends that time unless more than one machine fails, or the only voter does.

@@ -9,7 +9,8 @@ use gogate_cluster::Cluster;
 use super::workload::{View, Workload};
 use crate::timeline::{now, violation};
 
-/// A hanging disk or a paused process can delay the reaction to an error for this long.
+/// Maximum time between a disk error and the node leaving Raft because of it. It allows for a hanging disk or
+/// a paused process.
 const REACTION_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Default)]

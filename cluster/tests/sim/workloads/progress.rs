@@ -1,4 +1,4 @@
-//! Progress (P10): a majority that is healthy and connected acknowledges writes, whatever happens to the other nodes.
+//! Checks that a healthy, connected majority acknowledges writes, whatever happens to the other nodes.
 
 use std::{
     cell::{Cell, RefCell},

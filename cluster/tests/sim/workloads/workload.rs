@@ -48,9 +48,9 @@ pub struct View<'a> {
 /// The times of the latest operator actions that suspend the cluster's guarantees.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Exemptions {
-    /// A node had voted with a restored disk, so there may have been two histories (P2).
+    /// The last time at which the logs may have diverged, because a node with a restored disk had voted.
     pub forked: Option<Duration>,
-    /// A backup was replacing the state.
+    /// The last time at which the restore of a backup was in progress.
     pub restored_backup: Option<Duration>,
 }
 

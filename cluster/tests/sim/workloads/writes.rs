@@ -1,7 +1,8 @@
-//! Durable writes (P2), linearizable reads (P4), honest outcomes (P5), and one acknowledging leader per term.
+//! Checks that acknowledged writes are durable, reads are linearizable, refused writes have no effect, and
+//! only one leader per term acknowledges writes.
 //!
-//! Each write adds a new number to a set. Such a history is linearizable if every read contains all numbers that were
-//! acknowledged, or seen by another read, before that read began.
+//! Each write adds a new number to a set. Such a history is linearizable if every read contains all numbers
+//! that were acknowledged, or seen by another read, before that read began.
 
 use std::{
     cell::RefCell,
@@ -32,16 +33,17 @@ pub struct Writes {
 #[derive(Default)]
 struct History {
     writes: Vec<Write>,
-    /// Orders the starts and ends of calls within a step.
+    /// A counter that gives each start and end of a call a sequence number, to order them within a simulation
+    /// step.
     events: u64,
-    /// The last event of the previous step.
+    /// The value of the event counter when the current simulation step began.
     step_began_at: u64,
     /// The writes that were acknowledged or refused in this step.
     completed: Vec<usize>,
     /// The reads that ended in this step. They are checked after the step, when it is known whether the history has forked.
     reads: Vec<Read>,
     leaders: BTreeMap<u64, NodeId>,
-    /// The event at which the history forked, while the fork lasts.
+    /// The event sequence number from which the logs may have diverged, or `None` if they cannot differ now.
     forked_at: Option<u64>,
     is_restoring_backup: bool,
     /// For each machine, the time at which it last acknowledged a write.
@@ -52,10 +54,10 @@ struct History {
 struct Write {
     /// The entry in which a leader proposed the write.
     position: Option<LogPosition>,
-    /// The event at which the write was acknowledged, and its time.
+    /// The event sequence number at which the write was acknowledged.
     acknowledged_at: Option<u64>,
     acknowledged_time: Option<Duration>,
-    /// The event at which the write was acknowledged or first read.
+    /// The event sequence number at which the write was acknowledged or first read.
     visible_at: Option<u64>,
     was_refused: bool,
     guarantee: Guarantee,
@@ -64,7 +66,7 @@ struct Write {
 
 struct Read {
     machine: usize,
-    /// The events at which the read began and ended.
+    /// The event sequence number at which the read began.
     began: u64,
     ended: u64,
     seen: BTreeSet<usize>,
