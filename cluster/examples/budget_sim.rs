@@ -23,21 +23,21 @@ use gogate_cluster::{
 const RATE: f64 = 10_000.0;
 const BURST: f64 = RATE;
 /// The offered load in requests per second.
-const DEMAND: f64 = 3.0 * RATE;
+const OFFERED_REQUESTS_PER_SEC: f64 = 3.0 * RATE;
 /// When traffic starts, in seconds. The first leases are granted by then, as they are when a configuration is
 /// activated.
-const BEGIN: f64 = 2.0;
-const END: f64 = BEGIN + 60.0;
+const TRAFFIC_START_SECS: f64 = 2.0;
+const TRAFFIC_END_SECS: f64 = TRAFFIC_START_SECS + 60.0;
 /// The interval in seconds at which moving demand shifts to other nodes.
 const DEMAND_SHIFT_SECS: f64 = 5.0;
 /// The round-trip time to the central counter.
-const HOP_MS: u32 = 1;
+const COUNTER_ROUND_TRIP_MS: u32 = 1;
 
 /// The interval between two lease requests of a node.
 const LEASE_REQUEST_MS: u64 = 200;
 const TICK_MS: u64 = 1000;
 /// The time from proposing an entry until all nodes have applied it.
-const ENTRY_MS: u64 = 2;
+const COMMIT_LATENCY_MS: u64 = 2;
 
 /// How requests are distributed over the nodes.
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +61,7 @@ struct Bucket {
 
 /// Measures the requests that one sharing strategy admits.
 #[derive(Debug, Default)]
-struct Meter {
+struct AdmissionMeter {
     admitted: f64,
     /// The number of requests currently admitted in excess of the rate.
     ahead: f64,
@@ -114,9 +114,9 @@ fn simulate(count: usize, demand: Demand) {
     let mut fixed: Vec<Bucket> =
         (0..count).map(|_| Bucket::full(RATE / count as f64, BURST / count as f64)).collect();
     let mut central = Bucket::full(RATE, BURST);
-    let mut meters = [(); 3].map(|()| Meter::default());
-    let (mut at, mut now_ms) = (BEGIN, 0);
-    while at < END {
+    let mut meters = [(); 3].map(|()| AdmissionMeter::default());
+    let (mut at, mut now_ms) = (TRAFFIC_START_SECS, 0);
+    while at < TRAFFIC_END_SECS {
         while now_ms as f64 <= at * 1000.0 {
             cluster.step(now_ms);
             now_ms += 1;
@@ -126,14 +126,20 @@ fn simulate(count: usize, demand: Demand) {
         for (meter, admitted) in meters.iter_mut().zip(admitted) {
             meter.count(at, admitted);
         }
-        at -= (1.0 - random.next()).ln() / DEMAND;
+        at -= (1.0 - random.next()).ln() / OFFERED_REQUESTS_PER_SEC;
     }
     let [leases, fixed, central] = meters.map(|meter| {
-        (format!("{:.1} %", 100.0 * meter.admitted / (RATE * (END - BEGIN) + BURST)), meter.over())
+        (
+            format!(
+                "{:.1} %",
+                100.0 * meter.admitted / (RATE * (TRAFFIC_END_SECS - TRAFFIC_START_SECS) + BURST)
+            ),
+            meter.worst_excess(),
+        )
     });
-    let entries = f64::from(cluster.entries) / END;
+    let entries = f64::from(cluster.entries) / TRAFFIC_END_SECS;
     println!(
-        "| {count} | {demand:?} | {} | {} | {entries:.1} | {} | {} | {} | {} | {DEMAND} | {HOP_MS} ms |",
+        "| {count} | {demand:?} | {} | {} | {entries:.1} | {} | {} | {} | {} | {OFFERED_REQUESTS_PER_SEC} | {COUNTER_ROUND_TRIP_MS} ms |",
         leases.0, leases.1, fixed.0, fixed.1, central.0, central.1
     );
 }
@@ -165,7 +171,7 @@ impl Rng {
 
 impl Bucket {
     fn full(rate: f64, burst: f64) -> Self {
-        Self { rate, burst, tokens: burst, at: BEGIN }
+        Self { rate, burst, tokens: burst, at: TRAFFIC_START_SECS }
     }
 
     fn fill(&mut self, at: f64) {
@@ -181,7 +187,7 @@ impl Bucket {
     }
 }
 
-impl Meter {
+impl AdmissionMeter {
     fn count(&mut self, at: f64, admitted: bool) {
         if admitted {
             self.ahead = (self.ahead - (at - self.at) * RATE).max(0.0) + 1.0;
@@ -191,7 +197,7 @@ impl Meter {
         }
     }
 
-    fn over(&self) -> f64 {
+    fn worst_excess(&self) -> f64 {
         (self.ahead_max - BURST).max(0.0).floor()
     }
 }
@@ -267,7 +273,7 @@ impl Cluster {
             }
         }
         if self.entry.is_none() {
-            self.lead(now_ms);
+            self.run_leader(now_ms);
         }
     }
 
@@ -279,7 +285,7 @@ impl Cluster {
     }
 
     /// Runs the leader, which proposes a tick and grants when they are due.
-    fn lead(&mut self, now_ms: u64) {
+    fn run_leader(&mut self, now_ms: u64) {
         let elapsed_ms = now_ms - self.ticked_ms;
         let is_tick = elapsed_ms >= TICK_MS;
         let mut commands = Vec::new();
@@ -293,7 +299,7 @@ impl Cluster {
         }
         if !commands.is_empty() {
             self.entries += 1;
-            self.entry = Some((commands, now_ms + ENTRY_MS));
+            self.entry = Some((commands, now_ms + COMMIT_LATENCY_MS));
         }
     }
 }

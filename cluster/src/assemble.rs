@@ -18,8 +18,8 @@ use crate::{
     budgets::asks::LeaseDemands,
     config::Timers,
     consensus::{
-        admission::Admission, batch::Batcher, election::Election, group::Group, leadership::Leadership,
-        reads::ReadBatcher,
+        admission::Admission, batch::Batcher, election::Election, group::Group,
+        leadership::LeaderHeartbeatTask, reads::ReadBatcher,
     },
     error::StartError,
     membership::{
@@ -31,7 +31,7 @@ use crate::{
     node::{
         Node,
         activation::Activation,
-        comparison::Comparison,
+        comparison::DivergenceDetector,
         heartbeats,
         inbox::{Inbox, UnloggedHeartbeats},
         leader::LeaderDuties,
@@ -58,7 +58,7 @@ pub(crate) struct AssembledNode {
     batcher: Batcher,
     read_batcher: ReadBatcher,
     duties: LeaderDuties,
-    leadership: Leadership,
+    leadership: LeaderHeartbeatTask,
     /// The counter of bytes appended to the log, and the configured number of bytes between two snapshots.
     log_bytes: (watch::Receiver<u64>, Option<u64>),
 }
@@ -88,8 +88,13 @@ pub(crate) async fn open_node(
     let replica = Arc::new(Replica::new());
     let Stores { formats, log, snapshots } = stores;
     let machine = StateMachine::open(replica.clone(), snapshots, formats.clone())?;
-    let (log, writer) =
-        RaftLog::open(log, formats.clone(), fsync.clone(), links.latency().clone(), machine.covered())?;
+    let (log, writer) = RaftLog::open(
+        log,
+        formats.clone(),
+        fsync.clone(),
+        links.latency().clone(),
+        machine.watch_snapshot_index(),
+    )?;
     let committed = log.commit_index_writer();
     let log_bytes = (log.appended_bytes(), timers.snapshot_bytes);
     let core = Core::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
@@ -104,13 +109,13 @@ pub(crate) async fn open_node(
         votes_from,
     ));
     if before.is_some_and(|before| before.election.is_draining()) {
-        election.hold_back();
+        election.mark_draining();
     }
     let (proposer, batcher) = Batcher::new(group.clone(), replica.clone(), commit.clone());
     let (reader, read_batcher) = ReadBatcher::new(group.clone(), replica.clone());
     let inbox = Arc::new(Inbox::new(core.roles()));
     let asks = Arc::new(LeaseDemands::default());
-    let leadership = Leadership {
+    let leadership = LeaderHeartbeatTask {
         group: group.clone(),
         replica: replica.clone(),
         election: election.clone(),
@@ -172,7 +177,7 @@ impl Stores {
 
 impl AssembledNode {
     /// Stops Raft, and returns a node that only serves the state that was loaded from disk.
-    pub(crate) async fn idle(self) -> Arc<Node> {
+    pub(crate) async fn into_read_only(self) -> Arc<Node> {
         self.node.group.core.shutdown().await;
         self.node
     }
@@ -203,7 +208,8 @@ impl AssembledNode {
             .spawn(until_stopped(stop.clone(), node.group.core.clone().limit_log_size(appended_bytes, step)));
         let identity = node_identity.clone();
         let save_votes_from = move |index| identity.save_votes_from(index);
-        tasks.spawn(until_stopped(stop.clone(), Comparison::new(node.clone(), save_votes_from).run()));
+        tasks
+            .spawn(until_stopped(stop.clone(), DivergenceDetector::new(node.clone(), save_votes_from).run()));
         tasks.spawn(until_stopped(stop.clone(), heartbeats::resend_to_new_leaders(node.clone())));
         tasks.spawn(until_stopped(
             stop.clone(),

@@ -31,7 +31,7 @@ mod injection {
     use crate::platform;
 
     /// Returns whether `GOGATE_BUG` enables `bug`.
-    pub(crate) fn is(bug: &str) -> bool {
+    pub(crate) fn is_enabled(bug: &str) -> bool {
         static BUG: OnceLock<String> = OnceLock::new();
         #[expect(clippy::disallowed_methods, reason = "a switch for experiments, not a setting")]
         let named = BUG.get_or_init(|| std::env::var("GOGATE_BUG").unwrap_or_default());
@@ -42,7 +42,7 @@ mod injection {
     /// clock.
     pub(crate) fn now() -> Instant {
         static ORIGIN: OnceLock<Instant> = OnceLock::new();
-        if !is("wall-clock") {
+        if !is_enabled("wall-clock") {
             return Instant::now();
         }
         *ORIGIN.get_or_init(Instant::now)
@@ -54,7 +54,7 @@ mod injection {
 mod injection {
     use tokio::time::Instant;
 
-    pub(crate) const fn is(_bug: &str) -> bool {
+    pub(crate) const fn is_enabled(_bug: &str) -> bool {
         false
     }
 
@@ -63,4 +63,4 @@ mod injection {
     }
 }
 
-pub(crate) use injection::{is, now};
+pub(crate) use injection::{is_enabled, now};

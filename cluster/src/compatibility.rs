@@ -1,6 +1,6 @@
 //! Compatibility checks against the cluster's data format version.
 //!
-//! [`check`] decides whether a node may join. [`allows`] is the only check that keeps new commands out of the
+//! [`check_joining_build`] decides whether a node may join. [`check_command_format`] is the only check that keeps new commands out of the
 //! log until every member supports them.
 
 use crate::state::Command;
@@ -10,7 +10,7 @@ const UNREPORTED_FORMAT: u8 = 2;
 
 /// Checks that a build which supports the formats `oldest..=format` can join a cluster that uses format
 /// `current`.
-pub(crate) fn check(format: u8, oldest: u8, current: u8) -> Result<(), String> {
+pub(crate) fn check_joining_build(format: u8, oldest: u8, current: u8) -> Result<(), String> {
     let advice = if format < current {
         "install the gogate that the other nodes run"
     } else if oldest > current {
@@ -24,7 +24,7 @@ pub(crate) fn check(format: u8, oldest: u8, current: u8) -> Result<(), String> {
 }
 
 /// Checks that `command` may be proposed in a cluster that uses `format`.
-pub(crate) fn allows(format: u8, command: &Command) -> Result<(), String> {
+pub(crate) fn check_command_format(format: u8, command: &Command) -> Result<(), String> {
     let needed = command.format();
     // Only `Upgrade` proposes `RaiseFormat`, after it has checked that all members support the new format.
     if needed <= format || matches!(command, Command::RaiseFormat { .. }) {
@@ -47,11 +47,11 @@ mod tests {
 
     #[test]
     fn a_node_may_join_only_if_it_supports_the_cluster_format() {
-        assert_eq!(check(5, 3, 3), Ok(()));
-        assert_eq!(check(5, 3, 5), Ok(()));
-        let newer = check(5, 3, 6).unwrap_err();
+        assert_eq!(check_joining_build(5, 3, 3), Ok(()));
+        assert_eq!(check_joining_build(5, 3, 5), Ok(()));
+        let newer = check_joining_build(5, 3, 6).unwrap_err();
         assert!(newer.contains("writes format 6") && newer.contains("formats 3 to 5"), "{newer}");
-        let older = check(5, 3, 2).unwrap_err();
+        let older = check_joining_build(5, 3, 2).unwrap_err();
         assert!(older.contains("update the other nodes first"), "{older}");
     }
 

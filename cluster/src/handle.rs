@@ -147,7 +147,7 @@ impl Cluster {
         let started = async {
             if copy.is_some() {
                 let (assembled, writer) = open_node(&node_identity, &settings, stores, None).await?;
-                let node = assembled.idle().await;
+                let node = assembled.into_read_only().await;
                 participation::close(writer, copy).await;
                 return Ok((node, None));
             }
@@ -160,7 +160,7 @@ impl Cluster {
             Err(error) => {
                 stop.send_replace(true);
                 node_identity.close();
-                participation::end(server).await;
+                participation::join_or_abort(server).await;
                 return Err(error);
             }
         };
@@ -256,7 +256,7 @@ impl Cluster {
     pub async fn linearizable(&self, timeout: Duration) -> Result<(), ReadError> {
         self.check_participating().map_err(|reason| ReadError { reason })?;
         let node = self.node();
-        if bugs::is("stale-read") {
+        if bugs::is_enabled("stale-read") {
             return Ok(());
         }
         let read = async { node.reader.catch_up().await.map_err(|reason| ReadError { reason }) };
@@ -300,7 +300,7 @@ impl Cluster {
     pub async fn forward_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
         match self.absence() {
             None => heartbeats::deliver(&self.node(), heartbeats).await,
-            Some(_) => heartbeats::deliver_while_absent(&self.node(), heartbeats).await,
+            Some(_) => heartbeats::deliver_without_raft(&self.node(), heartbeats).await,
         }
     }
 
@@ -314,7 +314,7 @@ impl Cluster {
     /// usage of each key whose owner responded. Keys that this node owns are left out.
     pub async fn tell_spent(&self, budget: &str, spent: Vec<Spent>) -> Vec<(u64, u64)> {
         let node = self.node();
-        node.owners.tell(&node.group, budget, spent).await
+        node.owners.report_usage(&node.group, budget, spent).await
     }
 
     /// Sets the callback that counts other nodes' usage of the keys that this node owns. It receives a budget
@@ -328,7 +328,7 @@ impl Cluster {
     /// admitted, or `None` if the owner does not respond.
     pub async fn ask_owner(&self, budget: &str, requests: u32) -> Option<u32> {
         let node = self.node();
-        node.owners.ask(&node.group, budget, requests).await
+        node.owners.request_admission(&node.group, budget, requests).await
     }
 
     /// Sets the callback that admits requests against the budgets that this node owns. It returns the number
@@ -408,7 +408,7 @@ impl Cluster {
 
     /// Marks this node as draining, so that it becomes the leader only if no other voter can.
     pub fn hold_back(&self) {
-        self.node().election.hold_back();
+        self.node().election.mark_draining();
     }
 
     /// Returns whether this node was removed from the cluster. A removed node only serves its last known
@@ -600,7 +600,7 @@ impl Cluster {
         if part.await.is_err() {
             tracing::error!("consensus supervisor task panicked");
         }
-        participation::end(server).await;
+        participation::join_or_abort(server).await;
     }
 }
 

@@ -37,7 +37,7 @@ const CATCHING_UP_REASON: &str = "its disk works again, and it is catching up";
 const DIVERGED_REASON: &str = "its state differed from that of the majority, which it is taking over";
 
 /// The interval at which a node that has left the consensus repeats the error in its log.
-const REMINDER_PERIOD: Duration = Duration::from_secs(60);
+const ERROR_LOG_REPEAT_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long tasks and peer calls may keep running after the stop signal.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
@@ -131,7 +131,7 @@ impl Session {
 pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
     // The writer exits when openraft's last task drops the log, which takes at most one peer call.
     if writer.await.is_err() {
-        tracing::error!("the log's writer panicked");
+        tracing::error!("the Raft log writer thread panicked");
     }
     let closed = platform::spawn_blocking(move || {
         if let Some(dir) = dir {
@@ -139,7 +139,7 @@ pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
         }
     });
     if closed.await.is_err() {
-        tracing::error!("the data folder could not be closed");
+        tracing::error!("cannot close the data directory");
     }
 }
 
@@ -197,7 +197,7 @@ pub(crate) async fn supervise(
         if has_caught_up {
             // Pass on the draining flag, which may have been set while the new node was catching up.
             if published.node.borrow().election.is_draining() {
-                next.node.election.hold_back();
+                next.node.election.mark_draining();
             }
             published.node.send_replace(next.node.clone());
             published.absence.send_replace(None);
@@ -251,8 +251,8 @@ async fn reopen_with_retries(
         // Pause longer after a slow attempt, so that rereading a large damaged store does not take CPU time
         // from the proxy.
         pause = (begun.elapsed() * 4).clamp(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
-        if reminded.elapsed() >= REMINDER_PERIOD {
-            tracing::error!(%problem, "this node takes no part in the consensus");
+        if reminded.elapsed() >= ERROR_LOG_REPEAT_PERIOD {
+            tracing::error!(%problem, "cannot reopen the data directory; this node takes no part in the consensus and keeps retrying");
             reminded = Instant::now();
         }
         published.absence.send_replace(Some(problem));
@@ -311,11 +311,11 @@ async fn supervise_tasks(
         _ = stop.wait_for(|stop| *stop) => {}
         () = watched => {}
     }
-    end(tasks).await;
+    join_or_abort(tasks).await;
 }
 
 /// Waits briefly for the tasks to finish, and then aborts the rest.
-pub(crate) async fn end(mut tasks: Tasks) {
+pub(crate) async fn join_or_abort(mut tasks: Tasks) {
     let ended = async { while tasks.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, ended).await;
     tasks.shutdown().await;

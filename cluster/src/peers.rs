@@ -47,23 +47,23 @@ const CALLS_PER_CONNECTION: u32 = 256;
 
 /// Maximum number of appends that openraft processes or queues at a time, because its own queue is unbounded.
 /// A leader sends one at a time, but abandoned appends pile up while this node's disk is stalled.
-const APPENDS_MAX: usize = 8;
+const CONCURRENT_APPENDS_MAX: usize = 8;
 
 /// Maximum number of concurrent appends without entries. They have their own limit, because each linearizable
 /// read sends one and must not block replication.
 const EMPTY_APPENDS_MAX: usize = 256;
 
 /// Maximum number of forwarded batches in progress. Further batches are refused, and their senders retry.
-const PROPOSALS_MAX: usize = 64;
+const CONCURRENT_PROPOSALS_MAX: usize = 64;
 
 /// Maximum number of instance heartbeats in one call.
-const HEARTBEATS_MAX: usize = 200_000;
+const HEARTBEATS_PER_CALL_MAX: usize = 200_000;
 
 /// Maximum number of accepted connections that wait for the gRPC server.
-const ACCEPTED_MAX: usize = 16;
+const ACCEPT_QUEUE_CAPACITY: usize = 16;
 
 /// Maximum timeout that a forwarded proposal may specify.
-const TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The gRPC service of a node, from before it has an identity until it stops.
 #[derive(Clone)]
@@ -86,7 +86,7 @@ pub(crate) async fn serve(
     node_identity: Arc<NodeIdentity>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), String> {
-    let (ready, mut accepted) = mpsc::channel(ACCEPTED_MAX);
+    let (ready, mut accepted) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
     let incoming = stream::poll_fn(move |context| {
         accepted.poll_recv(context).map(|stream| stream.map(Ok::<_, io::Error>))
     });
@@ -94,9 +94,9 @@ pub(crate) async fn serve(
     let service = Service {
         node_identity,
         has_tls: tls.is_some(),
-        appends: Arc::new(Semaphore::new(APPENDS_MAX)),
+        appends: Arc::new(Semaphore::new(CONCURRENT_APPENDS_MAX)),
         empty_appends: Arc::new(Semaphore::new(EMPTY_APPENDS_MAX)),
-        proposals: Arc::new(Semaphore::new(PROPOSALS_MAX)),
+        proposals: Arc::new(Semaphore::new(CONCURRENT_PROPOSALS_MAX)),
         refused: Arc::default(),
     };
     let guard = service.clone();
@@ -141,7 +141,7 @@ impl Service {
             let auth = auth
                 .map_or_else(|| Err("there is no certificate".to_owned()), |auth| auth.verify_address(from));
             if let Err(problem) = auth {
-                return Err(self.refuse(Status::unauthenticated(format!(
+                return Err(self.log_refusal(Status::unauthenticated(format!(
                     "node `{}` refuses a peer that advertises `{from}`: {problem}: give each node a certificate for the host of its `peer.advertise`",
                     self.node_identity.profile.configured.name
                 ))));
@@ -153,7 +153,7 @@ impl Service {
             return Ok(());
         }
         let given = if given.is_none() { "no secret" } else { "another secret" };
-        Err(self.refuse(Status::unauthenticated(format!(
+        Err(self.log_refusal(Status::unauthenticated(format!(
             "node `{}` refuses a peer that has {given}: give all nodes the same `peer.secret_file`",
             self.node_identity.profile.configured.name
         ))))
@@ -173,7 +173,7 @@ impl Service {
             )));
         };
         if text(META_CLUSTER) != identity.cluster_uuid {
-            return Err(self.refuse(Status::permission_denied(format!(
+            return Err(self.log_refusal(Status::permission_denied(format!(
                 "node `{}` belongs to cluster {}, not to {}",
                 self.node_identity.profile.configured.name,
                 identity.cluster_uuid,
@@ -181,7 +181,7 @@ impl Service {
             ))));
         }
         if number(META_TARGET) != identity.node || number(META_INCARNATION) != identity.incarnation {
-            return Err(self.refuse(Status::not_found(format!(
+            return Err(self.log_refusal(Status::not_found(format!(
                 "node {} of incarnation {:x} is no longer here: this is node {} of incarnation {:x}",
                 number(META_TARGET),
                 number(META_INCARNATION),
@@ -205,17 +205,17 @@ impl Service {
         {
             let problem =
                 format!("node {} has moved from {from} to {to}: stop the process at {from}", vote.node);
-            return Err(self.refuse(Status::permission_denied(problem)));
+            return Err(self.log_refusal(Status::permission_denied(problem)));
         }
         Ok(node)
     }
 
     /// Logs each kind of refusal once a minute.
-    fn refuse(&self, status: Status) -> Status {
-        const KINDS_MAX: usize = 64;
+    fn log_refusal(&self, status: Status) -> Status {
+        const LOGGED_REFUSALS_MAX: usize = 64;
         let mut refused = self.refused.lock();
         refused.retain(|_, logged| logged.elapsed() < Duration::from_secs(60));
-        if refused.len() < KINDS_MAX && !refused.contains_key(status.message()) {
+        if refused.len() < LOGGED_REFUSALS_MAX && !refused.contains_key(status.message()) {
             refused.insert(status.message().to_owned(), Instant::now());
             tracing::warn!("a peer was refused: {}", status.message());
         }
@@ -266,7 +266,7 @@ impl Peer for Service {
         let permit = permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Status::resource_exhausted("too many entries wait for the disk"))?;
         if checked.replaces_writes {
-            set_aside::save_uncommitted(&node).await.map_err(|status| self.refuse(status))?;
+            set_aside::save_uncommitted(&node).await.map_err(|status| self.log_refusal(status))?;
         }
         Ok(Response::new(node.group.core.append(checked, permit).await?))
     }
@@ -287,7 +287,7 @@ impl Peer for Service {
             node.election.record_leader_contact();
         }
         if checked.replaces_writes {
-            set_aside::save_uncommitted(&node).await.map_err(|status| self.refuse(status))?;
+            set_aside::save_uncommitted(&node).await.map_err(|status| self.log_refusal(status))?;
         }
         Ok(Response::new(node.group.core.install(checked).await?))
     }
@@ -305,7 +305,7 @@ impl Peer for Service {
         request: Request<v1::ConfirmMoveRequest>,
     ) -> Result<Response<v1::ConfirmMoveReply>, Status> {
         let node = self.check_target(&request)?;
-        Ok(Response::new(moves::respond(&self.node_identity, &node, request.into_inner()).await))
+        Ok(Response::new(moves::handle_confirm_move(&self.node_identity, &node, request.into_inner()).await))
     }
 
     async fn propose(
@@ -330,7 +330,7 @@ impl Peer for Service {
             }
             commands.push(command);
         }
-        let timeout = Duration::from_millis(message.timeout_ms).min(TIMEOUT_MAX);
+        let timeout = Duration::from_millis(message.timeout_ms).min(PROPOSAL_TIMEOUT_MAX);
         let outcomes =
             node.proposer.propose_as_leader(commands, timeout).await.map_err(propose_error_status)?;
         Ok(Response::new(v1::ProposeReply { outcomes: outcomes.iter().map(codec::encode).collect() }))
@@ -353,9 +353,9 @@ impl Peer for Service {
     ) -> Result<Response<v1::HeartbeatsReply>, Status> {
         let node = self.check_target(&request)?;
         let message = request.into_inner();
-        if message.heartbeats.len() > HEARTBEATS_MAX {
+        if message.heartbeats.len() > HEARTBEATS_PER_CALL_MAX {
             return Err(Status::resource_exhausted(format!(
-                "more than {HEARTBEATS_MAX} heartbeats in one call"
+                "more than {HEARTBEATS_PER_CALL_MAX} heartbeats in one call"
             )));
         }
         let reply = heartbeats::accept_forwarded(&node, message.heartbeats).await;
@@ -373,13 +373,13 @@ impl Peer for Service {
 
     async fn lease(&self, request: Request<v1::LeaseRequest>) -> Result<Response<v1::LeaseReply>, Status> {
         let node = self.check_target(&request)?;
-        node.asks.take(request.into_inner());
+        node.asks.store_peer_request(request.into_inner());
         Ok(Response::new(v1::LeaseReply {}))
     }
 
     async fn spend(&self, request: Request<v1::SpendRequest>) -> Result<Response<v1::SpendReply>, Status> {
         let node = self.check_target(&request)?;
-        Ok(Response::new(node.owners.take(request.into_inner())))
+        Ok(Response::new(node.owners.handle_usage_report(request.into_inner())))
     }
 
     async fn admit(&self, request: Request<v1::AdmitRequest>) -> Result<Response<v1::AdmitReply>, Status> {
@@ -410,7 +410,7 @@ impl Peer for Service {
         let message = request.into_inner();
         // The address in a forwarded request was already verified by the member that forwarded it.
         if self.has_tls && !message.passed_on && from.as_deref() != Some(message.peer.as_str()) {
-            return Err(self.refuse(Status::permission_denied(format!(
+            return Err(self.log_refusal(Status::permission_denied(format!(
                 "node `{}` refuses a peer that wants to join as `{}` and advertises another address",
                 self.node_identity.profile.configured.name, message.peer
             ))));
@@ -423,7 +423,7 @@ impl Peer for Service {
         request: Request<v1::CompareRequest>,
     ) -> Result<Response<v1::CompareReply>, Status> {
         let node = self.check_target(&request)?;
-        Ok(Response::new(comparison::respond(&node, request.into_inner())))
+        Ok(Response::new(comparison::handle_compare(&node, request.into_inner())))
     }
 
     async fn hold_format(
@@ -456,13 +456,13 @@ impl Peer for Service {
         let node = self.check_target(&request)?;
         let message = request.into_inner();
         let last_log = message.last_log.as_ref().map(message_position);
-        let refused = node.election.campaign_for(message.term, last_log).await.err();
+        let refused = node.election.campaign_for_transfer(message.term, last_log).await.err();
         Ok(Response::new(v1::CampaignReply { refused: refused.unwrap_or_default() }))
     }
 
     async fn manage(&self, request: Request<v1::ManageRequest>) -> Result<Response<v1::ManageReply>, Status> {
         let node = self.check_target(&request)?;
-        Ok(Response::new(manage::respond(&node, request.into_inner()).await))
+        Ok(Response::new(manage::handle_forwarded_change(&node, request.into_inner()).await))
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
@@ -495,7 +495,7 @@ impl Peer for Service {
         let node = self.check_target(&request)?;
         let v1::ReadinessRequest { version, wait_ms } = request.into_inner();
         let verdict = node.readiness.wait_for_verdict(version, activation::long_poll_duration(wait_ms)).await;
-        Ok(Response::new(activation::reply(verdict)))
+        Ok(Response::new(activation::readiness_reply(verdict)))
     }
 
     async fn dry_run(
@@ -504,6 +504,6 @@ impl Peer for Service {
     ) -> Result<Response<v1::ReadinessReply>, Status> {
         let node = self.check_target(&request)?;
         let verdict = node.readiness.dry_run(request.into_inner().content.into()).await;
-        Ok(Response::new(activation::reply(verdict)))
+        Ok(Response::new(activation::readiness_reply(verdict)))
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use tonic::metadata::AsciiMetadataValue;
 
 /// Maximum size of a secret file. A larger file is probably the wrong file.
-const BYTES_MAX: usize = 4096;
+const SECRET_FILE_BYTES_MAX: usize = 4096;
 
 /// The shared secrets that this node accepts from peers.
 pub struct PeerSecret {
@@ -65,8 +65,8 @@ impl fmt::Debug for PeerSecret {
 }
 
 fn parse(lines: &str) -> Result<Vec<AsciiMetadataValue>, String> {
-    if lines.len() > BYTES_MAX {
-        return Err(format!("has more than {BYTES_MAX} bytes: name the right file"));
+    if lines.len() > SECRET_FILE_BYTES_MAX {
+        return Err(format!("has more than {SECRET_FILE_BYTES_MAX} bytes: name the right file"));
     }
     let words = lines.lines().map(str::trim).filter(|word| !word.is_empty());
     let accepted = words.map(|word| {

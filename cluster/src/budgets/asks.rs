@@ -14,11 +14,11 @@ use crate::{
 
 /// Maximum age of a node's rate-limit lease request. Older requests are dropped, because their node is down
 /// or follows another leader.
-const ASK_AGE_MAX: Duration = Duration::from_secs(1);
+const LEASE_REQUEST_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of names in one lease request: 10,000 budgets and `ANY_BUDGET`. Further budgets count as
 /// idle.
-const BUDGETS_MAX: usize = 10_001;
+const BUDGETS_PER_REQUEST_MAX: usize = 10_001;
 
 /// Maximum total length of the budget names whose leases change in one log entry.
 const GRANT_BYTES_MAX: usize = 256 << 10;
@@ -31,7 +31,7 @@ pub(crate) struct LeaseDemands {
 }
 
 fn parts_by_budget(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
-    parts.into_iter().take(BUDGETS_MAX).map(|want| (want.budget.into(), want.part)).collect()
+    parts.into_iter().take(BUDGETS_PER_REQUEST_MAX).map(|want| (want.budget.into(), want.part)).collect()
 }
 
 impl LeaseDemands {
@@ -42,7 +42,7 @@ impl LeaseDemands {
     }
 
     /// Stores a lease request that was received from a peer.
-    pub(crate) fn take(&self, request: v1::LeaseRequest) {
+    pub(crate) fn store_peer_request(&self, request: v1::LeaseRequest) {
         let v1::LeaseRequest { node, turn, number, weight, wanted, held } = request;
         self.put(
             node,
@@ -57,7 +57,7 @@ impl LeaseDemands {
     }
 
     /// Waits for the next lease request.
-    pub(crate) async fn news(&self) {
+    pub(crate) async fn wait_for_request(&self) {
         self.news.notified().await;
     }
 
@@ -66,7 +66,7 @@ impl LeaseDemands {
     pub(crate) fn grants(&self, replica: &Replica, renew: bool) -> Vec<Grant> {
         let mut latest = self.latest.lock();
         let now = Instant::now();
-        latest.retain(|_, (_, asked)| now.saturating_duration_since(*asked) < ASK_AGE_MAX);
+        latest.retain(|_, (_, asked)| now.saturating_duration_since(*asked) < LEASE_REQUEST_AGE_MAX);
         let mut asks: BTreeMap<_, _> = latest.iter().map(|(node, (ask, _))| (*node, ask.clone())).collect();
         drop(latest);
         let needed = Command::Lease(Vec::new()).format();

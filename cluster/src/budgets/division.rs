@@ -19,11 +19,11 @@ use std::{
 use crate::state::{ANY_BUDGET, Budgets, Grant, LEASED, NodeId};
 
 /// At a renewal, leases stay unchanged if their total deviation from the fair shares is at most this much.
-const SLACK_AT_RENEWAL: u32 = LEASED / 64;
+const SHARE_TOLERANCE_AT_RENEWAL: u32 = LEASED / 64;
 
 /// If the nodes together lack at most this share of a rate limit, the leader corrects their leases at its
 /// next periodic renewal instead of immediately.
-const SLACK_BETWEEN_TICKS: u32 = LEASED / 16;
+const SHARE_TOLERANCE_BETWEEN_TICKS: u32 = LEASED / 16;
 
 /// A node's request for leases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct LeaseDemand {
 
 impl LeaseDemand {
     /// Returns the node's demand for `budget`, or `None` if the node does not share that budget.
-    fn wants(&self, budget: &str) -> Option<u32> {
+    fn demand_for(&self, budget: &str) -> Option<u32> {
         self.wanted.get(budget).copied().or_else(|| self.requests_wildcard().then_some(0))
     }
 
@@ -68,8 +68,8 @@ pub fn grants(
     let mut changed: BTreeMap<NodeId, Vec<(Arc<str>, u32)>> = BTreeMap::new();
     let mut asking = asks.clone();
     asking.retain(|node, ask| budgets.turn(*node) == ask.turn);
-    for budget in sharing.to_divide() {
-        for (node, part) in sharing.changes(&asking, budget) {
+    for budget in sharing.budgets_to_divide() {
+        for (node, part) in sharing.changed_shares(&asking, budget) {
             changed.entry(node).or_default().push((budget.clone(), part));
         }
     }
@@ -102,7 +102,7 @@ struct DivisionInput<'a> {
 impl<'a> DivisionInput<'a> {
     /// Returns the budgets to divide. Between ticks, these are only the budgets of which some node has too
     /// little or no lease.
-    fn to_divide(self) -> BTreeSet<&'a Arc<str>> {
+    fn budgets_to_divide(self) -> BTreeSet<&'a Arc<str>> {
         let mut names = if self.renew { self.budgets.named() } else { BTreeSet::new() };
         for (node, ask) in self.asks {
             let lacks = |budget: &str, wanted: u32| self.budgets.part(*node, budget) < wanted.max(1);
@@ -116,14 +116,18 @@ impl<'a> DivisionInput<'a> {
     fn is_covered_by_wildcard(self, budget: &str) -> bool {
         let is_served = |(node, ask): (&NodeId, &&LeaseDemand)| {
             let any = self.budgets.part(*node, ANY_BUDGET);
-            any > 0 && ask.wants(budget).is_some_and(|wanted| wanted <= any)
+            any > 0 && ask.demand_for(budget).is_some_and(|wanted| wanted <= any)
         };
         budget != ANY_BUDGET && self.asks.iter().all(is_served)
     }
 
     /// Returns the new share of `budget` for each node whose lease changes or that has to confirm a smaller
     /// lease. Only nodes in `asking` can receive a grant now, but the fair shares of the others are reserved.
-    fn changes(self, asking: &BTreeMap<NodeId, &LeaseDemand>, budget: &Arc<str>) -> Vec<(NodeId, u32)> {
+    fn changed_shares(
+        self,
+        asking: &BTreeMap<NodeId, &LeaseDemand>,
+        budget: &Arc<str>,
+    ) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
         if renew && self.is_covered_by_wildcard(budget) {
             // Move the budget back to the wildcard lease, by proposing each node's wildcard share for it. The
@@ -131,7 +135,8 @@ impl<'a> DivisionInput<'a> {
             let any = asking.keys().map(|node| (*node, budgets.part(*node, ANY_BUDGET)));
             return any.filter(|(node, any)| budgets.part(*node, budget) != *any).collect();
         }
-        let sharing = asks.iter().filter_map(|(node, ask)| Some((*node, ask.wants(budget)?, ask.weight)));
+        let sharing =
+            asks.iter().filter_map(|(node, ask)| Some((*node, ask.demand_for(budget)?, ask.weight)));
         let sharing: Vec<(NodeId, u32, u32)> = sharing.collect();
         let wants: Vec<(u32, u32)> = sharing.iter().map(|(_, wanted, weight)| (*wanted, *weight)).collect();
         let is_any = **budget == *ANY_BUDGET;
@@ -162,7 +167,7 @@ impl<'a> DivisionInput<'a> {
         // Divide a new budget only once all members have requested it, or at the periodic renewal. Otherwise
         // the first requester would get all of it.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
-        let slack = if renew { SLACK_AT_RENEWAL } else { SLACK_BETWEEN_TICKS };
+        let slack = if renew { SHARE_TOLERANCE_AT_RENEWAL } else { SHARE_TOLERANCE_BETWEEN_TICKS };
         let lacks = (0..sharing.len()).map(|at| fair[at].min(wants[at].0).saturating_sub(held[at]));
         let lacks: u32 = lacks.sum();
         // A node with under half of its fair share would run short as soon as its demand rises.
@@ -223,7 +228,7 @@ mod tests {
     use super::*;
     use crate::state::{Command, NewNode, State, WHOLE};
 
-    fn ask(turn: u64, wanted: u32) -> LeaseDemand {
+    fn lease_demand(turn: u64, wanted: u32) -> LeaseDemand {
         LeaseDemand {
             turn,
             number: turn,
@@ -244,13 +249,13 @@ mod tests {
     #[test]
     fn a_new_budget_is_granted_once_all_members_request_it() {
         let budgets = Budgets::default();
-        let asks = [(1, ask(0, 0)), (2, ask(0, 0))].into();
+        let asks = [(1, lease_demand(0, 0)), (2, lease_demand(0, 0))].into();
         assert_eq!(grants(&budgets, &asks, 3, false), [], "the third one has not asked yet");
         let first = grants(&budgets, &asks, 2, false);
         assert_eq!(first.len(), 2, "a new budget is divided at once");
         assert!(first.iter().all(|grant| grant.parts == [("b".into(), LEASED / 2)]));
         assert_eq!(
-            grants(&budgets, &[(1, ask(3, WHOLE))].into(), 1, true),
+            grants(&budgets, &[(1, lease_demand(3, WHOLE))].into(), 1, true),
             [],
             "it has not seen its last grant"
         );

@@ -1,7 +1,7 @@
 //! Rate limits that cannot be divided into leases, and are counted by one owner node instead.
 //!
-//! For per-client budgets, [`Owners::tell`] reports this node's admitted requests to the owner of each key,
-//! and receives the cluster-wide usage. For budgets that are too small for leases, [`Owners::ask`] calls the
+//! For per-client budgets, [`Owners::report_usage`] reports this node's admitted requests to the owner of each key,
+//! and receives the cluster-wide usage. For budgets that are too small for leases, [`Owners::request_admission`] calls the
 //! budget's owner for each request. The counters themselves are in the data plane.
 //!
 //! The owner is chosen by rendezvous hashing (Thaler and Ravishankar, 1998), so all nodes agree on it without
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::{consensus::group::Group, raft::Membership, state::NodeId};
 
 /// Timeout for reporting the usage of a rate-limit key to the node that counts that key.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
+const USAGE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for an admission call to a budget's owner. A client's request waits for this call.
 const ADMIT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ const OWNER_ATTEMPTS_MAX: usize = 2;
 const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Maximum number of keys in one usage report.
-pub(crate) const KEYS_MAX: usize = 65_536;
+pub(crate) const KEYS_PER_REPORT_MAX: usize = 65_536;
 
 /// The hash of a rate-limit key and the number of requests that were admitted for it.
 pub type Spent = (u64, u32);
@@ -76,13 +76,16 @@ impl Owners {
 
     /// Calls the owner of `budget` and returns how many of `requests` it admits. Returns `None` if neither
     /// the owner nor its successor responds.
-    pub(crate) async fn ask(&self, group: &Group, budget: &str, requests: u32) -> Option<u32> {
+    pub(crate) async fn request_admission(&self, group: &Group, budget: &str, requests: u32) -> Option<u32> {
         let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
         let membership = group.core.roles().membership();
         for _ in 0..OWNER_ATTEMPTS_MAX {
-            let owner = self.responsive_members(&membership).into_iter().max_by_key(|id| rank(*id, key))?;
+            let owner = self
+                .responsive_members(&membership)
+                .into_iter()
+                .max_by_key(|id| rendezvous_score(*id, key))?;
             if owner == group.id() {
                 match self.admit(budget, requests) {
                     Some(admitted) => return Some(admitted),
@@ -111,21 +114,29 @@ impl Owners {
     }
 
     /// Counts the requests that a peer has admitted, and replies with the total usage.
-    pub(crate) fn take(&self, request: v1::SpendRequest) -> v1::SpendReply {
+    pub(crate) fn handle_usage_report(&self, request: v1::SpendRequest) -> v1::SpendReply {
         let v1::SpendRequest { budget, keys, requests } = request;
-        let spent: Vec<Spent> = keys.into_iter().zip(requests).take(KEYS_MAX).collect();
+        let spent: Vec<Spent> = keys.into_iter().zip(requests).take(KEYS_PER_REPORT_MAX).collect();
         v1::SpendReply { used: self.count.get().map(|count| count(&budget, &spent)).unwrap_or_default() }
     }
 
     /// Reports this node's admitted requests to the owners of the keys. Returns the cluster-wide usage of
     /// each key whose owner responded. Keys that this node owns are left out.
-    pub(crate) async fn tell(&self, group: &Group, budget: &str, spent: Vec<Spent>) -> Vec<(u64, u64)> {
+    pub(crate) async fn report_usage(
+        &self,
+        group: &Group,
+        budget: &str,
+        spent: Vec<Spent>,
+    ) -> Vec<(u64, u64)> {
         let membership = group.core.roles().membership();
         let responsive_members = self.responsive_members(&membership);
         let mut by_owner: BTreeMap<NodeId, Vec<Spent>> = BTreeMap::new();
         for (key, requests) in spent {
-            let owner =
-                responsive_members.iter().copied().max_by_key(|id| rank(*id, key)).unwrap_or(group.id());
+            let owner = responsive_members
+                .iter()
+                .copied()
+                .max_by_key(|id| rendezvous_score(*id, key))
+                .unwrap_or(group.id());
             by_owner.entry(owner).or_default().push((key, requests));
         }
         by_owner.remove(&group.id());
@@ -135,8 +146,8 @@ impl Owners {
                 let (keys, requests) = spent.iter().copied().unzip();
                 let request = v1::SpendRequest { budget: budget.to_owned(), keys, requests };
                 let mut client = link.client();
-                let call = client.spend(link.request(request, Some(REPORT_TIMEOUT)));
-                match tokio::time::timeout(REPORT_TIMEOUT, call).await {
+                let call = client.spend(link.request(request, Some(USAGE_REPORT_TIMEOUT)));
+                match tokio::time::timeout(USAGE_REPORT_TIMEOUT, call).await {
                     Ok(Ok(reply)) => {
                         spent.into_iter().map(|(key, _)| key).zip(reply.into_inner().used).collect()
                     }
@@ -152,7 +163,7 @@ impl Owners {
 }
 
 /// Returns the rendezvous score of `node` for `key`, mixed by the finalizer of MurmurHash3.
-fn rank(node: NodeId, key: u64) -> u64 {
+fn rendezvous_score(node: NodeId, key: u64) -> u64 {
     let mut hash = key ^ node.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
     hash = (hash ^ (hash >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
@@ -164,7 +175,7 @@ mod tests {
     use super::*;
 
     fn owner(nodes: &[NodeId], key: u64) -> NodeId {
-        nodes.iter().copied().max_by_key(|node| rank(*node, key)).unwrap()
+        nodes.iter().copied().max_by_key(|node| rendezvous_score(*node, key)).unwrap()
     }
 
     #[test]

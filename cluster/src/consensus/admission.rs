@@ -39,7 +39,7 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a joining node waits for another membership change to finish.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for forwarding a join request to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
@@ -148,7 +148,7 @@ impl Admission {
         let membership = self.group.core.roles().membership();
         let waiting = is_new_node(request, &membership).then(|| self.pending_joins.add(request)).flatten();
         let busy = match waiting {
-            Some(_) => self.lock_membership_until(Instant::now() + LOCK_TIMEOUT).await,
+            Some(_) => self.lock_membership_until(Instant::now() + MEMBERSHIP_LOCK_TIMEOUT).await,
             None => self.try_lock_membership(),
         };
         let _busy = busy.ok_or_else(|| JoinError::Retry("another node is joining".to_owned()))?;
@@ -156,7 +156,7 @@ impl Admission {
         let membership = self.group.core.roles().membership();
         let known = membership.nodes.iter().find(|(_, node)| node.incarnation == request.incarnation);
         if let Some((id, known)) = known.filter(|(id, _)| !self.is_retired(**id)) {
-            let record = record(request);
+            let record = joining_node_record(request);
             // Older builds send no process id, without which a moved node cannot be distinguished from a
             // clone.
             if request.process != 0 && *known != record {
@@ -177,21 +177,22 @@ impl Admission {
         self.check_not_removed(request)?;
         self.check_name_available(request, &membership).await?;
         self.remove_dead_learners(&request.name, &membership).await.map_err(JoinError::Retry)?;
-        let mut others = self.pending_joins.gather(membership.nodes.len()).await;
+        let mut others = self.pending_joins.collect_batch(membership.nodes.len()).await;
         others.retain(|other| {
             let is_allowed = self.check_format(other).and(self.check_not_removed(other)).is_ok();
             let is_another = other.name != request.name && other.incarnation != request.incarnation;
             is_allowed && is_another && is_new_node(other, &membership)
         });
         let requests: Vec<_> = std::iter::once(request).chain(&others).collect();
-        let ids = self.admit(&requests, &membership).await?;
+        let ids = self.assign_node_ids(&requests, &membership).await?;
         // Check the format again, because a previous leader's format upgrade may have committed just before
         // the new ids.
         requests
             .iter()
             .try_for_each(|request| self.check_format(request).map_err(JoinError::reason))
             .map_err(JoinError::Retry)?;
-        let nodes: BTreeMap<_, _> = ids.iter().copied().zip(requests.into_iter().map(record)).collect();
+        let nodes: BTreeMap<_, _> =
+            ids.iter().copied().zip(requests.into_iter().map(joining_node_record)).collect();
         self.group.core.add_learners(nodes.clone()).await.map_err(JoinError::Retry)?;
         for (id, NodeRecord { name, peer, .. }) in nodes {
             tracing::info!(node = id, name, peer, "node joined as a learner");
@@ -220,7 +221,13 @@ impl Admission {
                 self.within_timeout(self.group.core.demote_others(others)).await?;
             }
         }
-        tracing::info!(node = id, name = to.name, from = known.peer, to = to.peer, "a node has moved");
+        tracing::info!(
+            node = id,
+            name = to.name,
+            from = known.peer,
+            to = to.peer,
+            "updated the address of a cluster member"
+        );
         self.within_timeout(self.group.core.set_node(id, to)).await
     }
 
@@ -235,9 +242,9 @@ impl Admission {
         for (id, record) in membership.other_voters(self.group.id()) {
             if id != moved && recent.contains(&id) {
                 let link = self.group.links.member(id, record);
-                calls.push(
-                    async move { self.process_at(link.address(), record.incarnation).await.map(|_| id) },
-                );
+                calls.push(async move {
+                    self.process_id_at(link.address(), record.incarnation).await.map(|_| id)
+                });
             }
         }
         join_all(calls).await.into_iter().flatten().chain([self.group.id()]).collect()
@@ -267,7 +274,7 @@ impl Admission {
             true => Some((self.profile.process, self.profile.configured.advertise.clone())),
             false => {
                 let at = self.group.links.moved_to(id, &known.peer).unwrap_or_else(|| known.peer.clone());
-                self.process_at(&at, known.incarnation).await.map(|process| (process, at))
+                self.process_id_at(&at, known.incarnation).await.map(|process| (process, at))
             }
         };
         match original.filter(|(original, _)| *original != process) {
@@ -281,7 +288,7 @@ impl Admission {
 
     /// Returns the process id of the node at `address`, if that node responds and its data directory has the
     /// id `incarnation`.
-    async fn process_at(&self, address: &str, incarnation: u64) -> Option<u64> {
+    async fn process_id_at(&self, address: &str, incarnation: u64) -> Option<u64> {
         let link = self.group.links.for_address(address);
         let message = v1::IdentifyRequest { cluster_name: self.cluster_name().to_owned() };
         let reply = link.probe(link.client().identify(link.request(message, None))).await.ok()?;
@@ -294,7 +301,7 @@ impl Admission {
             compatibility::reported_format(request.format),
             compatibility::reported_format(request.oldest_format),
         );
-        compatibility::check(format, oldest, current)
+        compatibility::check_joining_build(format, oldest, current)
             .map_err(|problem| JoinError::Refused(format!("node `{}` cannot join: {problem}", request.name)))
     }
 
@@ -333,7 +340,7 @@ impl Admission {
     ) -> Result<(), JoinError> {
         let other = |node: &NodeRecord| node.name == request.name && node.incarnation != request.incarnation;
         for (id, node) in membership.nodes.iter().filter(|(_, node)| other(node)) {
-            if self.process_at(&node.peer, node.incarnation).await.is_some() {
+            if self.process_id_at(&node.peer, node.incarnation).await.is_some() {
                 return Err(JoinError::Refused(format!(
                     "node {id} at {} is also named `{}` and is running: give the new node another `node.name`",
                     node.peer, node.name
@@ -341,7 +348,7 @@ impl Admission {
             }
             // Wait before replacing an unresponsive member of the same name, because that member may only be
             // restarting.
-            if self.group.core.liveness().silence_of(*id) < self.replacement {
+            if self.group.core.liveness().time_since_response(*id) < self.replacement {
                 return Err(JoinError::Retry(format!(
                     "node {id} at {} is also named `{}`: a new node takes its place once it has been silent for {} s",
                     node.peer,
@@ -369,7 +376,7 @@ impl Admission {
     }
 
     /// Commits a new node id for each request, and returns the ids in the same order.
-    async fn admit(
+    async fn assign_node_ids(
         &self,
         requests: &[&v1::JoinRequest],
         membership: &Membership,
@@ -470,7 +477,7 @@ fn is_new_node(request: &v1::JoinRequest, membership: &Membership) -> bool {
 }
 
 /// Builds the membership record of the joining node.
-fn record(request: &v1::JoinRequest) -> NodeRecord {
+fn joining_node_record(request: &v1::JoinRequest) -> NodeRecord {
     NodeRecord {
         name: request.name.clone(),
         peer: request.peer.clone(),

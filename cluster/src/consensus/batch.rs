@@ -44,7 +44,7 @@ const QUEUE_CAPACITY: usize = 8192;
 
 /// Maximum number of unsent submissions that the batcher buffers. Further submissions stay in its input
 /// queue.
-const PENDING_MAX: usize = 8192;
+const PENDING_SUBMISSIONS_MAX: usize = 8192;
 
 /// Maximum number of commands that are combined into one log entry. A single larger submission is not split.
 pub(crate) const BATCH_COMMANDS_MAX: usize = 512;
@@ -61,14 +61,14 @@ pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// Each entry costs a disk sync on every node, so few full entries are fastest. With 64 writers on three
 /// nodes, a limit of 1 gave 9,900 writes/s at 90 µs of CPU per write, and a limit of 3 gave 6,700 at 136 µs.
 /// Commands that are still queued can also be retried safely when the leader fails.
-const IN_FLIGHT_MAX: usize = 1;
+const BATCHES_IN_FLIGHT_MAX: usize = 1;
 
 /// The interval at which pending submissions are checked for expired deadlines.
-const SWEEP_PERIOD: Duration = Duration::from_millis(20);
+const DEADLINE_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// A submission that is still unsent this long before its deadline fails with `NotDone`, so that the caller
 /// does not time out with an unknown outcome.
-const GIVE_UP_BEFORE: Duration = Duration::from_millis(30);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(30);
 
 /// The pause before retrying a batch that the leader did not accept.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -100,7 +100,7 @@ pub(crate) struct PauseGuard {
 struct Submission {
     commands: Vec<Command>,
     bytes: usize,
-    origin: Origin,
+    origin: SubmissionOrigin,
     deadline: Instant,
     give_up: Instant,
     reply: oneshot::Sender<Reply>,
@@ -109,7 +109,7 @@ struct Submission {
 type Reply = Result<Vec<Outcome>, ProposeError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Origin {
+enum SubmissionOrigin {
     /// The submission comes from a local caller and may be forwarded to the leader.
     Here,
     /// The submission must not be forwarded, because it already was or is valid only on the leader.
@@ -141,8 +141,8 @@ struct TickClock {
 impl Proposer {
     /// Commits one command, forwarding it to the leader if necessary.
     pub(crate) async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
-        let mut outcomes = self.submit(vec![command], Origin::Here, timeout).await?;
-        outcomes.pop().ok_or_else(|| unknown(timeout))
+        let mut outcomes = self.submit(vec![command], SubmissionOrigin::Here, timeout).await?;
+        outcomes.pop().ok_or_else(|| unknown_outcome_error(timeout))
     }
 
     /// Commits `commands` if this node is the leader, and fails otherwise.
@@ -151,7 +151,7 @@ impl Proposer {
         commands: Vec<Command>,
         timeout: Duration,
     ) -> Result<Vec<Outcome>, ProposeError> {
-        self.submit(commands, Origin::LeaderOnly, timeout).await
+        self.submit(commands, SubmissionOrigin::LeaderOnly, timeout).await
     }
 
     /// Stops appending to this node's log until the guard is dropped. Local proposals wait meanwhile, and
@@ -162,33 +162,34 @@ impl Proposer {
         PauseGuard { pause: self.pause.clone() }
     }
 
-    async fn submit(&self, commands: Vec<Command>, origin: Origin, timeout: Duration) -> Reply {
+    async fn submit(&self, commands: Vec<Command>, origin: SubmissionOrigin, timeout: Duration) -> Reply {
         let format = self.replica.read(State::format);
-        if let Some(reason) = commands.iter().find_map(|command| compatibility::allows(format, command).err())
+        if let Some(reason) =
+            commands.iter().find_map(|command| compatibility::check_command_format(format, command).err())
         {
-            return Err(not_done(reason));
+            return Err(not_done_error(reason));
         }
         let bytes = commands.iter().map(estimated_size).sum();
         if bytes > COMMAND_BYTES_MAX {
-            return Err(not_done(format!(
+            return Err(not_done_error(format!(
                 "a write of {bytes} bytes exceeds the maximum of {COMMAND_BYTES_MAX}"
             )));
         }
         let now = Instant::now();
         let deadline = now + timeout;
-        let give_up = deadline - GIVE_UP_BEFORE.min(timeout / 4);
+        let give_up = deadline - DEADLINE_MARGIN.min(timeout / 4);
         let (reply, replied) = oneshot::channel();
         let submission = Submission { commands, bytes, origin, deadline, give_up, reply };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
-                not_done("too many writes are waiting on this node".to_owned())
+                not_done_error("too many writes are waiting on this node".to_owned())
             }
-            mpsc::error::TrySendError::Closed(_) => not_done(STOPPING.to_owned()),
+            mpsc::error::TrySendError::Closed(_) => not_done_error(STOPPING.to_owned()),
         })?;
         match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
             // The batcher has stopped or did not reply in time, and it may already have sent the commands.
-            Ok(Err(_)) | Err(_) => Err(unknown(now.elapsed())),
+            Ok(Err(_)) | Err(_) => Err(unknown_outcome_error(now.elapsed())),
         }
     }
 }
@@ -298,11 +299,11 @@ pub(crate) fn heartbeat_size(id: &str) -> usize {
     id.len() + 16
 }
 
-fn not_done(reason: String) -> ProposeError {
+fn not_done_error(reason: String) -> ProposeError {
     ProposeError::NotDone { reason }
 }
 
-fn unknown(waited: Duration) -> ProposeError {
+fn unknown_outcome_error(waited: Duration) -> ProposeError {
     ProposeError::Unknown { waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
 }
 
@@ -366,12 +367,12 @@ impl Batcher {
             self.pause.drained.send_if_modified(|known| std::mem::replace(known, drained) != drained);
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return self.refuse_waiting(),
-                submission = self.queue.recv(), if self.pending.len() < PENDING_MAX => match submission {
+                submission = self.queue.recv(), if self.pending.len() < PENDING_SUBMISSIONS_MAX => match submission {
                     None => return,
                     Some(submission) => {
-                        self.accept(submission);
-                        while self.pending.len() < PENDING_MAX && let Ok(submission) = self.queue.try_recv() {
-                            self.accept(submission);
+                        self.enqueue(submission);
+                        while self.pending.len() < PENDING_SUBMISSIONS_MAX && let Ok(submission) = self.queue.try_recv() {
+                            self.enqueue(submission);
                         }
                     }
                 },
@@ -383,7 +384,7 @@ impl Batcher {
                 changed = self.roles.changed(), if is_running => is_running = changed,
                 // The channel cannot close, because this task holds its sender.
                 _ = pause.changed() => {}
-                () = tokio::time::sleep(SWEEP_PERIOD), if !self.pending.is_empty() => {}
+                () = tokio::time::sleep(DEADLINE_CHECK_PERIOD), if !self.pending.is_empty() => {}
             }
         }
     }
@@ -392,13 +393,13 @@ impl Batcher {
     fn refuse_waiting(&mut self) {
         self.queue.close();
         for submission in self.pending.drain(..).chain(std::iter::from_fn(|| self.queue.try_recv().ok())) {
-            submission.reply(Err(not_done(STOPPING.to_owned())));
+            submission.reply(Err(not_done_error(STOPPING.to_owned())));
         }
     }
 
     /// Queues a submission. A clock tick goes to the front, because the timestamps of the other commands in
     /// its batch are relative to that tick.
-    fn accept(&mut self, submission: Submission) {
+    fn enqueue(&mut self, submission: Submission) {
         match submission.is_tick() {
             true => self.pending.push_front(submission),
             false => self.pending.push_back(submission),
@@ -409,7 +410,7 @@ impl Batcher {
     /// losing the leadership, so that the sending node retries them at the new leader.
     fn expire_pending(&mut self, paused: bool) {
         let now = Instant::now();
-        if !paused && now < self.swept + SWEEP_PERIOD {
+        if !paused && now < self.swept + DEADLINE_CHECK_PERIOD {
             return;
         }
         self.swept = now;
@@ -419,10 +420,12 @@ impl Batcher {
             if submission.reply.is_closed() {
                 continue;
             }
-            if submission.origin == Origin::LeaderOnly && (!leading || paused && !submission.is_tick()) {
-                submission.reply(Err(not_done(NOT_LEADER.to_owned())));
+            if submission.origin == SubmissionOrigin::LeaderOnly
+                && (!leading || paused && !submission.is_tick())
+            {
+                submission.reply(Err(not_done_error(NOT_LEADER.to_owned())));
             } else if submission.give_up <= now {
-                submission.reply(Err(not_done(NO_LEADER.to_owned())));
+                submission.reply(Err(not_done_error(NO_LEADER.to_owned())));
             } else {
                 remaining.push_back(submission);
             }
@@ -432,7 +435,7 @@ impl Batcher {
 
     /// Sends pending submissions in batches, up to the limit on batches in flight.
     async fn send_batches(&mut self, paused: bool) {
-        while !self.pending.is_empty() && self.flights.len() < IN_FLIGHT_MAX {
+        while !self.pending.is_empty() && self.flights.len() < BATCHES_IN_FLIGHT_MAX {
             let leader = self.group.leader();
             let to_log = match leader {
                 Leader::Here { .. } => true,
@@ -473,8 +476,8 @@ impl Batcher {
                 self.pending.push_front(next);
                 break;
             }
-            if next.origin == Origin::LeaderOnly && !to_log {
-                next.reply(Err(not_done(NOT_LEADER.to_owned())));
+            if next.origin == SubmissionOrigin::LeaderOnly && !to_log {
+                next.reply(Err(not_done_error(NOT_LEADER.to_owned())));
                 continue;
             }
             bytes += next.bytes;
@@ -487,7 +490,7 @@ impl Batcher {
 
     async fn send_to_log(&mut self, term: u64, mut flight: InFlightBatch) {
         let begun = Instant::now();
-        let since_tick_ms = self.clock.stamp(term, &mut flight.commands, bugs::now());
+        let since_tick_ms = self.clock.stamp_elapsed_time(term, &mut flight.commands, bugs::now());
         let current = self.replica.read(State::format);
         let commands = std::mem::take(&mut flight.commands).into_iter();
         let commands: Vec<_> = commands.map(|command| command.written_in(current)).collect();
@@ -509,7 +512,7 @@ impl Batcher {
                 }
                 Ok(Err(SubmitError::NotLeader)) => flight.into_retries(),
                 Ok(Err(SubmitError::Unknown)) | Err(_) => {
-                    flight.unknown(begun.elapsed());
+                    flight.fail_with_unknown_outcome(begun.elapsed());
                     Vec::new()
                 }
             }
@@ -534,7 +537,7 @@ impl Batcher {
                     Vec::new()
                 }
                 ForwardOutcome::Unknown => {
-                    flight.unknown(begun.elapsed());
+                    flight.fail_with_unknown_outcome(begun.elapsed());
                     Vec::new()
                 }
             }
@@ -566,7 +569,7 @@ impl InFlightBatch {
         for Waiter { count, submission } in self.waiting {
             let own: Vec<_> = outcomes.by_ref().take(count).collect();
             // If the leader returned the wrong number of outcomes, they cannot be matched to the commands.
-            submission.reply(if complete { Ok(own) } else { Err(unknown(Duration::ZERO)) });
+            submission.reply(if complete { Ok(own) } else { Err(unknown_outcome_error(Duration::ZERO)) });
         }
     }
 
@@ -581,15 +584,15 @@ impl InFlightBatch {
         retries
     }
 
-    fn unknown(self, waited: Duration) {
+    fn fail_with_unknown_outcome(self, waited: Duration) {
         for Waiter { submission, .. } in self.waiting {
-            submission.reply(Err(unknown(waited)));
+            submission.reply(Err(unknown_outcome_error(waited)));
         }
     }
 
     fn reject(self, reason: &str) {
         for Waiter { submission, .. } in self.waiting {
-            submission.reply(Err(not_done(reason.to_owned())));
+            submission.reply(Err(not_done_error(reason.to_owned())));
         }
     }
 }
@@ -597,7 +600,7 @@ impl InFlightBatch {
 impl TickClock {
     /// Returns the milliseconds since the last tick of `term`. If the batch starts with a tick whose
     /// `elapsed_ms` is not 0, stores the time in that tick instead, restarts the clock and returns 0.
-    fn stamp(&mut self, term: u64, commands: &mut [Command], now: Instant) -> u64 {
+    fn stamp_elapsed_time(&mut self, term: u64, commands: &mut [Command], now: Instant) -> u64 {
         if self.term != term {
             *self = Self { term, ticked: None };
         }
@@ -624,7 +627,7 @@ mod tests {
         Command::Tick { elapsed_ms: 77, heartbeats: Vec::new() }
     }
 
-    fn elapsed(commands: &[Command]) -> Option<u64> {
+    fn tick_elapsed_ms(commands: &[Command]) -> Option<u64> {
         match commands.first() {
             Some(Command::Tick { elapsed_ms, .. }) => Some(*elapsed_ms),
             _ => None,
@@ -637,8 +640,8 @@ mod tests {
         let start = Instant::now();
         let mut stamp = |term, now| {
             let mut commands = [tick()];
-            assert_eq!(clock.stamp(term, &mut commands, now), 0);
-            elapsed(&commands)
+            assert_eq!(clock.stamp_elapsed_time(term, &mut commands, now), 0);
+            tick_elapsed_ms(&commands)
         };
         assert_eq!(stamp(3, start), Some(0));
         let later = start + Duration::from_micros(1_000_900);
@@ -650,12 +653,12 @@ mod tests {
     fn fractions_of_a_millisecond_carry_over_to_the_next_tick() {
         let mut clock = TickClock::default();
         let start = Instant::now();
-        clock.stamp(1, &mut [tick()], start);
+        clock.stamp_elapsed_time(1, &mut [tick()], start);
         let mut total_ms = 0;
         for step in 1..=10u32 {
             let mut commands = [tick()];
-            clock.stamp(1, &mut commands, start + Duration::from_micros(1500) * step);
-            total_ms += elapsed(&commands).expect("it is a tick");
+            clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_micros(1500) * step);
+            total_ms += tick_elapsed_ms(&commands).expect("it is a tick");
         }
         assert_eq!(total_ms, 15);
     }
@@ -664,21 +667,21 @@ mod tests {
     fn a_heartbeat_only_tick_does_not_restart_the_clock() {
         let mut clock = TickClock::default();
         let start = Instant::now();
-        clock.stamp(1, &mut [tick()], start);
+        clock.stamp_elapsed_time(1, &mut [tick()], start);
         let mut heartbeats = [Command::Tick { elapsed_ms: 0, heartbeats: Vec::new() }];
-        assert_eq!(clock.stamp(1, &mut heartbeats, start + Duration::from_millis(700)), 700);
-        assert_eq!(elapsed(&heartbeats), Some(0));
+        assert_eq!(clock.stamp_elapsed_time(1, &mut heartbeats, start + Duration::from_millis(700)), 700);
+        assert_eq!(tick_elapsed_ms(&heartbeats), Some(0));
         let mut commands = [tick()];
-        clock.stamp(1, &mut commands, start + Duration::from_secs(1));
-        assert_eq!(elapsed(&commands), Some(1000));
+        clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_secs(1));
+        assert_eq!(tick_elapsed_ms(&commands), Some(1000));
     }
 
     #[test]
     fn other_commands_are_stamped_with_the_time_since_the_tick() {
         let mut clock = TickClock::default();
         let start = Instant::now();
-        clock.stamp(1, &mut [tick()], start);
+        clock.stamp_elapsed_time(1, &mut [tick()], start);
         let mut commands = [Command::Deregister { id: "a".into() }];
-        assert_eq!(clock.stamp(1, &mut commands, start + Duration::from_millis(420)), 420);
+        assert_eq!(clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_millis(420)), 420);
     }
 }

@@ -26,20 +26,20 @@ use crate::{
     config::Timers,
     consensus::group::Group,
     platform,
-    raft::{LEARNER_HEARTBEAT, Link, PROBE_TIMEOUT, Replica, Roles, message_position},
+    raft::{LEARNER_HEARTBEAT_INTERVAL, Link, PROBE_TIMEOUT, Replica, Roles, message_position},
     state::NodeId,
     storage::codec::LogPosition,
 };
 
 /// The bounds of the random pause after a refused pre-vote or a campaign.
-const RETRY_MIN: Duration = Duration::from_millis(40);
-const RETRY_MAX: Duration = Duration::from_millis(160);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(40);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(160);
 
 /// How long the target of a leadership transfer waits for its log to catch up with the leader's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of times that the timeout of a campaign is doubled.
-const DOUBLINGS_MAX: u32 = 5;
+const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
 /// The reason why a node neither votes nor campaigns (docs/design/consensus.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,7 +124,7 @@ impl Election {
         if let Some(record) = membership.nodes.get(&self.group.id()).filter(|_| membership.nodes.len() > 1)
             && *self.group.links.moved_to(self.group.id(), &record.peer).as_ref().unwrap_or(&record.peer)
                 != self.advertise
-            && !bugs::is("clone-votes")
+            && !bugs::is_enabled("clone-votes")
         {
             return Some(Suspension::UnconfirmedMove);
         }
@@ -139,12 +139,12 @@ impl Election {
 
     /// Lowers to `index` the log index that this node must reach before it may vote. Returns false if the
     /// threshold was already that low.
-    pub(crate) fn lower_votes_from(&self, index: u64) -> bool {
+    pub(crate) fn lower_voting_threshold(&self, index: u64) -> bool {
         self.votes_from.fetch_min(index, Ordering::AcqRel) > index
     }
 
     /// Delays this node's future campaigns, so that it becomes the leader only if no other voter does.
-    pub(crate) fn hold_back(&self) {
+    pub(crate) fn mark_draining(&self) {
         self.is_draining.store(true, Ordering::Release);
     }
 
@@ -154,7 +154,7 @@ impl Election {
     }
 
     /// Stops this node from campaigning, because it was removed from the cluster.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn stop_campaigning(&self) {
         self.removed.store(true, Ordering::Release);
     }
 
@@ -165,18 +165,22 @@ impl Election {
 
     /// Returns whether a leader was heard within the longest timeout before a campaign.
     pub(crate) fn has_leader_contact(&self) -> bool {
-        self.overdue() <= self.timers.campaign_max
+        self.leader_overdue_by() <= self.timers.campaign_max
     }
 
     /// Returns the time since the leader's last message, less the expected network delay and a learner's
     /// longer heartbeat interval.
-    pub(crate) fn overdue(&self) -> Duration {
+    pub(crate) fn leader_overdue_by(&self) -> Duration {
         let is_voter = self.group.core.roles().membership().is_voter(self.group.id());
-        self.silence().saturating_sub(if is_voter { Duration::ZERO } else { LEARNER_HEARTBEAT })
+        self.time_without_leader().saturating_sub(if is_voter {
+            Duration::ZERO
+        } else {
+            LEARNER_HEARTBEAT_INTERVAL
+        })
     }
 
     /// Returns the time since a leader's last message, less two round trips for a lost packet and its retransmission.
-    fn silence(&self) -> Duration {
+    fn time_without_leader(&self) -> Duration {
         let leader = self.group.core.roles().leader();
         let round_trip = leader.map_or(Duration::ZERO, |leader| self.group.latency().round_trip_to(leader));
         self.leader_contact.lock().elapsed().saturating_sub(2 * round_trip)
@@ -188,12 +192,12 @@ impl Election {
         let roles = self.group.core.roles();
         match roles.is_leader() {
             true => roles.leading().is_some(),
-            false => self.silence() <= self.timers.election_max,
+            false => self.time_without_leader() <= self.timers.election_max,
         }
     }
 
     /// Delays this node's own campaign by `needed`, plus a random time so that two nodes that yield do not collide again.
-    fn yield_for(&self, needed: Duration) {
+    fn delay_campaign(&self, needed: Duration) {
         let until =
             Instant::now() + needed + random_duration(self.timers.campaign_min, self.timers.campaign_max) / 2;
         let mut yields_until = self.yields_until.lock();
@@ -205,7 +209,7 @@ impl Election {
         let refusal = self.pre_vote_refusal(request);
         if refusal.is_none() {
             // Leave the candidate time to persist its vote and send its vote request.
-            self.yield_for(2 * self.group.latency().round_trip() + self.group.latency().disk());
+            self.delay_campaign(2 * self.group.latency().round_trip() + self.group.latency().disk());
         }
         let fingerprint = self.replica.fingerprint();
         v1::PreVoteReply { granted: refusal.is_none(), reason: refusal.unwrap_or_default(), fingerprint }
@@ -240,14 +244,14 @@ impl Election {
         }
         let reply = self.group.core.vote(request, request.transfer || !self.has_leader()).await?;
         if reply.granted {
-            self.yield_for(self.group.latency().extend(Duration::ZERO));
+            self.delay_campaign(self.group.latency().extend(Duration::ZERO));
         }
         Ok(reply)
     }
 
     /// Campaigns without a pre-vote, at the request of the leader of `term`, whose log ends at `leaders_log`. Returns when this
     /// node leads, or the reason why it does not.
-    pub(crate) async fn campaign_for(
+    pub(crate) async fn campaign_for_transfer(
         &self,
         term: u64,
         leaders_log: Option<LogPosition>,
@@ -268,9 +272,9 @@ impl Election {
             return Err("its log is shorter".to_owned());
         }
         self.group.core.set_transfer_term(term + 1);
-        tracing::info!(term = term + 1, "the leader hands over to this node: starting an election");
+        tracing::info!(term = term + 1, "leadership is being transferred to this node: starting an election");
         let limit = self.group.latency().extend(self.timers.election_min);
-        self.yield_for(limit);
+        self.delay_campaign(limit);
         self.group.core.elect().await;
         let elected = async {
             while !roles.is_leader() && roles.term() <= term + 1 && roles.changed().await {}
@@ -307,11 +311,11 @@ impl Election {
             if self.is_draining() {
                 limit += self.timers.campaign_max;
             }
-            if self.silence() < self.timers.campaign_min {
+            if self.time_without_leader() < self.timers.campaign_min {
                 failed_campaigns = 0;
             }
             tokio::select! {
-                () = self.until_due(limit) => {}
+                () = self.wait_until_campaign_due(limit) => {}
                 _ = roles.changed() => continue,
             }
             if self.removed.load(Ordering::Acquire) {
@@ -320,25 +324,25 @@ impl Election {
             let may_campaign = self.suspension().is_none() && !self.group.latency().is_disk_stalled();
             if may_campaign
                 && self.win_pre_vote().await
-                && self.time_until_due(self.timers.election_max).is_zero()
+                && self.time_until_campaign(self.timers.election_max).is_zero()
             {
                 self.campaign(&mut roles, failed_campaigns).await;
-                failed_campaigns = DOUBLINGS_MAX.min(failed_campaigns + 1);
+                failed_campaigns = TIMEOUT_DOUBLINGS_MAX.min(failed_campaigns + 1);
             }
             self.precedence.lock().clear();
-            sleep(random_duration(RETRY_MIN, RETRY_MAX)).await;
+            sleep(random_duration(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
         }
     }
 
     /// Returns the time until this node may campaign: the leader must be unresponsive for `limit`, and any
     /// delay in favour of another candidate must be over.
-    fn time_until_due(&self, limit: Duration) -> Duration {
+    fn time_until_campaign(&self, limit: Duration) -> Duration {
         let yields_for = self.yields_until.lock().saturating_duration_since(Instant::now());
-        limit.saturating_sub(self.silence()).max(yields_for)
+        limit.saturating_sub(self.time_without_leader()).max(yields_for)
     }
 
-    async fn until_due(&self, limit: Duration) {
-        while let wait = self.time_until_due(limit)
+    async fn wait_until_campaign_due(&self, limit: Duration) {
+        while let wait = self.time_until_campaign(limit)
             && !wait.is_zero()
         {
             sleep(wait).await;
@@ -403,7 +407,7 @@ impl Election {
                 return Some(link.id());
             }
             self.precedence.lock().remove(&link.id());
-            sleep(random_duration(RETRY_MIN, RETRY_MAX)).await;
+            sleep(random_duration(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
         }
         None
     }

@@ -52,7 +52,7 @@ pub(crate) async fn to_leader(
             Ok(reply) => decode_outcomes(&reply.into_inner()),
             Err(status) => classify_failure(&status),
         },
-        () = deposed(roles, link.id()) => match bugs::is("forwarded-twice") {
+        () = wait_for_new_leader_with_grace(roles, link.id()) => match bugs::is_enabled("forwarded-twice") {
             true => ForwardOutcome::NotDone,
             false => ForwardOutcome::Unknown,
         },
@@ -86,13 +86,13 @@ pub(crate) fn classify_failure(status: &Status) -> ForwardOutcome {
         Code::InvalidArgument | Code::Unauthenticated | Code::Unimplemented | Code::OutOfRange => {
             ForwardOutcome::Refused(format!("the leader refused: {}", status.message()))
         }
-        _ if bugs::is("forwarded-twice") => ForwardOutcome::NotDone,
+        _ if bugs::is_enabled("forwarded-twice") => ForwardOutcome::NotDone,
         _ => ForwardOutcome::Unknown,
     }
 }
 
 /// Completes when a node other than `leader` is seen to lead.
-pub(crate) async fn replaced(mut roles: Roles, leader: NodeId) {
+pub(crate) async fn wait_for_new_leader(mut roles: Roles, leader: NodeId) {
     while roles.leader().is_none_or(|now| now == leader) {
         if !roles.changed().await {
             // Raft has stopped, so the caller's deadline ends the wait.
@@ -103,7 +103,7 @@ pub(crate) async fn replaced(mut roles: Roles, leader: NodeId) {
 
 /// Completes shortly after another node has replaced `leader`. The delay leaves time for a last response of
 /// the old leader.
-pub(crate) async fn deposed(roles: Roles, leader: NodeId) {
-    replaced(roles, leader).await;
+pub(crate) async fn wait_for_new_leader_with_grace(roles: Roles, leader: NodeId) {
+    wait_for_new_leader(roles, leader).await;
     tokio::time::sleep(OLD_LEADER_GRACE).await;
 }

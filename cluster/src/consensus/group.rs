@@ -48,7 +48,7 @@ impl Group {
     /// On the leader, returns this node and the voters that responded to it within `limit`.
     pub(crate) fn responsive_voters(&self, membership: &Membership, limit: Duration) -> BTreeSet<NodeId> {
         let others = membership.other_voters(self.id()).map(|(id, _)| id);
-        others.filter(|id| self.core.liveness().silence_of(*id) < limit).chain([self.id()]).collect()
+        others.filter(|id| self.core.liveness().time_since_response(*id) < limit).chain([self.id()]).collect()
     }
 
     /// Returns the connection to member `id`, or `None` if there is no such member.

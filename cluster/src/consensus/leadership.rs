@@ -29,11 +29,11 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The first data format in which learners get no Raft heartbeats, because the leader's periodic tick entries
 /// replace them.
-const TICKS_AS_HEARTBEATS_SINCE: u8 = 6;
+const TICKS_AS_HEARTBEATS_SINCE_FORMAT: u8 = 6;
 
 /// The task that sends the leader's Raft heartbeats, and steps down when no majority responds. It is idle on
 /// other nodes.
-pub(crate) struct Leadership {
+pub(crate) struct LeaderHeartbeatTask {
     pub(crate) group: Group,
     pub(crate) replica: Arc<Replica>,
     pub(crate) election: Arc<Election>,
@@ -46,14 +46,14 @@ async fn heartbeat(link: Link, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply
     (link.id(), send_heartbeat(&link, vote).await.ok())
 }
 
-impl Leadership {
+impl LeaderHeartbeatTask {
     /// Sends heartbeats in every term that this node leads. Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.group.core.roles();
         loop {
             if roles.is_leader() {
                 let term = roles.term();
-                self.lead(term, &mut roles).await;
+                self.send_heartbeats_for_term(term, &mut roles).await;
                 // Wait until openraft reports that this leadership has ended. Writes are refused meanwhile,
                 // because the quorum deadline has expired.
                 while roles.is_leader() && roles.term() == term {
@@ -67,7 +67,7 @@ impl Leadership {
     }
 
     /// Sends heartbeats until this node no longer leads `term`, or has stepped down.
-    async fn lead(&self, term: u64, roles: &mut Roles) {
+    async fn send_heartbeats_for_term(&self, term: u64, roles: &mut Roles) {
         let (core, liveness) = (&self.group.core, self.group.core.liveness());
         let vote = v1::Vote { term, node: self.group.id(), committed: true };
         let mut periods = interval(self.timers.heartbeat);
@@ -85,7 +85,7 @@ impl Leadership {
                         liveness.set_quorum_deadline(Some(Instant::now()));
                         return core.step_down(term).await;
                     }
-                    in_flight.extend(self.recipients(&membership).into_iter().map(|link| heartbeat(link, vote)));
+                    in_flight.extend(self.heartbeat_recipients(&membership).into_iter().map(|link| heartbeat(link, vote)));
                 }
                 Some((id, reply)) = in_flight.next() => match reply {
                     Some(HeartbeatReply::Accepted { leader_unreachable }) => {
@@ -93,7 +93,7 @@ impl Leadership {
                         _ = if leader_unreachable { cannot_call.insert(id) } else { cannot_call.remove(&id) };
                         // Check whether a majority cannot connect to this leader. Unresponsive voters count
                         // too, because they may be partitioned from this leader only.
-                        if leader_unreachable && membership.is_majority(&(&cannot_call | &liveness.silent_for(QUORUM_TIMEOUT))) {
+                        if leader_unreachable && membership.is_majority(&(&cannot_call | &liveness.members_unresponsive_for(QUORUM_TIMEOUT))) {
                             self.unreachable.notify_waiters();
                         }
                     }
@@ -120,11 +120,11 @@ impl Leadership {
     }
 
     /// Returns the members that get a heartbeat. A leader with a stalled disk sends none, so that another node takes over.
-    fn recipients(&self, membership: &Membership) -> Vec<Link> {
+    fn heartbeat_recipients(&self, membership: &Membership) -> Vec<Link> {
         if self.group.latency().is_disk_stalled() {
             return Vec::new();
         }
-        let includes_learners = self.replica.read(State::format) < TICKS_AS_HEARTBEATS_SINCE;
+        let includes_learners = self.replica.read(State::format) < TICKS_AS_HEARTBEATS_SINCE_FORMAT;
         let is_recipient = |id| id != self.group.id() && (includes_learners || membership.is_voter(id));
         let recipients = membership.nodes.iter().filter(|(id, _)| is_recipient(**id));
         recipients.map(|(id, record)| self.group.links.member(*id, record)).collect()
@@ -146,7 +146,7 @@ impl Leadership {
         } else {
             "no majority responds"
         };
-        (!membership.is_majority(&responsive) && !bugs::is("leader-stays")).then(|| reason.to_owned())
+        (!membership.is_majority(&responsive) && !bugs::is_enabled("leader-stays")).then(|| reason.to_owned())
     }
 
     /// Returns the time at which this leader loses its quorum unless voters respond again, or `None` if this

@@ -10,11 +10,11 @@ use gogate_proto::v1;
 use parking_lot::Mutex;
 
 /// Maximum number of nodes that are added in one membership change. Further nodes must retry.
-const WAITING_MAX: usize = 256;
+const PENDING_JOINS_MAX: usize = 256;
 
 /// How long the leader collects join requests before a membership change, per existing member.
-const GATHER_PER_MEMBER: Duration = Duration::from_millis(10);
-const GATHER_MAX: Duration = Duration::from_secs(2);
+const BATCH_WAIT_PER_MEMBER: Duration = Duration::from_millis(10);
+const BATCH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingJoins {
@@ -34,7 +34,7 @@ impl PendingJoins {
         let mut waiting = self.by_name.lock();
         let is_duplicate =
             |other: &v1::JoinRequest| other.name == request.name || other.incarnation == request.incarnation;
-        if waiting.len() >= WAITING_MAX || waiting.values().any(is_duplicate) {
+        if waiting.len() >= PENDING_JOINS_MAX || waiting.values().any(is_duplicate) {
             return None;
         }
         waiting.insert(request.name.clone(), request.clone());
@@ -42,9 +42,9 @@ impl PendingJoins {
     }
 
     /// Waits for more join requests, longer in a larger cluster, and returns all pending requests.
-    pub(crate) async fn gather(&self, members: usize) -> Vec<v1::JoinRequest> {
+    pub(crate) async fn collect_batch(&self, members: usize) -> Vec<v1::JoinRequest> {
         let members = u32::try_from(members).unwrap_or(u32::MAX);
-        tokio::time::sleep(GATHER_PER_MEMBER.saturating_mul(members).min(GATHER_MAX)).await;
+        tokio::time::sleep(BATCH_WAIT_PER_MEMBER.saturating_mul(members).min(BATCH_WAIT_MAX)).await;
         self.by_name.lock().values().cloned().collect()
     }
 }

@@ -24,7 +24,7 @@ use crate::{
 const QUEUE_CAPACITY: usize = 8192;
 
 /// Timeout for obtaining the read index. The wait ends earlier if another node becomes the leader.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before retrying a failed read index request. A leader change ends the pause early.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -53,7 +53,7 @@ impl Reader {
             let leader: v1::ReadIndexReply = replied.await.map_err(|_| "this node is stopping".to_owned())?;
             self.replica.reaches(leader.index).await;
             match self.replica.log_hash_at(leader.index) {
-                _ if leader.entries == 0 || bugs::is("index-only-read") => return Ok(()),
+                _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => return Ok(()),
                 Some(own) if own.hash == leader.entries => return Ok(()),
                 Some(_) => return Err("this node's state differs from the leader's".to_owned()),
                 // An installed snapshot has skipped the read index, so its hash is unknown. Retry to get a
@@ -94,7 +94,7 @@ impl ReadBatcher {
                 {
                     self.waiting.push(next);
                 }
-                match self.round().await {
+                match self.fetch_read_index().await {
                     Some(index) => {
                         for reply in self.waiting.drain(..) {
                             // The reader may have given up.
@@ -113,7 +113,7 @@ impl ReadBatcher {
         }
     }
 
-    async fn round(&self) -> Option<v1::ReadIndexReply> {
+    async fn fetch_read_index(&self) -> Option<v1::ReadIndexReply> {
         let leader = self.roles.leader()?;
         let round = async {
             match self.group.leader() {
@@ -123,16 +123,16 @@ impl ReadBatcher {
                     Some(v1::ReadIndexReply { index: self.group.core.read_index().await.ok()?, entries: 0 })
                 }
                 Leader::There(link) => {
-                    let timeout_ms = u64::try_from(ROUND_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-                    let request = link.request(v1::ReadIndexRequest { timeout_ms }, Some(ROUND_TIMEOUT));
+                    let timeout_ms = u64::try_from(READ_INDEX_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+                    let request = link.request(v1::ReadIndexRequest { timeout_ms }, Some(READ_INDEX_TIMEOUT));
                     Some(link.client().read_index(request).await.ok()?.into_inner())
                 }
                 Leader::Unknown => None,
             }
         };
         tokio::select! {
-            reply = tokio::time::timeout(ROUND_TIMEOUT, round) => reply.ok()?,
-            () = forward::replaced(self.roles.clone(), leader) => None,
+            reply = tokio::time::timeout(READ_INDEX_TIMEOUT, round) => reply.ok()?,
+            () = forward::wait_for_new_leader(self.roles.clone(), leader) => None,
         }
     }
 }

@@ -13,7 +13,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES_MAX: u64 = 1024;
 
 /// Returns an error message with the correct peer address if `address` is an admin port.
-pub(crate) async fn advice(node: &Node, address: &str) -> Option<String> {
+pub(crate) async fn wrong_port_message(node: &Node, address: &str) -> Option<String> {
     if !timeout(PROBE_TIMEOUT, is_admin_port(address)).await.is_ok_and(|found| found.unwrap_or(false)) {
         return None;
     }

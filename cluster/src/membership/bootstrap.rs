@@ -63,7 +63,7 @@ use crate::{
 };
 
 /// The pause between two rounds of bootstrap requests to the peers.
-const ROUND_PAUSE: Duration = Duration::from_millis(100);
+const DISCOVERY_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Timeout of `Adopt`, which includes a write to the peer's disk.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval at which a waiting node repeats the reason in its log.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
+const WAIT_LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Bootstraps or joins a cluster, and returns once this node has an id. Until then, `waits_for` publishes the
 /// reason for the wait.
@@ -127,7 +127,7 @@ pub(crate) async fn first_start(
             progress.report(&discovered.wait_reason(configured));
         }
         tokio::select! {
-            () = tokio::time::sleep(ROUND_PAUSE) => {}
+            () = tokio::time::sleep(DISCOVERY_RETRY_PAUSE) => {}
             _ = changed.changed() => {}
         }
     }
@@ -152,16 +152,16 @@ impl WaitReporter {
 
     /// Publishes the message `what`, and logs it at most once per period for each `reason`.
     fn report_with_reason(&mut self, what: &str, reason: &str) {
-        if self.is_due(reason, Instant::now()) {
-            tracing::info!("{what}");
+        if self.should_log(reason, Instant::now()) {
+            tracing::info!("cluster startup is pending: {what}");
         }
         if *self.published.borrow() != what {
             self.published.send_replace(what.to_owned());
         }
     }
 
-    fn is_due(&mut self, reason: &str, now: Instant) -> bool {
-        self.logged.retain(|_, at| now.duration_since(*at) < PROGRESS_PERIOD);
+    fn should_log(&mut self, reason: &str, now: Instant) -> bool {
+        self.logged.retain(|_, at| now.duration_since(*at) < WAIT_LOG_PERIOD);
         let is_due = !self.logged.contains_key(reason);
         if is_due {
             self.logged.insert(reason.to_owned(), now);
@@ -193,7 +193,7 @@ impl DiscoveredPeers {
                 return Err(node_identity.error(format!("{address}: {}", status.message())));
             }
             Err(status) => {
-                self.missing.push(format!("{address} ({})", reason(&status)));
+                self.missing.push(format!("{address} ({})", describe_call_error(&status)));
                 return Ok(());
             }
         };
@@ -239,7 +239,7 @@ impl DiscoveredPeers {
 }
 
 /// Returns a short description of why a call failed.
-fn reason(status: &Status) -> String {
+fn describe_call_error(status: &Status) -> String {
     match never_sent(status) {
         true => "cannot be reached".to_owned(),
         false => status.message().to_owned(),
@@ -273,7 +273,7 @@ fn create_cluster_identity(
         return Ok(false);
     }
     let uuid = new_uuid();
-    tracing::info!(%uuid, nodes = founders.len(), "this node forms the cluster");
+    tracing::info!(%uuid, nodes = founders.len(), "this node is bootstrapping a new cluster");
     node_identity
         .update(|identity| {
             if identity.node.is_none() {
@@ -293,7 +293,7 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
         Err(status) if status.code() == Code::Unauthenticated => {
             Err(node_identity.error(format!("{address}: {}", status.message())))
         }
-        Err(status) => Ok(Some(reason(&status))),
+        Err(status) => Ok(Some(describe_call_error(&status))),
         Ok(reply) if !reply.refused.is_empty() => Err(node_identity.error(reply.refused)),
         Ok(reply) if reply.node == 0 => Ok(Some(reply.retry)),
         Ok(reply) => {
@@ -352,7 +352,9 @@ pub(crate) async fn complete_bootstrap(node_identity: Arc<NodeIdentity>, node: A
             return;
         }
         let others = &identity.founders[1..];
-        let refusals = join_all(others.iter().map(|other| adopt(&node_identity, &identity, other))).await;
+        let refusals =
+            join_all(others.iter().map(|other| send_cluster_identity(&node_identity, &identity, other)))
+                .await;
         let refusals: Vec<_> = refusals.into_iter().flatten().collect();
         if refusals.is_empty() {
             let nodes = identity.founders.iter().cloned().collect();
@@ -363,19 +365,21 @@ pub(crate) async fn complete_bootstrap(node_identity: Arc<NodeIdentity>, node: A
         } else {
             progress.report(&format!("the cluster is not formed yet: {}", refusals.join("; ")));
         }
-        tokio::time::sleep(ROUND_PAUSE).await;
+        tokio::time::sleep(DISCOVERY_RETRY_PAUSE).await;
     }
 }
 
 /// Sends the cluster's identity to one initial member. Returns the reason if that member did not persist it.
-async fn adopt(
+async fn send_cluster_identity(
     node_identity: &NodeIdentity,
     identity: &Identity,
     (id, record): &(NodeId, NodeRecord),
 ) -> Option<String> {
     let (_, response) = identify(node_identity, &record.peer).await;
     match response {
-        Err(status) => return Some(format!("`{}` at {}: {}", record.name, record.peer, reason(&status))),
+        Err(status) => {
+            return Some(format!("`{}` at {}: {}", record.name, record.peer, describe_call_error(&status)));
+        }
         Ok(reply) if reply.incarnation != record.incarnation && reply.node == 0 => {
             replace_founder(node_identity, *id, &reply);
             return Some(format!("`{}` lost its data and is asked again", record.name));
@@ -393,7 +397,9 @@ async fn adopt(
             let reply = reply.into_inner();
             (!reply.adopted).then_some(reply.reason)
         }
-        Err(status) => Some(format!("`{}` at {}: {}", record.name, record.peer, reason(&status))),
+        Err(status) => {
+            Some(format!("`{}` at {}: {}", record.name, record.peer, describe_call_error(&status)))
+        }
     }
 }
 
@@ -408,7 +414,7 @@ fn replace_founder(node_identity: &NodeIdentity, id: NodeId, reply: &v1::Identif
         Ok(())
     });
     if let Err(problem) = saved.map_err(|problem: String| problem) {
-        tracing::warn!(problem, "the list of founding nodes cannot be saved");
+        tracing::warn!(problem, "cannot save the list of initial cluster members; retrying the bootstrap");
     }
 }
 
@@ -423,7 +429,8 @@ mod tests {
         let reasons = ["no leader is known", "cannot be reached"];
         let logged: Vec<u32> = (0..150_u32)
             .filter(|round| {
-                progress.is_due(reasons[usize::from(round % 2 == 1)], start + ROUND_PAUSE * *round)
+                progress
+                    .should_log(reasons[usize::from(round % 2 == 1)], start + DISCOVERY_RETRY_PAUSE * *round)
             })
             .collect();
         assert_eq!(logged, [0, 1, 100, 101]);

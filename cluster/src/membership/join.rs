@@ -49,7 +49,7 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
                 tracing::warn!(%error, "cannot save this node's role; it will need `gogate cluster promote`");
             }
         }
-        let silent = node.election.overdue() >= REMOVAL_CHECK_PERIOD && !roles.is_leader();
+        let silent = node.election.leader_overdue_by() >= REMOVAL_CHECK_PERIOD && !roles.is_leader();
         let is_due = (has_moved && requested_at.elapsed() >= ADDRESS_UPDATE_PAUSE)
             || (silent && requested_at.elapsed() >= REMOVAL_CHECK_PERIOD);
         let reply = if !is_due {

@@ -67,7 +67,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const TRANSFER_LAG_MAX: u64 = 2_000;
 
 /// How long a leadership transfer may pause proposals while its target catches up.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const PROPOSAL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Timeout of the `Campaign` call in a leadership transfer. The election itself has a shorter timeout.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
@@ -203,7 +203,7 @@ async fn forward_to_leader(link: &Link, change: &Change, deadline: Instant) -> A
 }
 
 /// Handles a change that another node has forwarded.
-pub(crate) async fn respond(node: &Node, request: v1::ManageRequest) -> v1::ManageReply {
+pub(crate) async fn handle_forwarded_change(node: &Node, request: v1::ManageRequest) -> v1::ManageReply {
     let change = match request.change {
         Some(manage_request::Change::Transfer(to)) => Change::Transfer((to > 0).then_some(to)),
         Some(manage_request::Change::Add(v1::Invitation { address, role })) => {
@@ -217,12 +217,12 @@ pub(crate) async fn respond(node: &Node, request: v1::ManageRequest) -> v1::Mana
             return v1::ManageReply { not_done, ..v1::ManageReply::default() };
         }
     };
-    let timeout = Duration::from_millis(request.timeout_ms).min(TIMEOUT_MAX);
+    let timeout = Duration::from_millis(request.timeout_ms).min(FORWARDED_TIMEOUT_MAX);
     execute_on_leader(node, &change, Instant::now() + timeout).await.into()
 }
 
 /// Maximum timeout that a forwarded request may specify.
-const TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 // === Execution on the leader ===
 
@@ -231,13 +231,13 @@ async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> A
         return AttemptOutcome::NotLeader(NOT_LEADER.to_owned());
     }
     let done = match change {
-        Change::Transfer(to) => transfer(node, *to, deadline).await,
-        Change::Add { address, learner } => add(node, address, *learner, deadline).await,
-        Change::Promote(id) => promote(node, *id, deadline).await,
+        Change::Transfer(to) => transfer_leadership(node, *to, deadline).await,
+        Change::Add { address, learner } => add_member(node, address, *learner, deadline).await,
+        Change::Promote(id) => promote_learner(node, *id, deadline).await,
         Change::Remove(id) if *id == node.id => {
             // The leader cannot remove itself, so it transfers the leadership and the request is retried at
             // the new leader.
-            match transfer(node, None, deadline).await {
+            match transfer_leadership(node, None, deadline).await {
                 Ok(leader) => return AttemptOutcome::NotLeader(format!("node {leader} is the leader now")),
                 Err(ManageError::Refused(_)) => Err(ManageError::Refused(format!(
                     "node {id} is the last voter, and a cluster needs at least one"
@@ -245,7 +245,7 @@ async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> A
                 Err(error) => Err(error),
             }
         }
-        Change::Remove(id) => remove(node, *id, deadline).await,
+        Change::Remove(id) => remove_member(node, *id, deadline).await,
     };
     match done {
         Ok(id) => AttemptOutcome::Done(id),
@@ -258,7 +258,11 @@ async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> A
     }
 }
 
-fn member<'a>(node: &Node, membership: &'a Membership, id: NodeId) -> Result<&'a NodeRecord, ManageError> {
+fn find_member<'a>(
+    node: &Node,
+    membership: &'a Membership,
+    id: NodeId,
+) -> Result<&'a NodeRecord, ManageError> {
     membership.nodes.get(&id).ok_or_else(|| {
         let gone = node.replica.read(|state| state.members().knows(id));
         ManageError::UnknownNode(match gone {
@@ -318,15 +322,19 @@ pub(crate) async fn transfer_when_unreachable(node: Arc<Node>, unreachable: Arc<
         tracing::warn!("a majority cannot connect to this leader's peer port; transferring the leadership");
         let deadline = Instant::now() + UNREACHABLE_TRANSFER_TIMEOUT;
         // The outcome is ignored, because the new leader cannot reach this node to announce itself.
-        let _ = transfer(&node, None, deadline).await;
+        let _ = transfer_leadership(&node, None, deadline).await;
         tokio::time::sleep_until(deadline).await;
     }
 }
 
-async fn transfer(node: &Node, to: Option<NodeId>, deadline: Instant) -> Result<NodeId, ManageError> {
+async fn transfer_leadership(
+    node: &Node,
+    to: Option<NodeId>,
+    deadline: Instant,
+) -> Result<NodeId, ManageError> {
     let membership = node.group.core.roles().membership();
     if let Some(to) = to {
-        member(node, &membership, to)?;
+        find_member(node, &membership, to)?;
         if to == node.id {
             return Ok(to);
         }
@@ -389,7 +397,8 @@ async fn transfer_to(
     let term = roles.term();
     let begun = Instant::now();
     let latency = node.group.latency();
-    let (pause_max, campaign_timeout) = (latency.extend(PAUSE_MAX), latency.extend(CAMPAIGN_TIMEOUT));
+    let (pause_max, campaign_timeout) =
+        (latency.extend(PROPOSAL_PAUSE_MAX), latency.extend(CAMPAIGN_TIMEOUT));
     let paused = node.proposer.pause();
     let caught_up = async {
         paused.drained().await;
@@ -428,7 +437,12 @@ async fn transfer_to(
 
 // === Membership changes ===
 
-async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Result<NodeId, ManageError> {
+async fn add_member(
+    node: &Node,
+    address: &str,
+    learner: bool,
+    deadline: Instant,
+) -> Result<NodeId, ManageError> {
     let refused = |problem: String| Err(ManageError::Refused(format!("the node at {address} {problem}")));
     let identity = node.profile.identity();
     let link = node.group.links.for_address(address);
@@ -436,7 +450,7 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
     let reply = match link.probe(link.client().identify(link.request(message, None))).await {
         Ok(reply) => reply,
         Err(status) => {
-            if let Some(advice) = admin_port::advice(node, address).await {
+            if let Some(advice) = admin_port::wrong_port_message(node, address).await {
                 return Err(ManageError::Refused(advice));
             }
             let is_peer = !never_sent(&status) && status.code() != Code::Unimplemented;
@@ -484,7 +498,7 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
                 why => ManageError::Refused(why.reason()),
             })?;
         }
-        return if learner { Ok(id) } else { promote(node, id, deadline).await };
+        return if learner { Ok(id) } else { promote_learner(node, id, deadline).await };
     }
     if node.replica.read(|state| state.members().is_retired(reply.node))
         && identity.cluster_uuid == reply.cluster_uuid
@@ -523,10 +537,10 @@ async fn add(node: &Node, address: &str, learner: bool, deadline: Instant) -> Re
     }
 }
 
-async fn promote(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
+async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
     loop {
         let membership = node.group.core.roles().membership();
-        let record = member(node, &membership, id)?;
+        let record = find_member(node, &membership, id)?;
         if membership.is_voter(id) {
             return Ok(id);
         }
@@ -566,12 +580,12 @@ async fn promote(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, M
     }
 }
 
-async fn remove(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
+async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
     let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
         return Err(change_in_progress());
     };
     let membership = node.group.core.roles().membership();
-    member(node, &membership, id)?;
+    find_member(node, &membership, id)?;
     let voters = stable_voters(&membership)?;
     if voters.contains(&id) {
         let mut alive: BTreeSet<_> =

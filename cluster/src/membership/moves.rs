@@ -23,17 +23,17 @@ use crate::{
 };
 
 /// The pause between two attempts to have this node's new address confirmed.
-const PERIOD: Duration = Duration::from_millis(500);
+const CONFIRM_RETRY_PERIOD: Duration = Duration::from_millis(500);
 
 /// Timeout for another voter to confirm this node's new address, which includes probing the old address and a
 /// disk write.
 const CONFIRM_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(3);
 
 /// After this many failed attempts, a warning advises the operator to confirm the new address manually.
-const ATTEMPTS_BEFORE_ADVICE: u32 = 6;
+const ATTEMPTS_BEFORE_WARNING: u32 = 6;
 
 /// Maps each data directory (incarnation) to the ids and addresses of the responding processes that use it.
-type Processes = BTreeMap<u64, BTreeMap<u64, String>>;
+type ProcessesByDataDir = BTreeMap<u64, BTreeMap<u64, String>>;
 
 /// Requests confirmation whenever this voter is at a new address and has no leader. Runs until the node is
 /// removed or Raft stops.
@@ -44,23 +44,23 @@ pub(crate) async fn run(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
         let membership = roles.membership();
         let has_moved =
             membership.is_voter(node.id) && node.election.suspension() == Some(Suspension::UnconfirmedMove);
-        let mut result = forget_completed(&node_identity, &node, &membership);
+        let mut result = forget_completed_moves(&node_identity, &node, &membership);
         if has_moved && !node.election.has_leader_contact() {
-            result = result.and(seek_confirmation(&node_identity, &node, &membership).await);
+            result = result.and(confirm_address_with_voters(&node_identity, &node, &membership).await);
             attempts += 1;
         }
         if let Err(reason) = result
-            && attempts == ATTEMPTS_BEFORE_ADVICE
+            && attempts == ATTEMPTS_BEFORE_WARNING
             && let Some(advice) = status::vote_problem(&node)
         {
-            tracing::warn!(reason, "{advice}");
+            tracing::warn!(reason, "cannot confirm this node's address change: {advice}");
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(CONFIRM_RETRY_PERIOD).await;
     }
 }
 
 /// Deletes the stored address changes that the applied membership already contains.
-fn forget_completed(
+fn forget_completed_moves(
     node_identity: &NodeIdentity,
     node: &Node,
     membership: &Membership,
@@ -76,7 +76,7 @@ fn forget_completed(
     })
 }
 
-async fn seek_confirmation(
+async fn confirm_address_with_voters(
     node_identity: &NodeIdentity,
     node: &Node,
     membership: &Membership,
@@ -111,9 +111,9 @@ async fn seek_confirmation(
             return Err(format!("node {id} (`{}`) does not respond", record.name));
         }
     }
-    store(node_identity, membership, node.id, &profile.configured.advertise)?;
+    persist_new_address(node_identity, membership, node.id, &profile.configured.advertise)?;
     node.set_clone_reason(None);
-    tracing::info!(by_operator, "this node's new address is confirmed");
+    tracing::info!(by_operator, "this node's new address is confirmed; it may vote in elections again");
     Ok(())
 }
 
@@ -127,7 +127,7 @@ async fn request_confirmation(node: &Node, link: &Link, commit: bool) -> Option<
 }
 
 /// Handles a voter's request to confirm its new address.
-pub(crate) async fn respond(
+pub(crate) async fn handle_confirm_move(
     node_identity: &NodeIdentity,
     node: &Node,
     request: v1::ConfirmMoveRequest,
@@ -146,12 +146,12 @@ pub(crate) async fn respond(
     if !is_confirmed && status::responsive_leader(node, roles.leader()).is_some() {
         return refuse(format!("node `{name}` has a leader, which decides on the move"));
     }
-    let stored = if commit { store(node_identity, &membership, id, &address) } else { Ok(()) };
+    let stored = if commit { persist_new_address(node_identity, &membership, id, &address) } else { Ok(()) };
     stored.map_or_else(refuse, |()| v1::ConfirmMoveReply::default())
 }
 
 /// Persists a member's new address, so that this node still refuses the old address after a restart.
-fn store(
+fn persist_new_address(
     node_identity: &NodeIdentity,
     membership: &Membership,
     id: NodeId,
@@ -167,13 +167,17 @@ fn store(
 }
 
 /// Identifies the nodes of this cluster at the voters' known addresses and at the configured ones.
-async fn find_processes(node_identity: &NodeIdentity, node: &Node, membership: &Membership) -> Processes {
+async fn find_processes(
+    node_identity: &NodeIdentity,
+    node: &Node,
+    membership: &Membership,
+) -> ProcessesByDataDir {
     let voters = membership.nodes.iter().filter(|(id, _)| membership.is_voter(**id));
     let known = voters
         .flat_map(|(id, record)| [Some(record.peer.clone()), node.group.links.moved_to(*id, &record.peer)]);
     let configured = node.profile.configured.peers.iter().cloned().chain(node_identity.inviter_address());
     let addresses: BTreeSet<String> = known.flatten().chain(configured).collect();
-    let mut processes = Processes::new();
+    let mut processes = ProcessesByDataDir::new();
     for (address, reply) in join_all(addresses.iter().map(|address| identify(node_identity, address))).await {
         let Some(reply) =
             reply.ok().filter(|reply| reply.cluster_uuid == node.profile.identity().cluster_uuid)
@@ -193,7 +197,11 @@ async fn find_processes(node_identity: &NodeIdentity, node: &Node, membership: &
 }
 
 /// Returns the other voters of which exactly one process responds, each with the address of that process.
-fn locate_voters(membership: &Membership, processes: &Processes, own: NodeId) -> Vec<(NodeId, NodeRecord)> {
+fn locate_voters(
+    membership: &Membership,
+    processes: &ProcessesByDataDir,
+    own: NodeId,
+) -> Vec<(NodeId, NodeRecord)> {
     let located = membership.other_voters(own).filter_map(|(id, record)| {
         let processes = processes.get(&record.incarnation).filter(|processes| processes.len() == 1)?;
         Some((id, NodeRecord { peer: processes.values().next()?.clone(), ..record.clone() }))
@@ -214,7 +222,7 @@ mod tests {
         };
         let nodes = (1..=5).map(|id| (id, record(id))).collect();
         let membership = Membership { voters: vec![[1, 2, 3, 4].into()], nodes, index: 0 };
-        let mut processes = Processes::new();
+        let mut processes = ProcessesByDataDir::new();
         for (incarnation, process, address) in
             [(10, 1, "new:1"), (20, 2, "new:2"), (30, 3, "new:3"), (30, 4, "old:3"), (50, 5, "new:5")]
         {

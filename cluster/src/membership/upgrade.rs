@@ -24,13 +24,13 @@ use crate::{
 
 /// The interval at which the members are polled while this build supports a newer format than the cluster
 /// uses.
-const PERIOD: Duration = Duration::from_secs(1);
+const FORMAT_POLL_PERIOD: Duration = Duration::from_secs(1);
 
 /// The first data format whose builds support the shared-secret handshake.
 const HANDSHAKE_SINCE_FORMAT: u8 = 5;
 
 /// Timeout for committing a format upgrade.
-const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
+const FORMAT_UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The task that upgrades the cluster's data format. It proposes an upgrade only while this node is the
 /// leader.
@@ -52,10 +52,10 @@ impl Upgrade {
             self.update_legacy_peers();
             let is_newest = self.node.replica.read(State::format) >= self.node.format();
             if roles.leading().is_some() && !is_newest {
-                self.raise().await;
+                self.try_raise_format().await;
             }
             // Poll, because no event notifies the leader that a member has restarted with a new build.
-            let again = tokio::time::sleep(PERIOD);
+            let again = tokio::time::sleep(FORMAT_POLL_PERIOD);
             tokio::select! {
                 runs = roles.changed() => if !runs { return },
                 () = again, if !is_newest => {}
@@ -73,12 +73,12 @@ impl Upgrade {
         self.node.group.links.set_legacy_peers(members.into_values().map(|record| record.peer).collect());
     }
 
-    async fn raise(&mut self) {
+    async fn try_raise_format(&mut self) {
         // Check without the membership lock first, because waiting for an unreachable member would keep
         // blocking other changes.
         if let Err(reason) = self.newest_common_format().await {
             if reason != self.logged_reason {
-                tracing::info!("{reason}");
+                tracing::info!("storage format upgrade is blocked: {reason}");
                 self.logged_reason = reason;
             }
             return;
@@ -90,12 +90,12 @@ impl Upgrade {
         let raised = self
             .node
             .proposer
-            .propose_as_leader(command, self.node.group.latency().extend(RAISE_TIMEOUT))
+            .propose_as_leader(command, self.node.group.latency().extend(FORMAT_UPGRADE_TIMEOUT))
             .await;
         if let Ok([Outcome::Raised { format }]) = raised.as_deref() {
             tracing::info!(
                 format,
-                "every node understands this format, and the cluster uses it from now on: older builds can no longer start"
+                "upgraded the cluster's storage format, because all nodes support the new one; older builds can no longer start"
             );
         }
     }

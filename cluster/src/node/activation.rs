@@ -39,7 +39,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum length of the reason for refusing a document, in characters.
-const REASON_MAX: usize = 4096;
+const REASON_CHARS_MAX: usize = 4096;
 
 /// The task that activates or refuses staged documents. It is idle unless this node is the leader.
 pub(crate) struct Activation {
@@ -56,9 +56,9 @@ impl Activation {
         let mut roles = self.node.group.core.roles();
         let mut applied = self.node.replica.applied();
         loop {
-            let staged = self.node.replica.read(staged);
+            let staged = self.node.replica.read(staged_version);
             if let Some(version) = staged.filter(|_| roles.leading().is_some()) {
-                self.decide(version).await;
+                self.activate_or_refuse(version).await;
                 continue;
             }
             tokio::select! {
@@ -68,12 +68,12 @@ impl Activation {
         }
     }
 
-    async fn decide(&self, version: u64) {
+    async fn activate_or_refuse(&self, version: u64) {
         let command = match self.check_all_members(version).await {
             Ok(()) => Command::ActivateDocument { version },
             Err(reason) => {
-                let reason: String = reason.chars().take(REASON_MAX).collect();
-                tracing::warn!(version, %reason, "document refused");
+                let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
+                tracing::warn!(version, %reason, "gateway document refused, because a node cannot run it");
                 Command::RefuseDocument { version, reason }
             }
         };
@@ -144,7 +144,7 @@ impl Activation {
         match tokio::time::timeout(timeout, call).await {
             Err(_) => Err("no response in time".to_owned()),
             Ok(Err(status)) => Err(status.message().to_owned()),
-            Ok(Ok(reply)) => Ok(readiness(reply.into_inner())),
+            Ok(Ok(reply)) => Ok(parse_readiness_reply(reply.into_inner())),
         }
     }
 }
@@ -160,18 +160,18 @@ pub(crate) async fn dry_run(
         let message = v1::DryRunRequest { content: content.to_string() };
         let link = link.for_message(content.len());
         let reply = link.client().dry_run(link.request(message, None)).await;
-        readiness(reply.ok()?.into_inner())
+        parse_readiness_reply(reply.ok()?.into_inner())
     })
     .await
 }
 
 /// Converts this node's readiness result into the reply for a peer.
-pub(crate) fn reply(result: Option<Result<(), String>>) -> v1::ReadinessReply {
+pub(crate) fn readiness_reply(result: Option<Result<(), String>>) -> v1::ReadinessReply {
     let ready = matches!(result, Some(Ok(())));
     v1::ReadinessReply { ready, refused: result.and_then(Result::err).unwrap_or_default() }
 }
 
-fn readiness(reply: v1::ReadinessReply) -> Option<Result<(), String>> {
+fn parse_readiness_reply(reply: v1::ReadinessReply) -> Option<Result<(), String>> {
     match reply {
         v1::ReadinessReply { ready: true, .. } => Some(Ok(())),
         v1::ReadinessReply { refused, .. } if !refused.is_empty() => Some(Err(refused)),
@@ -184,6 +184,6 @@ pub(crate) fn long_poll_duration(wait_ms: u64) -> Duration {
     Duration::from_millis(wait_ms).min(LONG_POLL_WAIT)
 }
 
-fn staged(state: &State) -> Option<u64> {
+fn staged_version(state: &State) -> Option<u64> {
     state.documents().staged().map(|staged| staged.version)
 }

@@ -27,9 +27,9 @@ const MAGIC: &[u8; 8] = b"gogatebk";
 const VERSION: u8 = 1;
 /// The file version of a backup with secrets at its end. Other backups keep version 1, so that older builds
 /// can read them.
-const VERSION_SEALED: u8 = 2;
+const VERSION_WITH_SECRETS: u8 = 2;
 /// The file version of a backup with health checks, which are stored after the optional secrets.
-const VERSION_CHECKS: u8 = 3;
+const VERSION_WITH_CHECKS: u8 = 3;
 const HEADER_BYTES: usize = 8 + 1 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
@@ -92,10 +92,10 @@ impl Backup {
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
             sealed if !self.checks.is_empty() => {
-                (VERSION_CHECKS, codec::encode(&(self, sealed, &self.checks)))
+                (VERSION_WITH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
             }
             None => (VERSION, codec::encode(self)),
-            Some(sealed) => (VERSION_SEALED, codec::encode(&(self, sealed))),
+            Some(sealed) => (VERSION_WITH_SECRETS, codec::encode(&(self, sealed))),
         };
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
         bytes.put_slice(MAGIC);
@@ -119,8 +119,8 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if !matches!(version, VERSION | VERSION_SEALED | VERSION_CHECKS) {
-            return Err(format!("its version is {version}, this build reads up to {VERSION_CHECKS}"));
+        if !matches!(version, VERSION | VERSION_WITH_SECRETS | VERSION_WITH_CHECKS) {
+            return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_CHECKS}"));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -134,7 +134,7 @@ impl Backup {
         }
         let decoded = match version {
             VERSION => codec::decode("a backup", body),
-            VERSION_CHECKS => {
+            VERSION_WITH_CHECKS => {
                 codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
             }
             _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
@@ -143,7 +143,7 @@ impl Backup {
     }
 
     /// Splits the backup into the steps that a restore commits in order.
-    fn steps(self, force: bool) -> Vec<RestoreStep> {
+    fn into_restore_steps(self, force: bool) -> Vec<RestoreStep> {
         let (instances, versions) = (self.instances.len() as u64, self.versions.len() as u64);
         let index = self.index;
         let mut steps = vec![RestoreStep::Begin { force }];
@@ -211,7 +211,7 @@ pub(crate) async fn restore(
     timeout: Duration,
 ) -> Result<u64, ManageError> {
     let propose = |command, timeout| node.proposer.propose(command, timeout);
-    commit_steps(backup.steps(force), Instant::now() + timeout, propose).await
+    commit_steps(backup.into_restore_steps(force), Instant::now() + timeout, propose).await
 }
 
 /// Commits the restore steps one after another, retrying each until `deadline`.
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn a_large_document_is_split_at_character_boundaries() {
-        let steps = backup().steps(false);
+        let steps = backup().into_restore_steps(false);
         let contents: Vec<_> = steps
             .iter()
             .filter_map(|step| match step {
@@ -326,7 +326,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_restore_has_an_unknown_outcome_if_its_last_step_ever_timed_out() {
-        let last = backup().steps(false).len() as u64 - 1;
+        let last = backup().into_restore_steps(false).len() as u64 - 1;
         for (unanswered, may_be_done) in [(0, false), (last, true)] {
             let tries = Cell::new(0);
             let tries = &tries;
@@ -342,7 +342,7 @@ mod tests {
                 }
             };
             let deadline = Instant::now() + 2 * CHUNK_TIMEOUT;
-            let restored = commit_steps(backup().steps(false), deadline, propose).await;
+            let restored = commit_steps(backup().into_restore_steps(false), deadline, propose).await;
             assert_eq!(matches!(restored, Err(ManageError::Unknown(_))), may_be_done, "{restored:?}");
         }
     }

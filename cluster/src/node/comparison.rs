@@ -25,28 +25,28 @@ use crate::{
 };
 
 /// The interval at which this node compares its log hashes with a peer's to detect divergence.
-const PERIOD: Duration = Duration::from_secs(1);
+const HASH_COMPARISON_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum number of log hash comparisons that all learners together request per period, which limits the
 /// load on the leader.
 const LEARNER_COMPARISONS_MAX: usize = 30;
 
 /// The leader counts as unreachable after this many failed calls in a row. They follow each other after [`RETRY_PAUSE`].
-const FAILURES_MAX: u32 = 3;
+const LEADER_CALL_FAILURES_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// If replicas have diverged and no state has a majority, an error is logged after this many consecutive
 /// checks. The delay lets a slow voter complete a majority.
-const UNDECIDED_MAX: u32 = 5;
+const INCONCLUSIVE_COMPARISONS_MAX: u32 = 5;
 
 /// Maximum number of voters that are accepted from a peer's report.
 const REPORTED_VOTERS_MAX: usize = 64;
 
-type Replies = BTreeMap<NodeId, v1::CompareReply>;
+type CompareReplies = BTreeMap<NodeId, v1::CompareReply>;
 
 /// Accessors for the three hashes in a peer's reply: the rolling log hash, its last checkpoint, and the hash
 /// of the whole state.
-const HASHES: [fn(&v1::CompareReply) -> HashAt; 3] = [
+const HASH_ACCESSORS: [fn(&v1::CompareReply) -> HashAt; 3] = [
     |reply| HashAt { index: reply.index, hash: reply.entries },
     |reply| HashAt { index: reply.lineage_index, hash: reply.lineage },
     |reply| HashAt { index: reply.state_index, hash: reply.state },
@@ -54,7 +54,7 @@ const HASHES: [fn(&v1::CompareReply) -> HashAt; 3] = [
 
 /// The result of comparing this node's log hashes with those of all voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum DivergenceVerdict {
     /// No node differs, or a majority agrees with this node.
     Confirmed,
     /// A majority without this node agrees on another history.
@@ -65,7 +65,7 @@ enum Verdict {
 
 /// The task that periodically compares this node's history with the voters'. It ends when it finds that this
 /// node has diverged.
-pub(crate) struct Comparison<F> {
+pub(crate) struct DivergenceDetector<F> {
     node: Arc<Node>,
     /// A callback that persists the index which this node's log must reach before the node may vote.
     save_votes_from: F,
@@ -74,7 +74,7 @@ pub(crate) struct Comparison<F> {
     undecided: u32,
 }
 
-impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
+impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
     pub(crate) fn new(node: Arc<Node>, save_votes_from: F) -> Self {
         Self { node, save_votes_from, round: 0, failures: 0, undecided: 0 }
     }
@@ -82,36 +82,40 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
     pub(crate) async fn run(mut self) {
         let mut refused_leader = self.node.group.core.refused_leader();
         loop {
-            let _ = tokio::time::timeout(self.pause(), refused_leader.changed()).await;
+            let _ = tokio::time::timeout(self.time_until_next_check(), refused_leader.changed()).await;
             let refused = *refused_leader.borrow_and_update();
             match self.compare(refused).await {
                 None => {}
-                Some(Verdict::Confirmed) => self.undecided = 0,
-                Some(Verdict::Diverged(divergence)) => {
+                Some(DivergenceVerdict::Confirmed) => self.undecided = 0,
+                Some(DivergenceVerdict::Diverged(divergence)) => {
                     self.node.diverged.send_replace(Some(divergence));
                     return;
                 }
-                Some(Verdict::Undecided(index)) => self.report_undecided(index),
+                Some(DivergenceVerdict::Undecided(index)) => self.report_divergence_without_majority(index),
             }
         }
     }
 
-    fn pause(&self) -> Duration {
+    fn time_until_next_check(&self) -> Duration {
         let membership = self.node.group.core.roles().membership();
         if !membership.is_voter(self.node.id) {
             let periods = membership.nodes.len().div_ceil(LEARNER_COMPARISONS_MAX);
-            return PERIOD * u32::try_from(periods).unwrap_or(1).max(1);
+            return HASH_COMPARISON_PERIOD * u32::try_from(periods).unwrap_or(1).max(1);
         }
-        if (1..FAILURES_MAX).contains(&self.failures) { RETRY_PAUSE } else { PERIOD }
+        if (1..LEADER_CALL_FAILURES_MAX).contains(&self.failures) {
+            RETRY_PAUSE
+        } else {
+            HASH_COMPARISON_PERIOD
+        }
     }
 
     /// Compares this node's log hashes with one voter's, and with all voters' if divergence is suspected.
     /// Returns `None` if that voter does not respond.
-    async fn compare(&mut self, refused: Option<v1::Vote>) -> Option<Verdict> {
+    async fn compare(&mut self, refused: Option<v1::Vote>) -> Option<DivergenceVerdict> {
         let node = self.node.clone();
         let roles = node.group.core.roles();
         let grown = node.grown_cluster.lock().clone();
-        let grown = grown.filter(|grown| has_grown(&node, grown));
+        let grown = grown.filter(|grown| has_cluster_grown(&node, grown));
         let electorate = grown.clone().unwrap_or_else(|| roles.membership());
         let voters: Vec<_> = electorate.other_voters(node.id).collect();
         let leader = roles.leader().filter(|leader| *leader != node.id && node.election.has_leader_contact());
@@ -121,37 +125,40 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
             None => *voters.get(self.round % voters.len().max(1))?,
         };
         let applied = *node.replica.applied().borrow();
-        let reply = request(&node, id, record, applied).await;
+        let reply = request_hashes(&node, id, record, applied).await;
         self.record_leader_call(leader, reply.is_some()).await;
         let reply = reply?;
         if leader == Some(id) && reply.follows.is_some_and(|vote| vote.node == id) {
-            self.lower_votes_from(reply.last_log);
+            self.lower_voting_threshold(reply.last_log);
         }
         // Hashes are comparable only at the same log index, so use the index in the reply, which is lower if
         // the peer lags behind.
         let index = reply.index.max(reply.lineage_index);
         let index = if index == 0 { applied } else { index };
         let own = describe_history(&node, index);
-        let differs = HASHES.iter().any(|hash| differ(hash(&own), hash(&reply)));
+        let differs = HASH_ACCESSORS.iter().any(|hash| hashes_differ(hash(&own), hash(&reply)));
         let is_ahead = reply.follows.is_some() && reply.last_log < applied;
         if !differs && !is_ahead && (refused.is_none() || refused != reply.follows) {
-            return Some(Verdict::Confirmed);
+            return Some(DivergenceVerdict::Confirmed);
         }
-        if bugs::is("claim-believed") && differs && reply.follows.is_some_and(|vote| vote.node == id) {
-            return Some(Verdict::Diverged(Divergence { index, majority_index: reply.last_log }));
+        if bugs::is_enabled("claim-believed") && differs && reply.follows.is_some_and(|vote| vote.node == id)
+        {
+            return Some(DivergenceVerdict::Diverged(Divergence { index, majority_index: reply.last_log }));
         }
         if differs && grown.is_some() && node.election.mark_outdated() {
             tracing::error!(
-                "this node's data directory is older than the cluster; the node stops accepting writes"
+                "this node's data directory is an outdated copy from before other voters joined; the node stops accepting writes"
             );
         }
-        let replies =
-            voters.iter().map(async |(id, record)| Some((*id, request(&node, *id, record, index).await?)));
-        let replies: Replies = join_all(replies).await.into_iter().flatten().collect();
+        let replies = voters
+            .iter()
+            .map(async |(id, record)| Some((*id, request_hashes(&node, *id, record, index).await?)));
+        let replies: CompareReplies = join_all(replies).await.into_iter().flatten().collect();
         let by_leader = follows_contradicting_leader(&electorate, &replies, refused, applied);
-        Some(
-            by_leader.map_or_else(|| compare_hashes(&electorate, node.id, &own, &replies), Verdict::Diverged),
-        )
+        Some(by_leader.map_or_else(
+            || compare_hashes(&electorate, node.id, &own, &replies),
+            DivergenceVerdict::Diverged,
+        ))
     }
 
     /// Tracks whether this node's calls reach the leader. The leader learns of it from the replies to its heartbeats.
@@ -160,28 +167,28 @@ impl<F: Fn(u64) -> Result<(), String>> Comparison<F> {
     /// election either, so a leadership transfer would only interrupt a working leader.
     async fn record_leader_call(&mut self, leader: Option<NodeId>, succeeded: bool) {
         self.failures = if succeeded || leader.is_none() { 0 } else { self.failures.saturating_add(1) };
-        let is_unreachable = self.failures >= FAILURES_MAX && reaches_majority(&self.node).await;
+        let is_unreachable = self.failures >= LEADER_CALL_FAILURES_MAX && reaches_majority(&self.node).await;
         self.node.unreachable_leader.store(leader.filter(|_| is_unreachable).unwrap_or(0), Ordering::Release);
     }
 
     /// Lowers the log index that this node must reach before it votes to the end of the leader's log. This is
     /// safe because the leader has every committed entry that this node acknowledged before it discarded its
     /// state. The discarded log may have been longer by days of entries.
-    fn lower_votes_from(&self, leaders_log: u64) {
-        if self.node.election.lower_votes_from(leaders_log)
+    fn lower_voting_threshold(&self, leaders_log: u64) {
+        if self.node.election.lower_voting_threshold(leaders_log)
             && let Err(error) = (self.save_votes_from)(leaders_log)
         {
-            tracing::warn!(%error, "cannot save the voting threshold; after a restart this node will not vote until a leader contacts it");
+            tracing::warn!(%error, "cannot save the log index from which this node may vote; after a restart this node will not vote until a leader contacts it");
         }
     }
 
-    fn report_undecided(&mut self, index: u64) {
+    fn report_divergence_without_majority(&mut self, index: u64) {
         self.undecided = self.undecided.saturating_add(1);
-        if self.undecided == UNDECIDED_MAX {
+        if self.undecided == INCONCLUSIVE_COMPARISONS_MAX {
             self.node.differences.count();
             tracing::error!(
                 index,
-                "replicas hold different states, and no majority holds the same: compare them by backups, and recover the cluster from the right one"
+                "replicas have diverged and no state has a majority; compare backups of the nodes, and run `gogate cluster recover` on the node with the correct state"
             );
         }
     }
@@ -195,7 +202,7 @@ async fn reaches_majority(node: &Node) -> bool {
     }
     let mut calls = FuturesUnordered::new();
     for (id, record) in membership.other_voters(node.id) {
-        calls.push(async move { request(node, id, record, 0).await.map(|_| id) });
+        calls.push(async move { request_hashes(node, id, record, 0).await.map(|_| id) });
     }
     let mut reached = BTreeSet::from([node.id]);
     while !membership.is_majority(&reached) {
@@ -206,7 +213,7 @@ async fn reaches_majority(node: &Node) -> bool {
 }
 
 /// Handles a peer's `Compare` request.
-pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
+pub(crate) fn handle_compare(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
     let record = |voter: v1::Founder| {
         (
             voter.node,
@@ -220,7 +227,7 @@ pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareRe
     };
     let nodes: BTreeMap<_, _> = request.voters.into_iter().take(REPORTED_VOTERS_MAX).map(record).collect();
     let reported = Membership { voters: vec![nodes.keys().copied().collect()], nodes, index: 0 };
-    if has_grown(node, &reported) {
+    if has_cluster_grown(node, &reported) {
         *node.grown_cluster.lock() = Some(Arc::new(reported));
     }
     describe_history(node, request.index)
@@ -228,7 +235,7 @@ pub(crate) fn respond(node: &Node, request: v1::CompareRequest) -> v1::CompareRe
 
 /// Returns whether `reported` is a later stage of this node's cluster: it has all voters that this node knows, more voters, and
 /// none that this node knows to be removed.
-fn has_grown(node: &Node, reported: &Membership) -> bool {
+fn has_cluster_grown(node: &Node, reported: &Membership) -> bool {
     let membership = node.group.core.roles().membership();
     let [voters] = membership.voters.as_slice() else { return false };
     let incarnation = |of: &Membership, id| of.nodes.get(id).map(|record| record.incarnation);
@@ -240,7 +247,8 @@ fn has_grown(node: &Node, reported: &Membership) -> bool {
 
 /// Returns this node's log and state hashes up to `index`, for comparison with another replica.
 fn describe_history(node: &Node, index: u64) -> v1::CompareReply {
-    let hashes = [node.replica.log_hash_at(index), node.replica.lineage_at(index), node.replica.checkpoint()];
+    let hashes =
+        [node.replica.log_hash_at(index), node.replica.hash_checkpoint_at(index), node.replica.checkpoint()];
     let [entries, lineage, state] = hashes.map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));
     v1::CompareReply {
         index: entries.index,
@@ -255,7 +263,12 @@ fn describe_history(node: &Node, index: u64) -> v1::CompareReply {
     }
 }
 
-async fn request(node: &Node, id: NodeId, record: &NodeRecord, index: u64) -> Option<v1::CompareReply> {
+async fn request_hashes(
+    node: &Node,
+    id: NodeId,
+    record: &NodeRecord,
+    index: u64,
+) -> Option<v1::CompareReply> {
     let membership = node.group.core.roles().membership();
     let voters = membership.voters.last().into_iter().flatten().filter_map(|id| {
         let NodeRecord { name, peer, incarnation, .. } = membership.nodes.get(id)?.clone();
@@ -267,12 +280,12 @@ async fn request(node: &Node, id: NodeId, record: &NodeRecord, index: u64) -> Op
 }
 
 /// Returns whether two hashes are both known, are of the same index, and differ.
-fn differ(one: HashAt, other: HashAt) -> bool {
+fn hashes_differ(one: HashAt, other: HashAt) -> bool {
     one.hash != 0 && other.hash != 0 && one.index == other.index && one.hash != other.hash
 }
 
 /// Builds the [`Divergence`] at `index`, with the highest log index that any of `nodes` has reported.
-fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &Replies) -> Divergence {
+fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &CompareReplies) -> Divergence {
     let reached = nodes.iter().filter_map(|id| replies.get(id)).map(|reply| reply.last_log.max(reply.index));
     Divergence { index, majority_index: reached.max().unwrap_or(index) }
 }
@@ -281,7 +294,7 @@ fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &Replies) -> Diverg
 /// the logs of the leader and of that majority all end before the `applied` index, which Raft rules out.
 fn follows_contradicting_leader(
     electorate: &Membership,
-    replies: &Replies,
+    replies: &CompareReplies,
     refused: Option<v1::Vote>,
     applied: u64,
 ) -> Option<Divergence> {
@@ -297,21 +310,26 @@ fn follows_contradicting_leader(
 
 /// Decides whether this node has diverged, by looking for a majority of voters with equal hashes. Only voters
 /// that have applied the compared index count, so a node with an empty disk never does.
-fn compare_hashes(electorate: &Membership, id: NodeId, own: &v1::CompareReply, replies: &Replies) -> Verdict {
-    let mut verdict = Verdict::Confirmed;
-    for select in HASHES {
+fn compare_hashes(
+    electorate: &Membership,
+    id: NodeId,
+    own: &v1::CompareReply,
+    replies: &CompareReplies,
+) -> DivergenceVerdict {
+    let mut verdict = DivergenceVerdict::Confirmed;
+    for select in HASH_ACCESSORS {
         let own = select(own);
         let mut holders = BTreeMap::from([(own.hash, BTreeSet::from([id]))]);
         for (voter, held) in replies.iter().map(|(voter, reply)| (*voter, select(reply))) {
-            if held == own || differ(own, held) {
+            if held == own || hashes_differ(own, held) {
                 holders.entry(held.hash).or_default().insert(voter);
             }
         }
         match holders.iter().find(|(_, nodes)| electorate.is_majority(nodes)) {
             Some((hash, nodes)) if *hash != own.hash => {
-                return Verdict::Diverged(divergence(own.index, nodes, replies));
+                return DivergenceVerdict::Diverged(divergence(own.index, nodes, replies));
             }
-            None if holders.len() > 1 => verdict = Verdict::Undecided(own.index),
+            None if holders.len() > 1 => verdict = DivergenceVerdict::Undecided(own.index),
             _ => {}
         }
     }
@@ -333,14 +351,22 @@ mod tests {
             let replies = others.map(|(id, index, hash)| (id, reply(index, hash))).into();
             compare_hashes(&three_voters(), id, &reply(7, 10), &replies)
         };
-        let diverged = Verdict::Diverged(Divergence { index: 7, majority_index: 7 });
-        assert_eq!(verdict(1, [(2, 7, 10), (3, 7, 10)]), Verdict::Confirmed);
-        assert_eq!(verdict(1, [(2, 7, 10), (3, 7, 20)]), Verdict::Confirmed);
+        let diverged = DivergenceVerdict::Diverged(Divergence { index: 7, majority_index: 7 });
+        assert_eq!(verdict(1, [(2, 7, 10), (3, 7, 10)]), DivergenceVerdict::Confirmed);
+        assert_eq!(verdict(1, [(2, 7, 10), (3, 7, 20)]), DivergenceVerdict::Confirmed);
         assert_eq!(verdict(1, [(2, 7, 20), (3, 7, 20)]), diverged);
         assert_eq!(verdict(4, [(2, 7, 20), (3, 7, 20)]), diverged, "a learner");
-        assert_eq!(verdict(1, [(2, 7, 20), (3, 7, 30)]), Verdict::Undecided(7));
-        assert_eq!(verdict(1, [(2, 7, 20), (3, 6, 20)]), Verdict::Undecided(7), "a voter that is behind");
-        assert_eq!(verdict(1, [(2, 7, 20), (4, 7, 20)]), Verdict::Undecided(7), "a node without a vote");
+        assert_eq!(verdict(1, [(2, 7, 20), (3, 7, 30)]), DivergenceVerdict::Undecided(7));
+        assert_eq!(
+            verdict(1, [(2, 7, 20), (3, 6, 20)]),
+            DivergenceVerdict::Undecided(7),
+            "a voter that is behind"
+        );
+        assert_eq!(
+            verdict(1, [(2, 7, 20), (4, 7, 20)]),
+            DivergenceVerdict::Undecided(7),
+            "a node without a vote"
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! - **The instance was registered.** The leader checks the registry after a linearizable read that began
 //!   after the heartbeat arrived. A deposed leader cannot complete that read, so it accepts nothing.
 //! - **No earlier tick expires the instance.** The leader checks the registry only after all ticks that it
-//!   began before the heartbeat are applied (`Inbox::ticked`). Ticks of previous leaders precede the read
+//!   began before the heartbeat are applied (`Inbox::wait_for_tick`). Ticks of previous leaders precede the read
 //!   index or never commit, and any later tick carries the heartbeat.
 //! - **The heartbeat survives the failure of one node.** Until it is committed, it is held by the leader and
 //!   by the receiving node, or by another voter if the leader received it directly. The holder resends it to
@@ -45,7 +45,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout of a call from a node that has left the consensus, and therefore does not notice a change of leader.
-const ABSENT_CALL_TIMEOUT: Duration = Duration::from_millis(700);
+const CALL_TIMEOUT_WITHOUT_RAFT: Duration = Duration::from_millis(700);
 
 /// If a voter has not confirmed its copy of the heartbeats within this time, the next voter gets a copy too.
 const COPY_HEDGE_DELAY: Duration = Duration::from_millis(50);
@@ -73,11 +73,11 @@ struct InboxPosition {
     ticked: u64,
 }
 
-fn not_done(reason: impl Into<String>) -> ProposeError {
+fn not_done_error(reason: impl Into<String>) -> ProposeError {
     ProposeError::NotDone { reason: reason.into() }
 }
 
-fn unknown(since: Instant) -> ProposeError {
+fn unknown_outcome_error(since: Instant) -> ProposeError {
     ProposeError::Unknown { waited_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX) }
 }
 
@@ -89,23 +89,23 @@ pub(crate) async fn deliver(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<V
 
 /// Sends heartbeats from a node that has left the consensus, so that a full disk does not make instances
 /// expire. Such a node does not know the leader, so it tries each voter.
-pub(crate) async fn deliver_while_absent(
+pub(crate) async fn deliver_without_raft(
     node: &Node,
     heartbeats: Vec<Heartbeat>,
 ) -> Result<Vec<usize>, ProposeError> {
     let begun = Instant::now();
-    let mut refused = not_done("no other voter is known");
+    let mut refused = not_done_error("no other voter is known");
     for (id, record) in other_voters(node, node.id) {
-        let timeout = node.group.latency().extend(ABSENT_CALL_TIMEOUT);
-        match call(&node.group.links.member(id, &record), &heartbeats, timeout).await {
+        let timeout = node.group.latency().extend(CALL_TIMEOUT_WITHOUT_RAFT);
+        match call_heartbeats_rpc(&node.group.links.member(id, &record), &heartbeats, timeout).await {
             Ok(HeartbeatAck { inbox, ticks, unknown: unregistered }) => {
                 // Another voter must hold a copy, because this node would not notice a new leader and resend
                 // the heartbeats.
                 let copied =
                     copy_to_voter(node, id, InboxPosition { inbox, ticks, ticked: ticks }, &heartbeats).await;
-                return copied.map(|()| unregistered).map_err(|()| unknown(begun));
+                return copied.map(|()| unregistered).map_err(|()| unknown_outcome_error(begun));
             }
-            Err(ProposeError::NotDone { reason }) => refused = not_done(reason),
+            Err(ProposeError::NotDone { reason }) => refused = not_done_error(reason),
             Err(error @ ProposeError::Unknown { .. }) => return Err(error),
         }
     }
@@ -117,7 +117,7 @@ pub(crate) async fn deliver_while_absent(
 pub(crate) async fn resend_to_new_leaders(node: Arc<Node>) {
     let mut roles = node.group.core.roles();
     loop {
-        if roles.leader().is_some() && resend_lost(&node).await.is_err() {
+        if roles.leader().is_some() && resend_uncommitted(&node).await.is_err() {
             tokio::time::sleep(RETRY_PAUSE).await;
             continue;
         }
@@ -130,13 +130,13 @@ pub(crate) async fn resend_to_new_leaders(node: Arc<Node>) {
     }
 }
 
-async fn resend_lost(node: &Node) -> Result<(), ProposeError> {
+async fn resend_uncommitted(node: &Node) -> Result<(), ProposeError> {
     // Send an empty batch to learn the id of the current leader's heartbeat buffer. Heartbeats that went to
     // another buffer must be resent.
     let mut inbox = send_to_leader(node, Vec::new()).await?.inbox;
     node.unlogged.set_leader_inbox(inbox);
     loop {
-        let lost = node.unlogged.take_lost(inbox);
+        let lost = node.unlogged.take_for_resend(inbox);
         if lost.is_empty() {
             return Ok(());
         }
@@ -164,18 +164,18 @@ async fn send_to_leader(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Heart
             return accept_on_leader(node, &heartbeats, copy_to_voter).await;
         }
         Leader::There(link) => link,
-        Leader::Unknown => return Err(not_done("no leader is known")),
+        Leader::Unknown => return Err(not_done_error("no leader is known")),
     };
     let ack = tokio::select! {
-        ack = call(&leader, &heartbeats, CALL_TIMEOUT) => ack?,
-        () = forward::deposed(node.group.core.roles(), leader.id()) => return Err(unknown(begun)),
+        ack = call_heartbeats_rpc(&leader, &heartbeats, CALL_TIMEOUT) => ack?,
+        () = forward::wait_for_new_leader_with_grace(node.group.core.roles(), leader.id()) => return Err(unknown_outcome_error(begun)),
     };
     node.unlogged.record(ack.inbox, ack.ticks, ack.ticks, heartbeats, begun);
     Ok(ack)
 }
 
 /// Makes one `Heartbeats` call, and classifies a failure as not done or unknown.
-async fn call(
+async fn call_heartbeats_rpc(
     link: &Link,
     heartbeats: &[Heartbeat],
     timeout: Duration,
@@ -191,14 +191,14 @@ async fn call(
             return Ok(HeartbeatAck { inbox, ticks, unknown });
         }
         Ok(Err(status)) => status,
-        Err(_) => return Err(unknown(begun)),
+        Err(_) => return Err(unknown_outcome_error(begun)),
     };
     match forward::classify_failure(&status) {
         ForwardOutcome::NotDone => {
-            Err(not_done(format!("the leader did not accept the heartbeats: {}", status.message())))
+            Err(not_done_error(format!("the leader did not accept the heartbeats: {}", status.message())))
         }
-        ForwardOutcome::Refused(reason) => Err(not_done(reason)),
-        ForwardOutcome::Outcomes(_) | ForwardOutcome::Unknown => Err(unknown(begun)),
+        ForwardOutcome::Refused(reason) => Err(not_done_error(reason)),
+        ForwardOutcome::Outcomes(_) | ForwardOutcome::Unknown => Err(unknown_outcome_error(begun)),
     }
 }
 
@@ -245,8 +245,8 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
 ) -> Result<HeartbeatAck, ProposeError> {
     let begun = Instant::now();
     let roles = node.group.core.roles();
-    let Some(term) = roles.leading() else { return Err(not_done("this node is not the leader")) };
-    let ticks = node.inbox.put(heartbeats, begun).map_err(not_done)?;
+    let Some(term) = roles.leading() else { return Err(not_done_error("this node is not the leader")) };
+    let ticks = node.inbox.put(heartbeats, begun).map_err(not_done_error)?;
     let mut ack = HeartbeatAck { inbox: node.inbox.id, ticks, unknown: Vec::new() };
     if heartbeats.is_empty() {
         return Ok(ack);
@@ -256,9 +256,9 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     let ticked = *node.inbox.ticked.borrow();
     node.unlogged.record(ack.inbox, ticks, ticked, heartbeats.to_vec(), begun);
     let leads = async {
-        tokio::time::sleep_until(node.inbox.next_round()).await;
+        tokio::time::sleep_until(node.inbox.schedule_leadership_check()).await;
         node.reader.catch_up().await.map_err(drop)?;
-        node.inbox.ticked(ticks).await;
+        node.inbox.wait_for_tick(ticks).await;
         Ok(())
     };
     let copied = copy_to_voter(ack.inbox, ticks);
@@ -271,7 +271,7 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     // The read also succeeds on a follower, so check the term again. Terms only increase, so an unchanged
     // term means that this node was the leader throughout.
     if !confirmed || roles.leading() != Some(term) {
-        return Err(unknown(begun));
+        return Err(unknown_outcome_error(begun));
     }
     ack.unknown = node.replica.read(|state| {
         let unregistered =
@@ -319,7 +319,7 @@ async fn copy_to_voter(
                 // `Unimplemented` counts as success, because an older build cannot store copies and
                 // heartbeats must keep working during an upgrade.
                 Some((id, Err(status))) if status.code() != Code::Unimplemented => {
-                    tracing::debug!(id, %status, "a voter did not store heartbeats");
+                    tracing::debug!(id, %status, "cannot copy instance heartbeats to a voter");
                 }
                 Some((id, _)) => {
                     node.inbox.last_copy_holder.store(id, Ordering::Relaxed);

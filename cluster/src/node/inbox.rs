@@ -20,14 +20,14 @@ use crate::{consensus::batch::heartbeat_size, platform, raft::Roles, state::Hear
 
 /// Maximum number of instances whose heartbeat waits for the next tick. Further heartbeats are refused and
 /// must be retried.
-const INBOX_MAX: usize = 500_000;
+const PENDING_HEARTBEATS_MAX: usize = 500_000;
 
 /// Minimum interval between two leadership confirmations for heartbeats. All heartbeats that arrive in
 /// between share one confirmation.
-const ROUND_PERIOD: Duration = Duration::from_millis(20);
+const LEADERSHIP_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// Maximum number of heartbeats that are retained for resending. At the limit, the oldest are dropped.
-const RETAINED_MAX: usize = 500_000;
+const RETAINED_HEARTBEATS_MAX: usize = 500_000;
 
 /// Maximum number of heartbeats that are resent to a new leader in one call.
 const RESEND_BATCH_MAX: usize = 10_000;
@@ -127,7 +127,7 @@ impl Inbox {
             return Err("this node is not the leader".to_owned());
         }
         let mut waiting = self.waiting.lock();
-        if waiting.heartbeats.len() + heartbeats.len() > INBOX_MAX {
+        if waiting.heartbeats.len() + heartbeats.len() > PENDING_HEARTBEATS_MAX {
             return Err("too many heartbeats are waiting".to_owned());
         }
         for heartbeat in heartbeats {
@@ -167,18 +167,18 @@ impl Inbox {
     }
 
     /// Waits until tick `number` or a later tick is applied.
-    pub(crate) async fn ticked(&self, number: u64) {
+    pub(crate) async fn wait_for_tick(&self, number: u64) {
         // The wait cannot fail, because `self` holds the sender.
         let _ = self.ticked.subscribe().wait_for(|ticked| *ticked >= number).await;
     }
 
     /// Schedules the next leadership confirmation and returns its start time, which is now unless one began
-    /// within [`ROUND_PERIOD`].
-    pub(crate) fn next_round(&self) -> Instant {
+    /// within [`LEADERSHIP_CHECK_PERIOD`].
+    pub(crate) fn schedule_leadership_check(&self) -> Instant {
         let mut round = self.round.lock();
         let now = Instant::now();
         if *round <= now {
-            *round = now.max(*round + ROUND_PERIOD);
+            *round = now.max(*round + LEADERSHIP_CHECK_PERIOD);
         }
         *round
     }
@@ -244,7 +244,7 @@ impl UnloggedHeartbeats {
         }));
         while let Some(oldest) = retained.heartbeats.front() {
             let is_in_log = oldest.inbox == inbox && oldest.ticks < ticked;
-            if retained.heartbeats.len() <= RETAINED_MAX && !is_in_log {
+            if retained.heartbeats.len() <= RETAINED_HEARTBEATS_MAX && !is_in_log {
                 break;
             }
             retained.heartbeats.pop_front();
@@ -256,7 +256,7 @@ impl UnloggedHeartbeats {
     }
 
     /// Removes and returns the oldest heartbeats that were sent to any inbox other than `inbox`.
-    pub(crate) fn take_lost(&self, inbox: u64) -> Vec<UnloggedHeartbeat> {
+    pub(crate) fn take_for_resend(&self, inbox: u64) -> Vec<UnloggedHeartbeat> {
         let mut retained = self.retained.lock();
         let (mut lost, mut kept) = (Vec::new(), VecDeque::with_capacity(retained.heartbeats.len()));
         for heartbeat in retained.heartbeats.drain(..) {
@@ -299,13 +299,13 @@ mod tests {
         record(&unlogged, 8, 0, &["b"], start);
         // Ticks of the new leader must not drop the heartbeats that were sent to the old leader.
         record(&unlogged, 8, 50, &["c"], start);
-        let lost = unlogged.take_lost(8);
+        let lost = unlogged.take_for_resend(8);
         assert_eq!(ids(&lost), ["a"]);
         let resent = lost[0].to_heartbeat(start + Duration::from_millis(2500));
         assert_eq!(resent.age_ms, 2510);
-        assert!(unlogged.take_lost(8).is_empty());
+        assert!(unlogged.take_for_resend(8).is_empty());
         unlogged.put_back(lost);
-        assert_eq!(ids(&unlogged.take_lost(8)), ["a"], "the heartbeat was not resent yet");
+        assert_eq!(ids(&unlogged.take_for_resend(8)), ["a"], "the heartbeat was not resent yet");
     }
 
     #[test]
@@ -316,7 +316,7 @@ mod tests {
         record(&unlogged, 7, 3, &["b"], now);
         assert_eq!(unlogged.retained.lock().heartbeats.len(), 2, "the fourth tick carries them");
         record(&unlogged, 7, 4, &["c"], now);
-        assert_eq!(ids(&unlogged.take_lost(0)), ["c"]);
+        assert_eq!(ids(&unlogged.take_for_resend(0)), ["c"]);
     }
 
     #[tokio::test]

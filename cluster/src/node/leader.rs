@@ -74,7 +74,7 @@ impl LeaderDuties {
                 tracing::info!(term, "this node is the leader");
                 // Buffered instance heartbeats are retained when the leadership ends, because this node may
                 // lead again and an old heartbeat is harmless.
-                self.lead(term, &mut roles, &mut changes).await;
+                self.run_term(term, &mut roles, &mut changes).await;
             }
             if !roles.is_leader() {
                 // Drop the subscription, because the channel retains changes as long as a receiver has not
@@ -92,14 +92,14 @@ impl LeaderDuties {
     }
 
     /// Does the leader's periodic work until `term` ends or the quorum is lost.
-    async fn lead(&self, term: u64, roles: &mut Roles, changes: &mut TermChanges) {
+    async fn run_term(&self, term: u64, roles: &mut Roles, changes: &mut TermChanges) {
         let mut is_first = true;
         let mut ticks = tokio::time::interval(TICK_PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while roles.leading() == Some(term) {
             tokio::select! {
                 _ = ticks.tick() => {
-                    if self.tick().await {
+                    if self.commit_tick().await {
                         if std::mem::take(&mut is_first) {
                             // Delay the next tick, which can expire instances, so that other nodes have time
                             // to resend the heartbeats that the old leader did not commit.
@@ -112,7 +112,7 @@ impl LeaderDuties {
                     self.finish_voter_change(roles).await;
                     self.finish_removals(roles).await;
                 }
-                () = self.asks.news() => self.grant_leases().await,
+                () = self.asks.wait_for_request() => self.grant_leases().await,
                 true = roles.changed() => {}
             }
         }
@@ -130,7 +130,7 @@ impl LeaderDuties {
     /// Commits all buffered heartbeats in as many `Tick` commands as needed, and returns whether that
     /// succeeded. Only the last command advances the clock, because otherwise instances whose heartbeats are
     /// in a later command could expire.
-    async fn tick(&self) -> bool {
+    async fn commit_tick(&self) -> bool {
         let number = self.inbox.begin_tick();
         loop {
             let (part, is_last) = self.inbox.take(TICK_BYTES_MAX);
@@ -144,7 +144,7 @@ impl LeaderDuties {
                 // A deposed leader need not warn, because the nodes with copies resend the heartbeats to the
                 // next leader.
                 if self.group.core.roles().leading().is_some() {
-                    tracing::warn!(%error, "heartbeats could not be committed: retrying");
+                    tracing::warn!(%error, "instance heartbeats could not be committed: retrying");
                 }
                 self.inbox.put_back(part);
                 return false;
@@ -194,7 +194,7 @@ impl LeaderDuties {
             tracing::warn!(%service, "more than half of a service's instances missed their heartbeats: they expire over {SPREAD_TICKS} s, except those that send one meanwhile");
         }
         for service in logged.difference(&now) {
-            tracing::info!(%service, "no more instances of the service are due to expire");
+            tracing::info!(%service, "the mass expiry of a service's instances has ended");
         }
         *logged = now;
     }
@@ -229,7 +229,7 @@ impl LeaderDuties {
         let membership = roles.membership();
         for (id, node) in &membership.nodes {
             let is_temporary = Identity::is_temporary(node.incarnation) && !membership.is_voter(*id);
-            if is_temporary && self.group.core.liveness().silence_of(*id) >= self.silence_max {
+            if is_temporary && self.group.core.liveness().time_since_response(*id) >= self.silence_max {
                 tracing::info!(node = id, silent_for = ?self.silence_max, "removing an unresponsive temporary node");
                 // A failed proposal is retried at the next tick.
                 let retire = vec![Command::RetireNode { node: *id }];

@@ -24,7 +24,7 @@ use crate::{
     consensus::{election::Suspension, group::Leader},
     node::Node,
     platform,
-    state::{ANY_BUDGET, ANY_BUDGET_SINCE, LEASE, NodeId, State, floor, places},
+    state::{ANY_BUDGET, LEASE, NodeId, State, WILDCARD_LEASE_SINCE_FORMAT, floor, places},
 };
 
 /// Maximum number of outstanding lease requests that are tracked. A lease for an older request would already
@@ -114,13 +114,13 @@ impl Leases {
             Leader::Unknown => return,
         };
         let LeaseDemand { turn, number, weight, wanted, held } = ask;
-        let (wanted, held) = (messages(wanted), messages(held));
+        let (wanted, held) = (shares_to_messages(wanted), shares_to_messages(held));
         let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
         let mut client = link.client();
         let timeout = REQUEST_TIMEOUT + node.group.latency().round_trip_to(link.id());
         let call = client.lease(link.request(request, Some(timeout)));
         if let Ok(Err(status)) = tokio::time::timeout(timeout, call).await {
-            tracing::debug!(leader = link.id(), %status, "the leader did not receive this node's request for leases");
+            tracing::debug!(leader = link.id(), %status, "cannot send the rate-limit lease request to the leader; retrying");
         }
     }
 
@@ -145,7 +145,7 @@ fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-fn messages(parts: BTreeMap<Arc<str>, u32>) -> Vec<v1::Want> {
+fn shares_to_messages(parts: BTreeMap<Arc<str>, u32>) -> Vec<v1::Want> {
     parts.into_iter().map(|(budget, part)| v1::Want { budget: budget.to_string(), part }).collect()
 }
 
@@ -161,12 +161,12 @@ impl LeaseTracker {
     /// next request.
     pub fn held(&mut self, state: &State) -> Lease {
         let (mut holding, spenders) = (state.budgets().holding(self.node), state.spenders(self.node));
-        (self.turn, self.supports_wildcard) = (holding.turn, state.format() >= ANY_BUDGET_SINCE);
+        (self.turn, self.supports_wildcard) = (holding.turn, state.format() >= WILDCARD_LEASE_SINCE_FORMAT);
         // A grant from before a restart matches no tracked request, and so yields no lease.
         let answered = self.sent.iter().position(|(number, _)| *number == holding.ask);
         let until = answered.map(|index| {
             self.sent.drain(..index);
-            let from = if bugs::is("lease-from-answer") { now() } else { self.sent[0].1 };
+            let from = if bugs::is_enabled("lease-from-answer") { now() } else { self.sent[0].1 };
             from + LEASE
         });
         let (any, needs_all_names) = (holding.parts.remove(ANY_BUDGET).unwrap_or(0), !self.supports_wildcard);

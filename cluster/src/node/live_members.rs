@@ -24,10 +24,10 @@ const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
 /// The delay before the leader is first queried for unresponsive members. Usually all replies arrive earlier,
 /// which saves that query.
-const FIRST_CHECK: Duration = Duration::from_millis(20);
+const FIRST_LIVENESS_QUERY_DELAY: Duration = Duration::from_millis(20);
 
 /// The interval at which the leader is queried for unresponsive members while replies are still missing.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const LIVENESS_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs one call for each member, and returns the results when all live members have theirs, or when `is_final` accepts one.
 ///
@@ -42,9 +42,9 @@ pub(crate) async fn wait_for_live<T>(
         outstanding.insert(id);
         running.push(call.map(move |result| (id, result)));
     }
-    let mut checks = std::pin::pin!(stream::unfold(FIRST_CHECK, |pause| async move {
+    let mut checks = std::pin::pin!(stream::unfold(FIRST_LIVENESS_QUERY_DELAY, |pause| async move {
         tokio::time::sleep(pause).await;
-        Some((unresponsive(group).await, CHECK_INTERVAL))
+        Some((query_unresponsive_members(group).await, LIVENESS_QUERY_INTERVAL))
     }));
     let (mut results, mut left_out) = (BTreeMap::new(), BTreeSet::new());
     while !outstanding.is_subset(&left_out) {
@@ -67,11 +67,11 @@ pub(crate) async fn wait_for_live<T>(
 
 /// Returns the members that this node, as the leader, knows to be unresponsive. The set is empty on every other node.
 pub(crate) fn known_unresponsive(group: &Group) -> BTreeSet<NodeId> {
-    group.core.liveness().silent_for(UNRESPONSIVE_AFTER)
+    group.core.liveness().members_unresponsive_for(UNRESPONSIVE_AFTER)
 }
 
 /// Returns the members that the leader knows to be unresponsive, or none if there is no leader to consult.
-async fn unresponsive(group: &Group) -> BTreeSet<NodeId> {
+async fn query_unresponsive_members(group: &Group) -> BTreeSet<NodeId> {
     let Leader::There(link) = group.leader() else { return known_unresponsive(group) };
     let request = link.request(v1::StatusRequest { without_budgets: true }, None);
     link.probe(link.client().status(request))

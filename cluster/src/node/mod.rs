@@ -182,7 +182,7 @@ impl Node {
     /// Sets or clears the reason why this node is considered a clone of a running member.
     pub(crate) fn set_clone_reason(&self, copied: Option<String>) {
         if let Some(reason) = copied.as_ref().filter(|_| self.copied.borrow().is_none()) {
-            tracing::error!(%reason, "this node takes no part in the cluster");
+            tracing::error!(%reason, "this node takes no part in the cluster, because its data directory is a copy of a running member's");
         }
         self.copied.send_if_modified(|noted| {
             let has_changed = *noted != copied;
@@ -194,12 +194,12 @@ impl Node {
     /// Marks this node as removed from the cluster. It stops campaigning and keeps serving its last known
     /// state.
     pub(crate) fn mark_removed(&self) {
-        self.election.leave();
+        self.election.stop_campaigning();
         if !self.removed.send_replace(true) {
             tracing::error!(
                 node = self.id,
                 "this node was removed from its cluster: it is no longer ready and serves its last known state; stop it. \
-                 To add it again as a new node, move its data folder away before you start it"
+                 To add it again as a new node, move its data directory away before you start it"
             );
         }
     }

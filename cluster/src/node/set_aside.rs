@@ -36,7 +36,7 @@ pub(crate) async fn save_uncommitted(node: &Node) -> Result<(), Status> {
         Status::unavailable(format!("cannot save the uncommitted entries that the leader replaces: {error}"))
     })?;
     let file = file.display();
-    tracing::warn!(%file, "the leader replaces uncommitted writes; they were acknowledged only if a disk was restored");
+    tracing::warn!(%file, "the leader replaces uncommitted writes on this node, which were saved to a backup file; no acknowledged write is affected unless a node's disk was restored");
     node.differences.set_last(format!(
         "had uncommitted writes, which were acknowledged only if a disk was restored: kept in {file}"
     ));

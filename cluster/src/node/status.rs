@@ -19,7 +19,7 @@ use crate::{
 pub(crate) const WITHOUT_BUDGETS: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
 
 /// The leader commits a tick every second. A node that applies nothing for this long reports that it cannot write.
-const COMMIT_STALL: Duration = Duration::from_secs(5);
+const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// One node's view of the cluster.
 #[derive(Debug, Clone, Default)]
@@ -153,8 +153,8 @@ pub(crate) fn write_problem(node: &Node) -> Option<String> {
     if node.unreachable_leader.load(Ordering::Acquire) == leader {
         return Some(format!("this node cannot connect to the peer port of the leader, node {leader}"));
     }
-    let idle = node.replica.idle_for();
-    (idle > node.group.latency().extend(COMMIT_STALL))
+    let idle = node.replica.time_since_last_apply();
+    (idle > node.group.latency().extend(COMMIT_STALL_THRESHOLD))
         .then(|| format!("no write was committed for {} s", idle.as_secs()))
 }
 
@@ -191,9 +191,11 @@ pub(crate) async fn member_reports(
     request: v1::StatusRequest,
     timeout: Duration,
 ) -> Vec<(Member, Option<MemberReport>)> {
-    let local = async { Some(report(node.status_reply(request))) };
-    query_members(node, timeout, local, |link| async move { query_status(&link, request).await.map(report) })
-        .await
+    let local = async { Some(to_member_report(node.status_reply(request))) };
+    query_members(node, timeout, local, |link| async move {
+        query_status(&link, request).await.map(to_member_report)
+    })
+    .await
 }
 
 /// Makes every member write a snapshot, and returns its index, or `None` for a member that did not finish
@@ -275,7 +277,7 @@ pub(crate) async fn query_status(link: &Link, request: v1::StatusRequest) -> Opt
     Some(link.client().status(link.request(request, None)).await.ok()?.into_inner())
 }
 
-fn report(reply: v1::StatusReply) -> MemberReport {
+fn to_member_report(reply: v1::StatusReply) -> MemberReport {
     let v1::StatusReply {
         build,
         config_version,

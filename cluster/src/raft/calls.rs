@@ -41,7 +41,7 @@ pub(crate) struct CheckedSnapshot {
 
 /// Returns whether a client may have requested `command`. Nodes propose the other commands themselves, and repeat them if
 /// they are lost.
-fn is_write(command: &Command) -> bool {
+fn is_client_write(command: &Command) -> bool {
     !matches!(
         command,
         Command::Tick { .. }
@@ -56,7 +56,7 @@ fn vote_of(message: Option<&v1::Vote>) -> Result<Vote<NodeId>, Status> {
     message.map(convert::message_vote).ok_or_else(|| Status::invalid_argument("the message has no vote"))
 }
 
-fn stopped(error: impl std::fmt::Display) -> Status {
+fn raft_stopped_status(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("this node has stopped: {error}"))
 }
 
@@ -74,13 +74,13 @@ impl Core {
     /// Returns whether this node has saved a higher vote than `vote`, so that openraft rejects that leader's messages. The
     /// result is an error while this node is stopping, because openraft would still accept them.
     fn is_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
-        Ok(*vote < self.log.saved_vote().ok_or_else(|| stopped("its log is closed"))?)
+        Ok(*vote < self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?)
     }
 
     /// Answers a leader's heartbeat without involving openraft, which may be waiting for the disk.
     pub(crate) fn answer_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
         let (vote, saved) =
-            (vote_of(vote)?, self.log.saved_vote().ok_or_else(|| stopped("its log is closed"))?);
+            (vote_of(vote)?, self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?);
         if *self.refused_leader.borrow() == Some(convert::vote_message(&vote)) {
             return Err(Status::unavailable("this node has applied another history than the leader"));
         }
@@ -101,7 +101,7 @@ impl Core {
             leader_commit: message.commit.as_ref().map(convert::message_log_id),
         };
         let guard = self.checked_messages.clone().read_owned().await;
-        let log_match = self.log.compare_append(&request).await.map_err(stopped)?;
+        let log_match = self.log.compare_append(&request).await.map_err(raft_stopped_status)?;
         // A deposed leader's entries need no validation, because openraft rejects them without changing the
         // log.
         if self.is_deposed(&request.vote)? {
@@ -109,7 +109,7 @@ impl Core {
         }
         let replaces_writes = match log_match {
             LogMatch::Continues => false,
-            LogMatch::Mismatch | LogMatch::Replaces(_) if bugs::is("probe-truncates") => false,
+            LogMatch::Mismatch | LogMatch::Replaces(_) if bugs::is_enabled("probe-truncates") => false,
             // Keep a mismatching request from openraft, which would truncate the log before the leader is
             // known to have this node's committed entries.
             LogMatch::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
@@ -131,15 +131,19 @@ impl Core {
             let _held = (permit, guard);
             raft.append_entries(request).await
         });
-        Ok(self.append_reply(match response.await.map_err(stopped)?.map_err(stopped)? {
-            AppendEntriesResponse::Success => Reply::Success(true),
-            AppendEntriesResponse::PartialSuccess(Some(id)) => Reply::Partial(convert::log_id_message(id)),
-            AppendEntriesResponse::PartialSuccess(None) => {
-                return Err(Status::internal("no entry of the append was accepted"));
-            }
-            AppendEntriesResponse::Conflict => Reply::Conflict(true),
-            AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_message(&vote)),
-        }))
+        Ok(self.append_reply(
+            match response.await.map_err(raft_stopped_status)?.map_err(raft_stopped_status)? {
+                AppendEntriesResponse::Success => Reply::Success(true),
+                AppendEntriesResponse::PartialSuccess(Some(id)) => {
+                    Reply::Partial(convert::log_id_message(id))
+                }
+                AppendEntriesResponse::PartialSuccess(None) => {
+                    return Err(Status::internal("no entry of the append was accepted"));
+                }
+                AppendEntriesResponse::Conflict => Reply::Conflict(true),
+                AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_message(&vote)),
+            },
+        ))
     }
 
     fn append_reply(&self, result: Reply) -> v1::AppendReply {
@@ -158,7 +162,7 @@ impl Core {
 
     /// Returns whether the log, from index `from` on, holds a write that a leader may have acknowledged.
     async fn has_writes_from(&self, from: u64) -> Result<bool, Status> {
-        let entries = self.log.entries(from..u64::MAX).await.map_err(stopped)?;
+        let entries = self.log.entries(from..u64::MAX).await.map_err(raft_stopped_status)?;
         Ok(entries.iter().any(|entry| {
             let leader = entry.log_id.leader_id;
             // An uncommitted entry that this process created as the leader cannot have been acknowledged,
@@ -166,7 +170,7 @@ impl Core {
             let is_own = leader.node_id == self.id && leader.term > self.term_at_start;
             let EntryPayload::Normal(proposal) = &entry.payload else { return false };
             let batch = || codec::decode::<Batch>("a batch of commands", &proposal.batch);
-            !is_own && batch().is_ok_and(|batch| batch.commands.iter().any(is_write))
+            !is_own && batch().is_ok_and(|batch| batch.commands.iter().any(is_client_write))
         }))
     }
 
@@ -188,7 +192,7 @@ impl Core {
             true => HashCheckpoints::default(),
             false => decode("a lineage", &message.lineage)?,
         };
-        if let Some(HashAt { index, hash }) = self.replica.lineage_at(last.index)
+        if let Some(HashAt { index, hash }) = self.replica.hash_checkpoint_at(last.index)
             && lineage.at(index).is_some_and(|theirs| theirs != hash)
         {
             return Err(self.refuse_leader(&vote_of(message.vote.as_ref())?, index));
@@ -205,7 +209,8 @@ impl Core {
         };
         // Compare hashes as well as entry ids, because a node with a restored disk can lead the same term
         // twice and write different entries.
-        let (state, end) = (self.state_of_whole_log().await.map_err(stopped)?, own.index.min(last.index));
+        let (state, end) =
+            (self.state_of_whole_log().await.map_err(raft_stopped_status)?, own.index.min(last.index));
         Ok(state.lineage().at(end).zip(lineage.at(end)).is_some_and(|(own, theirs)| own != theirs))
     }
 
@@ -238,14 +243,17 @@ impl Core {
         {
             return Ok(());
         }
-        let entries =
-            self.log.entries(committed.map_or(0, |id| id.index + 1)..u64::MAX).await.map_err(stopped)?;
+        let entries = self
+            .log
+            .entries(committed.map_or(0, |id| id.index + 1)..u64::MAX)
+            .await
+            .map_err(raft_stopped_status)?;
         let Some(first) = entries.iter().find(|entry| entry.log_id > snapshot) else { return Ok(()) };
         // Make openraft truncate the log, by sending it an append whose `prev_log_id` conflicts with the
         // first entry to remove.
         let prev_log_id = Some(LogId::new(snapshot.leader_id, first.log_id.index));
         let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-        self.raft.append_entries(request).await.map(drop).map_err(stopped)
+        self.raft.append_entries(request).await.map(drop).map_err(raft_stopped_status)
     }
 
     /// Handles a candidate's request for a vote. While this node has a leader, openraft refuses the request unless
@@ -263,7 +271,7 @@ impl Core {
         if leaves_leader && is_candidate && request.last_log_id >= self.log.last() {
             self.adopt_vote(request.vote).await;
         }
-        let response = self.raft.vote(request).await.map_err(stopped)?;
+        let response = self.raft.vote(request).await.map_err(raft_stopped_status)?;
         Ok(v1::VoteReply {
             vote: Some(convert::vote_message(&response.vote)),
             granted: response.vote_granted,

@@ -105,11 +105,11 @@ pub(super) fn snapshot_meta(record: SnapshotRecord) -> SnapshotMeta<NodeId, Node
     }
 }
 
-pub(super) fn cannot_read(error: &(impl std::error::Error + 'static)) -> Failure {
+pub(super) fn storage_read_error(error: &(impl std::error::Error + 'static)) -> Failure {
     StorageIOError::read(openraft::AnyError::new(error)).into()
 }
 
-pub(super) fn cannot_write(error: &(impl std::error::Error + 'static)) -> Failure {
+pub(super) fn storage_write_error(error: &(impl std::error::Error + 'static)) -> Failure {
     StorageIOError::write(openraft::AnyError::new(error)).into()
 }
 

@@ -10,7 +10,7 @@
 //!
 //! | sender | bytes |
 //! |---|---|
-//! | client | [`HELLO`] |
+//! | client | [`HANDSHAKE_PREFACE`] |
 //! | server | a 32-byte nonce |
 //! | client | a 32-byte nonce, the address that it connected to, and a MAC for each of [`CLIENT_MAC_TAGS`] |
 //! | server | 0 and the MAC for [`SERVER_MAC_TAG`], or [`WRONG_SECRET`], or [`WRONG_ADDRESS`] |
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The handshake's preface. Its first byte distinguishes it from the HTTP/2 preface.
-const HELLO: &[u8; 16] = b"gogate proof v1\n";
+const HANDSHAKE_PREFACE: &[u8; 16] = b"gogate proof v1\n";
 
 /// The tags of the client's two MACs. The first MAC proves knowledge of the secret, and the second also
 /// covers the name that the client dialled.
@@ -65,8 +65,8 @@ pub(super) async fn initiate(
     address: &str,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let primary = secret.primary();
-    let key = key(primary.as_encoded_bytes());
-    stream.write_all(HELLO).await?;
+    let key = hmac_key(primary.as_encoded_bytes());
+    stream.write_all(HANDSHAKE_PREFACE).await?;
     let mut nonces: Nonces = platform::random();
     stream.read_exact(&mut nonces[..NONCE_BYTES]).await?;
     // An old build without the handshake replies with an HTTP/2 SETTINGS frame instead of a nonce.
@@ -98,14 +98,14 @@ pub(super) async fn respond(
     secret: Option<&PeerSecret>,
     own: &str,
 ) -> io::Result<bool> {
-    let mut hello = [0; HELLO.len()];
+    let mut hello = [0; HANDSHAKE_PREFACE.len()];
     let (first_byte, socket) = (&mut hello[..1], &mut *stream);
     let peeked = poll_fn(move |context| socket.poll_peek(context, &mut ReadBuf::new(first_byte))).await?;
-    if peeked == 0 || hello[0] != HELLO[0] {
+    if peeked == 0 || hello[0] != HANDSHAKE_PREFACE[0] {
         return Ok(false);
     }
     stream.read_exact(&mut hello).await?;
-    if hello != *HELLO {
+    if hello != *HANDSHAKE_PREFACE {
         return Err(io::Error::other("the client uses an unknown protocol"));
     }
     let mut nonces: Nonces = platform::random();
@@ -118,7 +118,7 @@ pub(super) async fn respond(
     let local = stream.local_addr()?;
     let verifies = |candidate: &[u8], claim: usize, name: &str| {
         let mac_input = mac_input(CLIENT_MAC_TAGS[claim], &nonces, &reached, name);
-        hmac::verify(&key(candidate), &mac_input, &macs[claim]).is_ok()
+        hmac::verify(&hmac_key(candidate), &mac_input, &macs[claim]).is_ok()
     };
     let is_intended_target = |candidate: &[u8]| {
         // Accept a client that connected directly to this socket, under any name. Also accept a client that
@@ -133,7 +133,7 @@ pub(super) async fn respond(
     {
         Some(candidate) if is_intended_target(candidate.as_encoded_bytes()) => {
             let proof = hmac::sign(
-                &key(candidate.as_encoded_bytes()),
+                &hmac_key(candidate.as_encoded_bytes()),
                 &mac_input(SERVER_MAC_TAG, &nonces, &reached, ""),
             );
             return stream.write_all(&[&[0], proof.as_ref()].concat()).await.map(|()| true);
@@ -147,7 +147,7 @@ pub(super) async fn respond(
     Err(io::Error::other(problem))
 }
 
-fn key(candidate: &[u8]) -> Key {
+fn hmac_key(candidate: &[u8]) -> Key {
     Key::new(HMAC_SHA256, candidate)
 }
 

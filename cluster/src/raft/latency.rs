@@ -14,7 +14,7 @@ use crate::state::NodeId;
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A disk is stalled if a sync takes this much longer than twice its usual time.
-const DISK_STALL: Duration = Duration::from_secs(1);
+const DISK_STALL_MARGIN: Duration = Duration::from_secs(1);
 
 /// Maximum disk latency that extends a timeout, so that one long stall does not delay the next election for minutes.
 const DISK_LATENCY_MAX: Duration = Duration::from_secs(5);
@@ -102,7 +102,7 @@ impl Latency {
     /// Returns whether the current disk write is taking much longer than usual.
     pub(crate) fn is_disk_stalled(&self) -> bool {
         let measurements = self.measurements.lock();
-        let limit = DISK_STALL + 2 * measurements.syncs.median().min(DISK_LATENCY_MAX);
+        let limit = DISK_STALL_MARGIN + 2 * measurements.syncs.median().min(DISK_LATENCY_MAX);
         measurements.writing_since.is_some_and(|since| since.elapsed() > limit)
     }
 

@@ -14,7 +14,8 @@ use super::{log_store::LogView, state_machine::Replica, types::TypeConfig};
 use crate::state::{NodeId, TICK_PERIOD};
 
 /// The longest time that a leader leaves a learner without a message, allowing for a late tick.
-pub(crate) const LEARNER_HEARTBEAT: Duration = TICK_PERIOD.saturating_add(Duration::from_millis(200));
+pub(crate) const LEARNER_HEARTBEAT_INTERVAL: Duration =
+    TICK_PERIOD.saturating_add(Duration::from_millis(200));
 
 /// How long the leader delays sending entries to a learner while it waits for their commit. The wait is
 /// bounded, because the commit may depend on a learner that is being promoted.
@@ -24,17 +25,17 @@ type Position = Option<LogId<NodeId>>;
 
 /// The last entry and the commit position that a learner has acknowledged.
 #[derive(Debug, Default)]
-pub(super) struct LearnerFeed {
+pub(super) struct LearnerProgress {
     acknowledged: Option<(Position, Position)>,
 }
 
 /// Returns the last entry that `request` covers, and the commit position that the receiver learns from it.
-fn extent(request: &AppendEntriesRequest<TypeConfig>) -> (Position, Position) {
+fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (Position, Position) {
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     (last, request.leader_commit.min(last))
 }
 
-impl LearnerFeed {
+impl LearnerProgress {
     /// Waits briefly for the entries to commit and adds their commit to `request`. Returns false if the learner already has
     /// everything in the request.
     pub(super) async fn prepare(
@@ -43,7 +44,7 @@ impl LearnerFeed {
         replica: &Replica,
         log: &LogView,
     ) -> bool {
-        let (last, committed) = extent(request);
+        let (last, committed) = last_entry_and_commit(request);
         if request.entries.is_empty() {
             return self.acknowledged.is_none_or(|known| known.0 != last || known.1 < committed);
         }
@@ -62,6 +63,6 @@ impl LearnerFeed {
         request: &AppendEntriesRequest<TypeConfig>,
         response: &AppendEntriesResponse<NodeId>,
     ) {
-        self.acknowledged = response.is_success().then(|| extent(request));
+        self.acknowledged = response.is_success().then(|| last_entry_and_commit(request));
     }
 }

@@ -47,15 +47,15 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const SHARED_MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum number of distinct errors that are logged when peers refuse this node's calls.
-const REFUSALS_MAX: usize = 64;
+const LOGGED_REFUSALS_MAX: usize = 64;
 
 /// The connections to all peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionPool>,
 }
 
-struct Shared {
+struct ConnectionPool {
     secret: Option<Arc<PeerSecret>>,
     /// This node's advertised address.
     from: Option<AsciiMetadataValue>,
@@ -77,7 +77,7 @@ struct Shared {
 pub(crate) struct Link {
     channel: Channel,
     address: String,
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionPool>,
     target: Option<Target>,
 }
 
@@ -93,7 +93,7 @@ struct Target {
 impl Links {
     /// Creates an empty connection pool. `advertise` is the address at which peers reach this node.
     pub(crate) fn new(secret: Option<Arc<PeerSecret>>, tls: Option<Arc<PeerTls>>, advertise: &str) -> Self {
-        let shared = Shared {
+        let shared = ConnectionPool {
             secret,
             from: AsciiMetadataValue::try_from(advertise).ok(),
             tls,
@@ -198,7 +198,7 @@ impl fmt::Debug for Links {
     }
 }
 
-impl Shared {
+impl ConnectionPool {
     fn connect_lazily(&self, address: &str, endpoint: Endpoint) -> Channel {
         let (auth, endpoint) = match (&self.tls, &self.secret) {
             (Some(tls), _) => (AuthMethod::Tls(tls.clone()), endpoint.connect_timeout(HANDSHAKE_TIMEOUT)),
@@ -242,7 +242,8 @@ impl Link {
             return;
         }
         let mut refusals = self.shared.refusals.lock();
-        if refusals.len() < REFUSALS_MAX && refusals.insert(format!("{} {}", self.address, status.message()))
+        if refusals.len() < LOGGED_REFUSALS_MAX
+            && refusals.insert(format!("{} {}", self.address, status.message()))
         {
             tracing::warn!(peer = self.address, "a peer refuses this node: {}", status.message());
         }
@@ -276,13 +277,13 @@ impl Link {
     ///
     /// Large messages use such a link so that heartbeats do not queue behind them. The connection has no keep-alive, because a
     /// ping would queue behind the message too. The caller must therefore bound every call.
-    pub(super) fn dedicated(&self) -> Self {
+    pub(super) fn with_dedicated_connection(&self) -> Self {
         Self { channel: self.shared.connect_lazily(&self.address, endpoint(&self.address)), ..self.clone() }
     }
 
     /// Returns the link to use for a message of `bytes`. The caller must set a timeout on the call.
     pub(crate) fn for_message(self, bytes: usize) -> Self {
-        if bytes > SHARED_MESSAGE_BYTES_MAX { self.dedicated() } else { self }
+        if bytes > SHARED_MESSAGE_BYTES_MAX { self.with_dedicated_connection() } else { self }
     }
 
     /// Runs a call that the peer answers from memory, for at most [`PROBE_TIMEOUT`], and records its round trip.

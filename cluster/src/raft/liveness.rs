@@ -16,11 +16,11 @@ use crate::state::NodeId;
 /// When each member last responded. The record is empty unless this node leads.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    record: Mutex<Record>,
+    record: Mutex<LivenessState>,
 }
 
 #[derive(Debug, Default)]
-struct Record {
+struct LivenessState {
     members: BTreeMap<NodeId, LastResponse>,
     /// The time from which the leader refuses writes, unless a majority responds again.
     quorum_deadline: Option<Instant>,
@@ -35,7 +35,7 @@ struct LastResponse {
 impl Liveness {
     /// Forgets all members, when this node stops leading.
     pub(crate) fn clear(&self) {
-        *self.record.lock() = Record::default();
+        *self.record.lock() = LivenessState::default();
     }
 
     /// Adds the given duration to each member's time without a response, and forgets nodes that are not
@@ -58,12 +58,12 @@ impl Liveness {
     }
 
     /// Returns how long a member has not responded.
-    pub(crate) fn silence_of(&self, id: NodeId) -> Duration {
+    pub(crate) fn time_since_response(&self, id: NodeId) -> Duration {
         self.record.lock().members.get(&id).map_or(Duration::ZERO, |last| last.silence)
     }
 
     /// Returns the members that have not responded for `duration` or longer.
-    pub(crate) fn silent_for(&self, duration: Duration) -> BTreeSet<NodeId> {
+    pub(crate) fn members_unresponsive_for(&self, duration: Duration) -> BTreeSet<NodeId> {
         self.record
             .lock()
             .members
@@ -105,9 +105,12 @@ mod tests {
         (0..3).for_each(|_| liveness.advance([2, 3].into_iter().map(|id| (id, second))));
         liveness.record_response(2);
         liveness.advance([2, 3, 4].into_iter().map(|id| (id, second)));
-        assert_eq!([2, 3, 4].map(|id| liveness.silence_of(id)), [second, 3 * second, Duration::ZERO]);
-        assert_eq!(liveness.silent_for(2 * second), [3].into());
+        assert_eq!(
+            [2, 3, 4].map(|id| liveness.time_since_response(id)),
+            [second, 3 * second, Duration::ZERO]
+        );
+        assert_eq!(liveness.members_unresponsive_for(2 * second), [3].into());
         liveness.advance([2].into_iter().map(|id| (id, second)));
-        assert_eq!(liveness.silence_of(3), Duration::ZERO);
+        assert_eq!(liveness.time_since_response(3), Duration::ZERO);
     }
 }

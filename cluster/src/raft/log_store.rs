@@ -58,7 +58,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub(super) use self::view::{LogMatch, LogView};
 use self::{
     tail::{Shared, Tail},
-    writer::{Done, Write, Writer, purge},
+    writer::{Write, WriteResultSender, Writer, purge},
 };
 use super::{
     convert::{self, Failure},
@@ -74,7 +74,7 @@ use crate::{
 
 /// Capacity of the writer thread's queue. It rarely fills, because only one batch is in flight. When it does,
 /// openraft waits.
-const WRITER_QUEUE: usize = 256;
+const WRITER_QUEUE_CAPACITY: usize = 256;
 
 /// Maximum size of the entries in one `AppendEntries` call, unless a single entry is larger.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -164,7 +164,7 @@ impl RaftLog {
         let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or_default()));
         let shared =
             Arc::new(Shared { store, tail: Mutex::new(tail), saved_vote, failure: watch::Sender::new(None) });
-        let (writer, writes) = mpsc::channel(WRITER_QUEUE);
+        let (writer, writes) = mpsc::channel(WRITER_QUEUE_CAPACITY);
         let own = Writer::new(shared.clone(), formats, fsync, latency, durable, appended_bytes);
         let thread = platform::spawn_thread("raft-log", own.run(writes))
             .map_err(|source| StorageError::Io { path: "the log's writer thread".into(), source })?;
@@ -209,16 +209,16 @@ impl RaftLog {
     }
 
     async fn write(&self, write: Write) -> Result<(), Failure> {
-        self.writer.send(write).await.map_err(|_| convert::cannot_write(&writer_stopped()))
+        self.writer.send(write).await.map_err(|_| convert::storage_write_error(&writer_stopped()))
     }
 
-    async fn write_and_wait(&self, write: impl FnOnce(Done) -> Write) -> Result<(), Failure> {
+    async fn write_and_wait(&self, write: impl FnOnce(WriteResultSender) -> Write) -> Result<(), Failure> {
         let (done, written) = oneshot::channel();
         self.write(write(done)).await?;
         match written.await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(convert::cannot_write(&error)),
-            Err(_) => Err(convert::cannot_write(&writer_stopped())),
+            Ok(Err(error)) => Err(convert::storage_write_error(&error)),
+            Err(_) => Err(convert::storage_write_error(&writer_stopped())),
         }
     }
 }
@@ -338,7 +338,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 "cannot truncate the log: entry {from} is committed (commit index {})",
                 committed.index
             );
-            return Err(convert::cannot_write(&io::Error::other(problem)));
+            return Err(convert::storage_write_error(&io::Error::other(problem)));
         }
         // Read the new last entry before taking the lock, because it may have to be loaded from disk.
         let before = match from.checked_sub(1) {
@@ -359,7 +359,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         let mut covered = self.covered.clone();
         let on_disk = covered.wait_for(|covered| *covered >= Some(log_id.index)).await.is_ok();
         if !on_disk {
-            return Err(convert::cannot_write(&io::Error::other("the state machine has ended")));
+            return Err(convert::storage_write_error(&io::Error::other("the state machine has ended")));
         }
         let all = self.shared.tail().purge(log_id);
         let position = codec::encode(&convert::position(log_id));

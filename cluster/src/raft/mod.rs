@@ -51,7 +51,7 @@ pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, rec
 pub(crate) use self::{
     convert::message_position,
     latency::Latency,
-    learner::LEARNER_HEARTBEAT,
+    learner::LEARNER_HEARTBEAT_INTERVAL,
     links::{Link, Links, PROBE_TIMEOUT, never_sent},
     liveness::Liveness,
     log_store::{CommitIndexWriter, RaftLog},
@@ -166,7 +166,7 @@ impl Core {
         log: RaftLog,
         mut machine: StateMachine,
     ) -> Result<Self, String> {
-        let config = config(cluster, timers).validate().map_err(|error| error.to_string())?;
+        let config = openraft_config(cluster, timers).validate().map_err(|error| error.to_string())?;
         log.step_down(id);
         log.raise_committed(machine.applied());
         let view = log.view();
@@ -291,7 +291,7 @@ impl Core {
                     }
                 }
                 let LogPosition { term, node, index } = convert::position(entry.log_id);
-                state.link((term, node), index, &convert::entry_digest(&entry));
+                state.extend_log_hash((term, node), index, &convert::entry_digest(&entry));
             }
             Ok::<_, codec::CodecError>(state)
         };
@@ -478,7 +478,7 @@ impl Core {
         let mut roles = self.raft.server_metrics();
         tokio::select! {
             biased;
-            error = self.log.failed() => return format!("the log cannot be written: {error}"),
+            error = self.log.wait_for_write_error() => return format!("the log cannot be written: {error}"),
             () = async { while roles.changed().await.is_ok() {} } => {}
         }
         match &self.raft.metrics().borrow().running_state {
@@ -494,7 +494,7 @@ impl Core {
     }
 }
 
-fn config(cluster: &str, timers: &Timers) -> Config {
+fn openraft_config(cluster: &str, timers: &Timers) -> Config {
     let snapshot_entries = timers.snapshot_entries.unwrap_or(SNAPSHOT_ENTRIES_DEFAULT);
     Config {
         cluster_name: cluster.to_owned(),

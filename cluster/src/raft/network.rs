@@ -28,7 +28,7 @@ use tonic::{Response, Status};
 
 use super::{
     convert,
-    learner::LearnerFeed,
+    learner::LearnerProgress,
     links::{Link, Links, never_sent},
     liveness::Liveness,
     log_store::{DurableIndex, LogView},
@@ -49,16 +49,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum backoff between retries of a call to a learner. The backoff grows because hundreds of learners may
 /// be down at once.
-const LEARNER_PAUSE_MAX: Duration = Duration::from_millis(800);
+const LEARNER_BACKOFF_MAX: Duration = Duration::from_millis(800);
 
 /// The maximum pause between retries of a call to a temporary node.
-const TEMPORARY_PAUSE_MAX: Duration = Duration::from_secs(2);
+const TEMPORARY_NODE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Entries above this size travel on a dedicated connection. They would delay a heartbeat by 260 ms at 1 Mbit/s.
-const LARGE_BYTES: usize = 32 << 10;
+const LARGE_MESSAGE_BYTES: usize = 32 << 10;
 
 /// A dedicated connection is closed after it was idle for this long.
-const DEDICATED_IDLE_MAX: Duration = Duration::from_secs(2);
+const DEDICATED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of large messages to learners at a time, so that many joining learners leave bandwidth for the voters.
 const LEARNER_TRANSFERS_MAX: usize = 4;
@@ -74,7 +74,7 @@ const TRANSFER_CHECK_FAILURES_MAX: u32 = 3;
 
 /// Maximum number of leadership checks for linearizable reads in flight to one voter. Reads need only a
 /// majority, so calls to an unresponsive voter would pile up.
-const CONFIRMATIONS_MAX: usize = 128;
+const READ_CONFIRMATIONS_IN_FLIGHT_MAX: usize = 128;
 
 /// The state that the Raft clients for all peers share.
 pub(super) struct NetworkContext {
@@ -105,7 +105,7 @@ pub(super) struct PeerNetwork {
     /// Whether this client has sent log entries, which distinguishes replication from a leadership check for
     /// a read.
     replicates: bool,
-    feed: LearnerFeed,
+    feed: LearnerProgress,
     is_temporary: bool,
 }
 
@@ -157,10 +157,10 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             dedicated: None,
             learner_transfers: self.learner_transfers.clone(),
             confirmations: confirmations
-                .or_insert_with(|| Arc::new(Semaphore::new(CONFIRMATIONS_MAX)))
+                .or_insert_with(|| Arc::new(Semaphore::new(READ_CONFIRMATIONS_IN_FLIGHT_MAX)))
                 .clone(),
             replicates: false,
-            feed: LearnerFeed::default(),
+            feed: LearnerProgress::default(),
             is_temporary: Identity::is_temporary(node.incarnation),
         }
     }
@@ -194,12 +194,12 @@ impl PeerNetwork {
             entries: rpc.entries.iter().map(|entry| codec::encode(&convert::entry_record(entry))).collect(),
             heartbeat: false,
         };
-        let reply = if message.entries.iter().map(Bytes::len).sum::<usize>() > LARGE_BYTES {
+        let reply = if message.entries.iter().map(Bytes::len).sum::<usize>() > LARGE_MESSAGE_BYTES {
             let call =
                 |link: Link| async move { link.client().append_entries(link.request(message, None)).await };
-            Box::pin(self.transfer(&rpc.vote, call)).await?
+            Box::pin(self.send_large_message(&rpc.vote, call)).await?
         } else {
-            self.dedicated.take_if(|(_, used)| used.elapsed() > DEDICATED_IDLE_MAX);
+            self.dedicated.take_if(|(_, used)| used.elapsed() > DEDICATED_CONNECTION_IDLE_TIMEOUT);
             self.link.client().append_entries(self.link.request(message, None)).await?.into_inner()
         };
         let response = self.append_response(&reply, &rpc.vote)?;
@@ -232,7 +232,7 @@ impl PeerNetwork {
     }
 
     /// Runs `call` on a dedicated connection, for as long as the peer responds to heartbeats on the shared connection.
-    async fn transfer<T, F: Future<Output = Result<Response<T>, Status>>>(
+    async fn send_large_message<T, F: Future<Output = Result<Response<T>, Status>>>(
         &mut self,
         vote: &Vote<NodeId>,
         call: impl FnOnce(Link) -> F,
@@ -242,17 +242,18 @@ impl PeerNetwork {
             false => None,
         };
         // A connection that failed or was abandoned is not put back, because it may be dead without a reset.
-        let link = self.dedicated.take().map_or_else(|| self.link.dedicated(), |(link, _)| link);
+        let link =
+            self.dedicated.take().map_or_else(|| self.link.with_dedicated_connection(), |(link, _)| link);
         let reply = tokio::select! {
             reply = call(link.clone()) => reply?,
-            failure = self.watch_peer(convert::vote_message(vote)) => return Err(failure),
+            failure = self.heartbeat_until_unresponsive(convert::vote_message(vote)) => return Err(failure),
         };
         self.dedicated = Some((link, Instant::now()));
         Ok(reply.into_inner())
     }
 
     /// Sends heartbeats until the peer stops responding, and returns the last error.
-    async fn watch_peer(&self, vote: v1::Vote) -> Status {
+    async fn heartbeat_until_unresponsive(&self, vote: v1::Vote) -> Status {
         let mut failures = 0;
         loop {
             tokio::time::sleep(TRANSFER_CHECK_INTERVAL).await;
@@ -283,8 +284,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<Infallible>> {
-        let superseded = self.context.log.superseded(rpc.vote);
-        if bugs::is("fixed-call-timeout") {
+        let superseded = self.context.log.wait_for_higher_vote(rpc.vote);
+        if bugs::is_enabled("fixed-call-timeout") {
             let timeout = tokio::time::sleep(Duration::from_millis(75));
             return unless_superseded(timeout, self.append(rpc))
                 .await
@@ -313,8 +314,11 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         };
         let call =
             |link: Link| async move { link.client().install_snapshot(link.request(message, None)).await };
-        let reply =
-            unless_superseded(self.context.log.superseded(rpc.vote), self.transfer(&rpc.vote, call)).await;
+        let reply = unless_superseded(
+            self.context.log.wait_for_higher_vote(rpc.vote),
+            self.send_large_message(&rpc.vote, call),
+        )
+        .await;
         let vote =
             reply.and_then(|reply| required_vote(reply.vote)).map_err(|status| self.rpc_error(&status))?;
         if rpc.done {
@@ -345,15 +349,15 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             let last_log = reply.last_log.as_ref().map(convert::message_log_id);
             Ok(VoteResponse::new(convert::message_vote(&required_vote(reply.vote)?), last_log, reply.granted))
         };
-        unless_superseded(self.context.log.superseded(rpc.vote), call)
+        unless_superseded(self.context.log.wait_for_higher_vote(rpc.vote), call)
             .await
             .map_err(|status| self.rpc_error(&status))
     }
 
     fn backoff(&self) -> Backoff {
         let max = match self.is_learner() {
-            true if self.is_temporary => TEMPORARY_PAUSE_MAX,
-            true => LEARNER_PAUSE_MAX,
+            true if self.is_temporary => TEMPORARY_NODE_BACKOFF_MAX,
+            true => LEARNER_BACKOFF_MAX,
             false => RETRY_PAUSE,
         };
         Backoff::new(std::iter::successors(Some(RETRY_PAUSE), move |pause| Some(max.min(*pause * 2))))

@@ -40,7 +40,7 @@ use crate::{
 
 /// Maximum number of entries whose changes are buffered for a subscriber. A subscriber that lags further
 /// receives a reset.
-const CHANGES_QUEUE: usize = 4096;
+const CHANGES_QUEUE_CAPACITY: usize = 4096;
 
 /// This node's copy of the replicated state, shared with readers.
 #[derive(Debug)]
@@ -98,7 +98,7 @@ type Meta = SnapshotMeta<NodeId, NodeRecord>;
 impl Replica {
     pub(crate) fn new() -> Self {
         let (applied, _) = watch::channel(0);
-        let (changes, _) = broadcast::channel(CHANGES_QUEUE);
+        let (changes, _) = broadcast::channel(CHANGES_QUEUE_CAPACITY);
         Self {
             state: RwLock::default(),
             applied,
@@ -126,7 +126,7 @@ impl Replica {
     }
 
     /// Returns the time since the last entry was applied.
-    pub(crate) fn idle_for(&self) -> Duration {
+    pub(crate) fn time_since_last_apply(&self) -> Duration {
         self.applied_at.lock().elapsed()
     }
 
@@ -151,7 +151,7 @@ impl Replica {
 
     /// Returns the hash checkpoint for `index`. Checkpoints reach further back than [`Self::log_hash_at`], but
     /// miss a divergence that began after the last checkpoint.
-    pub(crate) fn lineage_at(&self, index: u64) -> Option<HashAt> {
+    pub(crate) fn hash_checkpoint_at(&self, index: u64) -> Option<HashAt> {
         let index = index.min(*self.applied.borrow());
         self.read(|state| state.lineage().at(index)).map(|hash| HashAt { index, hash })
     }
@@ -160,7 +160,7 @@ impl Replica {
     pub(crate) fn fingerprint(&self) -> Option<v1::Fingerprint> {
         let applied = *self.applied.borrow();
         let HashAt { index, hash } = self.log_hash_at(applied)?;
-        let lineage = self.lineage_at(index).map_or(0, |held| held.hash);
+        let lineage = self.hash_checkpoint_at(index).map_or(0, |held| held.hash);
         Some(v1::Fingerprint { index, entries: hash, lineage })
     }
 
@@ -172,7 +172,7 @@ impl Replica {
             Some(own) => own.index == other.index && own.hash != other.entries,
             None => {
                 other.lineage != 0
-                    && self.lineage_at(other.index).is_some_and(|own| own.hash != other.lineage)
+                    && self.hash_checkpoint_at(other.index).is_some_and(|own| own.hash != other.lineage)
             }
         }
     }
@@ -216,7 +216,7 @@ impl Replica {
                 if !changes.is_empty() {
                     published.push(changes);
                 }
-                state.link((term, node), index, &digest);
+                state.extend_log_hash((term, node), index, &digest);
                 recent_hashes.push(history_hash(&state, position));
                 if state.chain().is_some() && index.is_multiple_of(CHECKPOINT_ENTRIES) {
                     checkpoint = Some((index, state.freeze()));
@@ -284,7 +284,7 @@ impl StateMachine {
 
     /// Watches the last index of the newest snapshot on disk, up to which the log may be purged. The channel
     /// closes when openraft drops the state machine.
-    pub(crate) fn covered(&self) -> watch::Receiver<Option<u64>> {
+    pub(crate) fn watch_snapshot_index(&self) -> watch::Receiver<Option<u64>> {
         self.store.covered.subscribe()
     }
 
@@ -349,7 +349,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     Some(batch.map_err(|error| {
                         let index = entry.log_id.index;
                         tracing::error!(index, %error, "an entry cannot be applied: this node leaves the consensus");
-                        convert::cannot_read(&error)
+                        convert::storage_read_error(&error)
                     })?)
                 }
                 EntryPayload::Membership(membership) => {
@@ -362,7 +362,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
         if let Some(last) = self.applied {
             // The leader replicates while it writes, so a committed entry may not be on its own disk yet.
-            self.log.reaches(last.index).await.map_err(|error| convert::cannot_write(&error))?;
+            self.log.reaches(last.index).await.map_err(|error| convert::storage_write_error(&error))?;
         }
         let (outcomes, checkpoint) = self.replica.apply(committed);
         if let Some((index, state)) = checkpoint {
@@ -384,7 +384,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Box<dyn OpenFile>>, Failure> {
-        let file = self.store.snapshots.begin_receiving().map_err(|error| convert::cannot_write(&error))?;
+        let file =
+            self.store.snapshots.begin_receiving().map_err(|error| convert::storage_write_error(&error))?;
         Ok(Box::new(file))
     }
 
@@ -393,10 +394,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _meta: &Meta,
         mut file: Box<Box<dyn OpenFile>>,
     ) -> Result<(), Failure> {
-        let length = file.seek(SeekFrom::End(0)).await.map_err(|error| convert::cannot_write(&error))?;
+        let length =
+            file.seek(SeekFrom::End(0)).await.map_err(|error| convert::storage_write_error(&error))?;
         let mut received = Vec::with_capacity(usize::try_from(length).unwrap_or_default());
-        file.rewind().await.map_err(|error| convert::cannot_write(&error))?;
-        file.read_to_end(&mut received).await.map_err(|error| convert::cannot_read(&error))?;
+        file.rewind().await.map_err(|error| convert::storage_write_error(&error))?;
+        file.read_to_end(&mut received).await.map_err(|error| convert::storage_read_error(&error))?;
         let store = self.store.clone();
         let snapshot = blocking(move || {
             let _newest = store.newest.lock();
@@ -407,7 +409,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Ok(snapshot)
         })
         .await?;
-        let meta = self.restore(&snapshot).map_err(|error| convert::cannot_read(&error))?;
+        let meta = self.restore(&snapshot).map_err(|error| convert::storage_read_error(&error))?;
         tracing::info!(index = snapshot.index, "snapshot installed");
         *self.store.newest.lock() = Some(meta);
         Ok(())
@@ -425,8 +427,8 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, Failure> {
     platform::spawn_blocking(work)
         .await
-        .map_err(|error| convert::cannot_read(&error))?
-        .map_err(|error| convert::cannot_write(&error))
+        .map_err(|error| convert::storage_read_error(&error))?
+        .map_err(|error| convert::storage_write_error(&error))
 }
 
 impl SnapshotStore {
@@ -469,7 +471,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         })
         .await?;
         built.ok_or_else(|| {
-            convert::cannot_read(&io::Error::other("the snapshot that was just written is missing"))
+            convert::storage_read_error(&io::Error::other("the snapshot that was just written is missing"))
         })
     }
 }

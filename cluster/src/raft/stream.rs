@@ -187,7 +187,7 @@ fn log_once(logged_errors: &Mutex<BTreeSet<String>>, what: &str, error: &io::Err
     let kind = format!("{what}: {}", error.replace(|letter: char| letter.is_ascii_digit(), ""));
     let mut logged_errors = logged_errors.lock();
     if logged_errors.len() < LOGGED_ERRORS_MAX && logged_errors.insert(kind) {
-        tracing::warn!("{what}: {error}");
+        tracing::warn!("peer handshake failed: {what}: {error}");
     }
 }
 

@@ -21,25 +21,25 @@ struct Builder {
 
 impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, RaftLog, StateMachine), StorageError<NodeId>> {
-        let folder = tempfile::tempdir().map_err(|error| convert::cannot_write(&error))?;
+        let folder = tempfile::tempdir().map_err(|error| convert::storage_write_error(&error))?;
         let log: Arc<dyn LogStore> = match self.sled {
             true => {
                 let log = SledLog::open(&folder.path().join("log"));
-                Arc::new(log.map_err(|error| convert::cannot_write(&error))?)
+                Arc::new(log.map_err(|error| convert::storage_write_error(&error))?)
             }
             false => Arc::new(MemoryLog::default()),
         };
         let snapshots = Snapshots::open(&folder.path().join("snapshots"));
-        let snapshots = Arc::new(snapshots.map_err(|error| convert::cannot_write(&error))?);
+        let snapshots = Arc::new(snapshots.map_err(|error| convert::storage_write_error(&error))?);
         // Pretend that a snapshot covers every index, because the suite purges entries without taking a
         // snapshot.
         let (_, covered) = watch::channel(Some(u64::MAX));
         let formats = Formats::open(folder.path(), codec::FORMAT);
-        let formats = Arc::new(formats.map_err(|error| convert::cannot_read(&error))?);
+        let formats = Arc::new(formats.map_err(|error| convert::storage_read_error(&error))?);
         let (log, _writer) = RaftLog::open(log, formats.clone(), Arc::default(), Arc::default(), covered)
-            .map_err(|error| convert::cannot_write(&error))?;
+            .map_err(|error| convert::storage_write_error(&error))?;
         let machine = StateMachine::open(Arc::new(Replica::new()), snapshots, formats)
-            .map_err(|error| convert::cannot_write(&error))?;
+            .map_err(|error| convert::storage_write_error(&error))?;
         Ok((folder, log, machine))
     }
 }

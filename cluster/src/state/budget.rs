@@ -30,10 +30,10 @@ use crate::bugs;
 pub const WHOLE: u32 = 1 << 24;
 
 /// The share of a budget that is reserved for the guaranteed minimums (floors) of all nodes.
-const FLOORS: u32 = WHOLE / 32;
+const GUARANTEED_SHARES_TOTAL: u32 = WHOLE / 32;
 
 /// The share of each budget that is available for leases.
-pub const LEASED: u32 = WHOLE - FLOORS;
+pub const LEASED: u32 = WHOLE - GUARANTEED_SHARES_TOTAL;
 
 /// The duration of a lease. It is long enough to cover an election and the ticks before and after it.
 pub const LEASE: Duration = Duration::from_secs(3);
@@ -42,7 +42,7 @@ pub const LEASE: Duration = Duration::from_secs(3);
 pub const ANY_BUDGET: &str = "*";
 
 /// The first storage format that supports the wildcard lease, [`ANY_BUDGET`].
-pub(crate) const ANY_BUDGET_SINCE: u8 = 6;
+pub(crate) const WILDCARD_LEASE_SINCE_FORMAT: u8 = 6;
 
 /// The leases of all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,8 +116,8 @@ pub fn places(spenders: usize) -> u32 {
 pub fn floor(spenders: usize) -> u32 {
     match places(spenders) {
         1 => WHOLE,
-        _ if bugs::is("floors-for-each") => FLOORS,
-        places => FLOORS / places,
+        _ if bugs::is_enabled("floors-for-each") => GUARANTEED_SHARES_TOTAL,
+        places => GUARANTEED_SHARES_TOTAL / places,
     }
 }
 
@@ -194,10 +194,10 @@ impl Budgets {
                 let Some(holder) = self.holders.get_mut(node) else { continue };
                 if **budget == *ANY_BUDGET && *part > holder.lease(ANY_BUDGET).in_use() {
                     for budget in &named {
-                        holder.by_name(budget);
+                        holder.named_lease_mut(budget);
                     }
                 }
-                let lease = holder.by_name(budget);
+                let lease = holder.named_lease_mut(budget);
                 let available = *free + lease.in_use();
                 lease.part = available.min(*part);
                 *free = available - lease.in_use();
@@ -230,7 +230,7 @@ impl NodeLeases {
 
     /// Returns the explicit lease of `budget`, creating it as a copy of the [`ANY_BUDGET`] lease if
     /// necessary.
-    fn by_name(&mut self, budget: &Arc<str>) -> &mut Lease {
+    fn named_lease_mut(&mut self, budget: &Arc<str>) -> &mut Lease {
         let lease = self.lease(budget);
         self.leases.entry(budget.clone()).or_insert(lease)
     }
@@ -244,7 +244,7 @@ impl NodeLeases {
         let held: BTreeMap<&Arc<str>, u32> =
             grant.held.iter().map(|(budget, held)| (budget, *held)).collect();
         for budget in held.keys() {
-            self.by_name(budget);
+            self.named_lease_mut(budget);
         }
         // The node has seen its latest leases, so the earlier shares are released unless it reports them as
         // in use.

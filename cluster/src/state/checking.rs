@@ -18,14 +18,19 @@ fn registration_of(instance: &Instance) -> Registration {
 }
 
 impl State {
-    pub(super) fn check(&mut self, change: CheckChange, now_ms: u64, changes: &mut Vec<Change>) -> Outcome {
-        match self.try_check(change, now_ms, changes) {
+    pub(super) fn apply_check_change(
+        &mut self,
+        change: CheckChange,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> Outcome {
+        match self.try_apply_check_change(change, now_ms, changes) {
             Ok(()) => Outcome::Checked,
             Err(refusal) => Outcome::Refused(refusal),
         }
     }
 
-    fn try_check(
+    fn try_apply_check_change(
         &mut self,
         change: CheckChange,
         now_ms: u64,
@@ -33,14 +38,15 @@ impl State {
     ) -> Result<(), Refusal> {
         match change {
             CheckChange::Register { registration, registrar, checks, keeps_others } => {
-                let planned = self.registry.plan(registration, checks, keeps_others, now_ms)?;
+                let planned = self.registry.plan_registration(registration, checks, keeps_others, now_ms)?;
                 self.register_planned(planned, registrar, now_ms, changes)
             }
             CheckChange::Add { id, registrar, check } => {
                 let InstanceHealth { instance, is_checked, .. } = self.listed(&id)?;
                 let registrar = registrar.map(|registrar| Registrar { is_checked, ..registrar });
-                let registrar = registrar.or_else(|| self.registry.same_registrar(&id));
-                let planned = self.registry.plan(registration_of(&instance), vec![check], true, now_ms)?;
+                let registrar = registrar.or_else(|| self.registry.current_registrar_without_quota(&id));
+                let planned =
+                    self.registry.plan_registration(registration_of(&instance), vec![check], true, now_ms)?;
                 self.register_planned(planned, registrar, now_ms, changes)
             }
             CheckChange::Remove { id, check } => {
@@ -49,22 +55,28 @@ impl State {
                 let others =
                     listed.checks().iter().filter(|own| own.definition.id != check).cloned().collect();
                 let planned = PlannedRegistration::new(registration_of(&listed.instance), others);
-                self.register_planned(planned, self.registry.same_registrar(&id), now_ms, changes)
+                self.register_planned(
+                    planned,
+                    self.registry.current_registrar_without_quota(&id),
+                    now_ms,
+                    changes,
+                )
             }
             CheckChange::Report { id, epoch, check, status, output } => {
                 if let Some(epoch) = epoch {
                     self.registry.registration(&id, epoch)?;
                 }
-                self.report(&self.listed(&id)?, &check, (status, &output), now_ms, changes)
+                self.report_check_status(&self.listed(&id)?, &check, (status, &output), now_ms, changes)
             }
             CheckChange::Maintain { id, note } => {
                 self.listed(&id)?;
-                let effect = self.registry.maintain(&id, note, now_ms);
+                let effect = self.registry.set_maintenance(&id, note, now_ms);
                 self.publish_effects(effect, changes);
                 Ok(())
             }
             CheckChange::Deregister { id } => {
-                let effect = self.registry.remove_listed(&id).ok_or(Refusal::UnknownInstance { id })?;
+                let effect =
+                    self.registry.remove_live_or_expired(&id).ok_or(Refusal::UnknownInstance { id })?;
                 self.publish_effects([effect], changes);
                 Ok(())
             }
@@ -72,7 +84,7 @@ impl State {
     }
 
     /// Records the status of a check. For a TTL check, the report also counts as a heartbeat.
-    fn report(
+    fn report_check_status(
         &mut self,
         listed: &InstanceHealth,
         check: &Arc<str>,
@@ -89,7 +101,12 @@ impl State {
         if listed.is_lapsed && heartbeat.is_some() && status != CheckStatus::Critical {
             own.deadline_ms = own.definition.ttl_ms().map(|ttl_ms| now_ms.saturating_add(ttl_ms));
             let planned = PlannedRegistration::new(registration_of(&listed.instance), checks);
-            return self.register_planned(planned, self.registry.same_registrar(id), now_ms, changes);
+            return self.register_planned(
+                planned,
+                self.registry.current_registrar_without_quota(id),
+                now_ms,
+                changes,
+            );
         }
         if has_changed {
             let effect = self.registry.change_checks(id, checks.into(), now_ms);
@@ -130,7 +147,7 @@ impl State {
                 CheckEffect::Checked(instance) => ChangeKind::Checked(instance),
                 CheckEffect::Removed(instance) => ChangeKind::Deregistered(instance),
             };
-            self.change(kind, changes);
+            self.record_change(kind, changes);
         }
     }
 }

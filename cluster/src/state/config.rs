@@ -25,7 +25,7 @@ pub const HISTORY: usize = 64;
 
 /// Maximum total size of the history. The newest two versions are always retained, so that a rollback is
 /// possible.
-const HISTORY_BYTES: usize = 64 << 20;
+const HISTORY_BYTES_MAX: usize = 64 << 20;
 
 /// A restore skips to the next multiple of this version number, to avoid the numbers that the old cluster
 /// used after the backup.
@@ -33,7 +33,7 @@ const RESTORE_VERSION_GAP: u64 = 1_000_000;
 
 /// The number of rejected document versions whose errors are retained for callers that still wait for the
 /// result.
-const REFUSED_MAX: usize = 16;
+const REFUSED_VERSIONS_MAX: usize = 16;
 
 /// The activation status of a document version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Documents {
     /// Records the content hashes of the versions in the history.
     pub(super) fn record_document_hashes(&mut self) {
         for version in &self.versions {
-            self.contents.note(&version.sha256, version.version);
+            self.contents.record(&version.sha256, version.version);
         }
     }
 
@@ -172,7 +172,7 @@ impl Documents {
         let staged = self.take_staged(version)?;
         self.versions.push_back(staged);
         let mut bytes: usize = self.versions.iter().map(|version| version.content.len()).sum();
-        while self.versions.len() > HISTORY || (bytes > HISTORY_BYTES && self.versions.len() > 2) {
+        while self.versions.len() > HISTORY || (bytes > HISTORY_BYTES_MAX && self.versions.len() > 2) {
             bytes -= self.versions.pop_front().map_or(0, |oldest| oldest.content.len());
         }
         Ok(())
@@ -213,7 +213,7 @@ impl Documents {
         while self.versions.len() > HISTORY {
             self.versions.pop_front();
         }
-        while self.refused.len() > REFUSED_MAX {
+        while self.refused.len() > REFUSED_VERSIONS_MAX {
             self.refused.pop_front();
         }
     }
@@ -222,7 +222,7 @@ impl Documents {
     pub(super) fn refuse(&mut self, version: u64, reason: String) -> Result<(), Refusal> {
         self.take_staged(version)?;
         self.refused.push_back((version, reason));
-        if self.refused.len() > REFUSED_MAX {
+        if self.refused.len() > REFUSED_VERSIONS_MAX {
             self.refused.pop_front();
         }
         Ok(())

@@ -21,7 +21,7 @@
 //! | 8 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use super::{
-    budget::{ANY_BUDGET, ANY_BUDGET_SINCE, Grant},
+    budget::{ANY_BUDGET, Grant, WILDCARD_LEASE_SINCE_FORMAT},
     command::{Command, RestoreStep},
 };
 
@@ -57,7 +57,7 @@ impl Command {
         match self {
             Self::Once { command, .. } => command.format(),
             Self::RaiseFormat { to } => *to,
-            Self::Lease(grants) if grants.iter().any(has_wildcard_lease) => ANY_BUDGET_SINCE,
+            Self::Lease(grants) if grants.iter().any(has_wildcard_lease) => WILDCARD_LEASE_SINCE_FORMAT,
             Self::Lease(_) => 4,
             Self::RegisterLimited { .. } => 5,
             Self::DeregisterEpoch { .. } | Self::HoldBack { .. } | Self::Release { .. } => 6,

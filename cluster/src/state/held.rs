@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of unregistered ids whose holds are retained. At the limit, the least recently registered
 /// id is evicted.
-const ABSENT_MAX: usize = 10_000;
+const UNREGISTERED_IDS_MAX: usize = 10_000;
 
 /// Why an instance gets no new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -116,7 +116,7 @@ impl Holds {
     }
 
     /// Returns whether the hold began before `received_ms`.
-    pub(super) fn is_older(&self, id: &str, reason: HoldReason, received_ms: u64) -> bool {
+    pub(super) fn began_before(&self, id: &str, reason: HoldReason, received_ms: u64) -> bool {
         let span = self.reasons.get(id).and_then(|reasons| reasons.get(&reason));
         span.is_some_and(|span| span.since_ms < received_ms)
     }
@@ -162,7 +162,7 @@ impl Holds {
             return;
         }
         self.absent.insert(id.clone(), epoch);
-        if self.absent.len() > ABSENT_MAX {
+        if self.absent.len() > UNREGISTERED_IDS_MAX {
             let oldest = self.absent.iter().min_by_key(|(_, epoch)| **epoch).map(|(id, _)| id.clone());
             if let Some(oldest) = oldest {
                 self.absent.remove(&oldest);
@@ -180,11 +180,11 @@ mod tests {
     fn holds_of_the_oldest_unregistered_ids_are_evicted() {
         let mut held = Holds::default();
         let id = |number: usize| Arc::from(format!("i{number}"));
-        for number in 0..ABSENT_MAX + 3 {
+        for number in 0..UNREGISTERED_IDS_MAX + 3 {
             held.add(id(number), HoldReason::Disabled, 0, None);
         }
         // Instance 0 stays registered.
-        for number in 1..ABSENT_MAX + 3 {
+        for number in 1..UNREGISTERED_IDS_MAX + 3 {
             held.mark_unregistered(&id(number), number as u64);
         }
         let is_held = |number: usize| held.of(&id(number)).is_some();

@@ -12,7 +12,7 @@ use super::NodeId;
 
 /// The number of entries at the start of a term that all get a checkpoint. One is not enough, because
 /// diverged histories can have the same leader, term and first ticks.
-const DENSE_ENTRIES: u64 = 16;
+const CHECKPOINTS_AT_TERM_START: u64 = 16;
 
 /// Maximum number of hash checkpoints. They cover a hundred long terms in about 50 KiB.
 const CHECKPOINTS_MAX: usize = 4096;
@@ -33,7 +33,7 @@ impl HashCheckpoints {
             (self.leader, self.term_start) = (leader, index);
         }
         let offset = index.saturating_sub(self.term_start);
-        if offset < DENSE_ENTRIES || offset.is_power_of_two() {
+        if offset < CHECKPOINTS_AT_TERM_START || offset.is_power_of_two() {
             if self.checkpoints.len() == CHECKPOINTS_MAX {
                 self.checkpoints.pop_front();
             }

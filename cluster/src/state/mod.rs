@@ -28,7 +28,7 @@ mod uploads;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-pub(crate) use budget::ANY_BUDGET_SINCE;
+pub(crate) use budget::WILDCARD_LEASE_SINCE_FORMAT;
 pub use budget::{ANY_BUDGET, Budgets, Grant, GrantedLeases, LEASE, LEASED, WHOLE, floor, places};
 pub(crate) use chain::{digest, truncate_digest};
 pub(crate) use check::checks_bytes;
@@ -202,7 +202,7 @@ impl State {
                 let received_ms = self.clock.at(since_tick_ms);
                 for heartbeat in &heartbeats {
                     if let Some((was, now)) = self.registry.renew(heartbeat, received_ms) {
-                        self.change(ChangeKind::Updated { was, now }, changes);
+                        self.record_change(ChangeKind::Updated { was, now }, changes);
                     }
                 }
                 // Since format 6, a tick with no elapsed time expires no instance, because it is part of a
@@ -211,14 +211,14 @@ impl State {
                 let expired =
                     if may_expire { self.registry.expire(now_ms, self.format()) } else { Vec::new() };
                 for instance in expired {
-                    self.change(ChangeKind::Expired(instance), changes);
+                    self.record_change(ChangeKind::Expired(instance), changes);
                 }
                 if may_expire {
                     let effects = self.registry.expire_checks(now_ms);
                     self.publish_effects(effects, changes);
                 }
                 for (was, now) in self.registry.expire_holds(now_ms) {
-                    self.change(ChangeKind::Updated { was, now }, changes);
+                    self.record_change(ChangeKind::Updated { was, now }, changes);
                 }
                 self.outcomes.expire(now_ms);
                 self.uploads.expire(now_ms);
@@ -322,7 +322,7 @@ impl State {
                 Ok(revision) => Outcome::Sealed { revision },
                 Err(refusal) => Outcome::Refused(refusal),
             },
-            Command::Check(change) => self.check(change, now_ms, changes),
+            Command::Check(change) => self.apply_check_change(change, now_ms, changes),
             #[cfg(feature = "next-format")]
             Command::DeregisterCounted { id } => {
                 self.counted += 1;
@@ -332,7 +332,7 @@ impl State {
     }
 
     /// Extends the rolling log hash with an entry's [`digest`], after all commands of the entry were applied.
-    pub(crate) fn link(&mut self, leader: (u64, NodeId), log_index: u64, entry: &[u8; 32]) {
+    pub(crate) fn extend_log_hash(&mut self, leader: (u64, NodeId), log_index: u64, entry: &[u8; 32]) {
         if self.format() >= 6 {
             self.chain.extend(entry, self.index);
             self.lineage.extend(leader, log_index, self.chain.0);
@@ -366,7 +366,9 @@ impl State {
         let created = was.is_none();
         let held = match self.format() {
             ..6 => Vec::new(),
-            6.. => self.registry.take_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms),
+            6.. => {
+                self.registry.hold_back_others_at_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms)
+            }
         };
         // Clear the instance's `held` field, which is not serialized, so that callers on the leader and on
         // followers get the same outcome.
@@ -378,12 +380,12 @@ impl State {
             None => ChangeKind::Registered(now.clone()),
             Some(was) => ChangeKind::Updated { was, now: now.clone() },
         };
-        self.change(kind, changes);
+        self.record_change(kind, changes);
         if let Some(lapsed) = lapsed.filter(|lapsed| lapsed.name != now.name) {
-            self.change(ChangeKind::Checked(lapsed), changes);
+            self.record_change(ChangeKind::Checked(lapsed), changes);
         }
         for (was, now) in held {
-            self.change(ChangeKind::Updated { was, now }, changes);
+            self.record_change(ChangeKind::Updated { was, now }, changes);
         }
         Outcome::Registered { instance, created, expires_in_ms }
     }
@@ -392,7 +394,7 @@ impl State {
         match self.registry.remove(&id) {
             None => Outcome::Refused(Refusal::UnknownInstance { id }),
             Some(instance) => {
-                self.change(ChangeKind::Deregistered(instance), changes);
+                self.record_change(ChangeKind::Deregistered(instance), changes);
                 Outcome::Deregistered { index: self.index }
             }
         }
@@ -405,7 +407,7 @@ impl State {
     ) -> Outcome {
         match result {
             Err(refusal) => return Outcome::Refused(refusal),
-            Ok(Some((was, now))) => self.change(ChangeKind::Updated { was, now }, changes),
+            Ok(Some((was, now))) => self.record_change(ChangeKind::Updated { was, now }, changes),
             // The instance's reported `held` status is unchanged, so watchers need no event.
             Ok(None) => {}
         }
@@ -421,7 +423,7 @@ impl State {
             Err(refusal) => Outcome::Refused(refusal),
             Ok((version, false)) => Outcome::Documented { version, changed: false },
             Ok((version, true)) => {
-                self.change(ChangeKind::Staged(version), changes);
+                self.record_change(ChangeKind::Staged(version), changes);
                 Outcome::Staged { version }
             }
         }
@@ -437,13 +439,13 @@ impl State {
         match result {
             Err(refusal) => Outcome::Refused(refusal),
             Ok(()) => {
-                self.change(kind, changes);
+                self.record_change(kind, changes);
                 Outcome::Documented { version, changed: true }
             }
         }
     }
 
-    fn change(&mut self, kind: ChangeKind, changes: &mut Vec<Change>) {
+    fn record_change(&mut self, kind: ChangeKind, changes: &mut Vec<Change>) {
         self.index += 1;
         changes.push(Change { index: self.index, kind });
     }
@@ -498,8 +500,8 @@ impl State {
                 self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
                 self.record_document_hashes();
                 self.sealed.finish_restore();
-                self.change(ChangeKind::Reset, changes);
-                self.restores.finished(restore, self.index);
+                self.record_change(ChangeKind::Reset, changes);
+                self.restores.mark_finished(restore, self.index);
                 Outcome::Restored { index: self.index }
             }
         }
@@ -617,24 +619,24 @@ impl State {
     }
 
     /// Adds the snapshot section with the holds on instances.
-    pub(crate) fn with_held(mut self, held: Holds) -> Self {
+    pub(crate) fn with_holds(mut self, held: Holds) -> Self {
         self.registry.set_held(held);
         self
     }
 
     /// Adds the snapshot section with the hashes of past documents.
-    pub(crate) fn with_contents(mut self, contents: DocumentHashes) -> Self {
+    pub(crate) fn with_document_hashes(mut self, contents: DocumentHashes) -> Self {
         self.documents.set_contents(contents);
         self
     }
 
     /// Adds the snapshot section with the rolling log hash.
-    pub(crate) fn with_chain(self, chain: u64) -> Self {
+    pub(crate) fn with_log_hash(self, chain: u64) -> Self {
         Self { chain: LogHash(chain), ..self }
     }
 
     /// Adds the snapshot section with the checkpoints of the log hash.
-    pub(crate) fn with_lineage(self, lineage: HashCheckpoints) -> Self {
+    pub(crate) fn with_hash_checkpoints(self, lineage: HashCheckpoints) -> Self {
         Self { lineage, ..self }
     }
 

@@ -272,7 +272,7 @@ impl Registry {
             self.check_quota(&registration, checks.as_deref().map_or(0, checks_bytes), registrar)?;
         }
         let registered_by = registrar.map(|by| RegisteredBy { name: by.name, is_checked: by.is_checked });
-        let was = self.take(&registration.id);
+        let was = self.remove_keeping_holds(&registration.id);
         self.take_lapsed(&registration.id);
         self.hold_if_critical(&registration.id, checks.as_ref(), now_ms);
         let held = self.held.of(&registration.id);
@@ -326,7 +326,7 @@ impl Registry {
     pub(super) fn replace(&mut self, instances: Vec<Arc<Instance>>, now_ms: u64) {
         let mut before = std::mem::take(self);
         for instance in instances {
-            self.take(&instance.id);
+            self.remove_keeping_holds(&instance.id);
             let deadline_ms = (instance.ttl_ms > 0).then(|| now_ms.saturating_add(instance.ttl_ms));
             let same = before
                 .instances
@@ -349,7 +349,7 @@ impl Registry {
     ///
     /// An instance without a TTL sends no heartbeats, so it is held only if its probes have failed. Otherwise
     /// those probes would mistake the new service for it. Such an instance has to register again.
-    pub(super) fn take_address(
+    pub(super) fn hold_back_others_at_address(
         &mut self,
         was: Option<&Instance>,
         instance: &Instance,
@@ -448,13 +448,13 @@ impl Registry {
     }
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Arc<Instance>> {
-        let instance = self.take(id)?;
+        let instance = self.remove_keeping_holds(id)?;
         self.held.mark_unregistered(&instance.id, instance.epoch);
         Some(instance)
     }
 
     /// Removes an instance and its index entries, but retains the holds that belong to its id.
-    fn take(&mut self, id: &str) -> Option<Arc<Instance>> {
+    fn remove_keeping_holds(&mut self, id: &str) -> Option<Arc<Instance>> {
         let entry = self.instances.remove(id)?;
         self.unindex_entry(&entry);
         let RegistryEntry { instance, deadline_ms, .. } = entry;
@@ -486,7 +486,7 @@ impl Registry {
             self.deadlines.insert((renewed_ms, entry.instance.id.clone()));
         }
         let received_ms = now_ms.saturating_sub(heartbeat.age_ms);
-        if !self.held.is_older(&heartbeat.id, HoldReason::AddressTaken, received_ms) {
+        if !self.held.began_before(&heartbeat.id, HoldReason::AddressTaken, received_ms) {
             return None;
         }
         self.held.remove(&heartbeat.id, HoldReason::AddressTaken);
@@ -519,7 +519,7 @@ impl Registry {
                 Some(left) => *left -= 1,
                 None => {}
             }
-            expired.extend(self.lapse(&instance.id, now_ms));
+            expired.extend(self.expire_instance(&instance.id, now_ms));
         }
         expired
     }

@@ -128,7 +128,7 @@ impl Restores {
         RestoreProgress::Gathered
     }
 
-    pub(super) fn finished(&mut self, restore: u64, index: u64) {
+    pub(super) fn mark_finished(&mut self, restore: u64, index: u64) {
         self.done = Some((restore, index));
     }
 

@@ -21,10 +21,10 @@ const VALUE_BYTES_MAX: usize = (64 << 10) + 64;
 
 const NAME_BYTES_MAX: usize = 300;
 
-const VALUES_MAX: usize = 20_000;
+const SECRETS_MAX: usize = 20_000;
 
 /// Maximum total size of all values.
-const BYTES_MAX: usize = 32 << 20;
+const TOTAL_BYTES_MAX: usize = 32 << 20;
 
 /// The cluster's secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,7 +211,7 @@ fn check_size<'a>(values: impl Iterator<Item = (&'a Arc<str>, &'a Bytes)>) -> Re
     for (before, (name, bytes)) in values.enumerate() {
         total += bytes.len();
         let is_too_large = name.len() > NAME_BYTES_MAX || bytes.len() > VALUE_BYTES_MAX;
-        if is_too_large || before >= VALUES_MAX || total > BYTES_MAX {
+        if is_too_large || before >= SECRETS_MAX || total > TOTAL_BYTES_MAX {
             return Err(Refusal::SealedFull);
         }
     }
@@ -306,7 +306,7 @@ mod tests {
         let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
         assert_eq!(seal(&mut state, put("a", vec![0; VALUE_BYTES_MAX + 1], None)), Err(Refusal::SealedFull));
         assert_eq!(seal(&mut state, put(&"n".repeat(301), "", None)), Err(Refusal::SealedFull));
-        for number in 0..BYTES_MAX / VALUE_BYTES_MAX {
+        for number in 0..TOTAL_BYTES_MAX / VALUE_BYTES_MAX {
             seal(&mut state, put(&number.to_string(), large.clone(), None)).unwrap();
         }
         assert_eq!(seal(&mut state, put("more", large.clone(), None)), Err(Refusal::SealedFull));

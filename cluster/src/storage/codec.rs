@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::state::{Command, NodeId, State, StateSnapshot};
 pub use crate::state::{FORMAT, OLDEST};
 
-const STATE: &str = "the state";
+const STATE_ERROR_LABEL: &str = "the state";
 
 /// An error while decoding a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -126,7 +126,7 @@ pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
 }
 
 /// A component of the state that a later format added. It is appended after the older fields.
-struct Section {
+struct SnapshotSection {
     since: u8,
     write: fn(&StateSnapshot, Vec<u8>) -> Vec<u8>,
     read: ReadSection,
@@ -136,62 +136,62 @@ struct Section {
 type ReadSection = for<'a> fn(State, &'a [u8]) -> Result<(State, &'a [u8]), CodecError>;
 
 /// The snapshot sections in their stored order. Add new sections at the end.
-const SECTIONS: &[Section] = &[
-    Section {
+const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
+    SnapshotSection {
         since: 4,
         write: |state, bytes| append_encoded(bytes, state.budgets()),
         read: |state, bytes| read_section(state, bytes, State::with_budgets),
     },
-    Section {
+    SnapshotSection {
         since: 5,
         write: |state, bytes| append_encoded(bytes, &state.registered_by()),
         read: |state, bytes| read_section(state, bytes, State::with_registered_by),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, state.held()),
-        read: |state, bytes| read_section(state, bytes, State::with_held),
+        read: |state, bytes| read_section(state, bytes, State::with_holds),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, state.contents()),
-        read: |state, bytes| read_section(state, bytes, State::with_contents),
+        read: |state, bytes| read_section(state, bytes, State::with_document_hashes),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, &state.chain()),
-        read: |state, bytes| read_section(state, bytes, State::with_chain),
+        read: |state, bytes| read_section(state, bytes, State::with_log_hash),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, state.lineage()),
-        read: |state, bytes| read_section(state, bytes, State::with_lineage),
+        read: |state, bytes| read_section(state, bytes, State::with_hash_checkpoints),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, state.legacy_loopback()),
         read: |state, bytes| read_section(state, bytes, State::with_legacy_loopback),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, state.sealed()),
         read: |state, bytes| read_section(state, bytes, State::with_sealed),
     },
-    Section {
+    SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, &state.checks()),
         read: |state, bytes| read_section(state, bytes, State::with_checks),
     },
     #[cfg(feature = "next-format")]
-    Section {
+    SnapshotSection {
         since: 8,
         write: |state, bytes| append_encoded(bytes, &state.counted()),
         read: |state, bytes| read_section(state, bytes, State::with_counted),
     },
 ];
 
-fn sections(format: u8) -> impl Iterator<Item = &'static Section> {
-    SECTIONS.iter().filter(move |section| section.since <= format)
+fn sections(format: u8) -> impl Iterator<Item = &'static SnapshotSection> {
+    SNAPSHOT_SECTIONS.iter().filter(move |section| section.since <= format)
 }
 
 /// Decodes the section at the start of `bytes` and adds it to `state`.
@@ -200,7 +200,7 @@ fn read_section<T: DeserializeOwned>(
     bytes: &[u8],
     add: fn(State, T) -> State,
 ) -> Result<(State, &[u8]), CodecError> {
-    decode_prefix(STATE, bytes).map(|(part, left)| (add(state, part), left))
+    decode_prefix(STATE_ERROR_LABEL, bytes).map(|(part, left)| (add(state, part), left))
 }
 
 /// Encodes a state in the format that the state records.
@@ -223,11 +223,11 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 
 /// Decodes a state that [`encode_state`] wrote. Trailing bytes are an error.
 pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
-    let (state, left) = decode_prefix::<State>(STATE, strip_format(STATE, bytes)?)?;
+    let (state, left) = decode_prefix::<State>(STATE_ERROR_LABEL, strip_format(STATE_ERROR_LABEL, bytes)?)?;
     let state = state.with_format(format_of(bytes));
     let (state, left) = sections(state.format())
         .try_fold((state, left), |(state, left), section| (section.read)(state, left))?;
-    check_no_trailing_bytes(STATE, left)?;
+    check_no_trailing_bytes(STATE_ERROR_LABEL, left)?;
     Ok(state)
 }
 

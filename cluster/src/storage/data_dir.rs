@@ -25,15 +25,15 @@ use super::{
 const NO_IDENTITY_MESSAGE: &str = "no node has its data here";
 
 /// The prefix of the numbered files in which a node saves a diverged state.
-const SET_ASIDE: &str = "set-aside-";
+const DIVERGED_BACKUP_PREFIX: &str = "set-aside-";
 /// The prefix of the backup files with uncommitted writes. They are rotated separately, so that they never
 /// displace the backup of a diverged state.
-const SET_ASIDE_UNCOMMITTED: &str = "set-aside-uncommitted-";
-const SET_ASIDE_SUFFIX: &str = ".backup";
+const UNCOMMITTED_BACKUP_PREFIX: &str = "set-aside-uncommitted-";
+const BACKUP_SUFFIX: &str = ".backup";
 
 /// Maximum number of backup files of discarded state per file prefix, so that repeated divergence cannot fill
 /// the disk.
-const SET_ASIDE_MAX: usize = 8;
+const BACKUP_FILES_MAX: usize = 8;
 
 /// The node that opens a data directory. An existing directory must belong to this node.
 #[derive(Debug, Clone, Copy)]
@@ -82,9 +82,9 @@ impl DataDir {
             identity.check(path, owner.cluster_name, owner.name)?;
         }
         let log_path = path.join("log");
-        renewal::complete(&log_path)?;
+        renewal::recover_interrupted_rewrite(&log_path)?;
         let stored_identity = match stored_identity {
-            Some(identity) if identity.starts_over => Some(start_over(path, identity)?),
+            Some(identity) if identity.starts_over => Some(clear_log_and_snapshots(path, identity)?),
             stored_identity => stored_identity,
         };
         if stored_identity.is_some() && !disk.has_log(&log_path) {
@@ -124,7 +124,7 @@ impl DataDir {
     pub fn reopen(path: &Path, format: u8) -> Result<Self, StorageError> {
         {
             let _lock = disk().lock(path)?;
-            renewal::renew(&path.join("log"))?;
+            renewal::rewrite_log(&path.join("log"))?;
         }
         Self::open_with_stored_identity(path, format)
     }
@@ -139,17 +139,17 @@ impl DataDir {
                 problem: NO_IDENTITY_MESSAGE.to_owned(),
             });
         };
-        let file = set_aside_file(path, SET_ASIDE)?;
+        let file = next_backup_path(path, DIVERGED_BACKUP_PREFIX)?;
         disk().replace(&file, backup)?;
         let identity = Identity { starts_over: true, votes_from, ..identity };
         identity.save(path)?;
-        start_over(path, identity)?;
+        clear_log_and_snapshots(path, identity)?;
         Ok(file)
     }
 
     /// Saves a backup of a running node's uncommitted entries in its data directory, and returns the file's path.
     pub(crate) fn save_uncommitted(path: &Path, backup: &[u8]) -> Result<PathBuf, StorageError> {
-        let file = set_aside_file(path, SET_ASIDE_UNCOMMITTED)?;
+        let file = next_backup_path(path, UNCOMMITTED_BACKUP_PREFIX)?;
         disk().replace(&file, backup)?;
         Ok(file)
     }
@@ -226,8 +226,8 @@ impl DataDir {
 }
 
 /// Removes the log entries and the snapshots. After a crash, the next start repeats this.
-fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError> {
-    renewal::empty(&path.join("log"))?;
+fn clear_log_and_snapshots(path: &Path, identity: Identity) -> Result<Identity, StorageError> {
+    renewal::replace_with_empty_log(&path.join("log"))?;
     Snapshots::remove_all(&path.join("snapshots"))?;
     disk().sync_directory(path)?;
     let identity = Identity { starts_over: false, ..identity };
@@ -237,16 +237,16 @@ fn start_over(path: &Path, identity: Identity) -> Result<Identity, StorageError>
 
 /// Returns an unused path for a backup of discarded state, after deleting the oldest such backups beyond the
 /// limit.
-fn set_aside_file(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> {
+fn next_backup_path(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let mut numbers = Vec::new();
     for name in disk().list(path).map_err(io)? {
-        let number = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(SET_ASIDE_SUFFIX));
+        let number = name.strip_prefix(prefix).and_then(|name| name.strip_suffix(BACKUP_SUFFIX));
         numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
     }
     numbers.sort_unstable();
-    let file = |number| path.join(format!("{prefix}{number}{SET_ASIDE_SUFFIX}"));
-    let removed = (numbers.len() + 1).saturating_sub(SET_ASIDE_MAX);
+    let file = |number| path.join(format!("{prefix}{number}{BACKUP_SUFFIX}"));
+    let removed = (numbers.len() + 1).saturating_sub(BACKUP_FILES_MAX);
     numbers.iter().take(removed).try_for_each(|number| disk().remove_file(&file(*number))).map_err(io)?;
     Ok(file(numbers.last().map_or(1, |last| last + 1)))
 }

@@ -6,7 +6,7 @@ use super::{
     error::StorageError,
     files::Files,
     log::LogStore,
-    os_files::{OsFiles, read_from_disk},
+    os_files::{OsFiles, evict_from_page_cache},
     sled::SledLog,
 };
 
@@ -49,7 +49,7 @@ impl Disk for OsFiles {
     }
 
     fn drop_cached_log(&self, path: &Path) -> Result<(), StorageError> {
-        read_from_disk(&path.join("db"))
+        evict_from_page_cache(&path.join("db"))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the implementation for the operating system")]

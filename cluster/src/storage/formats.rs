@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{
-    checked_text::{seal_text, unseal_text},
+    checked_text::{append_checksum_line, verify_checksum_line},
     codec::OLDEST,
     disk::disk,
     error::StorageError,
@@ -39,7 +39,7 @@ impl Formats {
         let recorded = match disk().read(&path) {
             Ok(bytes) => {
                 let damaged = |problem| StorageError::Damaged { path: path.clone(), problem };
-                let text = unseal_text(&bytes).map_err(damaged)?;
+                let text = verify_checksum_line(&bytes).map_err(damaged)?;
                 let (format, build) =
                     parse(text).ok_or_else(|| damaged(format!("unexpected content `{text}`")))?;
                 if !(OLDEST..=understood).contains(&format) {
@@ -79,7 +79,7 @@ impl Formats {
         }
         let mut recorded = self.recorded.lock();
         if format > *recorded {
-            let text = seal_text(&format!("format {format}, written by gogate {BUILD}"));
+            let text = append_checksum_line(&format!("format {format}, written by gogate {BUILD}"));
             disk().replace(&self.path, text.as_bytes())?;
             *recorded = format;
         }

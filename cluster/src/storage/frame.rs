@@ -11,7 +11,7 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// The size of the previous record's checksum, with which the payload of each log record begins.
-pub(super) const CHAIN_BYTES: usize = 4;
+pub(super) const PREVIOUS_CHECKSUM_BYTES: usize = 4;
 
 /// Concatenates `parts` into a frame whose checksum also covers `key`.
 pub(super) fn seal(key: &[u8], parts: &[&[u8]]) -> Bytes {
@@ -56,7 +56,7 @@ pub(super) fn checksum(sealed: &[u8]) -> u32 {
 
 /// Returns the previous record's checksum, with which a chained payload begins.
 pub(super) fn previous_checksum(sealed: &[u8]) -> Result<u32, String> {
-    if sealed.len() < HEADER_BYTES + CHAIN_BYTES {
+    if sealed.len() < HEADER_BYTES + PREVIOUS_CHECKSUM_BYTES {
         return Err("the record is too short".to_owned());
     }
     Ok(u32_at(sealed, HEADER_BYTES))

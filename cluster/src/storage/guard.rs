@@ -13,7 +13,7 @@ use std::{
 use super::error::StorageError;
 
 thread_local! {
-    static QUIET: Cell<bool> = const { Cell::new(false) };
+    static SUPPRESS_PANIC_OUTPUT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work` and converts a panic to `Damaged`. The caller must not use the store after such an error.
@@ -21,18 +21,18 @@ pub(super) fn catch_panic<T>(
     path: &Path,
     work: impl FnOnce() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
+    static INSTALL_PANIC_HOOK: Once = Once::new();
+    INSTALL_PANIC_HOOK.call_once(|| {
         let report = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            if !QUIET.get() {
+            if !SUPPRESS_PANIC_OUTPUT.get() {
                 report(info);
             }
         }));
     });
-    let before = QUIET.replace(true);
+    let before = SUPPRESS_PANIC_OUTPUT.replace(true);
     let result = panic::catch_unwind(AssertUnwindSafe(work));
-    QUIET.set(before);
+    SUPPRESS_PANIC_OUTPUT.set(before);
     result.unwrap_or_else(|panic| {
         let problem = panic
             .downcast_ref::<String>()

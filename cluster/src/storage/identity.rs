@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, path::Path};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    checked_text::{seal_text, unseal_text},
+    checked_text::{append_checksum_line, verify_checksum_line},
     codec::NodeRecord,
     disk::disk,
     error::StorageError,
@@ -22,7 +22,7 @@ const FORMAT: u32 = 1;
 
 /// The upper 32 bits of a temporary node's incarnation. They let every member recognize such a node from its
 /// membership record.
-const TEMPORARY: u32 = 0x7e3b_0a1f;
+const TEMPORARY_NODE_MARKER: u32 = 0x7e3b_0a1f;
 
 /// The persistent identity of a node and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +81,8 @@ struct Versioned<T> {
 impl Identity {
     /// Creates the identity for a new data directory.
     pub(super) fn new(cluster_name: &str, name: &str, learner: bool, temporary: bool) -> Self {
-        let upper = if temporary { TEMPORARY } else { platform::random_range(0..TEMPORARY) };
+        let upper =
+            if temporary { TEMPORARY_NODE_MARKER } else { platform::random_range(0..TEMPORARY_NODE_MARKER) };
         Self {
             incarnation: u64::from(upper) << 32 | u64::from(platform::random::<u32>()),
             name: name.to_owned(),
@@ -100,7 +101,7 @@ impl Identity {
 
     /// Returns whether the incarnation belongs to a temporary node, which leaves the cluster when it stops.
     pub(crate) fn is_temporary(incarnation: u64) -> bool {
-        incarnation >> 32 == u64::from(TEMPORARY)
+        incarnation >> 32 == u64::from(TEMPORARY_NODE_MARKER)
     }
 
     /// Reads the identity file. Returns `None` if the file does not exist.
@@ -118,7 +119,7 @@ impl Identity {
     pub(super) fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
         let versioned = Versioned { format: FORMAT, identity: self };
         let json = serde_json::to_string_pretty(&versioned).expect("plain structs of strings and numbers");
-        disk().replace(&data_dir.join(FILE), seal_text(&json).as_bytes())
+        disk().replace(&data_dir.join(FILE), append_checksum_line(&json).as_bytes())
     }
 
     /// Refuses a data directory that belongs to another node or cluster.
@@ -140,7 +141,7 @@ impl Identity {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let json = unseal_text(bytes)?;
+        let json = verify_checksum_line(bytes)?;
         let Versioned { format, identity }: Versioned<serde_json::Value> =
             serde_json::from_str(json).map_err(|error| error.to_string())?;
         if format != FORMAT {

@@ -136,7 +136,7 @@ impl Files for OsFiles {
 ///
 /// A killed process may have left pages whose write-back failed. The kernel marks those pages as clean, so no later sync
 /// writes them, and a power cut would lose them.
-pub(super) fn read_from_disk(path: &Path) -> Result<(), StorageError> {
+pub(super) fn evict_from_page_cache(path: &Path) -> Result<(), StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -172,10 +172,10 @@ mod tests {
         }
         // Retry, because the kernel does not drop pages that are busy.
         assert!((0..100).any(|_| {
-            read_from_disk(&path).unwrap();
+            evict_from_page_cache(&path).unwrap();
             read() == Err(Errno::AGAIN)
         }));
         assert_eq!(fs::read(&path).unwrap(), [7; 100_000]);
-        read_from_disk(&directory.path().join("missing")).unwrap();
+        evict_from_page_cache(&directory.path().join("missing")).unwrap();
     }
 }

@@ -1,11 +1,11 @@
 //! Rewrites the whole log into new files after a failed write or sync.
 //!
 //! The kernel reports a failed write-back once and may then mark the pages as clean. A later sync then
-//! succeeds without writing them, and reads may return data that is only in memory. [`renew`] therefore stops
+//! succeeds without writing them, and reads may return data that is only in memory. [`rewrite_log`] therefore stops
 //! using the old files. Records after the last successful barrier were never acknowledged, and are copied if
 //! they are readable, as after a crash.
 //!
-//! | crash after | files left | [`complete`] at the next start |
+//! | crash after | files left | [`recover_interrupted_rewrite`] at the next start |
 //! |---|---|---|
 //! | creating the new log | `log`, a partial `log.new` | removes `log.new` |
 //! | renaming the old log | `log.old`, `log.new` | renames `log.new`, which is already durable |
@@ -23,8 +23,8 @@ use super::{
 const COPY_BATCH_RECORDS: u64 = 32;
 
 /// Rewrites the log at `path`. The old log is replaced only after the new one is durable.
-pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
-    complete(path)?;
+pub(super) fn rewrite_log(path: &Path) -> Result<(), StorageError> {
+    recover_interrupted_rewrite(path)?;
     // Check the free space before copying the log. Otherwise every retry on a nearly full disk would fill it
     // up for other programs too.
     disk().check_space_for_copy(path)?;
@@ -45,8 +45,8 @@ pub(super) fn renew(path: &Path) -> Result<(), StorageError> {
 
 /// Replaces the log at `path` with an empty one. The vote is retained, so that the node cannot vote twice in
 /// a term.
-pub(super) fn empty(path: &Path) -> Result<(), StorageError> {
-    complete(path)?;
+pub(super) fn replace_with_empty_log(path: &Path) -> Result<(), StorageError> {
+    recover_interrupted_rewrite(path)?;
     replace(path, |from, to| to.put(Meta::Vote, from.get(Meta::Vote)?.as_deref()))
 }
 
@@ -70,11 +70,11 @@ fn replace(
     }
     disk.sync_parent(path)?;
     disk.rename(path, &old).map_err(|source| StorageError::Io { path: path.to_owned(), source })?;
-    complete(path)
+    recover_interrupted_rewrite(path)
 }
 
-/// Finishes or rolls back a [`renew`] that a crash interrupted.
-pub(super) fn complete(path: &Path) -> Result<(), StorageError> {
+/// Finishes or rolls back a [`rewrite_log`] that a crash interrupted.
+pub(super) fn recover_interrupted_rewrite(path: &Path) -> Result<(), StorageError> {
     let (new, old) = new_and_old_paths(path);
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let disk = disk();
@@ -111,7 +111,7 @@ mod tests {
         log
     }
 
-    fn check(path: &Path) {
+    fn assert_log_intact(path: &Path) {
         let log = SledLog::open(path).unwrap();
         assert_eq!(log.indexes(), 10..100);
         assert_eq!(log.read(10..100).unwrap(), (10..100).map(record).collect::<Vec<_>>());
@@ -126,8 +126,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         drop(log(&path));
-        renew(&path).unwrap();
-        check(&path);
+        rewrite_log(&path).unwrap();
+        assert_log_intact(&path);
     }
 
     #[test]
@@ -135,7 +135,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         drop(log(&path));
-        empty(&path).unwrap();
+        replace_with_empty_log(&path).unwrap();
         let emptied = SledLog::open(&path).unwrap();
         assert_eq!((emptied.indexes(), emptied.first()), (0..0, 0));
         assert_eq!(emptied.get(Meta::Vote).unwrap().as_deref(), Some(&b"a vote"[..]));
@@ -145,7 +145,7 @@ mod tests {
     fn a_missing_log_is_reported_as_damage_and_not_recreated() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        assert!(matches!(renew(&path), Err(StorageError::Damaged { .. })));
+        assert!(matches!(rewrite_log(&path), Err(StorageError::Damaged { .. })));
         assert!(!path.exists());
     }
 
@@ -157,14 +157,14 @@ mod tests {
         drop(log(&path));
         fs::create_dir(&new).unwrap();
         fs::write(new.join("db"), "half").unwrap();
-        complete(&path).unwrap();
-        check(&path);
+        recover_interrupted_rewrite(&path).unwrap();
+        assert_log_intact(&path);
         fs::rename(&path, &new).unwrap();
         fs::create_dir(&old).unwrap();
-        complete(&path).unwrap();
-        check(&path);
+        recover_interrupted_rewrite(&path).unwrap();
+        assert_log_intact(&path);
         fs::create_dir(&old).unwrap();
-        complete(&path).unwrap();
-        check(&path);
+        recover_interrupted_rewrite(&path).unwrap();
+        assert_log_intact(&path);
     }
 }

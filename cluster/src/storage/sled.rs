@@ -10,9 +10,9 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `h` | the [`Head`]: the write count, the first and the next index, and the checksums of the last record and the metadata |
+//! | `h` | the [`LogSummary`]: the write count, the first and the next index, and the checksums of the last record and the metadata |
 //! | `m` + meta | a metadata value |
-//! | `r` + index + chunk | up to [`CHUNK`] bytes of a record, so that sled creates no blob files |
+//! | `r` + index + chunk | up to [`CHUNK_BYTES`] bytes of a record, so that sled creates no blob files |
 //!
 //! Every value is framed with a version, a length and a CRC32C of key and payload. A record's payload begins
 //! with the checksum of the previous record, so the log is a chain that ends in the head. This detects a
@@ -89,7 +89,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
-use self::records::{CHUNK, Records, chunks, each_record, record_key, sled_error, unsealed};
+use self::records::{CHUNK_BYTES, Records, chunks, each_record, record_key, sled_error, verify_record};
 use super::{
     codec,
     error::StorageError,
@@ -111,7 +111,7 @@ const CACHE_BYTES: u64 = 512 * 1024;
 
 /// Maximum number of bytes added or removed between two barriers, except in a single batch. sled writes
 /// several times as much because it rewrites leaves, and that total must stay below one segment.
-const UNSYNCED_BYTES_MAX: usize = 8 * CHUNK;
+const UNSYNCED_BYTES_MAX: usize = 8 * CHUNK_BYTES;
 
 /// Maximum size of a batch with several records, because sled frees no memory during a batch.
 const BATCH_BYTES: usize = 2 << 20;
@@ -122,7 +122,7 @@ const BATCH_RECORDS: u64 = 256;
 /// How long to wait for sled to release the file lock of a store that this process has just closed.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const HEAD: &[u8] = b"h";
+const HEAD_KEY: &[u8] = b"h";
 
 /// A [`LogStore`] backed by a sled database.
 pub struct SledLog {
@@ -131,7 +131,7 @@ pub struct SledLog {
     db: sled::Db,
     /// A second descriptor of sled's data file, used for syncing.
     file: File,
-    head: RwLock<Head>,
+    head: RwLock<LogSummary>,
     watermark: Mutex<Watermark>,
     /// The number of bytes added or removed since the last disk sync.
     unsynced_bytes: AtomicUsize,
@@ -144,7 +144,7 @@ pub struct SledLog {
 /// A summary of the log's expected contents, rewritten by every batch. The stored copy may not include the
 /// newest records.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Head {
+struct LogSummary {
     /// The number of batches and unbatched records written since the store was created.
     writes: u64,
     first: u64,
@@ -167,13 +167,13 @@ impl SledLog {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(io)?;
         let lock = OsFiles.lock(path)?;
-        let durable = prepare(path)?;
+        let durable = clean_up_and_read_watermark(path)?;
         let db = open_sled(path)?;
         // sled never syncs this file, and does not open again if a power cut kept its length without its content.
         File::open(path.join("conf")).and_then(|conf| conf.sync_all()).map_err(io)?;
         let file = File::open(path.join("db")).map_err(io)?;
         let (head, torn) = guard::catch_panic(path, || match durable {
-            0 => Ok((Head::default(), Vec::new())),
+            0 => Ok((LogSummary::default(), Vec::new())),
             _ => verify_log(&db, path, durable),
         })?;
         let watermark_path = path.join("watermark");
@@ -217,7 +217,7 @@ impl SledLog {
     fn write(
         &self,
         bytes: usize,
-        fill: impl FnOnce(&mut sled::Batch, &mut Head) -> Result<(), StorageError>,
+        fill: impl FnOnce(&mut sled::Batch, &mut LogSummary) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.begin_write(bytes)?;
         let mut current = self.head.write();
@@ -225,7 +225,7 @@ impl SledLog {
         let mut batch = sled::Batch::default();
         fill(&mut batch, &mut head)?;
         head.writes += 1;
-        batch.insert(HEAD, frame::seal(HEAD, &[&codec::encode(&head)]).to_vec());
+        batch.insert(HEAD_KEY, frame::seal(HEAD_KEY, &[&codec::encode(&head)]).to_vec());
         let written = guard::catch_panic(&self.path, || {
             self.db.apply_batch(batch).map_err(|error| sled_error(&self.path, error))
         });
@@ -255,7 +255,7 @@ impl SledLog {
         Ok(())
     }
 
-    fn head(&self) -> Head {
+    fn head(&self) -> LogSummary {
         self.head.read().clone()
     }
 
@@ -304,7 +304,7 @@ impl LogStore for SledLog {
         if bytes > UNSYNCED_BYTES_MAX || self.indexes().is_empty() {
             return self.write(bytes, |batch, head| {
                 numbered.try_for_each(|(index, record)| {
-                    let sealed = head.seal(index, record);
+                    let sealed = head.frame_record(index, record);
                     head.advance(index, &sealed).map_err(|problem| self.invalid(problem))?;
                     chunks(index, &sealed).for_each(|(key, part)| batch.insert(&key, part));
                     Ok(())
@@ -314,7 +314,7 @@ impl LogStore for SledLog {
         self.begin_write(bytes)?;
         let mut head = self.head.write();
         for (index, record) in numbered {
-            let sealed = head.seal(index, record);
+            let sealed = head.frame_record(index, record);
             head.advance(index, &sealed).map_err(|problem| self.invalid(problem))?;
             head.writes += 1;
             let written = guard::catch_panic(&self.path, || {
@@ -360,7 +360,7 @@ impl LogStore for SledLog {
     fn purge(&self, index: u64) -> Result<(), StorageError> {
         // Remove records from the front, so that a crash leaves no gap.
         loop {
-            let Head { first, next, .. } = self.head();
+            let LogSummary { first, next, .. } = self.head();
             let end = index.saturating_add(1).min(next);
             if first >= end {
                 return Ok(());
@@ -421,7 +421,7 @@ impl LogStore for SledLog {
         self.unsynced_bytes.store(0, Ordering::Relaxed);
         let synced = guard::catch_panic(&self.path, || {
             self.db.flush().map_err(|error| sled_error(&self.path, error))?;
-            if bugs::is("sync-skipped") {
+            if bugs::is_enabled("sync-skipped") {
                 return Ok(());
             }
             self.file.sync_data().map_err(|source| StorageError::Io { path: self.path.join("db"), source })
@@ -441,9 +441,9 @@ impl LogStore for SledLog {
     }
 }
 
-impl Head {
+impl LogSummary {
     /// Frames a record for storage, chained to the checksum of the last record.
-    fn seal(&self, index: u64, record: &[u8]) -> Bytes {
+    fn frame_record(&self, index: u64, record: &[u8]) -> Bytes {
         frame::seal(&record_key(index, 0), &[&self.chain.to_le_bytes(), record])
     }
 
@@ -491,7 +491,7 @@ impl Watermark {
 // === opening ===
 
 /// Removes files left by a crash and returns the watermark. 0 means that the store must be initialized.
-fn prepare(path: &Path) -> Result<u64, StorageError> {
+fn clean_up_and_read_watermark(path: &Path) -> Result<u64, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let watermark = path.join("watermark");
     let db = path.join("db");
@@ -548,12 +548,17 @@ fn open_sled(path: &Path) -> Result<sled::Db, StorageError> {
 
 /// Verifies the whole log and returns its head, advanced past any unbatched records. Also returns the keys of
 /// a torn last record, which a crash interrupted before its barrier.
-fn verify_log(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sled::IVec>), StorageError> {
+fn verify_log(
+    db: &sled::Db,
+    path: &Path,
+    durable: u64,
+) -> Result<(LogSummary, Vec<sled::IVec>), StorageError> {
     let damaged = |problem: String| StorageError::Damaged { path: path.to_owned(), problem };
-    let sealed = db.get(HEAD).map_err(|error| sled_error(path, error))?;
+    let sealed = db.get(HEAD_KEY).map_err(|error| sled_error(path, error))?;
     let sealed = sealed.ok_or_else(|| damaged("its head is missing".to_owned()))?;
-    let payload = frame::unseal(HEAD, &sealed).map_err(|problem| damaged(format!("its head: {problem}")))?;
-    let mut head: Head =
+    let payload =
+        frame::unseal(HEAD_KEY, &sealed).map_err(|problem| damaged(format!("its head: {problem}")))?;
+    let mut head: LogSummary =
         codec::decode("the head of a log", payload).map_err(|error| damaged(error.to_string()))?;
     for meta in Meta::ALL {
         read_meta(db, path, &head, meta)?;
@@ -574,7 +579,7 @@ fn verify_log(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sle
     }
     let mut records = Records::new(db, path, head.next..u64::MAX);
     let mut torn = Vec::new();
-    // Recover the records of small appends, which do not update the stored log summary (`Head`). An append to
+    // Recover the records of small appends, which do not update the stored log summary (`LogSummary`). An append to
     // an empty log always updates it.
     while head.first < head.next
         && let Some(sealed) = records.next(head.next)?
@@ -584,7 +589,7 @@ fn verify_log(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sle
             torn = keys.collect::<Result<_, _>>().map_err(|error| sled_error(path, error))?;
             break;
         }
-        unsealed(path, head.next, &sealed)?;
+        verify_record(path, head.next, &sealed)?;
         if !head.is_followed_by(&sealed).map_err(damaged)? {
             return Err(damaged(format!(
                 "record {} does not match the checksum of the previous record",
@@ -607,7 +612,12 @@ fn verify_log(db: &sled::Db, path: &Path, durable: u64) -> Result<(Head, Vec<sle
     Ok((head, torn))
 }
 
-fn read_meta(db: &sled::Db, path: &Path, head: &Head, meta: Meta) -> Result<Option<Bytes>, StorageError> {
+fn read_meta(
+    db: &sled::Db,
+    path: &Path,
+    head: &LogSummary,
+    meta: Meta,
+) -> Result<Option<Bytes>, StorageError> {
     let damaged = |problem: String| StorageError::Damaged {
         path: path.to_owned(),
         problem: format!("{meta:?}: {problem}"),

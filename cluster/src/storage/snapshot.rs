@@ -27,7 +27,7 @@ const CHECKSUM_BYTES: usize = 4;
 const SUFFIX: &str = ".snapshot";
 
 /// The file name suffix of a snapshot that is still being written.
-const UNFINISHED: &str = ".new";
+const UNFINISHED_SUFFIX: &str = ".new";
 
 /// The snapshots of a node.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl Snapshots {
         disk.sync_directory(path)?;
         let mut indexes = Vec::new();
         for name in disk.list(path).map_err(io)? {
-            if name.ends_with(UNFINISHED) {
+            if name.ends_with(UNFINISHED_SUFFIX) {
                 disk.remove_file(&path.join(name)).map_err(io)?;
             } else if let Some(index) = name.strip_suffix(SUFFIX) {
                 let index = index.parse().map_err(|_| StorageError::Damaged {
@@ -135,7 +135,7 @@ impl Snapshots {
             return Ok(());
         }
         let path = self.file_path(snapshot.index);
-        let unfinished = path.with_extension(&UNFINISHED[1..]);
+        let unfinished = path.with_extension(&UNFINISHED_SUFFIX[1..]);
         snapshot
             .write_to(&unfinished)
             .and_then(|()| disk().rename(&unfinished, &path))
@@ -159,7 +159,7 @@ impl Snapshots {
     /// nothing behind.
     pub fn begin_receiving(&self) -> Result<Box<dyn OpenFile>, StorageError> {
         let number = self.received.fetch_add(1, Ordering::Relaxed);
-        let path = self.path.join(format!("received-{number}{UNFINISHED}"));
+        let path = self.path.join(format!("received-{number}{UNFINISHED_SUFFIX}"));
         disk().create_unnamed(&path).map_err(|source| StorageError::Io { path, source })
     }
 

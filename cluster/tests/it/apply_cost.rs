@@ -10,16 +10,16 @@ use gogate_cluster::state::{
 };
 
 /// The numbers of instances that are compared. A scan would cost 16 times as much in the larger registry.
-const SIZES: [usize; 2] = [100, 1_600];
+const REGISTRY_SIZES: [usize; 2] = [100, 1_600];
 /// The allowed cost ratio between the large and the small registry. It leaves a margin for deeper trees.
-const GROWTH_MAX: f64 = 2.0;
+const COST_RATIO_MAX: f64 = 2.0;
 const REPETITIONS: usize = 20;
 
 /// Builds a command about the instance with the given number.
-type Build = fn(&State, usize) -> Command;
+type CommandBuilder = fn(&State, usize) -> Command;
 
 /// The commands, in an order in which none is refused.
-const COMMANDS: [(&str, Build); 14] = [
+const COMMANDS: [(&str, CommandBuilder); 14] = [
     ("register at the shared address", |_, number| {
         Command::Register(registration("shared", number, SHARED_ADDRESS))
     }),
@@ -124,7 +124,7 @@ fn counted_apply(state: &mut State, commands: Vec<Command>) {
 #[test]
 #[ignore = "started under valgrind by the next test"]
 fn workload() {
-    for size in SIZES {
+    for size in REGISTRY_SIZES {
         let mut state = State::default();
         apply(&mut state, Command::RaiseFormat { to: FORMAT });
         for number in 0..size {
@@ -165,7 +165,7 @@ fn no_command_costs_more_in_a_larger_registry() {
         let (small, large) = (instructions(index), instructions(COMMANDS.len() + index));
         println!("{name}: {small:.0} and {large:.0} instructions");
         assert!(small > 0.0, "valgrind counted nothing for `{name}`");
-        scans.extend((large > GROWTH_MAX * small).then_some(name));
+        scans.extend((large > COST_RATIO_MAX * small).then_some(name));
     }
     assert!(scans.is_empty(), "these commands cost more in a larger registry: {scans:?}");
 }

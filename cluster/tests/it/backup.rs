@@ -14,7 +14,7 @@ use crate::harness::{
 
 const INSTANCES: usize = 40;
 
-async fn put(node: &Cluster, content: &str) -> u64 {
+async fn put_document(node: &Cluster, content: &str) -> u64 {
     let document = NewDocument { expected: None, content: content.into(), by: "a test".to_owned(), at_ms: 7 };
     let staged = node.propose(Command::PutDocument(document), TIMEOUT).await;
     let Ok(Outcome::Staged { version }) = staged else { panic!("{staged:?}") };
@@ -24,15 +24,15 @@ async fn put(node: &Cluster, content: &str) -> u64 {
 }
 
 /// Writes two document versions, and enough 60 KiB instances that a restore needs several steps.
-async fn fill(node: &Cluster) {
+async fn write_test_data(node: &Cluster) {
     for at in 0..INSTANCES {
         let mut registration = registration(&format!("{at:03}"));
         registration.metadata = BTreeMap::from([("pad".to_owned(), format!("{at:03}").repeat(20 << 10))]);
         registration.ttl_ms = if at % 2 == 0 { 0 } else { 600_000 };
         node.propose(Command::Register(registration), TIMEOUT).await.unwrap();
     }
-    put(node, "one").await;
-    put(node, "two").await;
+    put_document(node, "one").await;
+    put_document(node, "two").await;
 }
 
 fn contents(node: &Cluster) -> (Vec<Instance>, Vec<(u64, String)>) {
@@ -60,7 +60,7 @@ async fn backup_of(node: &Cluster) -> Backup {
 async fn a_restore_reproduces_the_old_cluster_in_one_change() {
     let old_fixtures = fixtures(1);
     let old = old_fixtures[0].start(&old_fixtures).await.unwrap();
-    fill(&old).await;
+    write_test_data(&old).await;
     let backup = backup_of(&old).await;
     let (instances, versions) = contents(&old);
     assert_eq!((instances.len(), versions.len()), (INSTANCES, 2));
@@ -86,7 +86,11 @@ async fn a_restore_reproduces_the_old_cluster_in_one_change() {
     let remaining_ms = follower.read(|state| state.expires_in_ms("001")).unwrap();
     assert!(remaining_ms > 590_000, "the TTL restarts: {remaining_ms}");
     // New versions and epochs are higher than any in the old cluster.
-    assert_eq!(put(follower, "three").await, 1_000_001, "no version of the old cluster has this number");
+    assert_eq!(
+        put_document(follower, "three").await,
+        1_000_001,
+        "no version of the old cluster has this number"
+    );
     assert!(register(follower, "new").await.epoch > index);
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
@@ -103,10 +107,10 @@ async fn a_restore_reproduces_the_old_cluster_in_one_change() {
 async fn a_non_empty_cluster_is_overwritten_only_when_forced() {
     let fixtures = fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
-    fill(&node).await;
+    write_test_data(&node).await;
     wait_for_newest_format(std::slice::from_ref(&node)).await;
     let backup = backup_of(&node).await;
-    put(&node, "three").await;
+    put_document(&node, "three").await;
     node.propose(Command::Deregister { id: "000".into() }, TIMEOUT).await.unwrap();
     let refused = node.restore(backup.clone(), false, TIMEOUT).await;
     assert!(matches!(&refused, Err(ManageError::Refused(why)) if why.contains("version 3")), "{refused:?}");
@@ -157,7 +161,7 @@ async fn an_unfinished_restore_is_invisible_and_aborted_by_the_next_restore() {
 async fn a_restore_survives_leadership_transfers() {
     let old_fixtures = fixtures(1);
     let old = old_fixtures[0].start(&old_fixtures).await.unwrap();
-    fill(&old).await;
+    write_test_data(&old).await;
     let backup = backup_of(&old).await;
     old.shutdown().await;
     let fixtures = fixtures(3);

@@ -95,7 +95,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 const BUDGETS: [&str; 2] = ["a", "b"];
 
-fn wants(parts: [u32; 2], lease: &Lease) -> BTreeMap<Arc<str>, u32> {
+fn demand_by_budget(parts: [u32; 2], lease: &Lease) -> BTreeMap<Arc<str>, u32> {
     let parts = BUDGETS.into_iter().map(Arc::from).zip(parts);
     parts.filter(|(_, part)| *part > 0 || lease.needs_all_names).collect()
 }
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// Returns the share of `budget` that the node may be using at `now`.
-    fn spends(&self, budget: &str, now: Instant) -> u32 {
+    fn usable_share(&self, budget: &str, now: Instant) -> u32 {
         let leased = self.lease.until.is_some_and(|until| until > now);
         let part = if leased { self.lease.part(budget) } else { 0 };
         (self.lease.floor + part).min(WHOLE)
@@ -210,7 +210,7 @@ impl World {
     fn refresh(&mut self, at: usize, late: usize, wanted: [u32; 2]) {
         let Some(node) = self.nodes.get_mut(at) else { return };
         node.refresh(&self.log[..self.log.len().saturating_sub(late)]);
-        self.sent.push((node.id, node.questions.ask(wants(wanted, &node.lease), 1, self.now)));
+        self.sent.push((node.id, node.questions.ask(demand_by_budget(wanted, &node.lease), 1, self.now)));
     }
 
     fn deliver(&mut self, back: usize) {
@@ -283,7 +283,7 @@ impl World {
             }
             Event::Restart { node, first } => {
                 if let Some(node) = self.nodes.get_mut(node) {
-                    node.replica = decode_state(&bytes(&node.replica)).unwrap();
+                    node.replica = decode_state(&encoded_state(&node.replica)).unwrap();
                     (node.questions, node.lease) = (LeaseTracker::new(node.id, first), Lease::default());
                 }
             }
@@ -291,7 +291,7 @@ impl World {
     }
 }
 
-fn bytes(state: &State) -> bytes::Bytes {
+fn encoded_state(state: &State) -> bytes::Bytes {
     encode_state(&state.freeze())
 }
 
@@ -303,7 +303,7 @@ fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
     let members = world.state.members();
     let floor = floor(members.count());
     for budget in BUDGETS.into_iter().chain(["never named"]) {
-        let spent = world.nodes.iter().map(|node| u64::from(node.spends(budget, world.now)));
+        let spent = world.nodes.iter().map(|node| u64::from(node.usable_share(budget, world.now)));
         let outside = world.nodes.iter().filter(|node| !members.has(node.id) || node.lease.floor > floor);
         let outside: u64 = outside.map(|node| u64::from(node.lease.floor)).sum();
         let spent: u64 = spent.sum();
@@ -312,9 +312,9 @@ fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
 }
 
 fn invariant_replicas_with_one_log_hold_equal_bytes(world: &World) {
-    let all = bytes(&world.state);
+    let all = encoded_state(&world.state);
     for node in world.nodes.iter().filter(|node| node.applied == world.log.len()) {
-        assert_eq!(bytes(&node.replica), all, "n{}", node.id);
+        assert_eq!(encoded_state(&node.replica), all, "n{}", node.id);
     }
 }
 
@@ -333,14 +333,14 @@ fn a_node_with_a_stale_replica_does_not_assume_that_it_is_alone() {
     let mut world = World::new(2);
     for late in (0..3).rev() {
         world.step(&Event::Refresh { node: 1, late, wanted: [0; 2] });
-        assert!(world.nodes[1].spends("a", world.now) < WHOLE);
+        assert!(world.nodes[1].usable_share("a", world.now) < WHOLE);
     }
 }
 
 #[test]
 fn the_last_member_waits_for_a_removed_nodes_lease_to_expire() {
     let mut world = World::new(2);
-    let spends = |world: &World| world.nodes[1].spends("a", world.now);
+    let spends = |world: &World| world.nodes[1].usable_share("a", world.now);
     let refresh = Event::Refresh { node: 1, late: 0, wanted: [0; 2] };
     for event in [Event::Round { ms: 0, wants: 0, away: 2 }, Event::Remove { node: 0 }, refresh.clone()] {
         world.step(&event);
@@ -360,7 +360,8 @@ fn a_budget_has_named_leases_only_while_it_is_in_demand() {
     let mut world = World::in_format(5, 3);
     let rounds = |world: &mut World, wants| {
         (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants, away: 9 }));
-        let parts = world.nodes.iter().map(|node| node.spends("a", world.now) / (WHOLE / 100)).collect();
+        let parts =
+            world.nodes.iter().map(|node| node.usable_share("a", world.now) / (WHOLE / 100)).collect();
         (world.state.budgets().named().len(), parts)
     };
     assert_eq!(rounds(&mut world, 9), (2, vec![33; 3]));
@@ -400,7 +401,7 @@ proptest! {
         let mut snapshot = None;
         for (at, event) in events.iter().enumerate() {
             if at == cut {
-                snapshot = Some((world.log.len(), bytes(&world.state)));
+                snapshot = Some((world.log.len(), encoded_state(&world.state)));
             }
             world.step(event);
             invariant_nodes_spend_no_more_than_the_whole(&world);
@@ -412,7 +413,7 @@ proptest! {
             for (command, since_tick_ms) in world.log.split_off(len) {
                 restored.apply(command, since_tick_ms, &mut Vec::new());
             }
-            prop_assert_eq!(bytes(&restored), bytes(&world.state), "snapshot plus replay gives the same state");
+            prop_assert_eq!(encoded_state(&restored), encoded_state(&world.state), "snapshot plus replay gives the same state");
         }
     }
 }

@@ -24,13 +24,13 @@ use crate::harness::{
 /// can add to the other logs before a test times out.
 const ENTRIES_AHEAD: usize = 2 * TIMEOUT.as_secs() as usize;
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let to = to.join(entry.file_name());
         if entry.path().is_dir() {
-            copy(&entry.path(), &to);
+            copy_directory(&entry.path(), &to);
         } else {
             fs::copy(entry.path(), to).unwrap();
         }
@@ -43,7 +43,7 @@ pub struct DiskCopy(tempfile::TempDir);
 impl DiskCopy {
     pub fn of(fixture: &NodeFixture) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        copy(&fixture.data_dir(), directory.path());
+        copy_directory(&fixture.data_dir(), directory.path());
         Self(directory)
     }
 
@@ -53,7 +53,7 @@ impl DiskCopy {
 
     fn restore(&self, fixture: &NodeFixture) {
         fixture.wipe();
-        copy(self.0.path(), &fixture.data_dir());
+        copy_directory(self.0.path(), &fixture.data_dir());
     }
 }
 
@@ -187,7 +187,7 @@ async fn write_and_persist(nodes: &[Cluster], name: &str, count: usize) {
 
 /// Prepares three stopped nodes, two of them with restored disks. The third is ahead by `terms` terms with
 /// `writes` writes each.
-async fn third_is_ahead_by(terms: usize, writes: usize) -> Vec<NodeFixture> {
+async fn prepare_third_node_ahead(terms: usize, writes: usize) -> Vec<NodeFixture> {
     let fixtures = fixtures(3);
     let nodes = start_with_short_logs(&fixtures, &fixtures).await;
     eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(())).await;
@@ -212,7 +212,7 @@ async fn assert_third_adopts_majority_state(nodes: &[Cluster], fixtures: &[NodeF
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_ahead_by_more_than_its_retained_log_does_not_overwrite_the_majority() {
-    let fixtures = third_is_ahead_by(3, 2 * SNAPSHOT_ENTRIES).await;
+    let fixtures = prepare_third_node_ahead(3, 2 * SNAPSHOT_ENTRIES).await;
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 1).await;
     // Delay the other nodes' campaigns, so that the third node is elected.
@@ -235,7 +235,7 @@ async fn a_node_ahead_by_more_than_its_retained_log_does_not_overwrite_the_major
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_diverged_node_that_needs_a_snapshot_saves_its_state_first() {
-    let fixtures = third_is_ahead_by(1, 1).await;
+    let fixtures = prepare_third_node_ahead(1, 1).await;
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 4 * SNAPSHOT_ENTRIES).await;
     nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
@@ -245,7 +245,7 @@ async fn a_diverged_node_that_needs_a_snapshot_saves_its_state_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_do_not_adopt_the_state_of_a_diverged_leader() {
-    let fixtures = third_is_ahead_by(4, 1).await;
+    let fixtures = prepare_third_node_ahead(4, 1).await;
     let nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 2 * SNAPSHOT_ENTRIES).await;
     shutdown_all(nodes).await;
@@ -273,7 +273,7 @@ async fn followers_do_not_adopt_the_state_of_a_diverged_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_restored_nodes_without_new_writes_install_the_third_nodes_snapshot() {
-    let fixtures = third_is_ahead_by(1, 4 * SNAPSHOT_ENTRIES).await;
+    let fixtures = prepare_third_node_ahead(1, 4 * SNAPSHOT_ENTRIES).await;
     let mut nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
     write_and_persist(&nodes, "new", 1).await;
     nodes.extend(start_with_short_logs(&fixtures[..1], &fixtures).await);
@@ -422,7 +422,7 @@ async fn the_majority_keeps_its_state_when_the_first_node_is_restored_to_when_it
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
-    let fixtures = third_is_ahead_by(1, ENTRIES_AHEAD).await;
+    let fixtures = prepare_third_node_ahead(1, ENTRIES_AHEAD).await;
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 1).await;
     nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);

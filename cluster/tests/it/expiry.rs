@@ -26,10 +26,10 @@ async fn next_expiry(changes: &mut Changes) -> (u64, Instant) {
 }
 
 async fn register_expiring(node: &Cluster) -> Heartbeat {
-    register_for(node, TTL).await
+    register_with_ttl(node, TTL).await
 }
 
-async fn register_for(node: &Cluster, ttl: Duration) -> Heartbeat {
+async fn register_with_ttl(node: &Cluster, ttl: Duration) -> Heartbeat {
     let mut registration = registration("mortal");
     registration.ttl_ms = u64::try_from(ttl.as_millis()).unwrap();
     let instance = register_as(node, registration).await;
@@ -92,7 +92,7 @@ async fn ticks_continue_with_more_heartbeats_than_fit_in_one_entry() {
     let fixtures = fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let ttl = TTL + Duration::from_secs(2);
-    let mortal = register_for(&node, ttl).await;
+    let mortal = register_with_ttl(&node, ttl).await;
     let mut changes = node.changes();
     // These heartbeats exceed the size limit of one write. Their ids are unknown, so they renew nothing.
     let unregistered = |at| Heartbeat { id: format!("{at:0>250}").into(), epoch: 1, age_ms: 0 };
@@ -114,7 +114,7 @@ async fn a_heartbeat_is_accepted_only_for_the_current_registration() {
     let fixtures = fixtures(3);
     let nodes = start_all(&fixtures).await;
     let leads = leader(&nodes).await;
-    let mortal = register_for(&nodes[(leads + 1) % 3], Duration::from_secs(60)).await;
+    let mortal = register_with_ttl(&nodes[(leads + 1) % 3], Duration::from_secs(60)).await;
     let another = Heartbeat { id: "another".into(), ..mortal.clone() };
     let before = Heartbeat { epoch: mortal.epoch - 1, ..mortal.clone() };
     for node in [leads, (leads + 1) % 3] {
@@ -133,7 +133,7 @@ async fn a_leader_without_a_quorum_accepts_no_heartbeat() {
     let fixtures = fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     let alone = nodes.remove(leader(&nodes).await);
-    let mortal = register_for(&alone, Duration::from_secs(60)).await;
+    let mortal = register_with_ttl(&alone, Duration::from_secs(60)).await;
     shutdown_all(nodes).await;
     // At first the node still believes that it is the leader, and it has the instance.
     let deadline = Instant::now() + TIMEOUT;
@@ -151,7 +151,7 @@ async fn a_leader_without_a_quorum_accepts_no_heartbeat() {
 }
 
 /// Returns how much later the instance `mortal` expires than the instance `silent`, according to `node`.
-fn ahead_ms(node: &Cluster) -> u64 {
+fn expiry_difference_ms(node: &Cluster) -> u64 {
     let (mortal, silent) = node.read(|state| (state.expires_in_ms("mortal"), state.expires_in_ms("silent")));
     mortal.zip(silent).map_or(0, |(mortal, silent)| mortal.saturating_sub(silent))
 }
@@ -164,7 +164,7 @@ async fn an_accepted_heartbeat_survives_a_leader_failure() {
         let fixtures = fixtures(3);
         let mut nodes = start_all(&fixtures).await;
         let leads = leader(&nodes).await;
-        let heartbeat = register_for(&nodes[leads], LONG_TTL).await;
+        let heartbeat = register_with_ttl(&nodes[leads], LONG_TTL).await;
         let silent = Registration { ttl_ms: 60_000, ..registration("silent") };
         register_as(&nodes[leads], silent).await;
         eventually("part of the TTL has elapsed on every node", || {
@@ -179,7 +179,7 @@ async fn an_accepted_heartbeat_survives_a_leader_failure() {
         assert_eq!(send_heartbeats(&nodes[(leads + arrives) % 3], &[heartbeat]).await, [0; 0]);
         nodes.remove(leads).shutdown().await;
         eventually("the new leader applies the heartbeat", || {
-            nodes.iter().all(|node| ahead_ms(node) > SPENT_MS / 2).then_some(())
+            nodes.iter().all(|node| expiry_difference_ms(node) > SPENT_MS / 2).then_some(())
         })
         .await;
         shutdown_all(nodes).await;

@@ -40,8 +40,8 @@ pub fn fixtures(count: usize) -> Vec<NodeFixture> {
 /// Returns a free address that no other test in this process gets. The port is below the ephemeral range, so
 /// that it stays free while its node restarts.
 fn free_address() -> String {
-    static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock().unwrap();
+    static ASSIGNED_ADDRESSES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut given = ASSIGNED_ADDRESSES.lock().unwrap();
     loop {
         let address = format!("127.0.0.1:{}", rand::random_range(12_000..30_000));
         if given.insert(address.clone()) && TcpListener::bind(&address).is_ok() {
@@ -200,13 +200,13 @@ pub fn has(node: &Cluster, id: &str) -> bool {
 }
 
 /// A TCP proxy in front of a node. While it is shut, it silently drops all traffic.
-pub struct Gate {
+pub struct BlockableProxy {
     pub address: String,
     open: watch::Sender<bool>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Gate {
+impl BlockableProxy {
     pub async fn before(target: String) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -228,7 +228,7 @@ impl Gate {
     }
 }
 
-impl Drop for Gate {
+impl Drop for BlockableProxy {
     fn drop(&mut self) {
         self.task.abort();
     }

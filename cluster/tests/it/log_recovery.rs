@@ -144,7 +144,7 @@ fn a_locked_directory_is_refused() {
 
 // === damage ===
 
-fn copy(from: &Path) -> TempDir {
+fn copy_directory(from: &Path) -> TempDir {
     let to = TempDir::new().unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         if entry.file_type().unwrap().is_file() {
@@ -155,14 +155,14 @@ fn copy(from: &Path) -> TempDir {
 }
 
 /// Returns the name of a file in `path` that starts with `prefix`.
-fn name_of(path: &Path, prefix: &str) -> String {
+fn file_name_with_prefix(path: &Path, prefix: &str) -> String {
     let mut names =
         fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.find(|name| name.starts_with(prefix)).unwrap_or_else(|| panic!("there is no {prefix}"))
 }
 
 /// Creates a log of 200 records across several sled leaves, reopens it once, and closes it.
-fn a_closed_log() -> TempDir {
+fn create_closed_log() -> TempDir {
     let directory = TempDir::new().unwrap();
     let log = SledLog::open(directory.path()).unwrap();
     for index in 1..201 {
@@ -193,7 +193,7 @@ fn offsets(content: &[u8], pattern: &[u8]) -> Vec<usize> {
 
 #[test]
 fn a_flipped_byte_in_a_value_is_damage() {
-    let intact = a_closed_log();
+    let intact = create_closed_log();
     let content = fs::read(intact.path().join("db")).unwrap();
     let mut patterns: Vec<_> = [1, 2, 50, 77, 199, 200].map(|index| format!("record {index:08}")).into();
     patterns.push("the vote at 00000195".to_owned());
@@ -203,7 +203,7 @@ fn a_flipped_byte_in_a_value_is_damage() {
         let offsets = offsets(&content, pattern.as_bytes());
         assert!(!offsets.is_empty(), "{pattern} is in the file");
         offsets.into_iter().for_each(|at| damaged[at + 3] ^= 0x10);
-        let directory = copy(intact.path());
+        let directory = copy_directory(intact.path());
         fs::write(directory.path().join("db"), damaged).unwrap();
         assert_damaged(&directory, &pattern);
         // sled has truncated its file during the first open. The log must still be reported as damaged.
@@ -213,18 +213,18 @@ fn a_flipped_byte_in_a_value_is_damage() {
 
 #[test]
 fn a_flipped_byte_anywhere_is_damage_or_harmless() {
-    let intact = a_closed_log();
+    let intact = create_closed_log();
     let mut rng = Rng(7);
     let mut found = 0;
     for name in ["db", "db", "db", "conf", "snap.", "watermark"] {
-        let name = &name_of(intact.path(), name);
+        let name = &file_name_with_prefix(intact.path(), name);
         let content = fs::read(intact.path().join(name)).unwrap();
         let written = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
         for _ in 0..10 {
             let at = rng.below(written) as usize;
             let mut damaged = content.clone();
             damaged[at] ^= 1 << rng.below(8);
-            let directory = copy(intact.path());
+            let directory = copy_directory(intact.path());
             fs::write(directory.path().join(name), damaged).unwrap();
             match SledLog::open(directory.path()) {
                 Err(StorageError::Damaged { .. }) => found += 1,
@@ -242,16 +242,16 @@ fn a_flipped_byte_anywhere_is_damage_or_harmless() {
 
 #[test]
 fn a_truncated_or_missing_file_is_reported_as_damage() {
-    let intact = a_closed_log();
+    let intact = create_closed_log();
     let content = fs::read(intact.path().join("db")).unwrap();
     let written = content.iter().rposition(|byte| *byte != 0).unwrap();
     for len in [0, 1000, written / 2, written - 10] {
-        let directory = copy(intact.path());
+        let directory = copy_directory(intact.path());
         fs::write(directory.path().join("db"), &content[..len]).unwrap();
         assert_damaged(&directory, &format!("cut to {len} bytes"));
     }
     for name in ["db", "watermark"] {
-        let directory = copy(intact.path());
+        let directory = copy_directory(intact.path());
         fs::remove_file(directory.path().join(name)).unwrap();
         assert_damaged(&directory, &format!("{name} is missing"));
     }
@@ -309,7 +309,7 @@ fn a_torn_record_is_removed_if_unsynced_and_is_damage_if_synced() {
 
 #[test]
 fn files_left_by_a_kill_during_open_are_removed() {
-    let directory = a_closed_log();
+    let directory = create_closed_log();
     fs::write(directory.path().join("snap.FFFFFFFFFFFFFFFF.generating"), b"half of it").unwrap();
     assert_eq!(SledLog::open(directory.path()).unwrap().read(0..1000).unwrap(), records(1..201));
 
@@ -327,7 +327,7 @@ fn files_left_by_a_kill_during_open_are_removed() {
 const OWNER: Owner<'static> =
     Owner { cluster_name: "demo", name: "n1", learner: false, temporary: false, format: FORMAT };
 
-fn refusal(directory: &TempDir, owner: Owner<'_>) -> String {
+fn open_error(directory: &TempDir, owner: Owner<'_>) -> String {
     DataDir::open(directory.path(), owner).err().expect("opening is refused").to_string()
 }
 
@@ -338,12 +338,12 @@ fn a_data_directory_is_refused_to_another_node_or_cluster() {
     let mut identity = dir.identity.clone();
     identity.node = Some(3);
     dir.save_identity(identity.clone()).unwrap();
-    assert!(refusal(&directory, OWNER).contains("another gogate is using this folder"));
+    assert!(open_error(&directory, OWNER).contains("another gogate is using this folder"));
     drop(dir);
     assert_eq!(DataDir::open(directory.path(), OWNER).unwrap().identity, identity);
-    let other = refusal(&directory, Owner { cluster_name: "shop", ..OWNER });
+    let other = open_error(&directory, Owner { cluster_name: "shop", ..OWNER });
     assert!(other.contains("belongs to cluster `demo`") && other.contains("cluster `shop`"), "{other}");
-    let other = refusal(&directory, Owner { name: "n2", ..OWNER });
+    let other = open_error(&directory, Owner { name: "n2", ..OWNER });
     assert!(other.contains("belongs to node `n1`"), "{other}");
 }
 

@@ -26,7 +26,7 @@ fn fixture_of<'a>(fixtures: &'a [NodeFixture], node: &Cluster) -> &'a NodeFixtur
 }
 
 /// Returns the configuration of a node that has no peers and waits to be added.
-fn waiting(fixture: &NodeFixture, learner: bool) -> ClusterConfig {
+fn config_without_peers(fixture: &NodeFixture, learner: bool) -> ClusterConfig {
     let mut config = fixture.config(&[]);
     config.learner = learner;
     config
@@ -40,7 +40,7 @@ struct WriteResults {
 }
 
 /// Registers instances sequentially until `done` is set.
-async fn write(node: &Cluster, name: &str, done: &AtomicBool) -> WriteResults {
+async fn register_until_done(node: &Cluster, name: &str, done: &AtomicBool) -> WriteResults {
     let mut written = WriteResults::default();
     let mut number = 0;
     while !done.load(Ordering::SeqCst) {
@@ -73,7 +73,8 @@ async fn leadership_transfers_neither_lose_nor_fail_a_write() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         done.store(true, Ordering::SeqCst);
     };
-    let writers = ["a", "b", "c"].into_iter().zip(&nodes).map(|(name, node)| write(node, name, &done));
+    let writers =
+        ["a", "b", "c"].into_iter().zip(&nodes).map(|(name, node)| register_until_done(node, name, &done));
     let ((), written) = tokio::join!(hand_over, futures_util::future::join_all(writers));
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
@@ -236,7 +237,7 @@ async fn an_added_node_becomes_a_voter_after_catching_up() {
 
     let nobody = follower.add_member(&others[0].address, false, TIMEOUT).await;
     assert!(matches!(&nobody, Err(ManageError::Refused(why)) if why.contains("start it")), "{nobody:?}");
-    let starting = Cluster::start(waiting(&others[0], false));
+    let starting = Cluster::start(config_without_peers(&others[0], false));
     let invited = async { eventually_added(follower, &others[0].address, false).await };
     let (fourth, id) = tokio::join!(starting, invited);
     let fourth = fourth.unwrap();
@@ -249,7 +250,7 @@ async fn an_added_node_becomes_a_voter_after_catching_up() {
         "the node is already a member"
     );
 
-    let starting = Cluster::start(waiting(&others[1], true));
+    let starting = Cluster::start(config_without_peers(&others[1], true));
     let invited = async {
         let other_role = eventually_refused(follower, &others[1].address).await;
         assert!(other_role.contains("cluster.role"), "{other_role}");

@@ -12,11 +12,12 @@ use tokio::{
 };
 
 use crate::harness::{
-    Gate, NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, registration, shutdown_all,
+    BlockableProxy, NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, registration,
+    shutdown_all,
 };
 
 /// Starts nodes that are reached only through `addresses`.
-async fn start_behind(fixtures: &[NodeFixture], addresses: &[String]) -> Vec<Cluster> {
+async fn start_with_advertised_addresses(fixtures: &[NodeFixture], addresses: &[String]) -> Vec<Cluster> {
     let start = |(fixture, address): (&NodeFixture, &String)| {
         let config = fixture.config(fixtures);
         Cluster::start(ClusterConfig { advertise: address.clone(), peers: addresses.to_vec(), ..config })
@@ -26,17 +27,17 @@ async fn start_behind(fixtures: &[NodeFixture], addresses: &[String]) -> Vec<Clu
     nodes
 }
 
-async fn start_behind_gates(fixtures: &[NodeFixture]) -> (Vec<Cluster>, Vec<Gate>) {
+async fn start_behind_proxies(fixtures: &[NodeFixture]) -> (Vec<Cluster>, Vec<BlockableProxy>) {
     let mut gates = Vec::new();
     for fixture in fixtures {
-        gates.push(Gate::before(fixture.address.clone()).await);
+        gates.push(BlockableProxy::before(fixture.address.clone()).await);
     }
     let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
-    (start_behind(fixtures, &addresses).await, gates)
+    (start_with_advertised_addresses(fixtures, &addresses).await, gates)
 }
 
 /// Forwards connections to `target`, and delays the bytes of each direction by `delay`.
-async fn long_link(listener: TcpListener, target: String, delay: Duration) {
+async fn delaying_proxy(listener: TcpListener, target: String, delay: Duration) {
     listener.set_nonblocking(true).unwrap();
     let listener = tokio::net::TcpListener::from_std(listener).unwrap();
     let mut connections = JoinSet::new();
@@ -76,9 +77,9 @@ async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
     for fixture in &fixtures {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());
-        links.spawn(long_link(listener, fixture.address.clone(), Duration::from_millis(150)));
+        links.spawn(delaying_proxy(listener, fixture.address.clone(), Duration::from_millis(150)));
     }
-    let mut nodes = start_behind(&fixtures, &addresses).await;
+    let mut nodes = start_with_advertised_addresses(&fixtures, &addresses).await;
     nodes.remove(leader(&nodes).await).shutdown().await;
     register(&nodes[0], "after").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();
@@ -89,14 +90,14 @@ async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impossible() {
     let fixtures = fixtures(3);
-    let (nodes, gates) = start_behind_gates(&fixtures).await;
+    let (nodes, gates) = start_behind_proxies(&fixtures).await;
     let old = &nodes[leader(&nodes).await];
-    gates.iter().for_each(Gate::shut);
+    gates.iter().for_each(BlockableProxy::shut);
     eventually("no node leads, and all report it", || {
         nodes.iter().all(|node| !node.metrics().is_leader && node.write_problem().is_some()).then_some(())
     })
     .await;
-    gates.iter().for_each(Gate::open);
+    gates.iter().for_each(BlockableProxy::open);
     register(old, "after").await;
     eventually("writes are possible again", || old.write_problem().is_none().then_some(())).await;
     shutdown_all(nodes).await;
@@ -105,7 +106,7 @@ async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_write_although_a_firewall_blocks_calls_to_the_leader() {
     let fixtures = fixtures(3);
-    let (nodes, gates) = start_behind_gates(&fixtures).await;
+    let (nodes, gates) = start_behind_proxies(&fixtures).await;
     let blocked = leader(&nodes).await;
     gates[blocked].shut();
     for follower in (0..3).filter(|node| *node != blocked) {

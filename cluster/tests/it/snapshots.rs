@@ -74,12 +74,12 @@ fn directory_bytes(directory: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_usage_follows_the_state_size_and_not_the_number_of_writes() {
-    const ROUND: usize = 600;
+    const WRITES_PER_ROUND: usize = 600;
     let fixtures = fixtures(1);
     let node = Cluster::start(with_small_threshold(&fixtures[0], &fixtures)).await.unwrap();
     let mut sizes = Vec::new();
     for _ in 0..6 {
-        for at in 0..ROUND {
+        for at in 0..WRITES_PER_ROUND {
             let mut registration = registration(&format!("i{}", at % 10));
             registration.metadata = BTreeMap::from([("pad".to_owned(), format!("{at:03}").repeat(300))]);
             register_as(&node, registration).await;
@@ -90,7 +90,7 @@ async fn disk_usage_follows_the_state_size_and_not_the_number_of_writes() {
     let written = node.snapshot_all(TIMEOUT).await;
     assert!(matches!(written[..], [(_, Some(index))] if index >= applied), "{written:?}");
     node.shutdown().await;
-    println!("{sizes:?} bytes after each {ROUND} entries");
+    println!("{sizes:?} bytes after each {WRITES_PER_ROUND} entries");
     let dir = DataDir::open_existing(&fixtures[0].data_dir()).unwrap();
     let entries = dir.log.indexes();
     // The log holds the entries retained before the last snapshot, plus those written since.

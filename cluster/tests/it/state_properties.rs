@@ -395,13 +395,13 @@ impl Model {
             .then_some(Refusal::TooManyBytes { registrar: name, max: REGISTRAR_BYTES_MAX })
     }
 
-    fn gathered(&mut self, restore: u64) -> Option<&mut PendingRestore> {
+    fn pending_restore(&mut self, restore: u64) -> Option<&mut PendingRestore> {
         self.gathered.as_mut().filter(|gathered| gathered.restore == restore)
     }
 
     /// Builds a restore step and returns it with its number.
     fn restore_step(&mut self, restore: u64, off: i64, payload: &RestorePayload) -> (u64, RestoreStep) {
-        let gathered = self.gathered(restore);
+        let gathered = self.pending_restore(restore);
         let next = gathered.as_ref().map_or(1, |gathered| gathered.next);
         let part = next.saturating_add_signed(off);
         let step = match payload {
@@ -607,7 +607,7 @@ impl Model {
             match refusal_if_not_empty.filter(|_| !force) {
                 Some(refused) => refused,
                 None => {
-                    if self.gathered(restore).is_none() {
+                    if self.pending_restore(restore).is_none() {
                         let (instances, versions) = (Vec::new(), Vec::new());
                         self.gathered = Some(PendingRestore {
                             restore,
@@ -624,7 +624,7 @@ impl Model {
         } else if let Some((_, index)) = self.restored.filter(|(restored, _)| *restored == restore) {
             Outcome::Restored { index }
         } else {
-            match (self.gathered(restore), off) {
+            match (self.pending_restore(restore), off) {
                 (None, _) | (Some(_), 1..) => lost,
                 (Some(_), ..=-1) => Outcome::Gathered,
                 (Some(gathered), 0) => {
@@ -771,7 +771,7 @@ fn invariant_indexes_match_the_instances(state: &State) {
         assert_eq!(state.expires_in_ms(&instance.id).is_some(), instance.ttl_ms > 0);
     }
     // Snapshots omit the indexes. The rebuilt indexes must equal the incrementally maintained ones.
-    assert_eq!(decode_state(&bytes(state)).unwrap(), *state);
+    assert_eq!(decode_state(&encoded_state(state)).unwrap(), *state);
 }
 
 fn invariant_the_clock_never_goes_back(state: &State, model: &mut Model) {
@@ -816,10 +816,10 @@ fn invariant_node_ids_match_the_model(state: &State, model: &Model) {
 
 fn invariant_snapshots_use_the_clusters_format(state: &State, model: &Model) {
     assert_eq!(state.format(), model.format.max(OLDEST));
-    assert_eq!(format_of(&bytes(state)), state.format());
+    assert_eq!(format_of(&encoded_state(state)), state.format());
 }
 
-fn bytes(state: &State) -> bytes::Bytes {
+fn encoded_state(state: &State) -> bytes::Bytes {
     encode_state(&state.freeze())
 }
 
@@ -842,7 +842,7 @@ impl Run {
                     self.step(&Event::Tick);
                 }
             }
-            Event::Restart => self.twin = decode_state(&bytes(&self.twin)).unwrap(),
+            Event::Restart => self.twin = decode_state(&encoded_state(&self.twin)).unwrap(),
             event => self.command(event),
         }
     }
@@ -856,7 +856,11 @@ impl Run {
         self.log.push((command, since_tick_ms));
         self.model.check_outcome(event, since_tick_ms, &outcome, &changes);
         assert_eq!(self.state.index(), self.model.index);
-        assert_eq!(bytes(&self.state), bytes(&self.twin), "two replicas with one log hold equal bytes");
+        assert_eq!(
+            encoded_state(&self.state),
+            encoded_state(&self.twin),
+            "two replicas with one log hold equal bytes"
+        );
         invariant_instances_match_the_model(&self.state, &self.model);
         invariant_indexes_match_the_instances(&self.state);
         invariant_the_clock_never_goes_back(&self.state, &mut self.model);
@@ -875,7 +879,7 @@ proptest! {
         let mut snapshot = None;
         for (at, event) in events.iter().enumerate() {
             if at == cut {
-                snapshot = Some((run.log.len(), bytes(&run.state)));
+                snapshot = Some((run.log.len(), encoded_state(&run.state)));
             }
             run.step(event);
         }
@@ -884,7 +888,7 @@ proptest! {
             for (command, since_tick_ms) in run.log.split_off(len) {
                 restored.apply(command, since_tick_ms, &mut Vec::new());
             }
-            prop_assert_eq!(bytes(&restored), bytes(&run.state), "snapshot plus replay gives the same state");
+            prop_assert_eq!(encoded_state(&restored), encoded_state(&run.state), "snapshot plus replay gives the same state");
         }
     }
 }

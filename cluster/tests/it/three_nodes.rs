@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::harness::{
-    Gate, NodeFixture, TIMEOUT, UNAUTHENTICATED_CONNECTIONS_MAX, eventually, fixtures, has, leader, register,
-    register_as, registration, shutdown_all, start_all, start_with_stable_leader,
+    BlockableProxy, NodeFixture, TIMEOUT, UNAUTHENTICATED_CONNECTIONS_MAX, eventually, fixtures, has, leader,
+    register, register_as, registration, shutdown_all, start_all, start_with_stable_leader,
 };
 
 fn voters(node: &Cluster) -> Vec<u64> {
@@ -334,7 +334,7 @@ async fn a_partitioned_follower_does_not_depose_the_leader() {
     let fixtures = fixtures(3);
     let mut gates = Vec::new();
     for fixture in &fixtures {
-        gates.push(Gate::before(fixture.address.clone()).await);
+        gates.push(BlockableProxy::before(fixture.address.clone()).await);
     }
     let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
     let started = fixtures.iter().zip(&addresses).map(|(fixture, address)| {

@@ -31,7 +31,7 @@ async fn wait_for_format(nodes: &[Cluster], format_wanted: u8) {
     .await;
 }
 
-async fn start_in(
+async fn start_with_format(
     fixture: &NodeFixture,
     peers: &[NodeFixture],
     format: u8,
@@ -43,7 +43,7 @@ async fn start_in(
 }
 
 /// Reads every file under a directory.
-fn content(directory: &Path) -> BTreeMap<String, Vec<u8>> {
+fn read_all_files(directory: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
@@ -61,10 +61,13 @@ fn content(directory: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Starts three nodes, the last of which simulates an older build.
-async fn start_mixed(fixtures: &[NodeFixture]) -> Vec<Cluster> {
+async fn start_with_one_old_build(fixtures: &[NodeFixture]) -> Vec<Cluster> {
     let [first, second, third] = fixtures else { panic!("expected three nodes") };
-    let started =
-        tokio::join!(first.start(fixtures), second.start(fixtures), start_in(third, fixtures, OLDEST, false));
+    let started = tokio::join!(
+        first.start(fixtures),
+        second.start(fixtures),
+        start_with_format(third, fixtures, OLDEST, false)
+    );
     let nodes = vec![started.0.unwrap(), started.1.unwrap(), started.2.unwrap()];
     leader(&nodes).await;
     nodes
@@ -82,7 +85,7 @@ async fn a_new_cluster_upgrades_to_the_newest_format_automatically() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_format_rises_only_after_the_last_node_is_upgraded() {
     let fixtures = fixtures(3);
-    let mut nodes = start_mixed(&fixtures).await;
+    let mut nodes = start_with_one_old_build(&fixtures).await;
     register(&nodes[2], "before").await;
     // Under any leader, the cluster keeps the format that all nodes support.
     for to in [3, 1] {
@@ -97,7 +100,7 @@ async fn the_format_rises_only_after_the_last_node_is_upgraded() {
     assert_eq!(understood.collect::<BTreeMap<_, _>>(), expected.into());
     // Roll an upgraded node back to the older build.
     nodes.remove(0).shutdown().await;
-    nodes.insert(0, start_in(&fixtures[0], &fixtures, OLDEST, false).await.unwrap());
+    nodes.insert(0, start_with_format(&fixtures[0], &fixtures, OLDEST, false).await.unwrap());
     register(&nodes[0], "back").await;
     // Upgrade the remaining nodes one at a time.
     for at in [0, 2] {
@@ -117,7 +120,7 @@ async fn the_format_rises_only_after_the_last_node_is_upgraded() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_format_hold_survives_restarts_and_allows_rollback_until_released() {
     let fixtures = fixtures(3);
-    let mut nodes = start_mixed(&fixtures).await;
+    let mut nodes = start_with_one_old_build(&fixtures).await;
     let held = nodes[0].hold_format(true, TIMEOUT).await;
     assert!(held.iter().all(|(_, held)| *held), "{held:?}");
     for at in [2, 0] {
@@ -128,7 +131,7 @@ async fn a_format_hold_survives_restarts_and_allows_rollback_until_released() {
     tokio::time::sleep(FORMAT_POLL_WAIT).await;
     assert!(nodes.iter().all(|node| format(node) == OLDEST));
     nodes.remove(1).shutdown().await;
-    nodes.insert(1, start_in(&fixtures[1], &fixtures, OLDEST, false).await.unwrap());
+    nodes.insert(1, start_with_format(&fixtures[1], &fixtures, OLDEST, false).await.unwrap());
     register(&nodes[1], "back").await;
     nodes.remove(1).shutdown().await;
     nodes.insert(1, fixtures[1].start(&fixtures).await.unwrap());
@@ -146,7 +149,7 @@ async fn a_new_command_is_proposed_once_the_clusters_format_allows_it() {
         state::{Command, Outcome},
     };
     let fixtures = fixtures(3);
-    let mut nodes = start_mixed(&fixtures).await;
+    let mut nodes = start_with_one_old_build(&fixtures).await;
     register(&nodes[0], "a").await;
     let new = Command::DeregisterCounted { id: "a".into() };
     let once = Command::Once { key: "k".into(), fingerprint: [0; 16], command: Box::new(new.clone()) };
@@ -176,14 +179,14 @@ async fn an_older_build_neither_starts_on_newer_data_nor_changes_it() {
     let snapshots = nodes[0].snapshot_all(TIMEOUT).await;
     assert!(snapshots.iter().all(|(_, index)| index.is_some()), "{snapshots:?}");
     nodes.remove(0).shutdown().await;
-    let before = content(&fixtures[0].data_dir());
-    let refused = start_in(&fixtures[0], &fixtures, OLDEST, false).await.err().unwrap();
+    let before = read_all_files(&fixtures[0].data_dir());
+    let refused = start_with_format(&fixtures[0], &fixtures, OLDEST, false).await.err().unwrap();
     let message = refused.to_string();
     let directory = fixtures[0].data_dir().display().to_string();
     for part in [directory.as_str(), &format!("format {FORMAT}"), "install gogate", "nothing was changed"] {
         assert!(message.contains(part), "{message}");
     }
-    assert!(content(&fixtures[0].data_dir()) == before, "the folder was changed");
+    assert!(read_all_files(&fixtures[0].data_dir()) == before, "the folder was changed");
     // The current build still starts normally on the same directory.
     let back = fixtures[0].start(&fixtures).await.unwrap();
     back.linearizable(TIMEOUT).await.unwrap();
@@ -199,7 +202,8 @@ async fn a_node_that_does_not_support_the_clusters_format_cannot_join() {
     let nodes = start_all(founders).await;
     wait_for_format(&nodes, FORMAT).await;
     for learner in [false, true] {
-        let refused = start_in(&other[0], founders, OLDEST, learner).await.err().unwrap().to_string();
+        let refused =
+            start_with_format(&other[0], founders, OLDEST, learner).await.err().unwrap().to_string();
         assert!(refused.contains(&format!("the cluster writes format {FORMAT}")), "{refused}");
         assert!(refused.contains("install the gogate that the other nodes run"), "{refused}");
         other[0].wipe();
@@ -213,8 +217,8 @@ async fn an_old_learner_blocks_the_format_upgrade_even_while_it_is_down() {
     let all = fixtures(4);
     let (founders, others) = all.split_at(3);
     // Include an older build from the start, so that the format stays low enough for the old learner to join.
-    let mut nodes = start_mixed(founders).await;
-    let learner = start_in(&others[0], founders, OLDEST, true).await.unwrap();
+    let mut nodes = start_with_one_old_build(founders).await;
+    let learner = start_with_format(&others[0], founders, OLDEST, true).await.unwrap();
     nodes.remove(2).shutdown().await;
     nodes.push(founders[2].start(founders).await.unwrap());
     let stays = async |nodes: &[Cluster]| {

@@ -33,7 +33,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const SEEDS_FOR_COVERAGE: u64 = 500;
 
 #[expect(clippy::disallowed_methods, reason = "a test has no other way to receive arguments")]
-fn argument<T: FromStr>(name: &str) -> T {
+fn parse_env_var<T: FromStr>(name: &str) -> T {
     let value = std::env::var(name).ok().and_then(|value| value.parse().ok());
     value.unwrap_or_else(|| panic!("{name} is missing or invalid; `.ci/simulate` sets it"))
 }
@@ -61,9 +61,9 @@ fn a_few_seeds_keep_the_invariants() {
 #[test]
 #[ignore = "`.ci/simulate sweep` runs this with an optimised build"]
 fn a_range_of_seeds_keeps_the_invariants() {
-    let (first, count) = (argument("SIM_FIRST_SEED"), argument::<u64>("SIM_SEEDS"));
+    let (first, count) = (parse_env_var("SIM_FIRST_SEED"), parse_env_var::<u64>("SIM_SEEDS"));
     assert!(count > 0, "a sweep needs at least one seed");
-    let summary = sweep(first..first + count, argument("SIM_FAILURES_MAX"));
+    let summary = sweep(first..first + count, parse_env_var("SIM_FAILURES_MAX"));
     if let Some(report) = summary.failures.first() {
         println!("\n{report}");
     }
@@ -79,8 +79,10 @@ fn a_range_of_seeds_keeps_the_invariants() {
 #[test]
 #[ignore = "`.ci/simulate replay` runs this to print the timeline of a seed"]
 fn one_seed_keeps_the_invariants() {
-    let report =
-        simulate(Plan { shows_entries: argument("SIM_ENTRIES"), ..Plan::from_seed(argument("SIM_SEED")) });
+    let report = simulate(Plan {
+        shows_entries: parse_env_var("SIM_ENTRIES"),
+        ..Plan::from_seed(parse_env_var("SIM_SEED"))
+    });
     println!("{report}");
     assert_eq!(report.timeline.violation, None);
 }

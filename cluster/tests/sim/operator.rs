@@ -19,7 +19,7 @@ use crate::{
     settling::{ADMIN_TIMEOUT, RETRY_PAUSE, settle},
     timeline::{note, now},
     workloads::writes_in,
-    world::{Amnesiac, World},
+    world::{RestoredNode, World},
 };
 
 const VOTERS_MAX: usize = 5;
@@ -27,7 +27,7 @@ const NODES_MAX: usize = 7;
 
 /// The first storage format with log hashes, which let nodes detect a restored disk
 /// (docs/design/consensus.md).
-const HASHES_SINCE: u8 = 6;
+const LOG_HASHES_SINCE_FORMAT: u8 = 6;
 
 pub struct Operator<'a> {
     world: &'a World,
@@ -76,7 +76,8 @@ impl<'a> Operator<'a> {
         let world = self.world;
         let (victim, voters) = (world.victim(), world.voters());
         let has_spare_machine = world.machines.borrow().len() < MACHINES_MAX;
-        let has_hashes = world.machines_where(|machine| machine.settings.format < HASHES_SINCE).is_empty();
+        let has_hashes =
+            world.machines_where(|machine| machine.settings.format < LOG_HASHES_SINCE_FORMAT).is_empty();
         match operation {
             Operation::Add if has_spare_machine && world.in_service().len() < NODES_MAX => {
                 self.add(voters.len() >= VOTERS_MAX || world.chance(0.4)).await;
@@ -104,7 +105,9 @@ impl<'a> Operator<'a> {
                 self.restore_disk_beside_lagging_nodes(victim).await;
             }
             Operation::RestoreFirstNode
-                if world.plan.format >= HASHES_SINCE && voters.len() >= 3 && voters.contains(&0) =>
+                if world.plan.format >= LOG_HASHES_SINCE_FORMAT
+                    && voters.len() >= 3
+                    && voters.contains(&0) =>
             {
                 let (name, image) = self.first_node.get()?;
                 // A node whose disk was replaced has the same name, but it is another member.
@@ -185,7 +188,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Repeats a call at random nodes until it succeeds.
-    async fn insist(&self, call: impl AsyncFn(Cluster) -> bool + Clone + 'static) {
+    async fn retry_until_success(&self, call: impl AsyncFn(Cluster) -> bool + Clone + 'static) {
         let world = self.world;
         loop {
             let (machine, call) = (world.choose(&world.in_service()).unwrap(), call.clone());
@@ -203,7 +206,7 @@ impl<'a> Operator<'a> {
             return;
         }
         let machine = self.add_machine(Settings { peers: Vec::new(), ..self.settings(learner) });
-        self.insist(async move |cluster: Cluster| {
+        self.retry_until_success(async move |cluster: Cluster| {
             cluster.add_member(&network::address(machine), learner, ADMIN_TIMEOUT).await.is_ok()
         })
         .await;
@@ -214,8 +217,10 @@ impl<'a> Operator<'a> {
     async fn promote(&self, machine: usize) {
         note(format_args!("m{machine} is promoted"));
         let id = self.node_id(machine);
-        self.insist(async move |cluster: Cluster| cluster.promote_member(id, ADMIN_TIMEOUT).await.is_ok())
-            .await;
+        self.retry_until_success(async move |cluster: Cluster| {
+            cluster.promote_member(id, ADMIN_TIMEOUT).await.is_ok()
+        })
+        .await;
         self.world.machine(machine).is_voter = true;
     }
 
@@ -223,7 +228,7 @@ impl<'a> Operator<'a> {
         note(format_args!("m{machine} is removed"));
         let id = self.node_id(machine);
         self.world.machine(machine).is_changing = true;
-        self.insist(async move |cluster: Cluster| {
+        self.retry_until_success(async move |cluster: Cluster| {
             matches!(cluster.remove_member(id, ADMIN_TIMEOUT).await, Ok(_) | Err(ManageError::UnknownNode(_)))
         })
         .await;
@@ -277,7 +282,7 @@ impl<'a> Operator<'a> {
             // If all other voters consider the original dead, the clone replaces it and acts like a node with
             // a restored disk.
             if has_taken_over() {
-                world.amnesiac.set(Some(Amnesiac::new(clone, &world.machine(original).disk)));
+                world.amnesiac.set(Some(RestoredNode::new(clone, &world.machine(original).disk)));
             }
             world.wait_until(|| now() >= end).await;
         };
@@ -293,7 +298,7 @@ impl<'a> Operator<'a> {
         let (kept, stopped) = if is_ahead(clone, original) { (clone, original) } else { (original, clone) };
         self.retire(stopped);
         if world.amnesiac.get().is_some_and(|amnesiac| amnesiac.machine != kept) {
-            world.amnesiac.set(Some(Amnesiac::new(kept, &world.machine(stopped).disk)));
+            world.amnesiac.set(Some(RestoredNode::new(kept, &world.machine(stopped).disk)));
         }
     }
 
@@ -301,7 +306,7 @@ impl<'a> Operator<'a> {
         let world = self.world;
         let restore = async {
             note(format_args!("the disk of m{machine} is restored"));
-            world.amnesiac.set(Some(Amnesiac::new(machine, &world.machine(machine).disk)));
+            world.amnesiac.set(Some(RestoredNode::new(machine, &world.machine(machine).disk)));
             world.machine(machine).disk.overwrite_with(image);
             world.machine(machine).is_changing = true;
             world.sleep(world.millis(0..=1000)).await;
@@ -351,7 +356,7 @@ impl<'a> Operator<'a> {
         let replaced = world.workloads.writes.begin_backup_restore(&writes_in(&backup.instances));
         world.is_restoring_backup.set(true);
         let timeout = Duration::from_secs(20);
-        self.insist(async move |cluster: Cluster| {
+        self.retry_until_success(async move |cluster: Cluster| {
             cluster.restore(backup.clone(), true, timeout).await.is_ok()
         })
         .await;

@@ -10,13 +10,13 @@ use crate::{
     run::simulate,
 };
 
-fn assert_holds(plan: Plan) {
+fn assert_no_violation(plan: Plan) {
     let report = simulate(plan);
     assert!(report.timeline.violation.is_none(), "{report}");
 }
 
 /// Returns a short plan for three voters with the given faults and operations.
-fn focused(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
+fn short_plan(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
     Plan {
         duration: Duration::from_secs(12),
         step: Duration::from_millis(10),
@@ -33,41 +33,41 @@ fn focused(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
 
 #[test]
 fn a_tick_behind_a_retried_write_does_not_advance_the_clock_by_two_seconds() {
-    assert_holds(focused(73, &[Fault::Kill], &[]));
+    assert_no_violation(short_plan(73, &[Fault::Kill], &[]));
 }
 
 #[test]
 fn a_clone_that_takes_over_waits_for_the_lease_of_the_original() {
-    assert_holds(focused(66, &[Fault::FullDisk], &[Operation::Clone]));
+    assert_no_violation(short_plan(66, &[Fault::FullDisk], &[Operation::Clone]));
 }
 
 #[test]
 fn a_former_leader_passes_on_the_heartbeats_in_its_inbox() {
-    assert_holds(Plan {
+    assert_no_violation(Plan {
         concurrent_faults: 1,
-        ..focused(19, &[Fault::Kill], &[Operation::TransferLeadership])
+        ..short_plan(19, &[Fault::Kill], &[Operation::TransferLeadership])
     });
 }
 
 #[test]
 fn a_learner_is_asked_about_a_document_after_the_disk_of_the_only_voter_hung() {
-    let plan = focused(9, &[Fault::HangingDisk], &[]);
-    assert_holds(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
+    let plan = short_plan(9, &[Fault::HangingDisk], &[]);
+    assert_no_violation(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
 }
 
 /// The node must neither elect itself between the check of a message and its handling, nor skip the check while it stops.
 #[test]
 fn a_restored_first_node_handles_only_checked_messages_of_the_leader() {
-    assert_holds(focused(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
+    assert_no_violation(short_plan(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
 }
 
 #[test]
 fn writes_are_saved_before_the_snapshot_of_a_leader_that_leads_its_term_twice() {
-    let plan = focused(362, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
-    assert_holds(Plan { snapshot_entries: Some(10), ..plan });
+    let plan = short_plan(362, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
+    assert_no_violation(Plan { snapshot_entries: Some(10), ..plan });
 }
 
 #[test]
 fn a_leader_behind_a_firewall_hands_over_although_one_voter_is_partitioned_from_it() {
-    assert_holds(Plan::from_seed(1462));
+    assert_no_violation(Plan::from_seed(1462));
 }

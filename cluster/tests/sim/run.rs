@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The time that the cluster has to settle after the last fault, including an operation that is still in progress.
-const RECOVERY_MAX: Duration = Duration::from_secs(90);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The result of a run.
 pub struct Report {
@@ -56,7 +56,7 @@ fn drive(world: &World, end: Duration) {
         && scenario.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
     {
         world.step();
-        if now() > world.plan.duration + RECOVERY_MAX {
+        if now() > world.plan.duration + RECOVERY_TIMEOUT {
             report_unsettled(world);
         }
     }

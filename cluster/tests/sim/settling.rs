@@ -16,17 +16,17 @@ pub const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// The operator waits this long for a move to be confirmed automatically.
-const PATIENCE: Duration = Duration::from_secs(5);
+const AUTO_CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
 /// Returns when every machine in service is a member in its intended role, and has made a linearizable read in the same term.
 ///
 /// Meanwhile the operator confirms moves, as a node's warning tells the operator to do.
 pub async fn settle(world: &World) {
-    let mut next_help = now() + PATIENCE;
+    let mut next_help = now() + AUTO_CONFIRM_WAIT;
     while !is_settled(world).await {
         if now() >= next_help {
             confirm_moves(world).await;
-            next_help = now() + PATIENCE;
+            next_help = now() + AUTO_CONFIRM_WAIT;
         }
         world.sleep(RETRY_PAUSE).await;
     }

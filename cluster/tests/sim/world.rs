@@ -30,7 +30,7 @@ pub struct World {
     pub machines: RefCell<Vec<Machine>>,
     pub network: RefCell<Network>,
     /// The node that has lost votes or acknowledged entries through a disk restore and has not caught up yet.
-    pub amnesiac: Cell<Option<Amnesiac>>,
+    pub amnesiac: Cell<Option<RestoredNode>>,
     pub is_forked: Cell<bool>,
     pub is_restoring_backup: Cell<bool>,
     exemptions: Cell<Exemptions>,
@@ -40,7 +40,7 @@ pub struct World {
 /// A node with a restored disk, which has forgotten votes or entries that it acknowledged. If it votes, the
 /// nodes' logs may diverge.
 #[derive(Debug, Clone, Copy)]
-pub struct Amnesiac {
+pub struct RestoredNode {
     pub machine: usize,
     /// The last entry and the vote of the disk that was replaced.
     position: Option<LogPosition>,
@@ -49,7 +49,7 @@ pub struct Amnesiac {
     recovered: Option<LogPosition>,
 }
 
-impl Amnesiac {
+impl RestoredNode {
     /// Records the log position and vote that `machine` loses when the disk `lost` is replaced.
     pub fn new(machine: usize, lost: &SimDisk) -> Self {
         let position = lost.with_log(|log| log.visible.last_position());
@@ -128,7 +128,7 @@ impl World {
         } else if amnesiac.has_caught_up(machine) {
             self.amnesiac.set(None);
         } else {
-            self.amnesiac.set(Some(Amnesiac { recovered: machine.durable_position(), ..amnesiac }));
+            self.amnesiac.set(Some(RestoredNode { recovered: machine.durable_position(), ..amnesiac }));
         }
     }
 

@@ -20,7 +20,7 @@ use crate::{
     storage::{DataDir, Identity, codec::NodeRecord},
 };
 
-const STOPPED: &str = "this node has stopped";
+const STOPPED_MESSAGE: &str = "this node has stopped";
 
 /// How long an operator's confirmation of this node's new address is valid. It expires so that it cannot
 /// authorize a later address change.
@@ -96,7 +96,7 @@ impl NodeIdentity {
         }
         match self.dir.lock().as_ref() {
             Some(dir) => Ok(!dir.used),
-            None => Err(STOPPED.to_owned()),
+            None => Err(STOPPED_MESSAGE.to_owned()),
         }
     }
 
@@ -111,7 +111,7 @@ impl NodeIdentity {
         change: impl FnOnce(&mut Identity) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut dir = self.dir.lock();
-        let Some(dir) = dir.as_mut() else { return Err(STOPPED.to_owned().into()) };
+        let Some(dir) = dir.as_mut() else { return Err(STOPPED_MESSAGE.to_owned().into()) };
         let mut identity = dir.identity.clone();
         change(&mut identity)?;
         if identity == dir.identity {

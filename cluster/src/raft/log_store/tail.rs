@@ -71,8 +71,8 @@ impl Shared {
         let (range, on_disk_end) = (on_disk.start..range.end, on_disk.end);
         let mut entries = platform::spawn_blocking(move || shared.read_disk(on_disk, bytes_max))
             .await
-            .map_err(|error| convert::cannot_read(&error))?
-            .map_err(|error| convert::cannot_read(&error))?;
+            .map_err(|error| convert::storage_read_error(&error))?
+            .map_err(|error| convert::storage_read_error(&error))?;
         // Read the rest of the range from memory, unless those entries were removed during the disk read.
         let next = entries.last().map_or(range.start, |entry| entry.log_id.index + 1);
         if entries.is_empty() || (next == on_disk_end && bytes_max == usize::MAX) {
@@ -89,12 +89,12 @@ impl Shared {
     /// Reads entries from the store in small batches, so that a size-limited read does not load the whole
     /// range.
     fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry<TypeConfig>>, StorageError> {
-        const STEP: u64 = 32;
+        const READ_BATCH_ENTRIES: u64 = 32;
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut start = range.start;
         while start < range.end && (entries.is_empty() || bytes < bytes_max) {
-            let end = range.end.min(start.saturating_add(STEP));
+            let end = range.end.min(start.saturating_add(READ_BATCH_ENTRIES));
             let records = self.store.read(start..end)?;
             if records.is_empty() {
                 break;

@@ -90,7 +90,7 @@ async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
     let (mut log, barrier) = SlowDisk::open();
     let view = log.view();
     log.blocking_append([batch(0, true)]).await.unwrap();
-    let mut failed = std::pin::pin!(view.failed());
+    let mut failed = std::pin::pin!(view.wait_for_write_error());
     assert!(poll!(&mut failed).is_pending());
     barrier.send(false).unwrap();
     assert!(failed.await.contains("full"));

@@ -61,7 +61,10 @@ impl LogView {
     }
 
     /// Completes when this node has saved a higher vote than `vote`, or has stopped.
-    pub(in crate::raft) fn superseded(&self, vote: Vote<NodeId>) -> impl Future<Output = ()> + use<> {
+    pub(in crate::raft) fn wait_for_higher_vote(
+        &self,
+        vote: Vote<NodeId>,
+    ) -> impl Future<Output = ()> + use<> {
         let mut saved = self.saved_vote.subscribe();
         async move {
             let _ = saved.wait_for(|saved| saved.is_none_or(|saved| saved.leader_id > vote.leader_id)).await;
@@ -69,13 +72,13 @@ impl LogView {
     }
 
     /// Completes with the error when a write to the disk has failed.
-    pub(in crate::raft) async fn failed(&self) -> String {
+    pub(in crate::raft) async fn wait_for_write_error(&self) -> String {
         // This view holds a sender, so the channel stays open.
         let mut failure = self.failure.subscribe();
         failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()).unwrap_or_default()
     }
 
-    /// Ends all calls that wait with [`Self::superseded`], so that their tasks release the log.
+    /// Ends all calls that wait with [`Self::wait_for_higher_vote`], so that their tasks release the log.
     pub(in crate::raft) fn mark_stopped(&self) {
         self.saved_vote.send_replace(None);
     }

@@ -37,18 +37,18 @@ pub(super) enum Write {
     },
     Vote {
         vote: Bytes,
-        done: Done,
+        done: WriteResultSender,
     },
     Committed {
         position: Bytes,
     },
     /// Writes and syncs the latest commit index.
     SyncCommitIndex {
-        done: Done,
+        done: WriteResultSender,
     },
     Truncate {
         from: u64,
-        done: Done,
+        done: WriteResultSender,
     },
     /// Deletes the entries up to and including `upto`. With `all`, the uncommitted entries after it are
     /// deleted too.
@@ -56,11 +56,11 @@ pub(super) enum Write {
         upto: u64,
         all: bool,
         position: Bytes,
-        done: Done,
+        done: WriteResultSender,
     },
 }
 
-pub(super) type Done = oneshot::Sender<Result<(), StorageError>>;
+pub(super) type WriteResultSender = oneshot::Sender<Result<(), StorageError>>;
 
 /// The state of the log writer thread.
 pub(super) struct Writer {
@@ -113,7 +113,7 @@ impl Writer {
         loop {
             let write = match writes.try_recv() {
                 Ok(write) => Some(write),
-                Err(mpsc::error::TryRecvError::Empty) if self.purge_some() => continue,
+                Err(mpsc::error::TryRecvError::Empty) if self.purge_next_batch() => continue,
                 Err(_) => writes.recv().await,
             };
             let Some(write) = write else { break };
@@ -122,7 +122,7 @@ impl Writer {
                 self.write(write, &mut appended).await;
             }
             self.flush(&mut appended).await;
-            self.purge_some();
+            self.purge_next_batch();
             if self.hint_written_at.elapsed() >= COMMIT_HINT_PERIOD {
                 self.write_commit_hint();
             }
@@ -164,7 +164,7 @@ impl Writer {
                 }
             }
             Write::Vote { vote, done } => {
-                let put = match bugs::is("vote-forgotten") {
+                let put = match bugs::is_enabled("vote-forgotten") {
                     true => Ok(()),
                     false => self.try_write(|store| store.put(Meta::Vote, Some(&vote))),
                 };
@@ -205,7 +205,7 @@ impl Writer {
 
     /// Deletes a few purged entries from the store, and returns false if none were left. Deleting all at once
     /// could block appends on every node for seconds.
-    fn purge_some(&mut self) -> bool {
+    fn purge_next_batch(&mut self) -> bool {
         let Some(upto) = self.pending_purge else { return false };
         let end = upto.min(self.shared.store.indexes().start + PURGE_BATCH_ENTRIES - 1);
         // `try_write` reports a disk error, so the deletion only has to stop.
@@ -232,7 +232,7 @@ impl Writer {
     }
 
     async fn barrier(&mut self) -> Result<(), StorageError> {
-        if bugs::is("barrier-skipped") {
+        if bugs::is_enabled("barrier-skipped") {
             self.durable.send_replace(Some(self.end));
             return Ok(());
         }
@@ -280,6 +280,6 @@ pub(super) fn purge(store: &dyn LogStore, upto: u64, all: bool) -> Result<(), St
 }
 
 /// Sends the result of a write, unless the caller has stopped waiting.
-fn report_result(done: Done, result: Result<(), StorageError>) {
+fn report_result(done: WriteResultSender, result: Result<(), StorageError>) {
     let _ = done.send(result);
 }

@@ -142,14 +142,14 @@ impl Registry {
     /// Returns the live or lapsed instance with this id.
     #[must_use]
     pub fn listed(&self, id: &str) -> Option<InstanceHealth> {
-        self.alive_or_lapsed(id).map(|entry| self.list(entry))
+        self.alive_or_lapsed(id).map(|entry| self.health_of(entry))
     }
 
     /// Iterates over the live and then the lapsed instances of one service, each ordered by id.
     pub fn listed_of(&self, name: &str) -> impl Iterator<Item = InstanceHealth> {
         let lapsed =
             self.lapsed_services.get(name).into_iter().flatten().filter_map(|id| self.lapsed.get(id));
-        self.entries_of(name).chain(lapsed).map(|entry| self.list(entry))
+        self.entries_of(name).chain(lapsed).map(|entry| self.health_of(entry))
     }
 
     /// Returns the registered service name that matches `name` case-insensitively. Returns `name` itself if
@@ -165,7 +165,7 @@ impl Registry {
 
     /// Iterates over all live and then all lapsed instances, each ordered by id.
     pub fn all_listed(&self) -> impl Iterator<Item = InstanceHealth> {
-        self.instances.values().chain(self.lapsed.values()).map(|entry| self.list(entry))
+        self.instances.values().chain(self.lapsed.values()).map(|entry| self.health_of(entry))
     }
 
     /// Iterates over the instances that have a check with this id.
@@ -185,7 +185,7 @@ impl Registry {
         self.get(id).is_some_and(|instance| instance.epoch == heartbeat.epoch)
     }
 
-    fn list(&self, entry: &RegistryEntry) -> InstanceHealth {
+    fn health_of(&self, entry: &RegistryEntry) -> InstanceHealth {
         let id = &entry.instance.id;
         InstanceHealth {
             instance: entry.instance.clone(),
@@ -209,7 +209,7 @@ impl Registry {
 impl Registry {
     /// Merges `new` checks into a registration. If the instance already exists at this address, checks with
     /// the same id pass on their status, and its other checks are retained if `keeps_others` is set.
-    pub(in crate::state) fn plan(
+    pub(in crate::state) fn plan_registration(
         &self,
         registration: Registration,
         new: Vec<NewCheck>,
@@ -248,7 +248,7 @@ impl Registry {
 
     /// Returns the instance's current registrar with unlimited quotas, so that an update by an unrestricted
     /// caller does not change the registrar.
-    pub(in crate::state) fn same_registrar(&self, id: &str) -> Option<Registrar> {
+    pub(in crate::state) fn current_registrar_without_quota(&self, id: &str) -> Option<Registrar> {
         let RegisteredBy { name, is_checked } = self.alive_or_lapsed(id)?.registered_by.clone()?;
         Some(Registrar { name, instances_max: u64::MAX, bytes_max: u64::MAX, is_checked })
     }
@@ -270,7 +270,7 @@ impl Registry {
     }
 
     /// Puts an instance into maintenance mode with `note` as the reason, or enables it if `note` is `None`.
-    pub(in crate::state) fn maintain(
+    pub(in crate::state) fn set_maintenance(
         &mut self,
         id: &str,
         note: Option<Arc<str>>,
@@ -293,7 +293,7 @@ impl Registry {
     }
 
     /// Removes an instance, whether it is live or has expired and is retained for its health checks.
-    pub(in crate::state) fn remove_listed(&mut self, id: &str) -> Option<CheckEffect> {
+    pub(in crate::state) fn remove_live_or_expired(&mut self, id: &str) -> Option<CheckEffect> {
         if let Some(instance) = self.take_lapsed(id) {
             self.held.mark_unregistered(&instance.id, instance.epoch);
             return Some(CheckEffect::Checked(instance));
@@ -310,7 +310,7 @@ impl Registry {
         for entry in due {
             let mut checks = entry.checks().to_vec();
             if checks.iter().filter_map(Check::removes_at_ms).any(is_over) {
-                effects.extend(self.remove_listed(&entry.instance.id));
+                effects.extend(self.remove_live_or_expired(&entry.instance.id));
                 continue;
             }
             for check in checks.iter_mut().filter(|check| check.fails_at_ms().is_some_and(is_over)) {
@@ -333,7 +333,7 @@ impl Registry {
     }
 
     /// Removes an expired instance. An instance with checks is retained as lapsed.
-    pub(super) fn lapse(&mut self, id: &str, now_ms: u64) -> Option<Arc<Instance>> {
+    pub(super) fn expire_instance(&mut self, id: &str, now_ms: u64) -> Option<Arc<Instance>> {
         let entry = self.instances.get(id)?;
         if entry.checks.is_none() {
             return self.remove(id);
@@ -342,7 +342,7 @@ impl Registry {
         if let Some(first) = first_with_ttl(&mut checks) {
             first.set(CheckStatus::Critical, TTL_EXPIRED, now_ms);
         }
-        let expired = self.take(id)?;
+        let expired = self.remove_keeping_holds(id)?;
         let instance = Arc::new(Instance { held: None, ..Instance::clone(&expired) });
         self.insert_lapsed(RegistryEntry {
             instance,

@@ -8,7 +8,7 @@ use crate::storage::{error::StorageError, frame};
 
 /// Maximum number of bytes stored under one key. sled writes a leaf of up to 20 values as one message. A
 /// message above a quarter of a segment becomes a blob file, which is neither synced nor verified in time.
-pub(super) const CHUNK: usize = 6 * 1024;
+pub(super) const CHUNK_BYTES: usize = 6 * 1024;
 
 /// Calls `visit` with the index, the frame and the content of each record in `range`, in order. A missing
 /// record is reported as damage.
@@ -24,16 +24,16 @@ pub(super) fn each_record(
             let problem = format!("record {index} is missing");
             return Err(StorageError::Damaged { path: path.to_owned(), problem });
         };
-        let record = unsealed(path, index, &sealed)?;
+        let record = verify_record(path, index, &sealed)?;
         visit(index, &sealed, record)?;
     }
     Ok(())
 }
 
 /// Verifies the frame of record `index` and returns the record's content.
-pub(super) fn unsealed(path: &Path, index: u64, sealed: &Bytes) -> Result<Bytes, StorageError> {
+pub(super) fn verify_record(path: &Path, index: u64, sealed: &Bytes) -> Result<Bytes, StorageError> {
     let payload = frame::unseal(&record_key(index, 0), sealed).and_then(|payload| {
-        payload.get(frame::CHAIN_BYTES..).ok_or_else(|| "the record is too short".to_owned())
+        payload.get(frame::PREVIOUS_CHECKSUM_BYTES..).ok_or_else(|| "the record is too short".to_owned())
     });
     match payload {
         Ok(payload) => Ok(sealed.slice_ref(payload)),
@@ -79,7 +79,7 @@ impl<'a> Records<'a> {
 
 /// Splits a framed record into the key-value pairs to store.
 pub(super) fn chunks(index: u64, sealed: &[u8]) -> impl Iterator<Item = ([u8; 13], &[u8])> {
-    (0..).zip(sealed.chunks(CHUNK)).map(move |(chunk, part)| (record_key(index, chunk), part))
+    (0..).zip(sealed.chunks(CHUNK_BYTES)).map(move |(chunk, part)| (record_key(index, chunk), part))
 }
 
 pub(super) fn record_key(index: u64, chunk: u32) -> [u8; 13] {

@@ -25,7 +25,7 @@ use super::{
 pub const DATA_DIR: &str = "/data";
 
 /// The files below this directory are in memory, so the faults of the device do not affect them.
-const MEMORY: &str = "/memory";
+const IN_MEMORY_DIR: &str = "/memory";
 
 #[derive(Clone)]
 enum Entry {
@@ -97,7 +97,7 @@ impl SimDisk {
         }
         self.locks.lock().unwrap().clear();
         let (_, tree) = versions.last_mut().unwrap();
-        tree.retain(|path, _| !path.starts_with(MEMORY));
+        tree.retain(|path, _| !path.starts_with(IN_MEMORY_DIR));
         let crash_log = |entry: &Entry| match entry {
             Entry::Log(log) => log.lock().unwrap().crash(loses_power, &mut device.rng),
             Entry::Directory | Entry::File(_) => 0,
@@ -124,7 +124,7 @@ impl SimDisk {
     }
 
     fn begin_operation(&self, path: &Path, needs_space: bool) -> io::Result<()> {
-        if path.starts_with(MEMORY) { Ok(()) } else { self.device().begin_operation(needs_space) }
+        if path.starts_with(IN_MEMORY_DIR) { Ok(()) } else { self.device().begin_operation(needs_space) }
     }
 
     fn change(&self, path: &Path, change: impl FnOnce(&mut Tree)) {
@@ -228,7 +228,7 @@ impl Files for SimDisk {
     }
 
     fn temporary_directories(&self) -> Box<dyn Iterator<Item = TemporaryDirectory> + '_> {
-        let path = Path::new(MEMORY).join(self.device().rng.random::<u32>().to_string());
+        let path = Path::new(IN_MEMORY_DIR).join(self.device().rng.random::<u32>().to_string());
         self.insert(&path, Entry::Directory);
         Box::new(std::iter::once(Box::new(path) as TemporaryDirectory))
     }
@@ -269,7 +269,7 @@ impl Disk for SimDisk {
             self.insert(path, Entry::Log(Arc::default()));
         }
         let Some(Entry::Log(file)) = self.entry(path) else { unreachable!("the log was just created") };
-        let device = Some(self.device.clone()).filter(|_| !path.starts_with(MEMORY));
+        let device = Some(self.device.clone()).filter(|_| !path.starts_with(IN_MEMORY_DIR));
         let log = SimLog { file, device, events: self.events.clone(), _lock: lock };
         // Like the real log, sync any unsynced writes of a killed process when opening.
         log.barrier()?;

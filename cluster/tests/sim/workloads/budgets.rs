@@ -20,7 +20,7 @@ use crate::{
 const BUDGET: &str = "requests";
 
 /// The interval between a node's requests for its lease.
-const PERIOD: Duration = Duration::from_millis(500);
+const LEASE_REQUEST_PERIOD: Duration = Duration::from_millis(500);
 
 /// The time after a join in which the first node may still use the whole budget. A node that restarts within it may not have
 /// stored that the join is committed.
@@ -28,7 +28,7 @@ const JOIN_GRACE: Duration = Duration::from_secs(2);
 
 /// A node's floor (the share it may spend without a lease) in a cluster of two to four nodes. docs/limits.md
 /// allows this much excess for each node that was removed or has just joined.
-const FLOOR_MAX: u32 = WHOLE / 128;
+const GUARANTEED_SHARE_MAX: u32 = WHOLE / 128;
 
 #[derive(Default)]
 pub struct Budgets {
@@ -65,7 +65,7 @@ impl Budgets {
                 places: lease.places,
             });
             if next_request <= Instant::now() {
-                next_request = Instant::now() + PERIOD;
+                next_request = Instant::now() + LEASE_REQUEST_PERIOD;
                 if client.rng.random_bool(0.1) {
                     wanted = if client.rng.random() { 0 } else { client.rng.random_range(0..2 * WHOLE) };
                 }
@@ -98,7 +98,9 @@ impl Workload for Budgets {
         let spendable =
             |share: Share| WHOLE.min(share.floor + if now() < share.until { share.leased } else { 0 });
         let uncounted = (shares.clone().count() as u32).saturating_sub(places);
-        if shares.clone().map(|(_, share)| spendable(share)).sum::<u32>() > WHOLE + uncounted * FLOOR_MAX {
+        if shares.clone().map(|(_, share)| spendable(share)).sum::<u32>()
+            > WHOLE + uncounted * GUARANTEED_SHARE_MAX
+        {
             let percent = |(machine, share)| {
                 format!("m{machine} {:.1} %", f64::from(spendable(share)) * 100.0 / f64::from(WHOLE))
             };

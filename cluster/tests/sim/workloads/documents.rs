@@ -10,7 +10,7 @@ use tokio::task::spawn_local;
 use super::workload::{CALL_TIMEOUT, Client, View, Workload};
 use crate::timeline::{now, violation};
 
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PROPOSAL_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// A node counts as live if it has had no fault for this long, because the leader needs some time to notice its return.
 const LIVE_AFTER: Duration = Duration::from_secs(8);
@@ -35,7 +35,7 @@ impl Documents {
 
     async fn propose(self: Rc<Self>, mut client: Client) {
         loop {
-            client.pause(PAUSE_MAX).await;
+            client.pause(PROPOSAL_PAUSE_MAX).await;
             let content = format!(
                 "{:x}{}",
                 client.rng.random::<u64>(),
@@ -51,7 +51,7 @@ impl Documents {
     }
 
     /// Reports whether this node can run each staged document, and records the decisions.
-    async fn compile(self: Rc<Self>, client: Client) {
+    async fn report_readiness(self: Rc<Self>, client: Client) {
         let mut changes = client.cluster.changes();
         loop {
             if let Some(staged) = client.cluster.read(|state| state.documents().staged().cloned()) {
@@ -94,7 +94,7 @@ fn check_activation(document: &Version, view: &View<'_>) {
 
 impl Workload for Documents {
     fn start(self: Rc<Self>, mut client: Client) {
-        spawn_local(self.clone().compile(client.fork()));
+        spawn_local(self.clone().report_readiness(client.fork()));
         spawn_local(self.propose(client));
     }
 

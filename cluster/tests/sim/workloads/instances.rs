@@ -82,7 +82,7 @@ impl Instances {
         }
     }
 
-    async fn watch(self: Rc<Self>, client: Client) {
+    async fn record_expiries(self: Rc<Self>, client: Client) {
         let mut changes = client.cluster.changes();
         while let Some(changes) = changes.next().await {
             for change in changes.iter() {
@@ -98,7 +98,7 @@ impl Instances {
 
 impl Workload for Instances {
     fn start(self: Rc<Self>, mut client: Client) {
-        spawn_local(self.clone().watch(client.fork()));
+        spawn_local(self.clone().record_expiries(client.fork()));
         spawn_local(self.keep_alive(client));
     }
 

@@ -11,7 +11,7 @@ use crate::timeline::{now, violation};
 
 /// Maximum time between a disk error and the node leaving Raft because of it. It allows for a hanging disk or
 /// a paused process.
-const REACTION_MAX: Duration = Duration::from_secs(30);
+const DISK_ERROR_REACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Participation {
@@ -21,7 +21,8 @@ pub struct Participation {
 
 impl Workload for Participation {
     fn check(&self, view: &View<'_>) {
-        let (mut absent, since) = (self.absent.borrow_mut(), now().saturating_sub(REACTION_MAX));
+        let (mut absent, since) =
+            (self.absent.borrow_mut(), now().saturating_sub(DISK_ERROR_REACTION_TIMEOUT));
         for machine in view.machines {
             let Some(reason) = machine.inspect(Cluster::absence).flatten() else {
                 absent.remove(&machine.index);

@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// The time within which a write must succeed. It includes a client's call that hangs for 5 s, and the client's pause of 2 s.
-const BOUND: Duration = Duration::from_secs(12);
+const WRITE_DEADLINE: Duration = Duration::from_secs(12);
 
 /// The time within which a write must succeed if a link or a disk of the majority is slow.
-const SLOW_BOUND: Duration = Duration::from_secs(20);
+const SLOW_WRITE_DEADLINE: Duration = Duration::from_secs(20);
 
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
 
@@ -56,16 +56,16 @@ impl Progress {
             memberships: RefCell::default(),
             newest: RefCell::default(),
             last_membership_change: Cell::default(),
-            next_check: Cell::new(BOUND),
+            next_check: Cell::new(WRITE_DEADLINE),
         }
     }
 
     /// Returns whether `machines` were a healthy, connected majority for so long that one of them should have written.
     fn is_overdue(&self, machines: &[&Machine], view: &View<'_>) -> bool {
-        let since = now() - BOUND;
+        let since = now() - WRITE_DEADLINE;
         let is_fast = machines.iter().all(|machine| machine.last_slow <= since)
             && all_pairs(machines, |one, other| view.network.was_fast(one, other, since));
-        let since = if is_fast { since } else { now().saturating_sub(SLOW_BOUND) };
+        let since = if is_fast { since } else { now().saturating_sub(SLOW_WRITE_DEADLINE) };
         let memberships = self.memberships.borrow();
         // During a membership change the nodes disagree about the voters, and each of their views must have a majority.
         let mut views = machines.iter().filter_map(|machine| memberships.get(&machine.index));
@@ -101,7 +101,8 @@ impl Workload for Progress {
         self.next_check.set(now() + CHECK_PERIOD);
         let is_idle = |machine: &&Machine| {
             !machine.is_retired
-                && machine.last_down.max(self.writes.last_acknowledged(machine.index)) < now() - BOUND
+                && machine.last_down.max(self.writes.last_acknowledged(machine.index))
+                    < now() - WRITE_DEADLINE
         };
         let idle: Vec<_> = view.machines.iter().filter(is_idle).collect();
         for subset in 1..1_u32 << idle.len() {

@@ -88,11 +88,11 @@ enum Guarantee {
     Disappears,
 }
 
-fn number(id: &str) -> Option<usize> {
+fn parse_write_number(id: &str) -> Option<usize> {
     id.strip_prefix('w')?.parse().ok()
 }
 
-fn describe(position: Option<LogPosition>) -> String {
+fn describe_position(position: Option<LogPosition>) -> String {
     position.map_or("in no entry".to_owned(), |at| {
         format!("entry {} of node {} in term {}", at.index, at.node, at.term)
     })
@@ -100,7 +100,7 @@ fn describe(position: Option<LogPosition>) -> String {
 
 /// Returns the numbers of the writes among `instances`.
 pub fn writes_in<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeSet<usize> {
-    instances.into_iter().filter_map(|instance| number(&instance.id)).collect()
+    instances.into_iter().filter_map(|instance| parse_write_number(&instance.id)).collect()
 }
 
 impl History {
@@ -145,7 +145,7 @@ impl History {
                     "P4, reads are linearizable",
                     format_args!(
                         "a read on m{machine} lacks w{number}, which is {}",
-                        describe(write.position)
+                        describe_position(write.position)
                     ),
                 );
             }
@@ -289,15 +289,15 @@ impl Workload for Writes {
                 let PayloadRecord::Batch(batch) = &entry.payload else { return };
                 for command in codec::decode::<Batch>("a batch", batch).unwrap().commands {
                     let Command::Register(registration) = command else { continue };
-                    let Some(number) = number(&registration.id) else { continue };
+                    let Some(number) = parse_write_number(&registration.id) else { continue };
                     let first = *history.writes[number].position.get_or_insert(entry.position);
                     if first != entry.position {
                         violation(
                             "P5, a write is proposed once",
                             format_args!(
                                 "w{number} is {} and {}",
-                                describe(Some(first)),
-                                describe(Some(entry.position))
+                                describe_position(Some(first)),
+                                describe_position(Some(entry.position))
                             ),
                         );
                     }
@@ -339,7 +339,7 @@ impl Workload for Writes {
             };
             violation(
                 "P2, writes are durable",
-                format_args!("w{number}, which is {}, {problem}", describe(write.position)),
+                format_args!("w{number}, which is {}, {problem}", describe_position(write.position)),
             );
         }
     }
