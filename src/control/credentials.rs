@@ -100,14 +100,14 @@ pub fn read_peer_tls(
 /// of the node.
 pub fn warn_of_permissions(file: &Path) {
     if let Some(problem) = permissions::open_file(file) {
-        warn!(file = %file.display(), "{problem}");
+        warn!(file = %file.display(), "insecure credential file permissions: {problem}");
     }
 }
 
 /// Logs a warning if the data directory has loose permissions, because the stored documents contain secrets.
 pub fn warn_of_open_folder(folder: &Path) {
     if let Some(problem) = permissions::open_folder(folder) {
-        warn!(folder = %folder.display(), "{problem}");
+        warn!(folder = %folder.display(), "insecure data directory permissions: {problem}");
     }
 }
 
@@ -196,14 +196,14 @@ impl Watched {
         }
         let before = std::mem::replace(&mut self.seen, now);
         if before.iter().zip(&self.seen).any(|(before, now)| Stamp::lost_its_name(*before, *now)) {
-            return error!(key = self.key, "{LOST_ITS_NAME}");
+            return error!(key = self.key, "cannot reload a credential file: {LOST_ITS_NAME}");
         }
         match (self.load)() {
-            Ok(()) => info!(key = self.key, "files reloaded"),
+            Ok(()) => info!(key = self.key, "credential files reloaded"),
             Err(problem) => {
                 error!(
                     key = self.key,
-                    "files cannot be reloaded, the previous content stays in use: {problem}"
+                    "credential files cannot be reloaded, the previous content stays in use: {problem}"
                 );
             }
         }

@@ -58,7 +58,7 @@ impl Drain {
         info!("draining: this node is no longer ready");
         self.cluster.hold_back();
         tokio::join!(hand_over(&self.cluster), self.proxy.drain());
-        info!("drained");
+        info!("node drained; it can be stopped now");
         self.done.send_replace(true);
         std::future::pending::<()>().await;
     }
@@ -73,12 +73,15 @@ pub async fn hand_over(cluster: &Cluster) {
     }
     match cluster.transfer_leader(None, TRANSFER_TIMEOUT).await {
         Ok(leader) => {
-            info!(leader, "another node is the leader now");
+            info!(leader, "leadership transferred to another node");
             tokio::time::sleep(TRANSFER_GRACE_PERIOD).await;
         }
         // The other voters are unreachable, and will elect a leader when they return.
         Err(ManageError::Refused(reason) | ManageError::NotDone(reason)) => {
-            warn!(reason, "leadership not transferred");
+            warn!(
+                reason,
+                "leadership transfer failed; the other nodes must elect a leader after this node stops"
+            );
         }
         Err(error) => warn!(%error, "leadership may not have been transferred"),
     }

@@ -17,18 +17,18 @@ use tokio::{
 
 /// Maximum number of queued heartbeats. Further callers fail immediately, so that they can retry on another
 /// node.
-const WAITING_MAX: usize = 65_536;
+const QUEUED_HEARTBEATS_MAX: usize = 65_536;
 
 /// Maximum number of heartbeats per message. With ids of 255 bytes, this stays well below the message limit
 /// of 16 MiB.
-const MESSAGE_MAX: usize = 8_000;
+const HEARTBEATS_PER_MESSAGE_MAX: usize = 8_000;
 
 /// Delay between attempts to reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A queued heartbeat is abandoned this long before its deadline, to leave time for the error response. The
 /// margin is at most a quarter of the caller's timeout.
-const GIVE_UP_BEFORE: Duration = Duration::from_millis(30);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(30);
 
 /// A handle for submitting heartbeats. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -68,7 +68,7 @@ pub enum Renewal {
 /// Creates the heartbeat queue and the task that forwards it.
 #[must_use]
 pub fn channel() -> (Heartbeats, Forwarder) {
-    let (sender, queue) = mpsc::channel(WAITING_MAX);
+    let (sender, queue) = mpsc::channel(QUEUED_HEARTBEATS_MAX);
     (
         Heartbeats { queue: sender },
         Forwarder {
@@ -101,7 +101,7 @@ impl Heartbeats {
         let not_done = |reason: &str| ProposeError::NotDone { reason: reason.to_owned() };
         let (reply, replied) = oneshot::channel();
         let arrived = Instant::now();
-        let give_up = deadline - GIVE_UP_BEFORE.min((deadline - arrived) / 4);
+        let give_up = deadline - DEADLINE_MARGIN.min((deadline - arrived) / 4);
         let heartbeat = PendingHeartbeat { id, epoch, arrived, give_up, may_be_delivered: false, reply };
         self.queue.try_send(heartbeat).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => not_done("too many heartbeats wait for the leader"),
@@ -109,25 +109,25 @@ impl Heartbeats {
         })?;
         match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(_)) | Err(_) => Err(unknown(arrived)),
+            Ok(Err(_)) | Err(_) => Err(unknown_outcome_error(arrived)),
         }
     }
 }
 
-fn unknown(since: Instant) -> ProposeError {
+fn unknown_outcome_error(since: Instant) -> ProposeError {
     ProposeError::Unknown { waited_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX) }
 }
 
 impl Forwarder {
     /// Forwards heartbeats until all [`Heartbeats`] handles are dropped.
     pub async fn run(mut self, cluster: Cluster) {
-        while self.gather().await {
-            self.give_up();
-            let count = self.waiting.len().min(MESSAGE_MAX);
+        while self.receive_queued_heartbeats().await {
+            self.fail_overdue_heartbeats();
+            let count = self.waiting.len().min(HEARTBEATS_PER_MESSAGE_MAX);
             if count == 0 {
                 continue;
             }
-            let result = cluster.forward_heartbeats(self.message(count)).await;
+            let result = cluster.forward_heartbeats(self.build_batch(count)).await;
             let failed = result.is_err();
             self.reply(count, result);
             if failed {
@@ -138,14 +138,14 @@ impl Forwarder {
 
     /// Waits for at least one heartbeat and collects all that are queued. Returns `false` if the queue is
     /// closed.
-    async fn gather(&mut self) -> bool {
+    async fn receive_queued_heartbeats(&mut self) -> bool {
         if self.waiting.is_empty() {
             match self.queue.recv().await {
                 Some(heartbeat) => self.waiting.push_back(heartbeat),
                 None => return false,
             }
         }
-        while self.waiting.len() < WAITING_MAX
+        while self.waiting.len() < QUEUED_HEARTBEATS_MAX
             && let Ok(heartbeat) = self.queue.try_recv()
         {
             self.waiting.push_back(heartbeat);
@@ -154,7 +154,7 @@ impl Forwarder {
     }
 
     /// Fails the heartbeats whose deadline is near, and drops those whose caller has disconnected.
-    fn give_up(&mut self) {
+    fn fail_overdue_heartbeats(&mut self) {
         let now = Instant::now();
         let is_over = |heartbeat: &PendingHeartbeat| heartbeat.reply.is_closed() || heartbeat.give_up <= now;
         if !self.waiting.iter().any(is_over) {
@@ -164,7 +164,7 @@ impl Forwarder {
             if !is_over(&heartbeat) {
                 self.waiting.push_back(heartbeat);
             } else if heartbeat.may_be_delivered {
-                let error = unknown(heartbeat.arrived);
+                let error = unknown_outcome_error(heartbeat.arrived);
                 heartbeat.reply(Err(error));
             } else {
                 heartbeat.reply(Err(ProposeError::NotDone { reason: self.reason.clone() }));
@@ -173,9 +173,9 @@ impl Forwarder {
     }
 
     /// Builds a batch of the first `count` heartbeats with their current ages.
-    fn message(&self, count: usize) -> Vec<Heartbeat> {
+    fn build_batch(&self, count: usize) -> Vec<Heartbeat> {
         let now = Instant::now();
-        self.waiting.iter().take(count).map(|heartbeat| heartbeat.aged(now)).collect()
+        self.waiting.iter().take(count).map(|heartbeat| heartbeat.with_current_age(now)).collect()
     }
 
     /// Sends the leader's response to the first `count` callers. After an error, their heartbeats stay queued
@@ -199,7 +199,7 @@ impl Forwarder {
 }
 
 impl PendingHeartbeat {
-    fn aged(&self, now: Instant) -> Heartbeat {
+    fn with_current_age(&self, now: Instant) -> Heartbeat {
         // Round down, because an overstated age would make the instance expire early.
         let age = now.saturating_duration_since(self.arrived);
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
@@ -246,12 +246,12 @@ mod tests {
             .each_ref()
             .map(|instance| Box::pin(heartbeats.renew(instance, Instant::now() + TIMEOUT)));
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
-        assert!(forwarder.gather().await);
+        assert!(forwarder.receive_queued_heartbeats().await);
         // The third heartbeat is left for the next batch.
         forwarder.reply(2, Ok(vec![1]));
         let responses = calls.each_mut().map(|call| call.now_or_never());
         assert_eq!(responses, [Some(Ok(Renewal::Lives)), Some(Ok(Renewal::Gone)), None]);
-        assert_eq!(forwarder.message(1)[0].id, "c".into());
+        assert_eq!(forwarder.build_batch(1)[0].id, "c".into());
     }
 
     #[tokio::test(start_paused = true)]
@@ -260,11 +260,11 @@ mod tests {
         let instance = instance("a");
         let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
         assert!((&mut call).now_or_never().is_none());
-        assert!(forwarder.gather().await);
+        assert!(forwarder.receive_queued_heartbeats().await);
         forwarder.reply(1, Err(not_done("no leader is known")));
         tokio::time::advance(Duration::from_secs(3)).await;
-        forwarder.give_up();
-        assert_eq!(forwarder.message(1)[0].age_ms, 3000);
+        forwarder.fail_overdue_heartbeats();
+        assert_eq!(forwarder.build_batch(1)[0].age_ms, 3000);
     }
 
     #[tokio::test(start_paused = true)]
@@ -279,10 +279,10 @@ mod tests {
             let instance = instance("a");
             let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
             assert!((&mut call).now_or_never().is_none());
-            assert!(forwarder.gather().await);
+            assert!(forwarder.receive_queued_heartbeats().await);
             forwarder.reply(1, Err(failure));
             tokio::time::advance(TIMEOUT - left).await;
-            forwarder.give_up();
+            forwarder.fail_overdue_heartbeats();
             assert_eq!(call.now_or_never(), Some(Err(outcome)));
             assert!(forwarder.waiting.is_empty());
         }
@@ -297,7 +297,7 @@ mod tests {
         let instance = instance("a");
         let deadline = Instant::now() + TIMEOUT;
         let mut waiting: Vec<_> =
-            (0..WAITING_MAX).map(|_| Box::pin(heartbeats.renew(&instance, deadline))).collect();
+            (0..QUEUED_HEARTBEATS_MAX).map(|_| Box::pin(heartbeats.renew(&instance, deadline))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
         let reply = heartbeats.renew(&instance, deadline).now_or_never();
         assert_eq!(reply, Some(Err(not_done("too many heartbeats wait for the leader"))));

@@ -1,7 +1,7 @@
-//! Connects the proxy's rate limiters to the cluster-wide budgets.
+//! Connects the proxy's rate limiters to the cluster-wide rate limits, which are called budgets.
 //!
-//! Most budgets are divided among the nodes as [`leases`]. A budget that is too small to divide, or that is counted for each
-//! client, is counted by its [`owners`].
+//! Most budgets are divided among the nodes as time-limited shares ([`leases`]). A budget that is too small
+//! to divide, or that applies per client, is counted by designated nodes ([`owners`]).
 
 pub mod leases;
 pub mod owners;

@@ -22,13 +22,13 @@ use crate::{
 };
 
 /// The first storage format in which every member understands named parts.
-const NAMED_PARTS_SINCE: u8 = 6;
+const NAMED_PARTS_MIN_FORMAT: u8 = 6;
 
 /// Polling interval while a new cluster raises its storage format.
-const POLL: Duration = Duration::from_millis(50);
+const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The error message for a call that timed out behind concurrent changes.
-pub(super) const OTHERS_FIRST: &str =
+pub(super) const CONTENTION_TIMEOUT_MESSAGE: &str =
     "other changes of the document came first; nothing was changed: try again";
 
 /// The whole document after one part has been replaced.
@@ -64,7 +64,7 @@ pub enum ReplaceError {
 }
 
 /// The document version into which a part is merged.
-pub(super) struct Base {
+pub(super) struct MergeBase {
     /// The active version, or `None` if the cluster has no document yet.
     pub(super) current: Option<Arc<Version>>,
 }
@@ -108,7 +108,7 @@ pub async fn replace(
 ) -> Result<Replaced, ReplaceError> {
     let make = Arc::new(make);
     loop {
-        let base = Base::read(cluster, part, deadline).await?;
+        let base = MergeBase::read(cluster, part, deadline).await?;
         let (make, current, name) = (make.clone(), base.current.clone(), part.to_owned());
         let made = tokio::task::spawn_blocking(move || {
             let current = current.as_ref().map_or("", |current| &*current.content);
@@ -153,11 +153,11 @@ fn unavailable(error: impl ToString) -> ReplaceError {
     ReplaceError::Unavailable(error.to_string())
 }
 
-impl Base {
+impl MergeBase {
     /// Reads the active version, after waiting for any staged document to be activated or rejected.
     pub(super) async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
         if part != DEFAULT_PART {
-            await_format(cluster, deadline).await?;
+            wait_for_format_upgrade(cluster, deadline).await?;
         }
         while Instant::now() < deadline {
             cluster.linearizable(remaining(deadline)).await.map_err(|error| unavailable(error.reason))?;
@@ -168,7 +168,7 @@ impl Base {
             let Some(staged) = staged else { return Ok(Self { current }) };
             cluster.activation_status(staged, remaining(deadline)).await;
         }
-        Err(unavailable(OTHERS_FIRST))
+        Err(unavailable(CONTENTION_TIMEOUT_MESSAGE))
     }
 
     /// Returns the number of the base version, or 0 if there is no document.
@@ -179,16 +179,16 @@ impl Base {
 
 /// Waits for a storage format with named parts. Before that, an offline node of an older release could not
 /// read the document when it returns.
-async fn await_format(cluster: &Cluster, deadline: Instant) -> Result<(), ReplaceError> {
+async fn wait_for_format_upgrade(cluster: &Cluster, deadline: Instant) -> Result<(), ReplaceError> {
     let until = Instant::now() + remaining(deadline) / 2;
-    while cluster.read(State::format) < NAMED_PARTS_SINCE {
+    while cluster.read(State::format) < NAMED_PARTS_MIN_FORMAT {
         cluster.linearizable(remaining(deadline)).await.map_err(|error| unavailable(error.reason))?;
         if Instant::now() >= until {
             return Err(ReplaceError::Refused(format!(
-                "named parts require the storage format {NAMED_PARTS_SINCE}: upgrade every node first; nothing was changed"
+                "named parts require the storage format {NAMED_PARTS_MIN_FORMAT}: upgrade every node first; nothing was changed"
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(FORMAT_UPGRADE_POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -29,26 +29,27 @@ use crate::{
     telemetry::{histogram::Histogram, traffic::Traffic},
 };
 
-/// The name of the view with a node's traffic statistics.
+/// The name under which peers request a node's traffic statistics.
 pub const TRAFFIC: &str = "traffic";
-/// The name of the view with the most recent failed requests.
+/// The name under which peers request a node's most recent failed requests.
 pub const FAILURES: &str = "failures";
-/// The name of the view with an unfiltered list of endpoints, which nodes up to 0.2.0 request.
+/// The name under which nodes up to version 0.2.0 request a peer's unfiltered list of endpoints.
 pub const BACKENDS: &str = "backends";
-/// The name prefix of the view with filtered endpoints. A [`Selection`] in JSON follows the prefix.
+/// The prefix of the name under which peers request a filtered list of endpoints. A [`Selection`] in JSON
+/// follows the prefix.
 pub const SELECTED: &str = "endpoints ";
-/// The name of the view with the traffic of the last five minutes.
+/// The name under which peers request a node's traffic of the last five minutes.
 pub const HISTORY: &str = "history";
 
-/// How long a computed view is cached.
+/// How long a report about traffic or endpoints is cached.
 const CACHE_TTL: Duration = Duration::from_millis(500);
 /// The window over which rates and latencies are measured, provided that traffic has been queried for that
 /// long.
-const WINDOW: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Minimum interval between the counter snapshots that are stored for computing rates.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of routes, and of endpoints, in a report. The busiest are included.
-const ROWS_MAX: usize = 1000;
+const REPORT_ROWS_MAX: usize = 1000;
 
 /// A briefly cached value that concurrent callers compute only once.
 #[derive(Debug)]
@@ -127,8 +128,8 @@ type LabelPair = (Arc<str>, Arc<str>);
 struct CounterSnapshot {
     routes: BTreeMap<LabelPair, RequestCounters>,
     endpoints: BTreeMap<LabelPair, RequestCounters>,
-    /// The admitted, refused and tolerated requests of each budget. Tolerated requests also count as
-    /// admitted.
+    /// For each rate limit, the numbers of requests that were admitted, rejected, and admitted only because
+    /// of `enforce: false`. The first number includes the third.
     budgets: BTreeMap<Arc<str>, [u64; 3]>,
 }
 
@@ -175,7 +176,7 @@ impl Observer {
         let (control, shared) = (Handle::current(), Arc::clone(&observer));
         cluster.observe_with(move |view| {
             let observer = Arc::clone(&shared);
-            let report = control.spawn(async move { observer.view(&view).await });
+            let report = control.spawn(async move { observer.render_named_report(&view).await });
             Box::pin(async { report.await.ok().flatten().unwrap_or_default() })
         });
         observer
@@ -193,7 +194,7 @@ impl Observer {
     }
 
     /// Returns the named view as JSON, or `None` if this build does not support the view.
-    async fn view(&self, view: &str) -> Option<Bytes> {
+    async fn render_named_report(&self, view: &str) -> Option<Bytes> {
         let report = match view {
             TRAFFIC => self.traffic.get(async { json(&self.report_traffic().await) }).await,
             FAILURES => self.failures.get(async { json(&self.proxy.failures().await) }).await,
@@ -219,7 +220,8 @@ impl Observer {
         encode: impl FnOnce(&AllEndpoints) -> Bytes + Send + 'static,
     ) -> Option<Bytes> {
         let proxy = Arc::clone(&self.proxy);
-        let all = async { spawn_blocking(move || AllEndpoints::of(&proxy)).await.unwrap_or_default() };
+        let all =
+            async { spawn_blocking(move || AllEndpoints::from_proxy(&proxy)).await.unwrap_or_default() };
         let all = self.endpoints.get(all).await;
         spawn_blocking(move || encode(&all)).await.ok()
     }
@@ -227,14 +229,14 @@ impl Observer {
     async fn report_traffic(&self) -> NodeTraffic {
         let mut refused_keys = self.proxy.activity().await.refusals;
         let traffic = self.proxy.traffic().await;
-        let counters = Arc::new(CounterSnapshot::of(&traffic));
+        let counters = Arc::new(CounterSnapshot::from_traffic(&traffic));
         let (before, window) = self.advance_window(&counters);
         let nothing = CounterSnapshot::default();
         let before = before.as_deref().unwrap_or(&nothing);
         let flows = |now: &BTreeMap<LabelPair, RequestCounters>,
                      before: &BTreeMap<LabelPair, RequestCounters>| {
             let flow = |(names, requests): (&LabelPair, &RequestCounters)| {
-                let flow = requests.since(before.get(names), window);
+                let flow = requests.stats_since(before.get(names), window);
                 (Arc::clone(&names.0), Arc::clone(&names.1), flow)
             };
             now.iter().map(flow).collect::<Vec<_>>()
@@ -242,7 +244,7 @@ impl Observer {
         let mut routes = flows(&counters.routes, &before.routes);
         let mut all = Flow::default();
         routes.iter().for_each(|(_, _, flow)| all.add(flow));
-        let omitted_routes = routes.len().saturating_sub(ROWS_MAX);
+        let omitted_routes = routes.len().saturating_sub(REPORT_ROWS_MAX);
         keep_busiest(&mut routes);
         let mut endpoints = flows(&counters.endpoints, &before.endpoints);
         keep_busiest(&mut endpoints);
@@ -277,12 +279,12 @@ impl Observer {
         }
     }
 
-    /// Returns the counter snapshot from about [`WINDOW`] ago and its age, and stores `now` for later
+    /// Returns the counter snapshot from about [`RATE_WINDOW`] ago and its age, and stores `now` for later
     /// queries.
     fn advance_window(&self, now: &Arc<CounterSnapshot>) -> (Option<Arc<CounterSnapshot>>, Duration) {
         let at = Instant::now();
         let mut stored = self.counters.lock();
-        stored.retain(|(before, _)| at.duration_since(*before) < WINDOW + SNAPSHOT_INTERVAL);
+        stored.retain(|(before, _)| at.duration_since(*before) < RATE_WINDOW + SNAPSHOT_INTERVAL);
         let oldest =
             stored.front().map(|(before, counters)| (Arc::clone(counters), at.duration_since(*before)));
         if stored.back().is_none_or(|(last, _)| at.duration_since(*last) >= SNAPSHOT_INTERVAL) {
@@ -300,16 +302,16 @@ fn json(view: &impl Serialize) -> Bytes {
 }
 
 fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
-    if rows.len() > ROWS_MAX {
+    if rows.len() > REPORT_ROWS_MAX {
         rows.sort_by(|(_, _, a), (_, _, b)| {
             b.rate.total_cmp(&a.rate).then_with(|| b.requests().cmp(&a.requests()))
         });
-        rows.truncate(ROWS_MAX);
+        rows.truncate(REPORT_ROWS_MAX);
     }
 }
 
 impl CounterSnapshot {
-    fn of(traffic: &Traffic) -> Self {
+    fn from_traffic(traffic: &Traffic) -> Self {
         let mut counters = Self::default();
         for (labels, count) in &traffic.requests {
             let names = (Arc::clone(&labels.route), Arc::clone(&labels.service));
@@ -334,7 +336,7 @@ impl CounterSnapshot {
 }
 
 impl RequestCounters {
-    fn since(&self, before: Option<&RequestCounters>, window: Duration) -> Flow {
+    fn stats_since(&self, before: Option<&RequestCounters>, window: Duration) -> Flow {
         let count =
             |codes: &BTreeMap<u16, u64>, from| codes.range(from..).map(|(_, count)| count).sum::<u64>();
         let old = |from| before.map_or(0, |before| count(&before.codes, from));

@@ -27,7 +27,7 @@ use tracing::{error, info, warn};
 pub use self::published::Published;
 use self::{
     activation::{PreparedDocument, check_format},
-    changes::{DocumentChanges, PendingChanges, RETRY, follow, retry_timer},
+    changes::{DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_state_changes, retry_timer},
     degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
 };
@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Maximum retry delay, so that one slow attempt does not leave a repaired file unused for minutes.
-const RETRY_MAX: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The placeholder configuration that a container serves on its exposed port until the first document is
 /// applied.
@@ -56,7 +56,7 @@ pub struct Publisher {
     discovery: Discovery,
     certificates: Certificates,
     endpoints: Arc<Endpoints>,
-    /// The staged document, if this node can run it.
+    /// The compiled gateway document that awaits activation, if this node can run it.
     ready: Option<PreparedDocument>,
     /// The time of the next attempt to run the active document, or `None` if all of it runs.
     retries_at: Option<Instant>,
@@ -123,7 +123,13 @@ impl Publisher {
         self.update_node_addresses();
         let (pending, mut follower) = (Arc::<PendingChanges>::default(), JoinSet::new());
         let (names, endpoints) = (self.discovery.changes(), self.endpoints.clone());
-        follower.spawn(follow(changes, names, endpoints, self.published.clone(), pending.clone()));
+        follower.spawn(follow_state_changes(
+            changes,
+            names,
+            endpoints,
+            self.published.clone(),
+            pending.clone(),
+        ));
         self.publish(DocumentChanges { active: true, staged: true }).await;
         self.published.once.send_replace(true);
         let mut retry = retry_timer();
@@ -158,7 +164,7 @@ impl Publisher {
         let warnings = self.proxy.table().routing.certificates.warnings();
         for (certificate, warning) in &warnings {
             if self.warned.get(certificate) != Some(warning) {
-                warn!(certificate, "{warning}");
+                warn!(certificate, "TLS certificate needs attention: {warning}");
             }
         }
         self.warned = warnings;
@@ -169,8 +175,8 @@ impl Publisher {
             let begun = Instant::now();
             let is_whole = self.publish_active().await;
             // Scale the delay with the compile time, so that retrying a large document uses little CPU.
-            self.retries_at =
-                (!is_whole).then(|| Instant::now() + (begun.elapsed() * 20).clamp(RETRY, RETRY_MAX));
+            self.retries_at = (!is_whole)
+                .then(|| Instant::now() + (begun.elapsed() * 20).clamp(RETRY_INTERVAL, RETRY_DELAY_MAX));
         }
         if work.staged {
             self.prepare().await;
@@ -183,7 +189,7 @@ impl Publisher {
         let staged = self.cluster.read(|state| state.documents().staged().cloned());
         let Some(staged) = staged else {
             self.ready = None;
-            self.set_placeholder(true).await;
+            self.set_placeholder_listener(true).await;
             return;
         };
         if self.ready.as_ref().is_some_and(|ready| ready.version == staged.version) {
@@ -191,9 +197,9 @@ impl Publisher {
         }
         // Release the ports of the previously staged document, because the new one may need them.
         self.ready = None;
-        self.set_placeholder(false).await;
-        let parsed = self.published.proposed(&staged.content);
-        let prepared = self.prepare_new(staged.version, &staged.content, parsed).await;
+        self.set_placeholder_listener(false).await;
+        let parsed = self.published.take_parsed_document(&staged.content);
+        let prepared = self.validate_and_compile(staged.version, &staged.content, parsed).await;
         if let Ok(ready) = &prepared {
             self.first_leases.wait(&ready.table, &self.proxy.table(), true).await;
         }
@@ -202,7 +208,7 @@ impl Publisher {
     }
 
     /// Validates and compiles a document that is not active yet.
-    async fn prepare_new(
+    async fn validate_and_compile(
         &self,
         version: u64,
         content: &Arc<str>,
@@ -217,17 +223,17 @@ impl Publisher {
     async fn dry_run(&self, dry_run: DryRun) {
         let DryRun { content, reply } = dry_run;
         if !reply.is_closed() {
-            self.set_placeholder(false).await;
-            let prepared = self.prepare_new(0, &content, None).await;
+            self.set_placeholder_listener(false).await;
+            let prepared = self.validate_and_compile(0, &content, None).await;
             // Sending fails only if the caller has stopped waiting.
             let _ = reply.send(prepared.map(drop).map_err(|failure| failure.to_string()));
-            self.set_placeholder(true).await;
+            self.set_placeholder_listener(true).await;
         }
     }
 
     /// Starts or stops the placeholder listener, which responds that there is no document yet. It must be
     /// stopped before the first document is compiled, which may need its port.
-    async fn set_placeholder(&self, is_enabled: bool) {
+    async fn set_placeholder_listener(&self, is_enabled: bool) {
         if self.published.version() > 0 || !self.proxy.exposes("web") {
             return;
         }
@@ -238,17 +244,17 @@ impl Publisher {
             _ => return,
         };
         if let Err(error) = self.proxy.publish(table).await {
-            info!(%error, "cannot start the placeholder listener");
+            info!(%error, "cannot open the default port to tell clients that the gateway is not configured yet");
         }
     }
 
     /// Runs the active document on this node. Reports the error and returns `false` if any of it cannot run.
     async fn publish_active(&mut self) -> bool {
         let Some(current) = self.cluster.read(|state| state.documents().current().cloned()) else {
-            self.set_placeholder(true).await;
+            self.set_placeholder_listener(true).await;
             return true;
         };
-        self.set_placeholder(false).await;
+        self.set_placeholder_listener(false).await;
         let failure = match self.run_version(&current).await {
             Ok(()) => {
                 self.report(current.version, String::new(), Vec::new());
@@ -319,7 +325,7 @@ impl Publisher {
         self.certificates.refresh().await;
         info!(version = version.version, by = %version.by, "gateway document active");
         for warning in &ready.warnings {
-            warn!(version = version.version, %warning, "the gateway document has a mistake: apply a corrected one");
+            warn!(version = version.version, %warning, "the gateway document has an unsafe or invalid setting; apply a corrected document");
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 /// The system files that configure name resolution.
-pub(super) const FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
+pub(super) const SYSTEM_CONFIG_FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
 
 /// Timeout of one query to one name server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,14 +33,14 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 
 /// Number of attempts per name server, because UDP datagrams can be lost.
-const ROUNDS: usize = 2;
+const ATTEMPTS_PER_SERVER: usize = 2;
 
 /// The advertised EDNS payload size, which avoids IP fragmentation (RFC 9715). Without it, servers omit
 /// addresses.
 const UDP_BYTES_MAX: u16 = 1232;
 
 /// Maximum length of a CNAME chain.
-const ALIASES_MAX: usize = 8;
+const CNAME_CHAIN_MAX: usize = 8;
 
 /// TTL for entries of the hosts file. It can be long because the file is reloaded when it changes.
 const HOSTS_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -83,7 +83,7 @@ impl Resolver {
     /// Reads the system configuration. If `servers` is not empty, it replaces the system's name servers.
     pub(super) fn new(servers: &[SocketAddr]) -> Self {
         // Either file may be missing, because a machine can resolve names with only one of them.
-        let [settings, hosts] = FILES.map(|file| fs::read(file).unwrap_or_default());
+        let [settings, hosts] = SYSTEM_CONFIG_FILES.map(|file| fs::read(file).unwrap_or_default());
         let [settings, hosts] = [&settings, &hosts].map(|text| String::from_utf8_lossy(text));
         let mut resolver = Self::parse(&settings, &hosts);
         if !servers.is_empty() {
@@ -134,8 +134,8 @@ impl Resolver {
             let records = entries.iter().filter(|address| address.is_ipv4() == is_v4).copied().collect();
             return Ok(Records { records, ttl: HOSTS_TTL });
         }
-        let mut failure = LookupError::gone();
-        for name in self.candidates(host) {
+        let mut failure = LookupError::not_found();
+        for name in self.expand_search_domains(host) {
             for kind in [TYPE::A, TYPE::AAAA] {
                 match self.lookup(&name, kind, address).await {
                     Err(error) if error.is_gone => {}
@@ -153,8 +153,8 @@ impl Resolver {
 
     /// The SRV records of a name.
     pub(super) async fn servers(&self, name: &str) -> Result<Records<SrvRecord>, LookupError> {
-        let mut failure = LookupError::gone();
-        for name in self.candidates(name) {
+        let mut failure = LookupError::not_found();
+        for name in self.expand_search_domains(name) {
             match self.lookup(&name, TYPE::SRV, server).await {
                 Err(error) if error.is_gone => {}
                 Err(error) => failure = error,
@@ -165,7 +165,7 @@ impl Resolver {
     }
 
     /// Expands `name` with the search domains, in the order in which the results are tried.
-    fn candidates(&self, name: &str) -> Vec<String> {
+    fn expand_search_domains(&self, name: &str) -> Vec<String> {
         if let Some(name) = name.strip_suffix('.') {
             return vec![name.to_owned()];
         }
@@ -191,16 +191,16 @@ impl Resolver {
                 };
                 let records: Vec<T> = read(&data).into_iter().collect();
                 return if records.is_empty() {
-                    Err(LookupError::gone())
+                    Err(LookupError::not_found())
                 } else {
                     Ok(Records { records, ttl: HOSTS_TTL })
                 };
             }
-            Some("invalid" | "onion") => return Err(LookupError::gone()),
+            Some("invalid" | "onion") => return Err(LookupError::not_found()),
             _ => {}
         }
         let (mut name, mut ttl) = (name.to_owned(), u32::MAX);
-        for _ in 0..ALIASES_MAX {
+        for _ in 0..CNAME_CHAIN_MAX {
             let response = self.query_servers(&name, kind).await?;
             let response = Packet::parse(&response).map_err(|error| LookupError::new(&error.to_string()))?;
             ttl = response.answers.iter().map(|record| record.ttl).fold(ttl, u32::min);
@@ -213,7 +213,7 @@ impl Resolver {
                 _ => None,
             });
             // Some servers return only the CNAME and expect the client to follow it.
-            name = alias.ok_or_else(LookupError::gone)?;
+            name = alias.ok_or_else(LookupError::not_found)?;
         }
         Err(LookupError::new("too many aliases"))
     }
@@ -223,11 +223,11 @@ impl Resolver {
     /// first knows names that a public one does not.
     async fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
         let mut failure = LookupError::new("no name server is known: set `dns.servers`");
-        let mut servers = std::iter::repeat_n(&self.servers, ROUNDS).flatten().enumerate();
+        let mut servers = std::iter::repeat_n(&self.servers, ATTEMPTS_PER_SERVER).flatten().enumerate();
         let (mut queries, mut pending, mut gone) = (FuturesUnordered::new(), BTreeSet::new(), None);
         loop {
             if gone.is_some_and(|index| pending.first().is_none_or(|first| *first > index)) {
-                return Err(LookupError::gone());
+                return Err(LookupError::not_found());
             }
             let next = servers.next().filter(|_| gone.is_none());
             if let Some((index, server)) = next {
@@ -276,9 +276,9 @@ async fn exchange(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>,
     *query.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
     let bytes = query.build_bytes_vec().map_err(|error| LookupError::new(&error.to_string()))?;
 
-    let mut response = over_udp(server, &bytes, id).await?;
+    let mut response = query_over_udp(server, &bytes, id).await?;
     if header_buffer::has_flags(&response, PacketFlag::TRUNCATION).unwrap_or(false) {
-        response = over_tcp(server, &bytes).await?;
+        response = query_over_tcp(server, &bytes).await?;
     }
     let parsed = Packet::parse(&response).map_err(|error| LookupError::new(&error.to_string()))?;
     let matches_query = |question: &Question<'_>| {
@@ -289,12 +289,12 @@ async fn exchange(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>,
     }
     match parsed.rcode() {
         RCODE::NoError if !parsed.answers.is_empty() => Ok(response),
-        RCODE::NoError | RCODE::NameError => Err(LookupError::gone()),
+        RCODE::NoError | RCODE::NameError => Err(LookupError::not_found()),
         code => Err(LookupError::new(&format!("the name server responds {code:?}"))),
     }
 }
 
-async fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
+async fn query_over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u8>> {
     let any = if server.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
@@ -309,7 +309,7 @@ async fn over_udp(server: SocketAddr, query: &[u8], id: u16) -> io::Result<Vec<u
     }
 }
 
-pub(super) async fn over_tcp(server: impl ToSocketAddrs, query: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) async fn query_over_tcp(server: impl ToSocketAddrs, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(query.len()).expect("a name has at most 255 bytes");
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
@@ -323,7 +323,7 @@ impl LookupError {
         Self { reason: reason.to_owned(), is_gone: false }
     }
 
-    pub(super) fn gone() -> Self {
+    pub(super) fn not_found() -> Self {
         Self { reason: "there is no such name".to_owned(), is_gone: true }
     }
 }
@@ -341,12 +341,12 @@ mod tests {
 
     use super::*;
 
-    const SETTINGS: &str = "# ours\nnameserver 10.0.0.2\nnameserver fe80::1%eth0\nnameserver x\ndomain a\n\
+    const RESOLV_CONF: &str = "# ours\nnameserver 10.0.0.2\nnameserver fe80::1%eth0\nnameserver x\ndomain a\n\
                             search shop.svc. svc\noptions timeout:1 ndots:2\n";
 
     #[test]
     fn search_domains_are_applied_according_to_ndots() {
-        let resolver = Resolver::parse(SETTINGS, "");
+        let resolver = Resolver::parse(RESOLV_CONF, "");
         let servers = ["10.0.0.2:53", "[fe80::1]:53"].map(|server| server.parse().unwrap());
         assert_eq!(resolver.servers, servers);
         for (name, candidates) in [
@@ -354,9 +354,9 @@ mod tests {
             ("api.b.c", &["api.b.c", "api.b.c.shop.svc", "api.b.c.svc"]),
             ("api.", &["api"]),
         ] {
-            assert_eq!(resolver.candidates(name), candidates);
+            assert_eq!(resolver.expand_search_domains(name), candidates);
         }
-        assert_eq!(Resolver::parse("", "").candidates("api.b"), ["api.b"]);
+        assert_eq!(Resolver::parse("", "").expand_search_domains("api.b"), ["api.b"]);
     }
 
     #[tokio::test]
@@ -369,8 +369,8 @@ mod tests {
         assert_eq!(resolver.addresses("api").await, found(&["10.0.0.1", "10.0.0.2"]));
         assert_eq!(resolver.addresses("IP6.").await, found(&["::1"]));
         assert_eq!(resolver.addresses("db.localhost").await, found(&["127.0.0.1"]));
-        assert_eq!(resolver.addresses("x.invalid").await, Err(LookupError::gone()));
-        assert_eq!(resolver.servers("localhost").await, Err(LookupError::gone()));
+        assert_eq!(resolver.addresses("x.invalid").await, Err(LookupError::not_found()));
+        assert_eq!(resolver.servers("localhost").await, Err(LookupError::not_found()));
         assert!(!resolver.addresses("x.example").await.unwrap_err().is_gone);
     }
 

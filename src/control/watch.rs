@@ -47,7 +47,7 @@ pub const WATCHERS_MAX: usize = 10_000;
 
 /// Number of watchers that are woken before yielding. Other tasks therefore wait for at most a few hundred
 /// small writes.
-const WAKE_BATCH: usize = 128;
+const WAKE_BATCH_SIZE: usize = 128;
 
 /// Minimum pause between two passes that wake watchers. The first pass after an idle period starts
 /// immediately.
@@ -101,7 +101,7 @@ struct Topic {
     snapshots: SnapshotCells,
 }
 
-/// A channel that wakes up to [`WAKE_BATCH`] watchers.
+/// A channel that wakes up to [`WAKE_BATCH_SIZE`] watchers.
 type WakeGroup = Arc<watch::Sender<()>>;
 
 /// The shared snapshots of one topic, one for each wire format. The lock is held while a snapshot is encoded,
@@ -187,7 +187,7 @@ impl Watches {
         };
         tokio::select! {
             () = feed => {}
-            () = self.wake() => {}
+            () = self.wake_watchers_loop() => {}
         }
         self.close();
     }
@@ -314,7 +314,7 @@ impl Watches {
     }
 
     /// Wakes watchers in batches after changes, and periodically for heartbeats. Never returns.
-    async fn wake(&self) {
+    async fn wake_watchers_loop(&self) {
         let mut heartbeat = tokio::time::interval(HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -328,7 +328,7 @@ impl Watches {
             for group in groups {
                 batch_size += group.receiver_count();
                 group.send_replace(());
-                if batch_size >= WAKE_BATCH {
+                if batch_size >= WAKE_BATCH_SIZE {
                     batch_size = 0;
                     task::yield_now().await;
                 }
@@ -346,7 +346,7 @@ impl Topics {
         };
         topic.watchers += 1;
         topic.groups.retain(|group| group.receiver_count() > 0);
-        let free = topic.groups.iter().find(|group| group.receiver_count() < WAKE_BATCH);
+        let free = topic.groups.iter().find(|group| group.receiver_count() < WAKE_BATCH_SIZE);
         let woken = if let Some(group) = free {
             group.subscribe()
         } else {
@@ -421,7 +421,7 @@ impl Watcher {
 
     /// Positions the watcher after `index`. Returns false if the events after `index` are no longer buffered.
     pub fn resume(&mut self, index: u64) -> bool {
-        self.cursor = self.watches.read_ring(|ring| ring.after(index));
+        self.cursor = self.watches.read_ring(|ring| ring.cursor_after(index));
         self.cursor.is_some()
     }
 
@@ -456,7 +456,7 @@ impl Watcher {
                 // Retry if the ring was reset, or evicted the following events, while the snapshot was being
                 // encoded.
                 let cursor = self.watches.read_ring(|ring| {
-                    let cursor = ring.after(snapshot.index);
+                    let cursor = ring.cursor_after(snapshot.index);
                     cursor.filter(|_| ring.generation() == snapshot.generation)
                 });
                 if let Some(cursor) = cursor {
@@ -563,10 +563,10 @@ mod tests {
     }
 
     /// Creates a hub and spawns the task that wakes its watchers.
-    fn hub() -> Arc<Watches> {
+    fn start_watch_hub() -> Arc<Watches> {
         let watches = Arc::new(Watches::new(0));
         let waking = watches.clone();
-        tokio::spawn(async move { waking.wake().await });
+        tokio::spawn(async move { waking.wake_watchers_loop().await });
         watches
     }
 
@@ -579,7 +579,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_watcher_receives_only_the_events_of_its_service() {
-        let watches = hub();
+        let watches = start_watch_hub();
         let mut watchers: Vec<_> =
             [None, Some("a"), Some("b")].map(|service| watches.join(service).unwrap()).into();
         watchers.iter_mut().for_each(|watcher| assert!(watcher.resume(0)));
@@ -593,7 +593,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_watcher_receives_a_heartbeat_with_the_latest_index() {
-        let watches = hub();
+        let watches = start_watch_hub();
         let mut watcher = watches.join(Some("a")).unwrap();
         assert!(watcher.resume(0));
         watches.publish(&[registered(7, "b")]);
@@ -605,7 +605,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_watcher_continues_from_a_snapshot_after_a_reset() {
-        let watches = hub();
+        let watches = start_watch_hub();
         let mut watcher = watches.join(Some("a")).unwrap();
         assert!(watcher.resume(0));
         watches.publish(&[Change { index: 5, kind: ChangeKind::Reset }]);
@@ -619,7 +619,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_watchers_share_a_snapshot() {
-        let watches = hub();
+        let watches = start_watch_hub();
         let mut watchers: Vec<_> = (0..100).map(|_| watches.join(None).unwrap()).collect();
         let made = AtomicUsize::new(0);
         let render = || async {
@@ -638,7 +638,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_a_leader_watches_end_after_a_while_unless_they_are_stale() {
-        let (watches, has_leader) = (hub(), Arc::new(AtomicBool::new(false)));
+        let (watches, has_leader) = (start_watch_hub(), Arc::new(AtomicBool::new(false)));
         let (following, leads) = (watches.clone(), has_leader.clone());
         tokio::spawn(async move { following.follow_leader(|| leads.load(Ordering::SeqCst)).await });
         let began = Instant::now();
@@ -663,7 +663,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watchers_are_limited_in_number_and_notified_on_close() {
-        let watches = hub();
+        let watches = start_watch_hub();
         let mut watchers: Vec<_> = (0..WATCHERS_MAX).map(|_| watches.join(Some("a")).unwrap()).collect();
         assert_eq!(watches.join(None).err(), Some(Refused::Full(WATCHERS_MAX)));
         drop(watchers.pop());

@@ -306,7 +306,7 @@ fn restarted_node_does_not_reapply_a_rolled_back_file() {
     eventually(Duration::from_secs(30), "it leaves the file alone", || {
         let log = cluster.log(2).split_off(before);
         // The node may read the file while it is catching up and has not applied the rollback yet.
-        let reasons = ["applied elsewhere and replaced since", "equals what runs"];
+        let reasons = ["applied elsewhere and replaced since", "matches the active configuration"];
         if reasons.iter().any(|reason| log.contains(reason)) { Ok(()) } else { Err(log) }
     });
     let current = get(cluster.admin(0), "/v1/config").unwrap();

@@ -58,8 +58,8 @@ impl http_body::Body for Incoming {
 
 /// Returns the memory limit, in KiB, that all partially read request bodies share.
 fn memory_limit_kib() -> u32 {
-    const SHARE: usize = 8;
-    u32::try_from(memory_max() / SHARE / 1024).unwrap_or(u32::MAX)
+    const MEMORY_DIVISOR: usize = 8;
+    u32::try_from(memory_max() / MEMORY_DIVISOR / 1024).unwrap_or(u32::MAX)
 }
 
 /// Reads a body of at most `limit` bytes before `deadline`. Fails if concurrent bodies exhaust their shared
@@ -151,7 +151,12 @@ impl Fields {
 
     /// Removes the field `key` and converts it with `read`. Returns `None` if the field is missing or null,
     /// or if the conversion fails, which is recorded as a problem.
-    fn field<T>(&mut self, key: &str, expected: &str, read: impl Fn(Value) -> Result<T, Value>) -> Option<T> {
+    fn take_field<T>(
+        &mut self,
+        key: &str,
+        expected: &str,
+        read: impl Fn(Value) -> Result<T, Value>,
+    ) -> Option<T> {
         let value = self.fields.remove(key).filter(|value| !value.is_null())?;
         match read(value) {
             Ok(value) => Some(value),
@@ -163,7 +168,7 @@ impl Fields {
     }
 
     pub(crate) fn text(&mut self, key: &str) -> Option<String> {
-        self.field(key, "a string", into_string)
+        self.take_field(key, "a string", into_string)
     }
 
     /// Returns a required string field, and records a problem if the field is missing.
@@ -175,25 +180,25 @@ impl Fields {
     }
 
     pub(crate) fn number(&mut self, key: &str) -> Option<u64> {
-        self.field(key, "a whole number", |value| value.as_u64().ok_or(value))
+        self.take_field(key, "a whole number", |value| value.as_u64().ok_or(value))
     }
 
-    pub(crate) fn texts(&mut self, key: &str) -> Vec<String> {
+    pub(crate) fn take_string_list(&mut self, key: &str) -> Vec<String> {
         let read = |value| match value {
             Value::Array(items) => items.into_iter().map(into_string).collect(),
             other => Err(other),
         };
-        self.field(key, "a list of strings", read).unwrap_or_default()
+        self.take_field(key, "a list of strings", read).unwrap_or_default()
     }
 
-    pub(crate) fn text_map(&mut self, key: &str) -> BTreeMap<String, String> {
+    pub(crate) fn take_string_map(&mut self, key: &str) -> BTreeMap<String, String> {
         let read = |value| match value {
             Value::Object(map) => {
                 map.into_iter().map(|(key, value)| Ok((key, into_string(value)?))).collect()
             }
             other => Err(other),
         };
-        self.field(key, "an object of strings", read).unwrap_or_default()
+        self.take_field(key, "an object of strings", read).unwrap_or_default()
     }
 
     /// Returns an error with all recorded problems, if there are any.

@@ -1,4 +1,5 @@
-//! An entry in the table of calls, and the requests that its HTTP and gRPC handlers receive.
+//! Defines `Call`, which describes one operation of the admin API, and the request types that its HTTP and
+//! gRPC handlers receive.
 
 use std::{borrow::Cow, pin::Pin, time::Duration};
 
@@ -19,7 +20,7 @@ use super::{
 use crate::{config::percent::decode_strict, config::tokens::Role};
 
 /// Maximum length in bytes of an id, a name, a tag, or a metadata key or value.
-pub(crate) const TEXT_MAX: usize = 255;
+pub(crate) const TEXT_BYTES_MAX: usize = 255;
 
 /// An operation of the admin API, with its route, required role, handlers and OpenAPI description.
 #[derive(Debug)]
@@ -159,7 +160,7 @@ pub(crate) const fn body<T: JsonSchema>() -> RequestBody {
     RequestBody { is_required: true, content_types: &["application/json"], schema, example: None }
 }
 
-fn segments(path: &str) -> impl Iterator<Item = &str> {
+fn path_segments(path: &str) -> impl Iterator<Item = &str> {
     path.trim_start_matches('/').split('/')
 }
 
@@ -187,11 +188,11 @@ impl Call {
         Self { tag, id, summary, ..self }
     }
 
-    pub(crate) const fn described(self, description: &'static str) -> Self {
+    pub(crate) const fn with_description(self, description: &'static str) -> Self {
         Self { description, ..self }
     }
 
-    pub(crate) const fn takes(self, parameters: &'static [Parameter]) -> Self {
+    pub(crate) const fn with_parameters(self, parameters: &'static [Parameter]) -> Self {
         Self { parameters, ..self }
     }
 
@@ -199,11 +200,11 @@ impl Call {
         Self { body: Some(body), ..self }
     }
 
-    pub(crate) const fn responds(self, responses: &'static [SuccessResponse]) -> Self {
+    pub(crate) const fn with_responses(self, responses: &'static [SuccessResponse]) -> Self {
         Self { responses, ..self }
     }
 
-    pub(crate) const fn fails(self, errors: &'static [u16]) -> Self {
+    pub(crate) const fn with_error_statuses(self, errors: &'static [u16]) -> Self {
         Self { errors, ..self }
     }
 
@@ -215,10 +216,11 @@ impl Call {
         Self { grpc: Some(Rpc { names, handler }), ..self }
     }
 
-    pub(crate) fn is_at(&self, path: &str) -> bool {
-        let mut own = segments(self.path);
+    pub(crate) fn matches_path(&self, path: &str) -> bool {
+        let mut own = path_segments(self.path);
         let fits = |own: &str, segment: &str| own.starts_with('{') || own == segment;
-        segments(path).all(|segment| own.next().is_some_and(|own| fits(own, segment))) && own.next().is_none()
+        path_segments(path).all(|segment| own.next().is_some_and(|own| fits(own, segment)))
+            && own.next().is_none()
     }
 
     /// Returns whether this is a health probe. Probes skip the `Host` check, because they reveal nothing that
@@ -247,10 +249,11 @@ impl Call {
             Some(role) if caller.role() < *role => {
                 Err(caller.refusal(&format!("{method} {path} requires the role {}", role.word())))
             }
-            // These handlers check the name of the part themselves. Every other write, including any added
-            // later, is denied to tokens that are limited to a part.
+            // These two handlers check for themselves which named part of the gateway document the token may
+            // change. Every other write, including any added later, is denied to tokens that are limited to
+            // one part.
             _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
-            Some(role) if *role > Role::Read => caller.check_part(None),
+            Some(role) if *role > Role::Read => caller.check_may_change_part(None),
             _ => Ok(()),
         }
     }
@@ -282,15 +285,15 @@ impl SuccessResponse {
 }
 
 impl<'a> Request<'a> {
-    /// Returns the decoded path parameter. An id longer than [`TEXT_MAX`] is rejected before it can reach the
+    /// Returns the decoded path parameter. An id longer than [`TEXT_BYTES_MAX`] is rejected before it can reach the
     /// Raft log.
     pub(crate) fn id(&self) -> Result<Cow<'a, str>, ApiError> {
-        let mut both = segments(self.call.path).zip(segments(self.head.uri.path()));
+        let mut both = path_segments(self.call.path).zip(path_segments(self.head.uri.path()));
         let segment = both.find(|(own, _)| own.starts_with('{')).map(|(_, segment)| segment);
-        let id = segment.and_then(decode_strict).filter(|id| (1..=TEXT_MAX).contains(&id.len()));
+        let id = segment.and_then(decode_strict).filter(|id| (1..=TEXT_BYTES_MAX).contains(&id.len()));
         id.ok_or_else(|| {
             ApiError::Malformed(format!(
-                "the id in the path is empty, badly encoded or longer than {TEXT_MAX} bytes"
+                "the id in the path is empty, badly encoded or longer than {TEXT_BYTES_MAX} bytes"
             ))
         })
     }
@@ -310,14 +313,15 @@ impl<'a> GrpcRequest<'a> {
         Invocation::new(self.context, self.caller, self.head, self.timeout)
     }
 
-    /// Returns the invocation of a call on the resource `id`. The id is inserted into the path, because the audit log and
-    /// idempotency keys identify a resource by its path.
-    pub(crate) fn invocation_on(self, id: &str) -> Result<Invocation<'a>, ApiError> {
-        let malformed = || ApiError::Malformed(format!("the id is empty or longer than {TEXT_MAX} bytes"));
-        if !(1..=TEXT_MAX).contains(&id.len()) {
+    /// Converts this gRPC request to a handler's input for the resource `id`. The id is inserted into the
+    /// equivalent HTTP path, because the audit log and idempotency keys identify a resource by its path.
+    pub(crate) fn invocation_for_resource(self, id: &str) -> Result<Invocation<'a>, ApiError> {
+        let malformed =
+            || ApiError::Malformed(format!("the id is empty or longer than {TEXT_BYTES_MAX} bytes"));
+        if !(1..=TEXT_BYTES_MAX).contains(&id.len()) {
             return Err(malformed());
         }
-        if let Some(variable) = segments(self.call.path).find(|segment| segment.starts_with('{')) {
+        if let Some(variable) = path_segments(self.call.path).find(|segment| segment.starts_with('{')) {
             let path = self.call.path.replace(variable, &gogate_client::encode(id));
             self.head.uri = path.parse().map_err(|_| malformed())?;
         }

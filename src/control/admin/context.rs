@@ -85,14 +85,14 @@ pub struct Start {
 pub type Starting = Arc<Start>;
 
 /// Maximum time that calls wait while one process takes over from another.
-const TAKEOVER_MAX: Duration = Duration::from_secs(10);
+const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Start {
     /// Creates the startup state. If this process `takes_over` from a running process, calls wait for
     /// readiness instead of failing, so that clients do not notice the restart.
     #[must_use]
     pub fn new(takes_over: bool) -> Starting {
-        let waits_until = takes_over.then(|| Instant::now() + TAKEOVER_MAX);
+        let waits_until = takes_over.then(|| Instant::now() + TAKEOVER_WAIT_MAX);
         Arc::new(Self { waits_until, ..Self::default() })
     }
 

@@ -143,7 +143,7 @@ pub enum ApiError {
     Unknown(String),
 }
 
-fn input_problem(problem: &Problem) -> api::InputProblem {
+fn to_api_problem(problem: &Problem) -> api::InputProblem {
     let Problem { line, column, source, path, problem, suggestion, .. } = problem.clone();
     let [line, column] = [line, column].map(|number| u32::try_from(number).ok().filter(|number| *number > 0));
     api::InputProblem { line, column, source, path, problem, suggestion }
@@ -168,7 +168,7 @@ impl ApiError {
     }
 
     /// Returns the HTTP status, the stable title, and the last segment of the problem type's URN.
-    fn classify(&self) -> (StatusCode, &'static str, &'static str) {
+    fn status_title_and_type(&self) -> (StatusCode, &'static str, &'static str) {
         match self {
             Self::Malformed(_) => (StatusCode::BAD_REQUEST, "malformed request", "malformed"),
             Self::Forbidden { .. } | Self::ForeignHost { .. } => {
@@ -201,12 +201,12 @@ impl ApiError {
     }
 
     pub(crate) fn status(&self) -> StatusCode {
-        self.classify().0
+        self.status_title_and_type().0
     }
 
     /// Serializes the error as problem JSON. `leader` is included if a retry on another node may succeed.
     pub(crate) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
-        let (status, title, kind) = self.classify();
+        let (status, title, kind) = self.status_title_and_type();
         let is_retryable = matches!(self, Self::Unavailable(_) | Self::Unknown(_));
         json_bytes(&api::Problem {
             r#type: format!("urn:gogate:problem:{kind}"),
@@ -221,7 +221,7 @@ impl ApiError {
                 _ => None,
             },
             problems: if let Self::Invalid(problems) = self {
-                Some(problems.iter().map(input_problem).collect())
+                Some(problems.iter().map(to_api_problem).collect())
             } else {
                 None
             },
@@ -240,7 +240,7 @@ impl ApiError {
                 headers.insert(header::ALLOW, allow);
             }
             Self::Unauthenticated { is_wrong, .. } => {
-                // The challenge is specified by RFC 6750, section 3.
+                // RFC 6750, section 3 specifies the `WWW-Authenticate` header for bearer tokens.
                 let challenge = if *is_wrong {
                     "Bearer realm=\"gogate\", error=\"invalid_token\""
                 } else {
@@ -306,7 +306,8 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownCheck { .. } => Self::NotFound(detail),
             Refusal::CheckTaken { .. } | Refusal::TooManyChecks { .. } => Self::Malformed(detail),
             Refusal::KeyReused => Self::Invalid(vec![Problem::general(detail, None)]),
-            // The handlers do not directly propose the commands that cause these refusals.
+            // These refusals are not expected here, because no admin handler directly proposes a Raft command
+            // that can cause them.
             Refusal::NotEmpty { .. }
             | Refusal::RestoreLost
             | Refusal::SealedChanged { .. }

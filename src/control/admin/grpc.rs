@@ -20,12 +20,12 @@ use super::{
 
 /// Size in bytes at which the list of problems in a status message is truncated. Clients accept 8 KiB of
 /// trailers, and percent-encoding can triple the size.
-const DETAIL_MAX: usize = 2048;
+const STATUS_MESSAGE_BYTES_MAX: usize = 2048;
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
-const STATUS: HeaderName = HeaderName::from_static("grpc-status");
-const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const GRPC_STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Returns whether the request has a gRPC content type.
 pub(crate) fn is_grpc(head: &Parts) -> bool {
@@ -59,23 +59,23 @@ pub(crate) fn encode_with_prefix(message: &impl Message, into: &mut BytesMut) {
 pub(crate) fn reply(message: &impl Message) -> Response {
     let mut bytes = BytesMut::new();
     encode_with_prefix(message, &mut bytes);
-    unary(bytes.freeze())
+    unary_response(bytes.freeze())
 }
 
 /// Returns a response with one framed message and the status OK.
-fn unary(message: Bytes) -> Response {
-    let frames = [Ok::<_, Infallible>(Frame::data(message)), Ok(end(None))];
+fn unary_response(message: Bytes) -> Response {
+    let frames = [Ok::<_, Infallible>(Frame::data(message)), Ok(status_trailers(None))];
     with_grpc_content_type(Response::new(Body::Stream(
         StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync(),
     )))
 }
 
 /// Builds a trailers-only response with the status of `error`.
-pub(crate) fn refusal(error: &ApiError) -> Response {
+pub(crate) fn error_response(error: &ApiError) -> Response {
     let mut response = with_grpc_content_type(Response::new(Full::new(Bytes::new()).into()));
-    let (code, detail) = status(error);
-    response.headers_mut().insert(STATUS, HeaderValue::from(code as i32));
-    response.headers_mut().insert(MESSAGE, detail);
+    let (code, detail) = grpc_code_and_message(error);
+    response.headers_mut().insert(GRPC_STATUS_HEADER, HeaderValue::from(code as i32));
+    response.headers_mut().insert(GRPC_MESSAGE_HEADER, detail);
     response
 }
 
@@ -86,19 +86,19 @@ pub(crate) fn with_grpc_content_type(mut response: Response) -> Response {
 }
 
 /// Returns the trailers that end a gRPC response, with the status of `error` or OK.
-pub(crate) fn end(error: Option<&ApiError>) -> Frame<Bytes> {
+pub(crate) fn status_trailers(error: Option<&ApiError>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     let Some(error) = error else {
-        trailers.insert(STATUS, HeaderValue::from(Code::Ok as i32));
+        trailers.insert(GRPC_STATUS_HEADER, HeaderValue::from(Code::Ok as i32));
         return Frame::trailers(trailers);
     };
-    let (code, detail) = status(error);
-    trailers.insert(STATUS, HeaderValue::from(code as i32));
-    trailers.insert(MESSAGE, detail);
+    let (code, detail) = grpc_code_and_message(error);
+    trailers.insert(GRPC_STATUS_HEADER, HeaderValue::from(code as i32));
+    trailers.insert(GRPC_MESSAGE_HEADER, detail);
     Frame::trailers(trailers)
 }
 
-fn status(error: &ApiError) -> (Code, HeaderValue) {
+fn grpc_code_and_message(error: &ApiError) -> (Code, HeaderValue) {
     let code = match error.status() {
         StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY => {
             Code::InvalidArgument
@@ -118,7 +118,7 @@ fn status(error: &ApiError) -> (Code, HeaderValue) {
     if let ApiError::Invalid(problems) = error {
         for problem in problems {
             let problem = problem.to_string();
-            if detail.len() + problem.len() > DETAIL_MAX {
+            if detail.len() + problem.len() > STATUS_MESSAGE_BYTES_MAX {
                 detail.push_str("; and more");
                 break;
             }
@@ -131,7 +131,7 @@ fn status(error: &ApiError) -> (Code, HeaderValue) {
 }
 
 /// Converts an instance to its protobuf message.
-pub(crate) fn instance(instance: &Instance, expires_in_ms: Option<u64>) -> v1::Instance {
+pub(crate) fn instance_to_proto(instance: &Instance, expires_in_ms: Option<u64>) -> v1::Instance {
     let Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch, held } = instance;
     v1::Instance {
         id: id.to_string(),

@@ -1,4 +1,5 @@
-//! The part of a call that typed handlers receive from both HTTP and gRPC.
+//! The protocol-independent input of an admin handler: the caller, the deadline and the options common to
+//! HTTP and gRPC.
 
 use std::time::Duration;
 
@@ -54,7 +55,8 @@ impl<'a> Invocation<'a> {
             return Ok(());
         }
         let read = self.context.cluster.linearizable(self.timeout()).await;
-        // Use the full message, because its advice to request `stale` applies here.
+        // Return the whole error message, because it suggests the `stale` parameter, which this call
+        // supports.
         read.map_err(|error| ApiError::Unavailable(error.to_string()))
     }
 
@@ -64,12 +66,12 @@ impl<'a> Invocation<'a> {
     }
 
     /// Returns the call's idempotency key, if it has one. A retry must have the same `content`.
-    pub(crate) fn once(&self, content: &[u8]) -> Result<Option<IdempotencyKey>, ApiError> {
+    pub(crate) fn idempotency_key(&self, content: &[u8]) -> Result<Option<IdempotencyKey>, ApiError> {
         match self.if_version {
             Some(version) => {
                 IdempotencyKey::with_precondition(self.head, version.to_string().as_bytes(), content)
             }
-            None => IdempotencyKey::of(self.head, content),
+            None => IdempotencyKey::from_request(self.head, content),
         }
     }
 }

@@ -14,7 +14,7 @@ use http::{header, request::Parts};
 use super::error::ApiError;
 
 /// Maximum length of an idempotency key in bytes.
-const KEY_MAX: usize = 255;
+const KEY_BYTES_MAX: usize = 255;
 
 /// An idempotency key, and the fingerprint of its request.
 pub(crate) struct IdempotencyKey {
@@ -24,12 +24,12 @@ pub(crate) struct IdempotencyKey {
 
 impl IdempotencyKey {
     /// Returns the key of a request with this head and body, or `None` if the request has no key.
-    pub(crate) fn of(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {
+    pub(crate) fn from_request(head: &Parts, body: &[u8]) -> Result<Option<Self>, ApiError> {
         let precondition = head.headers.get(header::IF_MATCH).map_or(&b""[..], |value| value.as_bytes());
         Self::with_precondition(head, precondition, body)
     }
 
-    /// Like [`IdempotencyKey::of`], but with a precondition that replaces the `If-Match` header.
+    /// Like [`IdempotencyKey::from_request`], but with a precondition that replaces the `If-Match` header.
     pub(crate) fn with_precondition(
         head: &Parts,
         precondition: &[u8],
@@ -38,9 +38,9 @@ impl IdempotencyKey {
         let mut values = head.headers.get_all("idempotency-key").iter();
         let Some(value) = values.next() else { return Ok(None) };
         let key = value.to_str().unwrap_or_default().trim();
-        if key.is_empty() || key.len() > KEY_MAX || values.next().is_some() {
+        if key.is_empty() || key.len() > KEY_BYTES_MAX || values.next().is_some() {
             return Err(ApiError::Malformed(format!(
-                "`Idempotency-Key` must be 1 to {KEY_MAX} printable characters, such as a UUID"
+                "`Idempotency-Key` must be 1 to {KEY_BYTES_MAX} printable characters, such as a UUID"
             )));
         }
 
@@ -54,7 +54,7 @@ impl IdempotencyKey {
     }
 
     /// Wraps `command` so that it is applied only once, if the request has an idempotency key.
-    pub(crate) fn command(once: Option<Self>, command: Command) -> Command {
+    pub(crate) fn wrap_command(once: Option<Self>, command: Command) -> Command {
         match once {
             None => command,
             Some(Self { key, fingerprint }) => Command::Once { key, fingerprint, command: Box::new(command) },
@@ -68,8 +68,8 @@ impl IdempotencyKey {
         Self { key, fingerprint: self.fingerprint }
     }
 
-    /// Returns a hash of the key and the request, to replace a random number that must be the same in a
-    /// retry.
+    /// Hashes the idempotency key and the request into a number. Generated ids use it instead of a random
+    /// number, so that a retry gets the same id.
     pub(crate) fn number(&self) -> u64 {
         let mut digest = Context::new(&SHA256);
         digest.update(&self.fingerprint);

@@ -87,8 +87,8 @@ impl PartVersions {
                 Some(_) => cache.changes(&stored, &part).next()?,
                 None => return None,
             };
-            // Do not return the oldest version of a full history, because the next change to any part evicts
-            // that version.
+            // If the version history is at capacity, do not return its oldest version for use in `If-Match`.
+            // The next change to the document would evict that version and fail the precondition.
             let is_last =
                 stored.len() >= HISTORY && stored.last().is_some_and(|last| Arc::ptr_eq(last, since));
             let version = if is_last { newest.version } else { since.version };

@@ -65,7 +65,7 @@ pub(crate) const fn text(name: &'static str, description: &'static str) -> Param
 }
 
 /// Declares a string query parameter that may be repeated.
-pub(crate) const fn texts(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn repeatable_text(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, STRING_LIST_SCHEMA)
 }
 
@@ -86,7 +86,7 @@ pub(crate) const fn header(name: &'static str, description: &'static str) -> Par
 }
 
 /// Declares a path parameter, such as `{id}`.
-pub(crate) const fn in_path(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn path_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("path", name, description, r#"{ "type": "string", "minLength": 1 }"#).required()
 }
 
@@ -178,7 +178,7 @@ impl<'a> Query<'a> {
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(value) = self.get(name)? else { return Ok(None) };
         let wrong = || ApiError::Malformed(format!("`{name}` must be a whole number, not `{value}`"));
-        whole_number(&value).ok_or_else(wrong).map(Some)
+        parse_non_negative_integer(&value).ok_or_else(wrong).map(Some)
     }
 
     /// Returns the deadline for the whole call, counted from now.
@@ -213,7 +213,7 @@ impl<'a> Query<'a> {
 }
 
 /// Parses a non-negative integer that fits in an `i64`, because many client languages have no unsigned type.
-pub(crate) fn whole_number(text: &str) -> Option<u64> {
+pub(crate) fn parse_non_negative_integer(text: &str) -> Option<u64> {
     text.parse().ok().filter(|number| i64::try_from(*number).is_ok())
 }
 
@@ -228,7 +228,9 @@ mod tests {
 
     #[test]
     fn an_unknown_or_repeated_query_parameter_is_rejected() {
-        let read = |query| Query::new(Some(query), &[DRY_RUN, STALE, texts("header", ""), TIMEOUT, IF_MATCH]);
+        let read = |query| {
+            Query::new(Some(query), &[DRY_RUN, STALE, repeatable_text("header", ""), TIMEOUT, IF_MATCH])
+        };
         for bad in ["dry_run=0&dry_run", "dryrun", "stale=perhaps", "If-Match=1"] {
             assert!(read(bad).is_err(), "{bad}");
         }

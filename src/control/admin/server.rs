@@ -36,7 +36,12 @@ use super::{
 };
 use crate::{control::consul::api as consul, telemetry::metrics};
 
-async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Request<Incoming>) -> Response {
+async fn handle_request(
+    start: &Starting,
+    access: &Access,
+    origin: &Origin,
+    request: Request<Incoming>,
+) -> Response {
     let (mut head, body) = request.into_parts();
     if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
         // Use the URI's authority as the host. HTTP/2 sends the host there (RFC 9113, section 8.3.1), and in
@@ -57,7 +62,7 @@ async fn handle(start: &Starting, access: &Access, origin: &Origin, request: Req
     Box::pin(async {
         let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
             Ok(response) => (response.status(), response),
-            Err(error) if is_grpc => (error.status(), grpc::refusal(&error)),
+            Err(error) if is_grpc => (error.status(), grpc::error_response(&error)),
             Err(error) if is_consul => {
                 let response = consul::refusal(&error);
                 (response.status(), response)
@@ -79,15 +84,15 @@ fn respond_during_startup(start: &Starting, mut received: ReceivedCall<'_>, is_g
         "this node is starting: `/readyz?verbose` says what it waits for; nothing was done".into(),
     );
     match received.head.uri.path() {
-        _ if is_grpc => grpc::refusal(&starting),
+        _ if is_grpc => grpc::error_response(&starting),
         "/livez" => text(StatusCode::OK, "ok\n"),
         "/readyz" | "/health" => {
             let query = Query::new(received.head.uri.query(), calls::READINESS_PARAMETERS);
             let is_verbose = query.and_then(|query| query.flag("verbose")).unwrap_or(false);
-            health::starting(&start.waits_for.borrow(), is_verbose)
+            health::not_ready_during_startup(&start.waits_for.borrow(), is_verbose)
         }
         path if path.starts_with(console::PATH_PREFIX) => {
-            let response = authorize(&mut received).and_then(|_| console::open_file(&received.head));
+            let response = authorize(&mut received).and_then(|_| console::serve_file(&received.head));
             response.unwrap_or_else(|error| error.response(None))
         }
         _ => starting.response(None),

@@ -17,11 +17,11 @@ use crate::{
 };
 
 /// Timeout for a node's report.
-const OBSERVE_TIMEOUT: Duration = Duration::from_millis(500);
+const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum number of endpoint selections with a cached response. At the limit, the least recently used
 /// selection is evicted.
-const SELECTIONS_MAX: usize = 8;
+const CACHED_ENDPOINT_QUERIES_MAX: usize = 8;
 
 /// The number and hash of a document version, and its routes as JSON.
 type CachedRoutes = ((u64, String), Bytes);
@@ -62,20 +62,20 @@ impl Views {
             cache.iter().position(|(cached, _)| cached == selection).and_then(|index| cache.remove(index));
         let (selection, shared) = cached.unwrap_or_else(|| (selection.clone(), Arc::default()));
         cache.push_front((selection, Arc::clone(&shared)));
-        cache.truncate(SELECTIONS_MAX);
+        cache.truncate(CACHED_ENDPOINT_QUERIES_MAX);
         shared
     }
 }
 
 impl<T: DeserializeOwned + Send + 'static> NodeReports<T> {
     pub(crate) async fn query(cluster: &Cluster, view: &str) -> Self {
-        let observations = cluster.member_observations(view, OBSERVE_TIMEOUT).await;
+        let observations = cluster.member_observations(view, NODE_REPORT_TIMEOUT).await;
         // Parse on a blocking thread, because reports with many endpoints or routes would delay other calls.
-        let read = tokio::task::spawn_blocking(|| Self::read(observations));
+        let read = tokio::task::spawn_blocking(|| Self::parse_reports(observations));
         read.await.unwrap_or_else(|_| Self { reports: Vec::new(), missing: Vec::new() })
     }
 
-    fn read(observations: Vec<(Member, Option<Bytes>)>) -> Self {
+    fn parse_reports(observations: Vec<(Member, Option<Bytes>)>) -> Self {
         let mut nodes = Self { reports: Vec::new(), missing: Vec::new() };
         for (member, json) in observations {
             match json.and_then(|json| serde_json::from_slice(&json).ok()) {

@@ -10,7 +10,7 @@ use tokio::{
 use super::error::ApiError;
 
 /// If a call times out after validation took at least this long, the error names validation as the cause.
-const SLOW_VALIDATION: Duration = Duration::from_secs(1);
+const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Acquires the permit for scanning all instances or endpoints. One thread serves all calls and reads have no
 /// rate limit, so scans run one at a time to let other calls, including probes, run in between.
@@ -31,7 +31,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 /// Returns an error if the validation that started at `begun` used up the call's time, so that the timeout is
 /// not blamed on the cluster.
 pub(crate) fn check_validation_deadline(begun: Instant, deadline: Instant) -> Result<(), ApiError> {
-    if begun.elapsed() < SLOW_VALIDATION || Instant::now() < deadline {
+    if begun.elapsed() < SLOW_VALIDATION_THRESHOLD || Instant::now() < deadline {
         return Ok(());
     }
     Err(ApiError::Unavailable(format!(

@@ -43,7 +43,8 @@ impl Accounts {
         directory_info: &DirectoryInfo,
         acme: &Acme,
     ) -> Result<StoredAccount, OrderFailure> {
-        // If there is a fallback CA, the external account is used only with the CA that requires it.
+        // If a fallback CA is configured, the ACME external account binding (EAB) is sent only to the CA that
+        // requires it.
         let is_bound = directory_info.meta.external_account_required || acme.fallback.is_none();
         let external = acme.account.as_ref().filter(|_| is_bound);
         // Some CAs bind an external account only once, so a changed email address must not create a second

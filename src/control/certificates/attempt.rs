@@ -17,7 +17,10 @@ use super::{
     imported::{self, ImportedCertificate},
     internal,
     order::OrderContext,
-    record::{IssuedCertificate, Order, RENEWAL_REQUEST_PREFIX, Record, StoredRecord, WAIT_MAX, fingerprint},
+    record::{
+        ATTEMPT_DELAY_SECONDS_MAX, IssuedCertificate, Order, RENEWAL_REQUEST_PREFIX, Record, StoredRecord,
+        fingerprint,
+    },
     renewal::{self, ARI_INTERVAL_DEFAULT},
     serving::Certificates,
 };
@@ -34,9 +37,9 @@ use crate::{
 /// order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of tries of an order while the CA rejects nonces.
-const NONCE_TRIES: usize = 50;
+const BAD_NONCE_TRIES_MAX: usize = 50;
 /// Maximum number of seconds by which a new certificate's `notBefore` may lie in the future.
-const CLOCK_SKEW_MAX: i64 = 300;
+const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
 
 /// One attempt to obtain or renew a certificate.
 pub(super) struct Attempt {
@@ -75,7 +78,7 @@ impl Attempt {
         let all = self.acme.directories();
         let directory = select_ca(&stored.record, &all, wall_clock_s());
         let mut client = None;
-        let got = self.obtain(directory, current.as_ref(), &mut client, &mut stored).await;
+        let got = self.obtain_certificate(directory, current.as_ref(), &mut client, &mut stored).await;
         let checked = got.and_then(|(chain, key)| {
             self.validate_issued(&chain, &key, client.as_ref().map_or_else(wall_clock_s, Client::now))
                 .map(|new| (new, chain, key))
@@ -83,7 +86,7 @@ impl Attempt {
         let order = stored.record.order.clone();
         match checked {
             Ok((new, chain, key)) => {
-                let short_lived = short_lived(&stored.record, current.as_ref());
+                let short_lived = count_short_lived_certificates(&stored.record, current.as_ref());
                 let issued = IssuedCertificate {
                     chain,
                     key,
@@ -93,12 +96,12 @@ impl Attempt {
                     after_revision: stored.revision,
                     short_lived,
                 };
-                // The reset record is due immediately, so the next attempt fetches the CA's renewal
-                // information.
+                // Reset the certificate's record after issuance. That schedules the next check immediately,
+                // which fetches the CA's suggested renewal time.
                 let (settings, renew_at) =
                     (stored.record.settings.clone(), Some(renewal::due_at(&new, None)));
                 stored.record = Record { issued: Some(issued), settings, renew_at, ..Record::default() };
-                self.clean_up(order).await;
+                self.remove_txt_records(order).await;
                 stored.save().await?;
                 self.certificates.count(&self.name, true);
                 info!(certificate = self.name, %directory, "a certificate was issued");
@@ -115,8 +118,8 @@ impl Attempt {
                 );
                 self.certificates.count(&self.name, false);
                 let retry_in_s = stored.record.next_step - wall_clock_s();
-                warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "no certificate was issued");
-                self.clean_up(order.filter(|_| stored.record.order.is_none())).await;
+                warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "certificate order failed; retrying later");
+                self.remove_txt_records(order.filter(|_| stored.record.order.is_none())).await;
                 stored.save().await?;
             }
         }
@@ -139,21 +142,22 @@ impl Attempt {
         };
         let Record { settings, order, .. } = std::mem::take(&mut stored.record);
         stored.record = Record { issued: Some(issued), settings, ..Record::default() };
-        self.clean_up(order).await;
+        self.remove_txt_records(order).await;
         stored.save().await?;
-        info!(certificate = self.name, "an imported certificate is served");
+        info!(certificate = self.name, "using an imported certificate instead of ordering a new one");
         Ok(())
     }
 
     /// Removes the TXT records of a finished order from DNS. Call this before saving the record without the
     /// order, so that the next leader can repeat the cleanup after a crash.
-    async fn clean_up(&self, ended: Option<Order>) {
+    async fn remove_txt_records(&self, ended: Option<Order>) {
         if let (Some(solver), Some(order)) = (&self.acme.dns, ended) {
             self.dns01.clean_up(solver, &order.txt_records()).await;
         }
     }
 
-    /// Makes the record due immediately if the settings have changed or an operator has requested a renewal.
+    /// Schedules an immediate attempt for the certificate if its ACME settings have changed or an operator
+    /// has requested a renewal.
     async fn apply_settings_and_requests(&self, stored: &mut StoredRecord) -> Result<(), OrderFailure> {
         let (record, settings) = (&mut stored.record, fingerprint(&self.acme));
         if record.settings != settings {
@@ -162,7 +166,7 @@ impl Attempt {
                 order.domains != self.acme.domains
                     || !directories.contains(&Directory::Url(order.directory.clone()))
             });
-            self.clean_up(ended).await;
+            self.remove_txt_records(ended).await;
             record.reset_failures();
             (record.settings, record.next_step) = (settings, 0);
         }
@@ -205,18 +209,19 @@ impl Attempt {
             && !is_rate_limited
             && let Ok(client) = Client::new(&issuer, &self.acme).await
         {
-            advice = renewal::advice(&client, current).await;
+            advice = renewal::fetch_renewal_advice(&client, current).await;
             ca_now = client.now();
         }
         let (window, refetch_after) =
             advice.map_or((None, ARI_INTERVAL_DEFAULT), |advice| (advice.window, advice.refetch_after));
         let mut due_at = renewal::due_at(current, window);
         if window.is_none() {
-            // Keep the CA's earlier renewal advice while it gives none, because it may have revoked the
-            // certificate.
+            // If the CA suggests no renewal window now, keep the earlier renewal time, because the CA may
+            // have moved it forward for a revoked certificate.
             due_at = due_at.min(record.renew_at.unwrap_or(due_at));
         }
-        if issuer == Directory::Internal.to_string() && current.not_before() > ca_now + CLOCK_SKEW_MAX {
+        if issuer == Directory::Internal.to_string() && current.not_before() > ca_now + CLOCK_SKEW_SECONDS_MAX
+        {
             // The certificate was issued by a leader whose clock was ahead, so replace it now.
             due_at = ca_now;
         }
@@ -224,14 +229,14 @@ impl Attempt {
         // If the CA keeps issuing certificates that are due immediately, back off as if it had refused the
         // orders.
         let rest = Some(issued.at + refusal_backoff(issued.short_lived + 1) - wall_clock_s())
-            .filter(|rest| *rest <= WAIT_MAX);
+            .filter(|rest| *rest <= ATTEMPT_DELAY_SECONDS_MAX);
         let left = (due_at - ca_now).max(rest.unwrap_or(0));
         (left > 0).then(|| left.min(refetch_after))
     }
 
     /// Obtains a chain and its key in PEM. Stores the ACME client in `client`, so that the caller can read
     /// the CA's clock and `Retry-After`.
-    async fn obtain(
+    async fn obtain_certificate(
         &self,
         directory: &Directory,
         current: Option<&Certified>,
@@ -243,7 +248,7 @@ impl Attempt {
         };
         let client = &*client.insert(Client::new(url, &self.acme).await?);
         let tries = async {
-            for _ in 1..NONCE_TRIES {
+            for _ in 1..BAD_NONCE_TRIES_MAX {
                 match self.order(client, current, stored).await {
                     Err(failure) if failure.kind == FailureKind::BadNonce => {}
                     ended => return ended,
@@ -305,7 +310,7 @@ impl Attempt {
         if let Some(domain) = self.acme.domains.iter().find(|domain| !new.covers(domain)) {
             return Err(unusable(&format!("it is not for {domain}")));
         }
-        if !(new.not_before() - CLOCK_SKEW_MAX..new.not_after()).contains(&now) {
+        if !(new.not_before() - CLOCK_SKEW_SECONDS_MAX..new.not_after()).contains(&now) {
             return Err(unusable("it has expired or is not valid yet"));
         }
         Ok(new)
@@ -323,14 +328,17 @@ fn select_ca<'a>(record: &Record, all: &'a [Directory], now: i64) -> &'a Directo
 }
 
 fn is_rate_limited(record: &Record, directory: &str, now: i64) -> bool {
-    record.limited.get(directory).is_some_and(|until| (now + 1..=now + WAIT_MAX).contains(until))
+    record
+        .limited
+        .get(directory)
+        .is_some_and(|until| (now + 1..=now + ATTEMPT_DELAY_SECONDS_MAX).contains(until))
 }
 
 /// Counts the consecutive certificates, including the current one, that were due for renewal soon after
 /// issuance.
-fn short_lived(record: &Record, current: Option<&Certified>) -> u32 {
+fn count_short_lived_certificates(record: &Record, current: Option<&Certified>) -> u32 {
     let (Some(issued), Some(current)) = (&record.issued, current) else { return 0 };
-    let soon = WAIT_MAX.min((current.not_after() - current.not_before()) / 4);
+    let soon = ATTEMPT_DELAY_SECONDS_MAX.min((current.not_after() - current.not_before()) / 4);
     let was_due = record.renew_at.is_some_and(|due_at| due_at < issued.at + soon);
     if was_due && !record.is_requested { issued.short_lived.saturating_add(1) } else { 0 }
 }

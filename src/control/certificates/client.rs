@@ -24,9 +24,9 @@ use crate::{
 };
 
 /// Timeout for one request to the CA.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a response body. A certificate chain takes a few KiB.
-const BYTES_MAX: usize = 256 << 10;
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// An HTTP client for one CA. Cheap to clone.
 #[derive(Clone)]
@@ -43,12 +43,12 @@ pub(super) struct Client {
 pub(super) struct DirectoryInfo {
     pub(super) renewal_info: Option<String>,
     #[serde(default)]
-    pub(super) meta: Meta,
+    pub(super) meta: DirectoryMeta,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Meta {
+pub(super) struct DirectoryMeta {
     pub(super) external_account_required: bool,
 }
 
@@ -84,15 +84,15 @@ impl Client {
 
     /// Estimates the CA's current Unix time from the `Date` header of its latest response.
     pub(super) fn now(&self) -> i64 {
-        wall_clock_s().saturating_add(self.last().clock_offset)
+        wall_clock_s().saturating_add(self.last_response_timing().clock_offset)
     }
 
     /// Returns the `Retry-After` of the latest response, in seconds.
     pub(super) fn retry_after(&self) -> Option<i64> {
-        self.last().retry_after
+        self.last_response_timing().retry_after
     }
 
-    fn last(&self) -> LastResponse {
+    fn last_response_timing(&self) -> LastResponse {
         *self.last.lock()
     }
 
@@ -107,12 +107,12 @@ impl Client {
         let exchange = async {
             let response = self.http.request(request).await.map_err(|error| root_cause(&error))?;
             let (head, body) = response.into_parts();
-            let body = read_body(body, BYTES_MAX).await?;
+            let body = read_body(body, RESPONSE_BYTES_MAX).await?;
             *self.last.lock() = LastResponse::from_headers(&head.headers, wall_clock_s());
             Ok(Response::from_parts(head, body))
         };
-        let late = || format!("no response within {} s", TIMEOUT.as_secs());
-        tokio::time::timeout(TIMEOUT, exchange).await.map_err(|_| late())?
+        let late = || format!("no response within {} s", REQUEST_TIMEOUT.as_secs());
+        tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.map_err(|_| late())?
     }
 }
 

@@ -40,11 +40,15 @@ impl Dns01 {
     }
 
     /// Publishes the records and waits for DNS propagation. An error includes advice for the operator.
-    pub(super) async fn present(&self, solver: &DnsSolver, records: &[TxtRecord]) -> Result<(), String> {
+    pub(super) async fn publish_records(
+        &self,
+        solver: &DnsSolver,
+        records: &[TxtRecord],
+    ) -> Result<(), String> {
         let mut presented = self.presented.lock().await;
         if *presented != records {
             for record in records {
-                self.change(&solver.provider, record, true).await?;
+                self.add_or_remove_record(&solver.provider, record, true).await?;
             }
             tokio::time::sleep(solver.wait).await;
             *presented = records.to_vec();
@@ -55,7 +59,7 @@ impl Dns01 {
     /// Removes the records. A failure is only logged, because a leftover record is harmless.
     pub(super) async fn clean_up(&self, solver: &DnsSolver, records: &[TxtRecord]) {
         for record in records {
-            if let Err(reason) = self.change(&solver.provider, record, false).await {
+            if let Err(reason) = self.add_or_remove_record(&solver.provider, record, false).await {
                 return tracing::warn!(
                     record = record.name,
                     reason,
@@ -65,10 +69,15 @@ impl Dns01 {
         }
     }
 
-    async fn change(&self, provider: &DnsProvider, record: &TxtRecord, adds: bool) -> Result<(), String> {
+    async fn add_or_remove_record(
+        &self,
+        provider: &DnsProvider,
+        record: &TxtRecord,
+        adds: bool,
+    ) -> Result<(), String> {
         let TxtRecord { name, text } = record;
         match provider {
-            DnsProvider::Server(server) => update::change(server, name, text, adds).await,
+            DnsProvider::Server(server) => update::update_txt_record(server, name, text, adds).await,
             DnsProvider::Command(program) if self.allowed_commands.contains(program) => {
                 command::run(program, [if adds { "present" } else { "cleanup" }, &format!("{name}."), text])
                     .await
@@ -101,8 +110,9 @@ mod tests {
     async fn a_command_runs_only_if_the_node_allows_it() {
         let solver = DnsSolver { provider: DnsProvider::Command("/bin/true".into()), wait: Duration::ZERO };
         let records = [TxtRecord::new("*.example.com", "token.thumbprint")];
-        let refused = Dns01::new(vec!["/bin/false".into()]).present(&solver, &records).await.unwrap_err();
+        let refused =
+            Dns01::new(vec!["/bin/false".into()]).publish_records(&solver, &records).await.unwrap_err();
         assert!(refused.contains("acme.dns_commands"), "{refused}");
-        assert_eq!(Dns01::new(vec!["/bin/true".into()]).present(&solver, &records).await, Ok(()));
+        assert_eq!(Dns01::new(vec!["/bin/true".into()]).publish_records(&solver, &records).await, Ok(()));
     }
 }

@@ -7,21 +7,21 @@ use std::fmt::Display;
 
 use instant_acme::{Error, Problem};
 
-use super::record::{Record, WAIT_MAX};
+use super::record::{ATTEMPT_DELAY_SECONDS_MAX, Record};
 use crate::{
     config::document::{Challenge, Directory},
     control::secrets::SecretError,
 };
 
 /// Backoff in seconds after each consecutive failure that counts against the CA's rate limits.
-const REFUSAL_BACKOFF: [i64; 8] = [5, 30, 180, 900, 3600, 7200, 14_400, 21_600];
-/// Maximum backoff in seconds after failures that the CA does not count. This backoff doubles from one
-/// second.
+const REFUSAL_BACKOFF_SECONDS: [i64; 8] = [5, 30, 180, 900, 3600, 7200, 14_400, 21_600];
+/// Maximum backoff in seconds after failures that do not count against the CA's rate limits. This backoff
+/// doubles from one second.
 const TRANSIENT_BACKOFF_MAX: i64 = 600;
 /// Seconds to wait after a rate limit error without `Retry-After`.
 const RATE_LIMIT_WAIT_DEFAULT: i64 = 3600;
 /// Number of failed attempts after which an order is abandoned in favour of the fallback CA.
-const STALLED_MAX: u32 = 3;
+const FAILURES_BEFORE_FALLBACK_CA: u32 = 3;
 /// Maximum number of characters quoted from a CA's error.
 const DETAIL_CHARS_MAX: usize = 600;
 
@@ -52,7 +52,7 @@ pub(super) enum FailureKind {
 
 /// Returns the backoff in seconds after `count` consecutive refused orders.
 pub(super) fn refusal_backoff(count: u32) -> i64 {
-    REFUSAL_BACKOFF[(count.saturating_sub(1) as usize).min(REFUSAL_BACKOFF.len() - 1)]
+    REFUSAL_BACKOFF_SECONDS[(count.saturating_sub(1) as usize).min(REFUSAL_BACKOFF_SECONDS.len() - 1)]
 }
 
 impl OrderFailure {
@@ -115,7 +115,7 @@ impl OrderFailure {
         let keeps_order = match self.kind {
             FailureKind::Refused | FailureKind::NoAccount => false,
             FailureKind::ChallengeNotPublished => true,
-            _ => all.len() == 1 || record.failures < STALLED_MAX,
+            _ => all.len() == 1 || record.failures < FAILURES_BEFORE_FALLBACK_CA,
         };
         let is_given_up =
             record.order.take_if(|_| !keeps_order).is_some() && self.kind != FailureKind::NoAccount;
@@ -128,7 +128,7 @@ impl OrderFailure {
         let limited_for =
             retry_after.or((self.kind == FailureKind::RateLimited).then_some(RATE_LIMIT_WAIT_DEFAULT));
         if let Some(seconds) = limited_for.filter(|_| self.kind != FailureKind::Refused) {
-            record.limited.insert(directory.to_string(), now + seconds.clamp(0, WAIT_MAX));
+            record.limited.insert(directory.to_string(), now + seconds.clamp(0, ATTEMPT_DELAY_SECONDS_MAX));
         }
         let free_at =
             |directory: &Directory| record.limited.get(&directory.to_string()).copied().unwrap_or(0);
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     /// Simulates 100 attempts that all fail with `kind`, and returns their times, starting at 0.
-    fn attempts(kind: FailureKind, retry_after: Option<i64>, all: &[Directory]) -> Vec<i64> {
+    fn simulate_attempt_times(kind: FailureKind, retry_after: Option<i64>, all: &[Directory]) -> Vec<i64> {
         let mut record = Record::default();
         let attempt = |_| {
             let now = record.next_step;
@@ -219,14 +219,14 @@ mod tests {
 
     #[test]
     fn refused_orders_are_retried_forever_at_most_five_times_per_hour() {
-        let at = attempts(FailureKind::Refused, None, &[Directory::Internal]);
+        let at = simulate_attempt_times(FailureKind::Refused, None, &[Directory::Internal]);
         assert!(at.windows(6).all(|six| six[5] - six[0] > 3600), "{at:?}");
         assert!(at.windows(2).all(|two| two[1] - two[0] < 7 * 3600), "{at:?}");
     }
 
     #[test]
     fn a_ca_that_is_down_is_tried_soon_and_then_every_ten_minutes() {
-        let at = attempts(FailureKind::Interrupted, None, &[Directory::Internal]);
+        let at = simulate_attempt_times(FailureKind::Interrupted, None, &[Directory::Internal]);
         assert_eq!(at[..4], [0, 1, 3, 7]);
         assert!((600..=660).contains(&(at[99] - at[98])));
     }
@@ -234,10 +234,16 @@ mod tests {
     #[test]
     fn a_rate_limit_is_waited_out_unless_there_is_another_ca() {
         let both = [Directory::Url("a".into()), Directory::Url("b".into())];
-        assert_eq!(attempts(FailureKind::RateLimited, Some(5000), &both[..1])[1], 5000);
-        assert_eq!(attempts(FailureKind::RateLimited, None, &both[..1])[1], RATE_LIMIT_WAIT_DEFAULT);
-        assert_eq!(attempts(FailureKind::RateLimited, Some(i64::MAX), &both[..1])[1], WAIT_MAX);
-        assert_eq!(attempts(FailureKind::RateLimited, Some(5000), &both)[1], 1);
+        assert_eq!(simulate_attempt_times(FailureKind::RateLimited, Some(5000), &both[..1])[1], 5000);
+        assert_eq!(
+            simulate_attempt_times(FailureKind::RateLimited, None, &both[..1])[1],
+            RATE_LIMIT_WAIT_DEFAULT
+        );
+        assert_eq!(
+            simulate_attempt_times(FailureKind::RateLimited, Some(i64::MAX), &both[..1])[1],
+            ATTEMPT_DELAY_SECONDS_MAX
+        );
+        assert_eq!(simulate_attempt_times(FailureKind::RateLimited, Some(5000), &both)[1], 1);
     }
 
     #[test]

@@ -14,22 +14,23 @@ use crate::{
     proxy::RoutingTable,
 };
 
-/// Prefix of the empty secrets `DOMAIN/UNTIL/FINGERPRINT`, which index imported certificates by domain.
+/// Name prefix of the entries in the secret store that index imported certificates by domain. The entries
+/// have no value, and are named `imported/DOMAIN/RETAINED_UNTIL/FINGERPRINT`.
 const INDEX_PREFIX: &str = "imported/";
 
-/// Prefix of the secrets `UNTIL/FINGERPRINT`, which hold the certificates. It cannot clash with the index,
-/// because no domain is empty.
-const CONTENT_PREFIX: &str = "imported//";
+/// Name prefix of the secrets that hold imported certificates, `imported//RETAINED_UNTIL/FINGERPRINT`. These
+/// names cannot clash with the index entries `imported/DOMAIN/…`, because no domain is empty.
+const CERTIFICATE_SECRET_PREFIX: &str = "imported//";
 
 const RETENTION_DAYS: i64 = 90;
 const DAY: i64 = 24 * 3600;
 
-/// Maximum number of imported certificates. `NAMES_MAX` limits certificates and index entries together.
-const CONTENTS_MAX: usize = 1000;
-const NAMES_MAX: usize = 5000;
+/// Maximum number of imported certificates. `IMPORT_SECRETS_MAX` limits certificates and index entries together.
+const IMPORTED_CERTIFICATES_MAX: usize = 1000;
+const IMPORT_SECRETS_MAX: usize = 5000;
 
 /// Maximum size of chain and key together, which leaves space for an order in the certificate's record.
-const BYTES_MAX: usize = 16 << 10;
+const CHAIN_AND_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum number of domains in one certificate, which is also the limit of common CAs.
 const DOMAINS_MAX: usize = 100;
@@ -62,7 +63,7 @@ pub async fn import(
     key: String,
 ) -> Result<Certified, ImportError> {
     let unusable = |problem: &str| Err(ImportError::Unusable(problem.to_owned()));
-    if chain.len() + key.len() > BYTES_MAX {
+    if chain.len() + key.len() > CHAIN_AND_KEY_BYTES_MAX {
         return unusable("the certificate and its key have more than 16 KiB");
     }
     let certified = Certified::new(&chain, &key).map_err(|(problem, _)| ImportError::Unusable(problem))?;
@@ -74,9 +75,9 @@ pub async fn import(
     }
     let retained_until = certified.not_after().min((wall_clock_s() / DAY + RETENTION_DAYS) * DAY);
     let end = format!("{retained_until}/{:.16}", sha256_hex(&chain));
-    let content = format!("{CONTENT_PREFIX}{end}");
-    let is_full =
-        secrets.names(CONTENT_PREFIX).len() >= CONTENTS_MAX || secrets.names(INDEX_PREFIX).len() >= NAMES_MAX;
+    let content = format!("{CERTIFICATE_SECRET_PREFIX}{end}");
+    let is_full = secrets.names(CERTIFICATE_SECRET_PREFIX).len() >= IMPORTED_CERTIFICATES_MAX
+        || secrets.names(INDEX_PREFIX).len() >= IMPORT_SECRETS_MAX;
     if is_full && secrets.revision(&content).is_none() {
         return unusable(
             "the cluster keeps 1000 imported certificates with 4000 domains, for 90 days: let it order this one",
@@ -89,7 +90,7 @@ pub async fn import(
         let name = format!("{INDEX_PREFIX}{}/{end}", domain.to_ascii_lowercase());
         secrets.put(&name, b"", None).await.map_err(ImportError::Store)?;
     }
-    for (name, replaced) in replaceable(secrets, table, &certified) {
+    for (name, replaced) in replaceable_certificates(secrets, table, &certified) {
         // A renewal request cancels the backoff from earlier failed orders.
         secrets
             .put(&format!("{RENEWAL_REQUEST_PREFIX}{name}"), replaced.as_bytes(), None)
@@ -101,7 +102,11 @@ pub async fn import(
 
 /// Lists the managed certificates that are missing or invalid and that `certified` could replace, by name and
 /// current fingerprint.
-fn replaceable(secrets: &Secrets, table: &RoutingTable, certified: &Certified) -> Vec<(String, String)> {
+fn replaceable_certificates(
+    secrets: &Secrets,
+    table: &RoutingTable,
+    certified: &Certified,
+) -> Vec<(String, String)> {
     let mut replaceable = Vec::new();
     for (name, managed) in table.routing.certificates.managed() {
         let domains = &managed.acme.domains;
@@ -129,15 +134,18 @@ pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<ImportedCert
     let mut names: Vec<String> = names.map(|(name, _)| name).collect();
     names.sort_by_key(|name| retained_until(name));
     let read = |name: &String| {
-        let (_, bytes) =
-            secrets.get(&format!("{CONTENT_PREFIX}{}/{}", retained_until(name), name.rsplit('/').next()?))?;
+        let (_, bytes) = secrets.get(&format!(
+            "{CERTIFICATE_SECRET_PREFIX}{}/{}",
+            retained_until(name),
+            name.rsplit('/').next()?
+        ))?;
         serde_json::from_slice::<ImportedCertificate>(&bytes).ok()
     };
     names.iter().rev().filter_map(read).find(|one| pem_is_valid_for(&one.chain, &one.key, domains))
 }
 
 /// Removes imported certificates whose retention period has ended.
-pub(super) async fn sweep(secrets: &Secrets) {
+pub(super) async fn remove_expired(secrets: &Secrets) {
     for (name, revision) in secrets.names(INDEX_PREFIX) {
         if retained_until(&name) < wall_clock_s() && secrets.remove(&name, Some(revision)).await.is_err() {
             return;

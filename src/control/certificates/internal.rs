@@ -14,13 +14,13 @@ use super::failure::OrderFailure;
 use crate::control::secrets::{SecretError, Secrets};
 
 /// The name of the secret that holds the root certificate and key.
-const AUTHORITY: &str = "authority";
+const CA_SECRET_NAME: &str = "authority";
 
 const ROOT_LIFETIME: Duration = Duration::days(20 * 365);
 /// Lifetime of issued certificates, long enough to outlast a loss of quorum.
 const CERTIFICATE_LIFETIME: Duration = Duration::days(30);
 /// How far `notBefore` is backdated, for clients whose clocks are behind.
-const BACKDATED: Duration = Duration::hours(1);
+const NOT_BEFORE_MARGIN: Duration = Duration::hours(1);
 
 #[derive(Serialize, Deserialize)]
 struct Authority {
@@ -64,12 +64,12 @@ fn set_name_and_validity(params: &mut CertificateParams, name: &str, life: Durat
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     let now = OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) = (now - BACKDATED, now + life);
+    (params.not_before, params.not_after) = (now - NOT_BEFORE_MARGIN, now + life);
 }
 
 impl Authority {
     fn read(secrets: &Secrets) -> Option<Self> {
-        serde_json::from_slice(&secrets.get(AUTHORITY)?.1).ok()
+        serde_json::from_slice(&secrets.get(CA_SECRET_NAME)?.1).ok()
     }
 
     async fn load_or_create(secrets: &Secrets) -> Result<Self, OrderFailure> {
@@ -80,7 +80,7 @@ impl Authority {
         let new = Self { root: root_params(&name).self_signed(&key)?.pem(), key: key.serialize_pem(), name };
         match secrets
             .put(
-                AUTHORITY,
+                CA_SECRET_NAME,
                 &serde_json::to_vec(&new).expect("JSON serialization cannot fail with string keys"),
                 Some(0),
             )

@@ -29,15 +29,15 @@ use crate::{
     proxy::{Proxy, RoutingTable},
 };
 
-/// Maximum number of concurrent attempts.
-const ATTEMPTS_MAX: usize = 16;
+/// Maximum number of certificates that are ordered or checked for renewal concurrently.
+const CONCURRENT_ATTEMPTS_MAX: usize = 16;
 /// Interval for checking the leadership and which certificates are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for deleting unused certificates.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a leader may lack the key that decrypts secrets before it transfers the leadership.
-const KEY_WAIT: Duration = Duration::from_secs(20);
-const HANDOVER_PAUSE: Duration = Duration::from_secs(600);
+const MISSING_ENCRYPTION_KEY_GRACE: Duration = Duration::from_secs(20);
+const LEADERSHIP_TRANSFER_BACKOFF: Duration = Duration::from_secs(600);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The scheduler for certificate orders. It runs on every node, but is idle except on the leader.
@@ -80,7 +80,7 @@ impl Leader {
 
     /// Runs the scheduler forever. Dropping the future cancels the running attempts.
     pub async fn run(mut self) {
-        let mut refreshes = self.certificates.refreshes();
+        let mut refreshes = self.certificates.subscribe_to_refreshes();
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -102,11 +102,11 @@ impl Leader {
             self.cancel_obsolete_attempts(leads.then_some(&*table));
             self.transfer_leadership_if_key_missing(&table).await;
             if leads && current == Some(table.version()) {
-                self.start_due(&table);
+                self.start_due_attempts(&table);
                 if self.swept_at.elapsed() >= SWEEP_INTERVAL {
                     self.swept_at = Instant::now();
-                    self.sweep(&table).await;
-                    imported::sweep(self.certificates.secrets()).await;
+                    self.delete_unused_records(&table).await;
+                    imported::remove_expired(self.certificates.secrets()).await;
                 }
             }
         }
@@ -120,7 +120,7 @@ impl Leader {
             self.hands_over_at = None;
             return;
         }
-        let at = *self.hands_over_at.get_or_insert_with(|| Instant::now() + KEY_WAIT);
+        let at = *self.hands_over_at.get_or_insert_with(|| Instant::now() + MISSING_ENCRYPTION_KEY_GRACE);
         if !self.cluster.leads() || Instant::now() < at {
             return;
         }
@@ -133,9 +133,12 @@ impl Leader {
                 .map(|member| member.id)
         });
         let Some(to) = to else { return };
-        tracing::warn!(to, "this node cannot read the cluster's certificates: another one is asked to lead");
+        tracing::warn!(
+            to,
+            "this node cannot decrypt the cluster's certificates, so another one is asked to lead and renew them"
+        );
         let pause = if self.cluster.transfer_leader(Some(to), READ_TIMEOUT).await.is_ok() {
-            HANDOVER_PAUSE
+            LEADERSHIP_TRANSFER_BACKOFF
         } else {
             SWEEP_INTERVAL
         };
@@ -156,10 +159,10 @@ impl Leader {
         });
     }
 
-    fn start_due(&mut self, table: &RoutingTable) {
+    fn start_due_attempts(&mut self, table: &RoutingTable) {
         let secrets = self.certificates.secrets();
         for (name, managed) in table.routing.certificates.managed() {
-            if self.running.len() >= ATTEMPTS_MAX {
+            if self.running.len() >= CONCURRENT_ATTEMPTS_MAX {
                 return;
             }
             let acme = &managed.acme;
@@ -179,7 +182,7 @@ impl Leader {
                 dns01: Dns01::new(self.dns_commands.clone()),
                 name: name.to_owned(),
                 acme: acme.clone(),
-                challenges: challenges(acme, table.routing.listeners.values()),
+                challenges: usable_challenge_types(acme, table.routing.listeners.values()),
             };
             let task = self.tasks.spawn(run(attempt, self.cluster.clone()));
             self.running.insert(name.to_owned(), (acme.clone(), task));
@@ -187,7 +190,7 @@ impl Leader {
     }
 
     /// Deletes the renewal requests and expired records of certificates that are no longer in the document.
-    async fn sweep(&self, table: &RoutingTable) {
+    async fn delete_unused_records(&self, table: &RoutingTable) {
         let secrets = self.certificates.secrets();
         let wanted: HashMap<_, _> = table.routing.certificates.managed().collect();
         for (secret, revision) in
@@ -221,24 +224,25 @@ async fn run(attempt: Attempt, cluster: Cluster) {
                 tracing::warn!(
                     certificate = attempt.name,
                     reason = failure.reason,
-                    "the state of a certificate was not stored"
+                    "cannot save the state of a certificate order in the cluster; retrying"
                 );
             }
         }
         let secret = format!("{RECORD_PREFIX}{}", attempt.name);
         if attempt.certificates.secrets().revision(&secret).unwrap_or(0) != revision {
-            // The record has changed, probably by a late write of the previous leader. Writes work, so retry
-            // soon.
+            // Saving the certificate's record conflicted with another write, probably by the previous leader.
+            // The cluster evidently accepts writes, so retry soon.
             return tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    // No backoff was recorded, although the CA may have been contacted, so wait here.
+    // The retry time could not be saved in the certificate's record. Sleep here instead, so that retries do
+    // not flood the CA.
     tokio::time::sleep(if is_current { SWEEP_INTERVAL } else { POLL_INTERVAL }).await;
 }
 
 /// Returns the configured challenge type, or else the types that the listeners can answer, preferring ports
 /// 80 and 443.
-fn challenges<'a>(acme: &Acme, listeners: impl Iterator<Item = &'a Listener>) -> Vec<Challenge> {
+fn usable_challenge_types<'a>(acme: &Acme, listeners: impl Iterator<Item = &'a Listener>) -> Vec<Challenge> {
     if let Some(challenge) = acme.challenge {
         return vec![challenge];
     }

@@ -22,11 +22,11 @@ use super::{
 };
 use crate::config::document::{Acme, Challenge, DnsSolver};
 
-/// The initial interval for polling an order. It grows up to `POLL_MAX`.
-const POLL_MIN: Duration = Duration::from_millis(200);
-const POLL_MAX: Duration = Duration::from_secs(10);
+/// The initial interval for polling an order. It grows up to `POLL_INTERVAL_MAX`.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Timeout for the challenge responses to reach all live nodes.
-const NODES_TIMEOUT: Duration = Duration::from_secs(15);
+const CHALLENGE_REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The context for completing one ACME order.
 pub(super) struct OrderContext<'a> {
@@ -62,7 +62,7 @@ impl OrderContext<'_> {
             Some(_) | None => self.place_order().await?,
         };
         let mut order = self.account.order(url).await?;
-        let (mut pause, mut is_validating, mut is_finalized) = (POLL_MIN, false, false);
+        let (mut pause, mut is_validating, mut is_finalized) = (POLL_INTERVAL_MIN, false, false);
         loop {
             match order.state().status {
                 OrderStatus::Pending if !is_validating => {
@@ -74,13 +74,13 @@ impl OrderContext<'_> {
                     params.distinguished_name = DistinguishedName::new();
                     let request = params.serialize_request(&KeyPair::from_pem(&key)?)?;
                     order.finalize_csr(request.der()).await?;
-                    (pause, is_finalized) = (POLL_MIN, true);
+                    (pause, is_finalized) = (POLL_INTERVAL_MIN, true);
                 }
                 OrderStatus::Pending | OrderStatus::Ready | OrderStatus::Processing => {
                     let retry_after =
                         self.client.retry_after().and_then(|seconds| u64::try_from(seconds).ok());
                     sleep(retry_after.map_or(pause, |seconds| pause.max(Duration::from_secs(seconds)))).await;
-                    pause = (pause * 3 / 2).min(POLL_MAX);
+                    pause = (pause * 3 / 2).min(POLL_INTERVAL_MAX);
                     order.refresh().await?;
                 }
                 OrderStatus::Valid => {
@@ -133,10 +133,10 @@ impl OrderContext<'_> {
     /// Publishes the challenge responses on all live nodes or in DNS, then asks the CA to validate the
     /// pending challenges.
     async fn validate(&mut self, order: &mut instant_acme::Order) -> Result<(), OrderFailure> {
-        let answers = self.answers(order).await?;
+        let answers = self.compute_challenge_answers(order).await?;
         match &self.acme.dns {
-            Some(solver) => self.answer_in_dns(solver, answers).await?,
-            None => self.answer_on_nodes(answers).await?,
+            Some(solver) => self.publish_challenges_in_dns(solver, answers).await?,
+            None => self.publish_challenges_on_nodes(answers).await?,
         }
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
@@ -169,12 +169,18 @@ impl OrderContext<'_> {
         Ok(())
     }
 
-    async fn answer_on_nodes(&mut self, answers: Vec<ChallengeAnswer>) -> Result<(), OrderFailure> {
+    async fn publish_challenges_on_nodes(
+        &mut self,
+        answers: Vec<ChallengeAnswer>,
+    ) -> Result<(), OrderFailure> {
         if let Some(order) = self.stored.record.order.as_mut().filter(|order| order.answers != answers) {
             order.answers = answers;
             self.stored.save().await?;
         }
-        let behind = self.certificates.nodes_behind(self.name, self.stored.revision, NODES_TIMEOUT).await;
+        let behind = self
+            .certificates
+            .nodes_behind(self.name, self.stored.revision, CHALLENGE_REPLICATION_TIMEOUT)
+            .await;
         if !behind.is_empty() && !self.is_urgent {
             let reason = format!(
                 "the CA was not asked to check, because {} cannot answer its challenge: see `gogate cluster status`",
@@ -187,7 +193,7 @@ impl OrderContext<'_> {
 
     /// Publishes challenge responses in DNS. They are saved first and kept until the order ends, so that any
     /// leader can clean them up.
-    async fn answer_in_dns(
+    async fn publish_challenges_in_dns(
         &mut self,
         solver: &DnsSolver,
         mut answers: Vec<ChallengeAnswer>,
@@ -202,12 +208,15 @@ impl OrderContext<'_> {
         } else if is_new {
             self.stored.save().await?;
         }
-        let presented = self.dns01.present(solver, &records).await;
+        let presented = self.dns01.publish_records(solver, &records).await;
         presented.map_err(|reason| OrderFailure::new(FailureKind::ChallengeNotPublished, reason))
     }
 
     /// Computes a challenge response for each domain whose authorization is pending.
-    async fn answers(&self, order: &mut instant_acme::Order) -> Result<Vec<ChallengeAnswer>, OrderFailure> {
+    async fn compute_challenge_answers(
+        &self,
+        order: &mut instant_acme::Order,
+    ) -> Result<Vec<ChallengeAnswer>, OrderFailure> {
         if order.state().authorizations.len() > self.acme.domains.len() {
             return Err(OrderFailure::refused("the CA wants more domains proven than were ordered"));
         }

@@ -24,11 +24,11 @@ pub(super) const RECORD_PREFIX: &str = "certificates/";
 pub(super) const RENEWAL_REQUEST_PREFIX: &str = "renewals/";
 
 /// Maximum wait between attempts, in seconds. A stored time far beyond it must come from a wrong clock.
-pub(super) const WAIT_MAX: i64 = 24 * 3600;
+pub(super) const ATTEMPT_DELAY_SECONDS_MAX: i64 = 24 * 3600;
 
 /// Maximum number of tries to write a record.
 const SAVE_TRIES: usize = 5;
-const SAVE_PAUSE: Duration = Duration::from_millis(200);
+const SAVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The stored state of a managed certificate. Times are Unix seconds.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +116,8 @@ impl Record {
     /// Returns whether the leader must process this record now. `settings` is the fingerprint of the current
     /// settings.
     pub(super) fn is_due(&self, settings: &str, now: i64) -> bool {
-        self.settings != settings || !(now + 1..=now + 2 * WAIT_MAX).contains(&self.next_step)
+        self.settings != settings
+            || !(now + 1..=now + 2 * ATTEMPT_DELAY_SECONDS_MAX).contains(&self.next_step)
     }
 
     /// Returns the hash of the issued chain, or an empty string if there is no certificate.
@@ -159,7 +160,8 @@ impl StoredRecord {
         loop {
             tries += 1;
             let put = self.secrets.put(&self.name, &bytes, Some(self.revision)).await;
-            // An earlier try with an unknown outcome may have succeeded.
+            // Check whether the record is already stored, because an earlier write with an unknown outcome
+            // may have succeeded.
             let is_there = || self.secrets.get(&self.name).filter(|(_, stored)| *stored == bytes);
             match put.or_else(|error| is_there().map(|(revision, _)| revision).ok_or(error)) {
                 Ok(revision) => {
@@ -168,7 +170,7 @@ impl StoredRecord {
                 }
                 Err(error @ SecretError::Conflict { .. }) => return Err(error),
                 Err(error) if tries == SAVE_TRIES => return Err(error),
-                Err(_) => tokio::time::sleep(SAVE_PAUSE).await,
+                Err(_) => tokio::time::sleep(SAVE_RETRY_DELAY).await,
             }
         }
     }
@@ -182,9 +184,9 @@ mod tests {
     fn a_record_is_due_on_schedule_after_a_settings_change_or_with_an_implausible_time() {
         let record = |next_step| Record { settings: "a".into(), next_step, ..Record::default() };
         assert!(!record(1001).is_due("a", 1000));
-        assert!(!record(1000 + WAIT_MAX).is_due("a", 1000));
+        assert!(!record(1000 + ATTEMPT_DELAY_SECONDS_MAX).is_due("a", 1000));
         assert!(record(1000).is_due("a", 1000));
         assert!(record(1001).is_due("b", 1000));
-        assert!(record(1000 + 365 * WAIT_MAX).is_due("a", 1000));
+        assert!(record(1000 + 365 * ATTEMPT_DELAY_SECONDS_MAX).is_due("a", 1000));
     }
 }

@@ -10,11 +10,11 @@ use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
-use super::{client::Client, record::WAIT_MAX};
+use super::{client::Client, record::ATTEMPT_DELAY_SECONDS_MAX};
 use crate::config::{certificates::Certified, sha256};
 
 /// Certificates with a shorter lifetime than this, in seconds, are renewed halfway through.
-const SHORT_LIFETIME: i64 = 10 * 24 * 3600;
+const SHORT_LIFETIME_SECONDS: i64 = 10 * 24 * 3600;
 /// Seconds between requests for renewal information if the CA sends no `Retry-After`.
 pub(super) const ARI_INTERVAL_DEFAULT: i64 = 6 * 3600;
 const ARI_INTERVAL_MIN: i64 = 5;
@@ -30,11 +30,11 @@ pub(super) struct RenewalAdvice {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RenewalInfo {
-    suggested_window: Window,
+    suggested_window: RenewalWindow,
 }
 
 #[derive(Deserialize)]
-struct Window {
+struct RenewalWindow {
     start: String,
     end: String,
 }
@@ -50,12 +50,14 @@ pub(super) fn identifier(certified: &Certified) -> Option<CertificateIdentifier<
 }
 
 /// Fetches renewal information. Returns `None` if the CA is unreachable or does not support ARI.
-pub(super) async fn advice(client: &Client, certified: &Certified) -> Option<RenewalAdvice> {
+pub(super) async fn fetch_renewal_advice(client: &Client, certified: &Certified) -> Option<RenewalAdvice> {
     let base = client.directory_info().await.ok()?.renewal_info?;
     let url = format!("{}/{}", base.trim_end_matches('/'), identifier(certified)?);
     let info = client.get::<RenewalInfo>(&url).await.ok();
-    let refetch_after =
-        client.retry_after().unwrap_or(ARI_INTERVAL_DEFAULT).clamp(ARI_INTERVAL_MIN, WAIT_MAX);
+    let refetch_after = client
+        .retry_after()
+        .unwrap_or(ARI_INTERVAL_DEFAULT)
+        .clamp(ARI_INTERVAL_MIN, ATTEMPT_DELAY_SECONDS_MAX);
     let time = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp);
     let window =
         info.and_then(|info| time(&info.suggested_window.start).zip(time(&info.suggested_window.end)));
@@ -75,7 +77,7 @@ pub(super) fn due_at(certified: &Certified, window: Option<(i64, i64)>) -> i64 {
 /// Picks a time in the renewal window, from its start for a `jitter` of 0 to its end for `u16::MAX`.
 fn renewal_time((not_before, not_after): (i64, i64), window: Option<(i64, i64)>, jitter: u16) -> i64 {
     let lifetime = not_after - not_before;
-    let latest = not_after - lifetime / if lifetime < SHORT_LIFETIME { 2 } else { 3 };
+    let latest = not_after - lifetime / if lifetime < SHORT_LIFETIME_SECONDS { 2 } else { 3 };
     let (start, end) = window.unwrap_or((latest - lifetime / 50, latest));
     (start + (end - start) * i64::from(jitter) / i64::from(u16::MAX)).min(not_after - lifetime / 10)
 }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// A node that does not respond within this time is considered down, and is not waited for.
-const ALIVE_TIMEOUT: Duration = Duration::from_millis(1500);
+const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Interval for polling nodes that do not have the latest record yet.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -38,7 +38,8 @@ struct Inner {
     secrets: Secrets,
     cluster: Cluster,
     proxy: Arc<Proxy>,
-    /// The records of the most recently updated routing table, by certificate name.
+    /// The stored state of each managed certificate in the most recently updated routing table, by
+    /// certificate name.
     cached: Mutex<BTreeMap<String, CachedRecord>>,
     /// The numbers of failed and of successful attempts on this node, by certificate name.
     counts: Mutex<BTreeMap<String, [u64; 2]>>,
@@ -81,7 +82,7 @@ pub enum Renewing {
 }
 
 impl Certificates {
-    /// Creates an empty view, which [`Self::refresh`] fills.
+    /// Creates an empty certificate cache, which [`Self::refresh`] fills.
     #[must_use]
     pub fn new(secrets: Secrets, cluster: Cluster, proxy: Arc<Proxy>) -> Self {
         let (cached, counts, update_lock, refreshes) = Default::default();
@@ -124,7 +125,9 @@ impl Certificates {
         if revisions(&cached) != revisions(&before) {
             self.0.cluster.keep_applied().await;
         }
-        certificates.answers.store(Arc::new(answers(cached.values().map(|one| &*one.record))));
+        certificates
+            .answers
+            .store(Arc::new(collect_challenge_responses(cached.values().map(|one| &*one.record))));
         for (name, managed) in certificates.managed() {
             // The set of managed certificates may have changed during the await, because it depends on
             // certificate files.
@@ -159,7 +162,7 @@ impl Certificates {
     }
 
     /// Subscribes to refreshes of the active table's certificates.
-    pub(super) fn refreshes(&self) -> watch::Receiver<()> {
+    pub(super) fn subscribe_to_refreshes(&self) -> watch::Receiver<()> {
         self.0.refreshes.subscribe()
     }
 
@@ -177,7 +180,7 @@ impl Certificates {
     pub async fn nodes_behind(&self, name: &str, revision: u64, timeout: Duration) -> Vec<String> {
         let (deadline, names) = (Instant::now() + timeout, [name.to_owned()]);
         loop {
-            let nodes = self.0.cluster.member_certificates(&names, ALIVE_TIMEOUT).await.into_iter();
+            let nodes = self.0.cluster.member_certificates(&names, NODE_REPORT_TIMEOUT).await.into_iter();
             let behind =
                 nodes.filter(|(_, reports)| reports.iter().flatten().any(|one| one.revision < revision));
             let behind: Vec<String> = behind.map(|(member, _)| member.name).collect();
@@ -296,7 +299,7 @@ impl Certificates {
     }
 }
 
-fn answers<'a>(records: impl Iterator<Item = &'a Record>) -> ChallengeResponses {
+fn collect_challenge_responses<'a>(records: impl Iterator<Item = &'a Record>) -> ChallengeResponses {
     let mut answers = ChallengeResponses::default();
     for answer in records.filter_map(|record| record.order.as_ref()).flat_map(|order| &order.answers) {
         if answer.challenge == Challenge::Http01.name() {
@@ -304,7 +307,11 @@ fn answers<'a>(records: impl Iterator<Item = &'a Record>) -> ChallengeResponses 
         } else if answer.challenge == Challenge::TlsAlpn01.name()
             && let Err(reason) = answers.add_tls(&answer.domain, &answer.key_authorization)
         {
-            tracing::warn!(domain = answer.domain, reason, "this node cannot answer a CA's challenge");
+            tracing::warn!(
+                domain = answer.domain,
+                reason,
+                "cannot prepare the response to an ACME challenge; domain validation may fail"
+            );
         }
     }
     answers

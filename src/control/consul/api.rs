@@ -49,7 +49,9 @@ const CONSUL_PATH_SEGMENTS: [&str; 14] = [
 static CALLS: &[Call] = &[
     put("/v1/agent/service/register", Some(Register), |call| Box::pin(agent::register(call))),
     put("/v1/agent/service/deregister/{id}", Some(Register), |call| Box::pin(agent::deregister(call))),
-    put("/v1/agent/service/maintenance/{id}", Some(Register), |call| Box::pin(agent::maintain(call))),
+    put("/v1/agent/service/maintenance/{id}", Some(Register), |call| {
+        Box::pin(agent::set_maintenance_mode(call))
+    }),
     put("/v1/agent/check/register", Some(Register), |call| Box::pin(agent::add_check(call))),
     put("/v1/agent/check/deregister/{id}", Some(Register), |call| Box::pin(agent::remove_check(call))),
     put("/v1/agent/check/pass/{id}", Some(Register), |call| Box::pin(agent::report(call, Passing)))
@@ -58,7 +60,8 @@ static CALLS: &[Call] = &[
         .heartbeat(),
     put("/v1/agent/check/fail/{id}", Some(Register), |call| Box::pin(agent::report(call, Critical)))
         .heartbeat(),
-    put("/v1/agent/check/update/{id}", Some(Register), |call| Box::pin(agent::update(call))).heartbeat(),
+    put("/v1/agent/check/update/{id}", Some(Register), |call| Box::pin(agent::update_ttl_check(call)))
+        .heartbeat(),
     get("/v1/agent/self", Some(Read), |call| Box::pin(catalog::agent_self(call))),
     get("/v1/agent/members", Some(Read), |call| Box::pin(catalog::agent_members(call))),
     get("/v1/agent/services", Some(Read), |call| Box::pin(catalog::agent_services(call))),
@@ -95,7 +98,7 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiErro
         Some((before, _)) => path.starts_with(before),
         None => path == call.path,
     };
-    // The first matching call is the most specific.
+    // `CALLS` lists specific paths before general ones, so use the first match.
     match CALLS.iter().find(is_at) {
         None => Ok(&UNSUPPORTED_CALL),
         Some(call) if call.method == method => Ok(call),
@@ -106,7 +109,7 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiErro
 /// Copies a Consul token from the query or `X-Consul-Token` to `Authorization`. This does not exempt the
 /// request from the cross-origin check.
 pub(crate) fn move_token(head: &mut Parts) {
-    let in_query = Parameters::of(head).get("token").map(String::into_bytes);
+    let in_query = Parameters::from_request(head).get("token").map(String::into_bytes);
     let in_header = head.headers.get("x-consul-token").map(|token| token.as_bytes().to_vec());
     let token = in_query.into_iter().chain(in_header).find(|token| !token.trim_ascii().is_empty());
     if let Some(token) = token {

@@ -32,7 +32,7 @@ use super::{DATACENTER, host_and_port, is_datacenter};
 
 /// Maximum UDP response size with EDNS, which avoids IP fragmentation (RFC 9715).
 const UDP_BYTES_MAX: u16 = 1232;
-const UDP_BYTES_PLAIN: u16 = 512;
+const UDP_BYTES_WITHOUT_EDNS: u16 = 512;
 
 /// Maximum number of instances in one response. Larger services return a random sample.
 const INSTANCES_MAX: usize = 500;
@@ -44,7 +44,7 @@ const CONNECTIONS_MAX: usize = 64;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause after `accept` fails, usually because file descriptors have run out.
-const FAILURE_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The TCP and UDP sockets of the DNS server.
 pub struct Sockets {
@@ -97,7 +97,7 @@ pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
                         connections.spawn(zone.clone().serve(stream));
                     }
                     Ok(_) => {}
-                    Err(_) => tokio::time::sleep(FAILURE_PAUSE).await,
+                    Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
                 }
             }
         }
@@ -133,7 +133,7 @@ fn parse_query_name(name: &str, cluster_name: &str) -> QueryName {
 }
 
 /// Returns the non-critical instances of a service that have the tag. Case is ignored.
-fn healthy(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
+fn healthy_instances(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
     let name = registry.canonical_service_name(name);
     let has_tag =
         |own: &Arc<Instance>| tag.is_none_or(|tag| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
@@ -157,7 +157,7 @@ fn owned_name(name: &str) -> Name<'static> {
 }
 
 /// Builds the answer records for a question, each with its optional additional record.
-fn answers<'a>(
+fn answer_records<'a>(
     name: &Name<'a>,
     kind: QTYPE,
     targets: &[Target],
@@ -211,10 +211,12 @@ impl Sockets {
 impl Zone {
     /// Serves a TCP connection until it closes or times out.
     async fn serve(self, mut stream: TcpStream) {
-        while let Ok(Some(())) = tokio::time::timeout(QUERY_TIMEOUT, self.exchange(&mut stream)).await {}
+        while let Ok(Some(())) = tokio::time::timeout(QUERY_TIMEOUT, self.serve_tcp_query(&mut stream)).await
+        {
+        }
     }
 
-    async fn exchange(&self, stream: &mut TcpStream) -> Option<()> {
+    async fn serve_tcp_query(&self, stream: &mut TcpStream) -> Option<()> {
         let length = stream.read_u16().await.ok().filter(|length| *length <= UDP_BYTES_MAX)?;
         let mut query = vec![0; length.into()];
         stream.read_exact(&mut query).await.ok()?;
@@ -239,17 +241,18 @@ impl Zone {
         };
         response.questions.push(question.clone());
         let found = match query.opcode() {
-            OPCODE::StandardQuery => self.targets(&question.qname.to_string()),
+            OPCODE::StandardQuery => self.resolve_targets(&question.qname.to_string()),
             _ => Err(RCODE::NotImplemented),
         };
         *response.rcode_mut() = found.as_ref().err().copied().unwrap_or(RCODE::NoError);
-        let mut answers = answers(&question.qname, question.qtype, found.as_deref().unwrap_or_default());
+        let mut answers =
+            answer_records(&question.qname, question.qtype, found.as_deref().unwrap_or_default());
         if matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
             response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
             response.name_servers.extend(answers.is_empty().then(start_of_authority));
         }
         let udp_limit =
-            query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX);
+            query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_WITHOUT_EDNS, UDP_BYTES_MAX);
         let bytes_max = usize::from(if is_udp { udp_limit } else { u16::MAX });
         loop {
             response.answers = answers.iter().map(|(answer, _)| answer.clone()).collect();
@@ -266,9 +269,10 @@ impl Zone {
     }
 
     /// Resolves a query name to its targets, or to an error code.
-    fn targets(&self, name: &str) -> Result<Vec<Target>, RCODE> {
-        let find =
-            |name: &str, tag: Option<&str>| self.cluster.read(|state| healthy(state.registry(), name, tag));
+    fn resolve_targets(&self, name: &str) -> Result<Vec<Target>, RCODE> {
+        let find = |name: &str, tag: Option<&str>| {
+            self.cluster.read(|state| healthy_instances(state.registry(), name, tag))
+        };
         let mut instances = match parse_query_name(name, &self.cluster_name) {
             QueryName::OutsideZone => return Err(RCODE::Refused),
             // A removed node's data is no longer updated. SERVFAIL makes the resolver try its next server.

@@ -37,7 +37,7 @@ use crate::{
 const USER_AGENT: &str = "Consul Health Check";
 
 /// Maximum size of a response head.
-const HEAD_MAX: usize = 16 << 10;
+const RESPONSE_HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// The resources that all probes share.
 pub(super) struct Prober {
@@ -187,7 +187,7 @@ async fn probe_connection(
             }
             let request =
                 request.body(Full::new(Bytes::from(body.clone()))).map_err(|_| "the request is not valid")?;
-            let response = send_over(stream, request, HEAD_MAX, &mut JoinSet::new()).await;
+            let response = send_over(stream, request, RESPONSE_HEAD_BYTES_MAX, &mut JoinSet::new()).await;
             let code = response.map_err(|_| "the response is not HTTP")?.status().as_u16();
             let status = match code {
                 200..=299 => CheckStatus::Passing,

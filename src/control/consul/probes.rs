@@ -28,8 +28,8 @@ use crate::proxy::Proxy;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent probes in each pool of [`ProbePermits`], across all services.
-const PROBES_MAX: usize = 128;
-const SERVICE_PROBES_MAX: usize = 32;
+const CONCURRENT_PROBES_MAX: usize = 128;
+const CONCURRENT_PROBES_PER_SERVICE_MAX: usize = 32;
 
 /// Separate concurrency limits for passing and failing checks, because dead instances stay registered and may
 /// use their whole timeout.
@@ -39,15 +39,15 @@ type ProbePermits = [Semaphore; 2];
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Shared {
+struct ProbeContext {
     cluster: Cluster,
     prober: Prober,
     permits: ProbePermits,
 }
 
 /// The probe tasks that run while this node is the leader.
-struct Probes {
-    shared: Arc<Shared>,
+struct ProbeScheduler {
+    shared: Arc<ProbeContext>,
     /// The probe tasks, by instance id.
     running: HashMap<Arc<str>, Vec<ProbeTask>>,
     /// The concurrency limits, by service name.
@@ -64,15 +64,19 @@ struct ProbeTask {
 /// Runs the probes whenever this node leads, until the cluster is shut down.
 pub async fn run(cluster: Cluster, proxy: Arc<Proxy>, dns_servers: Vec<SocketAddr>) {
     let prober = Prober::new(proxy, dns_servers);
-    let shared =
-        Arc::new(Shared { cluster: cluster.clone(), prober, permits: [PROBES_MAX; 2].map(Semaphore::new) });
+    let shared = Arc::new(ProbeContext {
+        cluster: cluster.clone(),
+        prober,
+        permits: [CONCURRENT_PROBES_MAX; 2].map(Semaphore::new),
+    });
     let leads = || cluster.leads();
     loop {
         while !leads() {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
         let mut changes = cluster.changes();
-        let mut probes = Probes { shared: shared.clone(), running: HashMap::new(), permits: HashMap::new() };
+        let mut probes =
+            ProbeScheduler { shared: shared.clone(), running: HashMap::new(), permits: HashMap::new() };
         probes.reconcile_all();
         let mut leader_poll = tokio::time::interval(LEADER_POLL_INTERVAL);
         loop {
@@ -94,7 +98,7 @@ pub async fn run(cluster: Cluster, proxy: Arc<Proxy>, dns_servers: Vec<SocketAdd
 
 /// Probes one check periodically and proposes its status changes.
 async fn probe_loop(
-    shared: Arc<Shared>,
+    shared: Arc<ProbeContext>,
     id: Arc<str>,
     definition: Arc<CheckDefinition>,
     permits: Arc<ProbePermits>,
@@ -136,7 +140,7 @@ async fn probe_loop(
     }
 }
 
-impl Probes {
+impl ProbeScheduler {
     fn handle_change(&mut self, change: &ChangeKind) {
         match change {
             ChangeKind::Registered(instance)
@@ -180,8 +184,9 @@ impl Probes {
 
     fn spawn_probe_task(&mut self, instance: &Arc<Instance>, definition: &Arc<CheckDefinition>) -> ProbeTask {
         let current = self.permits.entry(instance.name.clone()).or_default();
-        let permits =
-            current.upgrade().unwrap_or_else(|| Arc::new([SERVICE_PROBES_MAX; 2].map(Semaphore::new)));
+        let permits = current
+            .upgrade()
+            .unwrap_or_else(|| Arc::new([CONCURRENT_PROBES_PER_SERVICE_MAX; 2].map(Semaphore::new)));
         *current = Arc::downgrade(&permits);
         let task =
             tokio::spawn(probe_loop(self.shared.clone(), instance.id.clone(), definition.clone(), permits));

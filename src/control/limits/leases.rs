@@ -20,22 +20,23 @@ use tracing::{info, warn};
 
 use crate::proxy::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, Proxy, RoutingTable};
 
-/// Interval between measurements of the demand for each budget.
-const PERIOD: Duration = Duration::from_millis(200);
+/// Interval between measurements of this node's request rate for each cluster-wide rate limit.
+const DEMAND_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long activation of a configuration waits for the first lease of each new budget. If a member is
 /// unreachable, the lease takes one leader tick. There is a leader, because one has just committed this
 /// configuration.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Lets the publisher wait for the first leases of the budgets in a new document.
+/// Delays the activation of a gateway document until this node has its share of each new cluster-wide rate
+/// limit.
 #[derive(Debug)]
 pub struct FirstLeases {
     /// The budgets of the staged routing table. The reference is weak, so that they are dropped with the
     /// table.
     staged: Mutex<Weak<ClusterBudgets>>,
     wanted: Notify,
-    /// Incremented whenever shares are applied to the limiters.
+    /// Incremented whenever the rate limiters are updated with this node's leased shares.
     rounds: watch::Sender<u64>,
 }
 
@@ -59,7 +60,8 @@ pub struct LeaseKeeper {
     was_leased: bool,
 }
 
-/// The measured demand for the active budgets, followed by the staged budgets.
+/// The measured demand for each cluster-wide rate limit of the active configuration, followed by those of the
+/// configuration that awaits activation.
 struct Usage {
     budgets: Vec<BudgetUsage>,
     measured_at: Instant,
@@ -69,8 +71,8 @@ struct Usage {
 
 struct BudgetUsage {
     budget: ClusterBudget,
-    /// Whether the budget is divided into leases. It is `false` for a staged budget that replaces an active
-    /// one, because no request uses it yet.
+    /// Whether the rate limit is divided among the nodes. It is `false` for a rate limit that awaits
+    /// activation and replaces an active one, because no request uses it yet.
     is_divided: bool,
     /// Whether the budget limits concurrent requests instead of a rate.
     limits_concurrency: bool,
@@ -80,7 +82,7 @@ struct BudgetUsage {
     parts: [u32; 2],
 }
 
-/// A share of each budget, by budget name.
+/// This node's share of each cluster-wide rate limit, by the limit's name.
 type Shares = BTreeMap<Arc<str>, u32>;
 
 fn is_divided(budget: &ClusterBudget) -> bool {
@@ -111,7 +113,8 @@ impl FirstLeases {
         let mut rounds = self.rounds.subscribe();
         let leased = rounds.wait_for(|_| new.iter().all(|budget| budget.was_leased()));
         let _ = tokio::time::timeout(FIRST_LEASE_TIMEOUT, leased).await;
-        // From now on, other nodes may spend the new budgets.
+        // Stop treating the new rate limits as unused, because other nodes may admit requests under them from
+        // now on.
         new.iter().for_each(|budget| budget.set_unspent(false));
     }
 }
@@ -160,7 +163,7 @@ impl LeaseKeeper {
     /// Renews leases until the task is dropped.
     pub async fn run(mut self) {
         loop {
-            self.follow_tables();
+            self.sync_with_routing_tables();
             let lease = self.leases.held();
             let now = Instant::now();
             self.apply_lease(&lease, now);
@@ -169,17 +172,17 @@ impl LeaseKeeper {
                 self.first_leases.wanted.notified().await;
                 continue;
             }
-            let (wanted, held) = self.usage.lock().wanted(&lease, now);
+            let (wanted, held) = self.usage.lock().requested_and_held_shares(&lease, now);
             self.leases.ask(wanted, held, self.weight).await;
             tokio::select! {
-                () = tokio::time::sleep(PERIOD) => {}
+                () = tokio::time::sleep(DEMAND_SAMPLE_INTERVAL) => {}
                 () = self.first_leases.wanted.notified() => {}
                 () = self.leases.changed() => {}
             }
         }
     }
 
-    fn follow_tables(&mut self) {
+    fn sync_with_routing_tables(&mut self) {
         // Read the staged table first; otherwise a table that is activated between the two reads would be
         // missed.
         let staged = self.first_leases.staged.lock().upgrade();
@@ -189,7 +192,7 @@ impl LeaseKeeper {
             return;
         }
         let mut usage = self.usage.lock();
-        usage.follow(&running, &staged.unwrap_or_default());
+        usage.rebuild_budget_list(&running, &staged.unwrap_or_default());
         usage.budgets.iter().for_each(|watched| watched.budget.ask_at(&self.owners));
         self.in_use.send_replace(!usage.budgets.is_empty());
         (self.sources, self.applied) = (sources, None);
@@ -213,7 +216,7 @@ impl LeaseKeeper {
         let is_leased = lease.places == 1 || lease.until.is_some_and(|until| until > now);
         if usage.budgets.is_empty() || is_leased {
             if self.has_warned {
-                info!("this node has leases of cluster-wide budgets again");
+                info!("rate limiting recovered: this node has leases of cluster-wide budgets again");
             }
             (usage.unleased_since, self.has_warned) = (None, false);
             self.was_leased |= is_leased && !usage.budgets.is_empty();
@@ -224,7 +227,7 @@ impl LeaseKeeper {
         if !self.has_warned && (self.was_leased || now.saturating_duration_since(since) >= LEASE) {
             self.has_warned = true;
             warn!(
-                "no leases of cluster-wide budgets, because the leader cannot be reached: each budget's `on_partition` applies"
+                "rate limiting degraded: no leases of cluster-wide budgets, because the leader cannot be reached: each budget's `on_partition` applies"
             );
         }
     }
@@ -232,7 +235,7 @@ impl LeaseKeeper {
 
 impl Usage {
     /// Rebuilds the list of budgets, keeping the measurements of those whose name is unchanged.
-    fn follow(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
+    fn rebuild_budget_list(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
         let before = std::mem::take(&mut self.budgets);
         let before = before.iter().filter(|watched| watched.is_divided);
         let before: BTreeMap<&str, &BudgetUsage> =
@@ -254,12 +257,12 @@ impl Usage {
             .extend(new.map(|budget| watch(budget, !running.get(&budget.name).is_some_and(is_divided))));
     }
 
-    /// Returns the shares to request and the shares held by in-flight requests. The request exceeds recent
-    /// demand by an eighth, so that traffic can grow.
-    fn wanted(&mut self, lease: &Lease, now: Instant) -> (Shares, Shares) {
+    /// Returns, for each rate limit, the share to request from the leader and the share that in-flight
+    /// requests occupy. The requested share exceeds recent demand by an eighth, so that traffic can grow.
+    fn requested_and_held_shares(&mut self, lease: &Lease, now: Instant) -> (Shares, Shares) {
         let time = now.saturating_duration_since(self.measured_at);
         // If the interval is too short to measure a rate, the previous measurement is reused.
-        let is_long = time >= PERIOD / 4;
+        let is_long = time >= DEMAND_SAMPLE_INTERVAL / 4;
         let (mut wanted, mut held) = (Shares::new(), Shares::new());
         for seen in self.budgets.iter_mut().filter(|watched| watched.is_divided) {
             let budget = &seen.budget;

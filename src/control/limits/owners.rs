@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use crate::proxy::{OwnerQuestion, Proxy};
 
 /// Interval between reports of per-key usage to the owner nodes.
-const KEYS_PERIOD: Duration = Duration::from_millis(100);
+const KEY_USAGE_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of requests that wait for admission by an owner node. Beyond it, the budget's
 /// `on_partition` setting applies.
@@ -34,7 +34,7 @@ pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::
         spent.iter().map(|(key, requests)| budget.count(*key, *requests, now)).collect()
     });
     while in_use.wait_for(|in_use| *in_use).await.is_ok() {
-        tokio::time::sleep(KEYS_PERIOD).await;
+        tokio::time::sleep(KEY_USAGE_REPORT_INTERVAL).await;
         let budgets = proxy.table().cluster_budgets().clone();
         for budget in budgets.by_key() {
             let spent = budget.take_recent();

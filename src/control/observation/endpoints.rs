@@ -143,7 +143,7 @@ impl SeenBackend {
 
 impl AllEndpoints {
     /// Collects the current services and endpoints of this node.
-    pub(super) fn of(proxy: &Proxy) -> Self {
+    pub(super) fn from_proxy(proxy: &Proxy) -> Self {
         let table = proxy.table();
         let by_routes = table.routing.counted.iter().map(|(_, service)| &**service);
         let by_listeners = table.routing.listeners.values().flat_map(|listener| listener.services());

@@ -46,9 +46,9 @@ impl PreparedDocument {
         let (document, warnings) = match parsed {
             // The client that proposed the document has already received the warnings.
             Some(document) => (document, Vec::new()),
-            None => read(content.clone()).await.map_err(PrepareError::Whole)?,
+            None => parse_stored_document(content.clone()).await.map_err(PrepareError::Whole)?,
         };
-        let ready = Self::of(cluster, proxy, discovery, version, document).await?;
+        let ready = Self::compile_and_reserve_ports(cluster, proxy, discovery, version, document).await?;
         Ok(Self { warnings, ..ready })
     }
 
@@ -61,10 +61,12 @@ impl PreparedDocument {
         version: u64,
         content: &Arc<str>,
     ) -> Result<(Self, Vec<FailedPart>), PrepareError> {
-        let (mut document, warnings) = read(content.clone()).await.map_err(PrepareError::Whole)?;
+        let (mut document, warnings) =
+            parse_stored_document(content.clone()).await.map_err(PrepareError::Whole)?;
         let mut failed = Vec::new();
         loop {
-            match Self::of(cluster, proxy, discovery, version, document.clone()).await {
+            match Self::compile_and_reserve_ports(cluster, proxy, discovery, version, document.clone()).await
+            {
                 Ok(ready) => return Ok((Self { warnings, ..ready }, failed)),
                 Err(failure) => {
                     failed.push(degraded_config::remove_failed(&mut document, &failure).ok_or(failure)?);
@@ -73,7 +75,7 @@ impl PreparedDocument {
         }
     }
 
-    async fn of(
+    async fn compile_and_reserve_ports(
         cluster: &Cluster,
         proxy: &Proxy,
         discovery: &Discovery,
@@ -82,7 +84,7 @@ impl PreparedDocument {
     ) -> Result<Self, PrepareError> {
         let base = proxy.table();
         let (document, services, table) =
-            compiled(cluster, discovery, version, document, base.clone()).await?;
+            compile_and_resolve_hosts(cluster, discovery, version, document, base.clone()).await?;
         let reserved = proxy.reserve(&table).await.map_err(PrepareError::Listener)?;
         let warnings = Vec::new();
         Ok(Self { version, document, services, warnings, table, reserved, base })
@@ -97,7 +99,9 @@ impl PreparedDocument {
     ) -> Result<Self, PrepareError> {
         let base = proxy.table();
         if !Arc::ptr_eq(&self.base.routing, &base.routing) {
-            let recompiled = compiled(cluster, discovery, self.version, self.document, base.clone()).await?;
+            let recompiled =
+                compile_and_resolve_hosts(cluster, discovery, self.version, self.document, base.clone())
+                    .await?;
             (self.document, self.services, self.table) = recompiled;
             self.base = base;
         }
@@ -105,7 +109,8 @@ impl PreparedDocument {
     }
 }
 
-/// Refuses a new document with a key that the release of the cluster's stored format cannot read.
+/// Rejects a new gateway document if it uses a setting that is newer than the cluster's storage format,
+/// because members of an older release could not parse it.
 pub(super) async fn check_format(cluster: &Cluster, content: Arc<str>) -> Result<(), PrepareError> {
     let (format, current) = cluster.read(|state| (state.format(), state.documents().current().cloned()));
     let checked = tokio::task::spawn_blocking(move || {
@@ -118,7 +123,7 @@ pub(super) async fn check_format(cluster: &Cluster, content: Arc<str>) -> Result
 }
 
 /// Parses a stored document on a blocking thread, because a large document would stall the admin API.
-async fn read(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
+async fn parse_stored_document(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
     let read = tokio::task::spawn_blocking(move || {
         check::stored_document(&content)
             .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
@@ -127,7 +132,7 @@ async fn read(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
 }
 
 /// Compiles a document on a blocking thread, and then waits briefly for DNS to resolve its new host names.
-async fn compiled(
+async fn compile_and_resolve_hosts(
     cluster: &Cluster,
     discovery: &Discovery,
     version: u64,

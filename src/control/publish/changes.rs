@@ -24,10 +24,10 @@ use crate::proxy::Names;
 
 /// Minimum interval between endpoint updates, so that a burst of registrations is batched. The first change
 /// after a quiet period is published immediately.
-pub(super) const INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const ENDPOINT_UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Interval of the publisher's retries and periodic checks.
-pub(super) const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The documents that the publisher must process.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ pub(super) struct PendingChanges {
 }
 
 /// Publishes endpoint changes and queues document changes, until the cluster shuts down.
-pub(super) async fn follow(
+pub(super) async fn follow_state_changes(
     mut changes: Changes,
     mut names: watch::Receiver<Arc<Names>>,
     endpoints: Arc<Endpoints>,
@@ -71,18 +71,18 @@ pub(super) async fn follow(
                     next = changes.next().now_or_never().flatten();
                 }
             }
-            _ = retry.tick() => endpoints.look_up_failed(2 * RETRY).await,
+            _ = retry.tick() => endpoints.refresh_dns_of_failed_endpoints(2 * RETRY_INTERVAL).await,
             // The DNS channel closes only when the node shuts down.
             Ok(()) = names.changed() => changed.named = true,
         }
         if endpoints.publish(changed).await {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(ENDPOINT_UPDATE_INTERVAL_MIN).await;
         }
     }
 }
 
 pub(super) fn retry_timer() -> Interval {
-    let mut retry_timer = tokio::time::interval(RETRY);
+    let mut retry_timer = tokio::time::interval(RETRY_INTERVAL);
     retry_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     retry_timer
 }

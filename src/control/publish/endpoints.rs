@@ -45,12 +45,12 @@ impl ChangedServices {
         match change {
             ChangeKind::Registered(instance)
             | ChangeKind::Deregistered(instance)
-            | ChangeKind::Expired(instance) => self.touch(&instance.name),
+            | ChangeKind::Expired(instance) => self.mark_changed(&instance.name),
             ChangeKind::Updated { was, now } if was.held.is_some() && now.held.is_some() => {}
             ChangeKind::Updated { was, now } if is_same_endpoint(was, now) => self.repeated.push(now.clone()),
             ChangeKind::Updated { was, now } => {
-                self.touch(&was.name);
-                self.touch(&now.name);
+                self.mark_changed(&was.name);
+                self.mark_changed(&now.name);
             }
             ChangeKind::Reset => self.all = true,
             ChangeKind::Checked(_) => {}
@@ -58,7 +58,7 @@ impl ChangedServices {
         }
     }
 
-    fn touch(&mut self, service: &str) {
+    fn mark_changed(&mut self, service: &str) {
         if !self.services.contains(service) {
             self.services.insert(service.to_owned());
         }
@@ -97,7 +97,7 @@ impl Endpoints {
                 |service: &&String| before.subset_of(service).is_none_or(|subset| subset.has(tags, metadata));
             let mut services = with_subsets(&active, name).filter(includes_instance);
             if !services.all(|service| before.note_registration(service, address, *epoch, is_checked)) {
-                changed.touch(name);
+                changed.mark_changed(name);
             }
         }
         if changed.named {
@@ -149,7 +149,7 @@ impl Endpoints {
     }
 
     /// Triggers new DNS lookups for the endpoints that failed within the last `time`.
-    pub(super) async fn look_up_failed(&self, time: Duration) {
+    pub(super) async fn refresh_dns_of_failed_endpoints(&self, time: Duration) {
         self.discovery.note_failed(self.proxy.failed_within(time)).await;
     }
 }

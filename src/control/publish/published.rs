@@ -90,7 +90,7 @@ impl Published {
     }
 
     /// Takes the cached document if it was parsed from `content`.
-    pub(super) fn proposed(&self, content: &str) -> Option<Document> {
+    pub(super) fn take_parsed_document(&self, content: &str) -> Option<Document> {
         let mut proposed = self.proposed.lock();
         proposed.take_if(|(cached, _)| **cached == *content).map(|(_, document)| document)
     }

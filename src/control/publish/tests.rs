@@ -6,7 +6,7 @@ use gogate_cluster::{
 };
 use tokio::sync::watch;
 
-use super::{changes::INTERVAL, *};
+use super::{changes::ENDPOINT_UPDATE_INTERVAL_MIN, *};
 use crate::{
     control::{
         secrets::{KeyFiles, Secrets},
@@ -79,7 +79,7 @@ async fn a_document_with_a_key_of_a_newer_format_is_refused() {
     let cluster = cluster_in_format(&folder, 5).await;
     cluster.propose(Command::RaiseFormat { to: 5 }, TIMEOUT).await.unwrap();
     let (_, mut publisher) = publisher(&cluster);
-    let content = on_any_port("limits: { streams: 10 }");
+    let content = document_with_ephemeral_port("limits: { streams: 10 }");
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
     publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
@@ -112,7 +112,7 @@ async fn an_instance_registered_during_staging_is_an_endpoint_after_activation()
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_of_one(&folder).await;
     let (proxy, mut publisher) = publisher(&cluster);
-    let content = on_any_port("services: { new: {} }");
+    let content = document_with_ephemeral_port("services: { new: {} }");
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
@@ -138,7 +138,7 @@ async fn an_instance_registered_during_staging_is_an_endpoint_after_activation()
     cluster.shutdown().await;
 }
 
-fn on_any_port(rest: &str) -> Arc<str> {
+fn document_with_ephemeral_port(rest: &str) -> Arc<str> {
     format!("listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n{rest}").into()
 }
 
@@ -150,7 +150,7 @@ async fn until_endpoints_are(proxy: &Proxy, expected: &[&str]) {
     let deadline = Instant::now() + 6 * TIMEOUT;
     while addresses() != expected {
         assert!(Instant::now() < deadline, "{:?}, not {expected:?}", addresses());
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(ENDPOINT_UPDATE_INTERVAL_MIN).await;
     }
 }
 
@@ -166,8 +166,12 @@ fn endpoints_change_while_a_document_is_compiled() {
         let (proxy, publisher) = publisher(&cluster);
         control.spawn(publisher.run(cluster.changes()));
         let stage = async |content: &str| {
-            let document =
-                NewDocument { expected: None, content: on_any_port(content), by: String::new(), at_ms: 0 };
+            let document = NewDocument {
+                expected: None,
+                content: document_with_ephemeral_port(content),
+                by: String::new(),
+                at_ms: 0,
+            };
             cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap()
         };
         let register = async |name: &str, address: &str| {
@@ -217,7 +221,7 @@ async fn a_new_document_reuses_unchanged_services_and_keeps_the_instances_of_cha
     }
     let mut plans = Vec::new();
     for (version, b) in [(1, "{}"), (2, "{ balance: least_connections }"), (3, "{}")] {
-        let content = on_any_port(&format!("services: {{ a: {{}}, b: {b} }}"));
+        let content = document_with_ephemeral_port(&format!("services: {{ a: {{}}, b: {b} }}"));
         let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
         cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
         publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;

@@ -15,21 +15,21 @@ use tracing::{error, info, warn};
 
 use super::{
     key::{Key, public_key},
-    store::{DEADLINE, SecretError, Secrets},
+    store::{OPERATION_TIMEOUT, SecretError, Secrets},
 };
 
 /// Retry interval after a failure, and while this node lacks the key.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a node may lack the key before it reports an error. Its state may be lagging, or a grant may be
-/// in flight.
+/// How long a node may lack the cluster's encryption key before it reports an error. Its replica may be
+/// lagging, or another node may be about to send the key.
 const MISSING_KEY_GRACE: Duration = Duration::from_secs(3);
 
-/// A key request of this length is a probe instead of a public key. Every node that has the key responds with
-/// an empty grant.
-const PROBE_BYTES: usize = 8;
+/// A request for the encryption key normally contains the requester's public key. A request of this length
+/// only checks whether any node has the encryption key, and such nodes respond with an empty value.
+const KEY_PROBE_BYTES: usize = 8;
 
-/// How long to wait for a node that has the key to respond to a probe.
+/// How long to wait for another node to confirm that it has the cluster's encryption key.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct KeyMaintainer {
@@ -47,7 +47,8 @@ pub async fn keep(secrets: Secrets, may_start_over: bool) {
     let mut changes = secrets.cluster.sealed_changes();
     let mut keeper =
         KeyMaintainer { secrets: secrets.clone(), may_start_over, locked_since: None, logged: None };
-    // Notify subscribers concurrently with the keeper, because the keeper may block waiting for a quorum.
+    // Notify subscribers of changed secrets concurrently with the key maintenance loop, because that loop may
+    // block waiting for a quorum.
     let notify = async {
         loop {
             secrets.changes.send_replace(());
@@ -66,11 +67,11 @@ impl KeyMaintainer {
         loop {
             let result = self.reconcile().await;
             if let Err(error) = &result {
-                tracing::debug!(%error, "cannot wrap the key of the cluster's secrets; retrying");
+                tracing::debug!(%error, "cannot obtain or store the encryption key of the cluster's secrets; retrying");
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(RETRY), if result.is_err() || self.locked_since.is_some() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if result.is_err() || self.locked_since.is_some() => {}
             }
         }
     }
@@ -83,18 +84,18 @@ impl KeyMaintainer {
             Some((_, Some(key))) => {
                 (self.may_start_over, self.locked_since) = (false, None);
                 if self.logged.take().is_some() {
-                    info!("this node has the key of the cluster's secrets now");
+                    info!("this node obtained the encryption key and can decrypt the cluster's secrets now");
                 }
                 self.wrap(&key).await
             }
             Some((id, None)) => {
                 let since = *self.locked_since.get_or_insert_with(Instant::now);
-                let requested = self.request(id).await;
+                let requested = self.request_key_from_peers(id).await;
                 if since.elapsed() >= MISSING_KEY_GRACE {
-                    if self.may_start_over && self.is_held_elsewhere(id).await? {
+                    if self.may_start_over && self.another_node_has_key(id).await? {
                         self.may_start_over = false;
                         error!(
-                            "`secrets.start_over` is ignored, because another node has the key: give this one its files"
+                            "`secrets.start_over` is ignored, because another node has the encryption key; copy that node's key files to this node"
                         );
                     }
                     self.handle_missing_key(requested.as_ref().err()).await?;
@@ -107,7 +108,7 @@ impl KeyMaintainer {
     async fn wrap(&self, key: &Key) -> Result<(), SecretError> {
         let Secrets { cluster, files, .. } = &self.secrets;
         let node = cluster.node_id();
-        let secrets = self.secrets.wrapping().await?;
+        let secrets = self.secrets.key_wrapping_secrets().await?;
         let wraps: Vec<_> = secrets.iter().map(|secret| key.wrap(secret.as_bytes())).collect();
         let (is_current, requests) = cluster.read(|state| {
             let holders = state.sealed().holders();
@@ -120,13 +121,16 @@ impl KeyMaintainer {
         });
         if !is_current {
             self.secrets.propose(Seal::Wrap { key: key.id(), node, wraps }).await?;
-            info!(secrets = secrets.len(), "the key of the cluster's secrets is wrapped anew");
+            info!(
+                secrets = secrets.len(),
+                "re-encrypted the cluster's encryption key with this node's current key files"
+            );
         }
         for (node, public) in requests {
             let wrap = match public.len() {
-                PROBE_BYTES => Some(Bytes::new()),
+                KEY_PROBE_BYTES => Some(Bytes::new()),
                 _ if files.is_configured() => None,
-                _ => key.grant(&public),
+                _ => key.wrap_for_public_key(&public),
             };
             if let Some(wrap) = wrap {
                 self.secrets.propose(Seal::Grant { key: key.id(), node, public, wrap }).await?;
@@ -135,13 +139,13 @@ impl KeyMaintainer {
         Ok(())
     }
 
-    async fn request(&self, key: u64) -> Result<(), SecretError> {
+    async fn request_key_from_peers(&self, key: u64) -> Result<(), SecretError> {
         let Secrets { cluster, files, .. } = &self.secrets;
         if files.is_configured() {
             return Ok(());
         }
         let node = cluster.node_id();
-        let public = public_key(self.secrets.wrapping().await?[0].as_bytes());
+        let public = public_key(self.secrets.key_wrapping_secrets().await?[0].as_bytes());
         let is_done = |state: &State| {
             let own = state.sealed().holders().get(&node);
             !state.members().has(node) || own.is_some_and(|own| own.request.as_ref() == Some(&public))
@@ -152,21 +156,22 @@ impl KeyMaintainer {
         Ok(())
     }
 
-    async fn is_held_elsewhere(&self, key: u64) -> Result<bool, SecretError> {
+    async fn another_node_has_key(&self, key: u64) -> Result<bool, SecretError> {
         let Secrets { cluster, .. } = &self.secrets;
         if cluster.read(|state| state.members().count()) == 1 {
             return Ok(false);
         }
-        let (node, public) = (cluster.node_id(), Bytes::from(rand::random::<[u8; PROBE_BYTES]>().to_vec()));
+        let (node, public) =
+            (cluster.node_id(), Bytes::from(rand::random::<[u8; KEY_PROBE_BYTES]>().to_vec()));
         self.secrets.propose(Seal::Request { key, node, public }).await?;
         let has_response =
             |state: &State| state.sealed().holders().get(&node).is_some_and(|own| own.grant.is_some());
         let sent_at = Instant::now();
         while !cluster.read(has_response) && sent_at.elapsed() < PROBE_TIMEOUT {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         // Confirm the quorum, because a partitioned node would have missed the responses.
-        cluster.linearizable(DEADLINE).await.map_err(|error| SecretError::NotDone(error.reason))?;
+        cluster.linearizable(OPERATION_TIMEOUT).await.map_err(|error| SecretError::NotDone(error.reason))?;
         Ok(cluster.read(has_response))
     }
 
@@ -174,7 +179,7 @@ impl KeyMaintainer {
     /// has accepted the loss.
     async fn handle_missing_key(&mut self, cause: Option<&SecretError>) -> Result<(), SecretError> {
         let Secrets { cluster, .. } = &self.secrets;
-        let is_current = cluster.linearizable(DEADLINE).await.is_ok();
+        let is_current = cluster.linearizable(OPERATION_TIMEOUT).await.is_ok();
         let locked = cluster.read(|state| {
             let sealed = state.sealed();
             self.secrets.key(sealed).is_none().then(|| (sealed.revision(), sealed.has_backed_up_values()))
@@ -186,13 +191,15 @@ impl KeyMaintainer {
         if is_current && (self.may_start_over || (leads && !has_lasting)) {
             self.secrets.replace_key(revision).await?;
             if has_lasting {
-                warn!("the cluster's secrets are deleted, as `secrets.start_over` says: remove that key now");
+                warn!(
+                    "deleted the cluster's secrets because `secrets.start_over` is set; remove that setting now"
+                );
             }
             return Ok(());
         }
         let problem = self.secrets.problem();
         if let Some(new) = problem.as_ref().filter(|_| problem != self.logged) {
-            error!(cause = cause.map(tracing::field::display), "{new}");
+            error!(cause = cause.map(tracing::field::display), "cannot decrypt the cluster's secrets: {new}");
             self.logged = problem;
         }
         Ok(())

@@ -13,7 +13,7 @@ use aws_lc_rs::{
 use bytes::Bytes;
 
 const KEY_BYTES: usize = 32;
-const WRAP_BYTES: usize = KEY_BYTES + 8;
+const WRAPPED_KEY_BYTES: usize = KEY_BYTES + 8;
 
 /// The cluster's encryption key. It does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone)]
@@ -49,21 +49,23 @@ impl Key {
     }
 
     pub(super) fn wrap(&self, secret: &[u8]) -> Bytes {
-        let mut wrap = vec![0; WRAP_BYTES];
-        wrapper(secret, self.id).wrap(&self.bytes, &mut wrap).expect("the buffer sizes match AES key wrap");
+        let mut wrap = vec![0; WRAPPED_KEY_BYTES];
+        key_encryption_key(secret, self.id)
+            .wrap(&self.bytes, &mut wrap)
+            .expect("the buffer sizes match AES key wrap");
         wrap.into()
     }
 
     /// Unwraps a key. Returns `None` if it was not wrapped with `secret`.
     pub(super) fn from_wrap(id: u64, wrap: &[u8], secret: &[u8]) -> Option<Self> {
-        let wrap: &[u8; WRAP_BYTES] = wrap.try_into().ok()?;
+        let wrap: &[u8; WRAPPED_KEY_BYTES] = wrap.try_into().ok()?;
         let mut bytes = [0; KEY_BYTES];
-        wrapper(secret, id).unwrap(wrap, &mut bytes).ok()?;
+        key_encryption_key(secret, id).unwrap(wrap, &mut bytes).ok()?;
         Some(Self { id, bytes })
     }
 
     /// Wraps the key for the owner of an X25519 public key. Returns `None` if `public` is invalid.
-    pub(super) fn grant(&self, public: &[u8]) -> Option<Bytes> {
+    pub(super) fn wrap_for_public_key(&self, public: &[u8]) -> Option<Bytes> {
         let ephemeral: [u8; KEY_BYTES] = rand::random();
         Some([public_key(&ephemeral), self.wrap(&shared_secret(&ephemeral, public)?)].concat().into())
     }
@@ -94,7 +96,7 @@ fn shared_secret(secret: &[u8], public: &[u8]) -> Option<Vec<u8>> {
     agreement::agree(&private_key(secret), public, (), |shared| Ok(shared.to_vec())).ok()
 }
 
-fn wrapper(secret: &[u8], id: u64) -> AesKek {
+fn key_encryption_key(secret: &[u8], id: u64) -> AesKek {
     let key = derive_key(secret, &format!("wrap {id}"));
     AesKek::new(&AES_256, key.as_ref()).expect("an AES-256 key has 32 bytes")
 }
@@ -126,7 +128,7 @@ mod tests {
     #[test]
     fn wraps_and_grants_require_the_matching_secret() {
         let key = Key::generate();
-        let (wrap, grant) = (key.wrap(b"one"), key.grant(&public_key(b"one")).unwrap());
+        let (wrap, grant) = (key.wrap(b"one"), key.wrap_for_public_key(&public_key(b"one")).unwrap());
         assert_eq!(Key::from_wrap(key.id, &wrap, b"one").unwrap().bytes, key.bytes);
         assert_eq!(Key::from_grant(key.id, &grant, b"one").unwrap().bytes, key.bytes);
         assert!(Key::from_wrap(key.id, &wrap, b"two").is_none());
@@ -134,6 +136,6 @@ mod tests {
         assert!(
             Key::from_wrap(key.id, b"", b"one").is_none() && Key::from_grant(key.id, b"", b"one").is_none()
         );
-        assert!(key.grant(b"short").is_none() && key.grant(&[0; 32]).is_none());
+        assert!(key.wrap_for_public_key(b"short").is_none() && key.wrap_for_public_key(&[0; 32]).is_none());
     }
 }

@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The file in the data directory that holds the node's generated secret.
-const OWN_FILE: &str = "secrets.key";
+const GENERATED_SECRET_FILE: &str = "secrets.key";
 
 /// Maximum number of secrets read from one file, because each adds a wrapped key to the replicated state.
-const LINES_MAX: usize = 32;
+const SECRETS_PER_FILE_MAX: usize = 32;
 
 /// Minimum length of a line in `secrets.key_file`.
 const KEY_BYTES_MIN: usize = 32;
@@ -40,7 +40,7 @@ pub enum KeySource {
 /// The secrets loaded from this node's key files.
 pub struct KeyFiles {
     data_dir: PathBuf,
-    /// The lines of each file. No list is empty.
+    /// The secrets of each key file, one per line of the file. No list is empty.
     secrets: Mutex<BTreeMap<KeySource, Vec<String>>>,
     /// Serializes the generation of the node's own secret.
     generation_lock: Mutex<()>,
@@ -57,8 +57,8 @@ impl KeyFiles {
             generation_lock: Mutex::default(),
             changed: Notify::new(),
         };
-        if let Ok(text) = std::fs::read_to_string(data_dir.join(OWN_FILE)) {
-            // Ignore an invalid file here, because `make_own` reports the error if the secret is ever needed.
+        if let Ok(text) = std::fs::read_to_string(data_dir.join(GENERATED_SECRET_FILE)) {
+            // Ignore an invalid file here, because `load_or_generate_secret` reports the error if the secret is ever needed.
             let _ = files.replace(KeySource::Own, &text);
         }
         files
@@ -70,15 +70,15 @@ impl KeyFiles {
     /// Fails without changing anything if `text` is empty, or if `secrets.key_file` has a guessable line.
     pub fn replace(&self, source: KeySource, text: &str) -> Result<(), String> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let lines: Vec<String> = lines.take(LINES_MAX).map(str::to_owned).collect();
+        let lines: Vec<String> = lines.take(SECRETS_PER_FILE_MAX).map(str::to_owned).collect();
         if lines.is_empty() {
             return Err(
                 "is empty: put your copy back, or for a new cluster make a key with `openssl rand -hex 32`"
                     .to_owned(),
             );
         }
-        // Every line wraps the key, so a guessable line such as a comment or a PEM header would let anyone
-        // decrypt the backups.
+        // Each line of the key file can decrypt the cluster's encryption key on its own, so a guessable line
+        // such as a comment or a PEM header would let anyone decrypt the backups.
         let is_key = |line: &String| {
             line.len() >= KEY_BYTES_MIN && !line.starts_with('#') && !line.contains(char::is_whitespace)
         };
@@ -97,8 +97,8 @@ impl KeyFiles {
         self.secrets.lock().values().flatten().cloned().collect()
     }
 
-    /// Returns the secrets to wrap the key with, or `None` if [`Self::make_own`] must generate one first.
-    pub(super) fn wrapping(&self) -> Option<Vec<String>> {
+    /// Returns the secrets to wrap the key with, or `None` if [`Self::load_or_generate_secret`] must generate one first.
+    pub(super) fn key_wrapping_secrets(&self) -> Option<Vec<String>> {
         let secrets = self.secrets.lock();
         secrets.iter().find(|(source, _)| **source != KeySource::Old).map(|(_, lines)| lines.clone())
     }
@@ -109,11 +109,11 @@ impl KeyFiles {
     }
 
     /// Loads the node's own secret, or generates it. Blocks on disk I/O.
-    pub(super) fn make_own(&self) -> Result<(), String> {
+    pub(super) fn load_or_generate_secret(&self) -> Result<(), String> {
         let _guard = self.generation_lock.lock();
-        let path = self.data_dir.join(OWN_FILE);
+        let path = self.data_dir.join(GENERATED_SECRET_FILE);
         let text = match std::fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_own(&path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_generated_secret(&path),
             read => read,
         };
         let loaded =
@@ -121,7 +121,7 @@ impl KeyFiles {
         loaded.map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
-    fn write_own(&self, path: &Path) -> io::Result<String> {
+    fn write_generated_secret(&self, path: &Path) -> io::Result<String> {
         let text = format!("{}\n", BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
         // A temporary file is created readable only by its owner.
         let mut file = tempfile::NamedTempFile::new_in(&self.data_dir)?;

@@ -13,20 +13,20 @@ use tokio::{sync::watch, time::timeout};
 use super::{key::Key, key_files::KeyFiles};
 
 /// Timeout of a write, and separately of waiting for the encryption key.
-pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-const OLD_FORMAT: &str = "the cluster's storage format cannot hold secrets yet: upgrade all nodes, \
+const OLD_FORMAT_MESSAGE: &str = "the cluster's storage format cannot hold secrets yet: upgrade all nodes, \
     and if the format is held, run `gogate cluster upgrade --finish`";
 
-const WRONG_KEY: &str = "this node has no key for the cluster's secrets: give it the `secrets.key_file` or \
+const WRONG_KEY_MESSAGE: &str = "this node has no key for the cluster's secrets: give it the `secrets.key_file` or \
     `peer.secret_file` of the other nodes, or name a file with the former secret as `secrets.old_key_file`; \
     if that is lost, `secrets.start_over: true` deletes the secrets";
 
-const NOT_GRANTED: &str = "this node waits for the key of the cluster's secrets: start a node that has it, put back `secrets.key` \
+const AWAITING_KEY_MESSAGE: &str = "this node waits for the key of the cluster's secrets: start a node that has it, put back `secrets.key` \
     in the data folder, or give this node the `secrets.key_file` or `peer.secret_file` that the others have or had; if the key is lost, \
     `secrets.start_over: true` deletes the secrets";
 
-const FOREIGN_BACKUP: &str = "the backup's certificates are encrypted with a key that this node does not have: \
+const UNDECRYPTABLE_BACKUP_MESSAGE: &str = "the backup's certificates are encrypted with a key that this node does not have: \
     set `secrets.old_key_file` on this node to the old cluster's `secrets.key_file`, else its `peer.secret_file`, else \
     `secrets.key` from one of its data folders; or restore with --without-secrets (HTTP: ?without_secrets), \
     and new certificates are ordered, also that of the internal CA";
@@ -131,7 +131,7 @@ impl Secrets {
     pub async fn adopt(&self, backup: SealedBackup) -> Result<SealedBackup, SecretError> {
         let cached = self.cluster.read(|state| self.key(state.sealed())).filter(|key| key.id() == backup.key);
         let theirs = cached.or_else(|| self.unwrap_key(backup.key, &backup.wraps));
-        let theirs = theirs.ok_or_else(|| SecretError::NotDone(FOREIGN_BACKUP.to_owned()))?;
+        let theirs = theirs.ok_or_else(|| SecretError::NotDone(UNDECRYPTABLE_BACKUP_MESSAGE.to_owned()))?;
         let ours = self.get_or_create_key().await?;
         let mut values = Vec::with_capacity(backup.values.len());
         for (name, sealed) in backup.values {
@@ -167,12 +167,13 @@ impl Secrets {
                 (Ok(Some(key)), _) => return Ok(key),
                 (Ok(None), revision) => match self.replace_key(revision).await {
                     Ok(()) => {}
-                    Err(SecretError::Conflict { current }) if self.has_reached(current) => {}
-                    // The caller's secret has not been proposed yet, so its outcome is certain.
+                    Err(SecretError::Conflict { current }) if self.has_applied_revision(current) => {}
+                    // Creating the encryption key failed before the caller's secret was sent to the cluster,
+                    // so the secret was definitely not stored.
                     Err(error) => return Err(SecretError::NotDone(error.to_string())),
                 },
                 (Err(problem), _) => {
-                    let changed = timeout(DEADLINE, changes.changed()).await;
+                    let changed = timeout(OPERATION_TIMEOUT, changes.changed()).await;
                     changed.map(drop).map_err(|_| SecretError::NotDone(problem.to_owned()))?;
                 }
             }
@@ -183,19 +184,20 @@ impl Secrets {
     /// `expected`.
     pub(super) async fn replace_key(&self, expected: u64) -> Result<(), SecretError> {
         let key = Key::generate();
-        let wraps = self.wrapping().await?.iter().map(|secret| key.wrap(secret.as_bytes())).collect();
+        let wraps =
+            self.key_wrapping_secrets().await?.iter().map(|secret| key.wrap(secret.as_bytes())).collect();
         let node = self.cluster.node_id();
         self.propose(Seal::NewKey { key: key.id(), node, wraps, expected }).await.map(drop)
     }
 
     /// Returns the secrets that this node wraps the key with, generating one if there are none.
-    pub(super) async fn wrapping(&self) -> Result<Vec<String>, SecretError> {
+    pub(super) async fn key_wrapping_secrets(&self) -> Result<Vec<String>, SecretError> {
         loop {
-            if let Some(secrets) = self.files.wrapping() {
+            if let Some(secrets) = self.files.key_wrapping_secrets() {
                 return Ok(secrets);
             }
             let files = self.files.clone();
-            let made = tokio::task::spawn_blocking(move || files.make_own()).await;
+            let made = tokio::task::spawn_blocking(move || files.load_or_generate_secret()).await;
             made.unwrap_or_else(|error| Err(error.to_string())).map_err(SecretError::NotDone)?;
         }
     }
@@ -205,7 +207,7 @@ impl Secrets {
         // An idempotency key lets the cluster retry the command until its outcome is known.
         let key = format!("secret {:032x}", rand::random::<u128>()).into();
         let command = Command::Once { key, fingerprint: [0; 16], command: Box::new(Command::Seal(change)) };
-        match self.cluster.propose(command, DEADLINE).await {
+        match self.cluster.propose(command, OPERATION_TIMEOUT).await {
             Ok(Outcome::Sealed { revision }) => match self.wait_for_revision(revision).await {
                 true => Ok(revision),
                 false => {
@@ -227,25 +229,25 @@ impl Secrets {
     async fn wait_for_revision(&self, revision: u64) -> bool {
         let mut changes = self.cluster.sealed_changes();
         let reached = async {
-            while !self.has_reached(revision) {
+            while !self.has_applied_revision(revision) {
                 changes.next().await;
             }
         };
-        timeout(DEADLINE, reached).await.is_ok()
+        timeout(OPERATION_TIMEOUT, reached).await.is_ok()
     }
 
-    fn has_reached(&self, revision: u64) -> bool {
+    fn has_applied_revision(&self, revision: u64) -> bool {
         self.cluster.read(|state| state.sealed().revision() >= revision)
     }
 
     /// Returns the encryption key, or `Ok(None)` if the cluster has not generated one yet.
     fn usable_key(&self, state: &State) -> Result<Option<Key>, &'static str> {
         if state.format() < SEALED_SINCE {
-            return Err(OLD_FORMAT);
+            return Err(OLD_FORMAT_MESSAGE);
         }
         match self.key(state.sealed()) {
             None if state.sealed().key().is_some() => {
-                Err(if self.files.is_configured() { WRONG_KEY } else { NOT_GRANTED })
+                Err(if self.files.is_configured() { WRONG_KEY_MESSAGE } else { AWAITING_KEY_MESSAGE })
             }
             key => Ok(key),
         }

@@ -16,16 +16,16 @@ use crate::{
 };
 
 /// The name of the cluster secret that stores the ticket keys.
-const NAME: &str = "tickets";
+const SECRET_NAME: &str = "tickets";
 
 /// Interval between checks of whether the keys must be rotated.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long each key is used to encrypt new tickets.
-const PERIOD: Duration = TICKET_LIFETIME;
+const ROTATION_INTERVAL: Duration = TICKET_LIFETIME;
 
 /// Keys of this age are no longer used.
-const AGE_MAX: Duration = PERIOD.saturating_mul(3);
+const KEY_AGE_MAX: Duration = ROTATION_INTERVAL.saturating_mul(3);
 
 #[derive(Clone, Copy)]
 struct Keys {
@@ -41,22 +41,22 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
     let mut changes = secrets.changes();
     let mut in_use = None;
     loop {
-        let (stored, now_ms) = (secrets.get(NAME), wall_clock_ms());
+        let (stored, now_ms) = (secrets.get(SECRET_NAME), wall_clock_ms());
         let keys = stored.as_ref().and_then(|(_, bytes)| Keys::decode(bytes));
-        let fresh = keys.filter(|keys| keys.age(now_ms) < AGE_MAX);
+        let fresh = keys.filter(|keys| keys.age(now_ms) < KEY_AGE_MAX);
         if fresh.map(|keys| keys.next) != in_use {
             in_use = fresh.map(|keys| keys.next);
             proxy.use_ticket_keys(
                 fresh.map(|keys| TicketKeys::new(&keys.current, &[keys.previous, keys.next])),
             );
         }
-        if let Some(rotated) = Keys::rotated(fresh, now_ms)
+        if let Some(rotated) = Keys::rotate_if_due(fresh, now_ms)
             && proxy.has_tls()
             && cluster.leads()
             && secrets.problem().is_none()
         {
             let expected = stored.map_or(0, |(revision, _)| revision);
-            if let Err(error) = secrets.put_transient(NAME, &rotated.encode(), Some(expected)).await {
+            if let Err(error) = secrets.put_transient(SECRET_NAME, &rotated.encode(), Some(expected)).await {
                 debug!(%error, "cannot rotate the session ticket keys; retrying");
             }
         }
@@ -69,9 +69,9 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
 
 impl Keys {
     /// Returns the next set of keys, or `None` if no rotation is due.
-    fn rotated(keys: Option<Self>, now_ms: u64) -> Option<Self> {
+    fn rotate_if_due(keys: Option<Self>, now_ms: u64) -> Option<Self> {
         let (previous, current) = match keys {
-            Some(keys) if keys.age(now_ms) < PERIOD => return None,
+            Some(keys) if keys.age(now_ms) < ROTATION_INTERVAL => return None,
             Some(keys) => (keys.current, keys.next),
             None => (rand::random(), rand::random()),
         };
@@ -101,12 +101,12 @@ mod tests {
 
     #[test]
     fn each_key_is_known_for_a_period_before_and_after_it_encrypts() {
-        let period_ms = u64::try_from(PERIOD.as_millis()).unwrap();
-        let first = Keys::decode(&Keys::rotated(None, 10 * period_ms).unwrap().encode()).unwrap();
-        assert!(Keys::rotated(Some(first), 11 * period_ms - 1).is_none());
-        let second = Keys::rotated(Some(first), 11 * period_ms).unwrap();
+        let period_ms = u64::try_from(ROTATION_INTERVAL.as_millis()).unwrap();
+        let first = Keys::decode(&Keys::rotate_if_due(None, 10 * period_ms).unwrap().encode()).unwrap();
+        assert!(Keys::rotate_if_due(Some(first), 11 * period_ms - 1).is_none());
+        let second = Keys::rotate_if_due(Some(first), 11 * period_ms).unwrap();
         assert_eq!([second.previous, second.current], [first.current, first.next]);
         assert!(![first.previous, first.current, first.next].contains(&second.next));
-        assert!(Keys::rotated(Some(second), 10 * period_ms).is_some(), "the clock was set back");
+        assert!(Keys::rotate_if_due(Some(second), 10 * period_ms).is_some(), "the clock was set back");
     }
 }

@@ -33,7 +33,7 @@ use self::addresses::Addresses;
 use super::source::{Sink, Source, Task};
 use crate::{
     config::{document::DnsName, node::NodeConfig},
-    control::resolver::{FILES, LookupError, Records, Resolver, SrvRecord},
+    control::resolver::{LookupError, Records, Resolver, SYSTEM_CONFIG_FILES, SrvRecord},
     proxy::{Found, Names},
 };
 
@@ -41,14 +41,14 @@ use crate::{
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum interval between lookups of a name, used after a failure and for very short TTLs.
-const PERIOD_MIN: Duration = Duration::from_secs(1);
+const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Lookup interval for names with longer TTLs, because a recreated container changes its address long before
 /// the TTL expires.
-const PERIOD_USUAL: Duration = Duration::from_secs(5);
+const LOOKUP_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Maximum backoff between lookups of a failing name, reached only if very many names fail.
-const PERIOD_MAX: Duration = Duration::from_secs(3600);
+const LOOKUP_BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
 /// How long DNS must report a name as nonexistent before its addresses are dropped. A server that has just
 /// started may report that for any name.
@@ -61,10 +61,10 @@ const STAGED_RETENTION: Duration = Duration::from_secs(120);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of concurrent lookups.
-const LOOKUPS_MAX: usize = 64;
+const CONCURRENT_LOOKUPS_MAX: usize = 64;
 
 /// Maximum number of concurrent lookups for the targets of one SRV name.
-const TARGETS_AT_ONCE: usize = 8;
+const CONCURRENT_SRV_LOOKUPS_MAX: usize = 8;
 
 /// Maximum number of addresses per name.
 const ADDRESSES_MAX: usize = 1000;
@@ -97,7 +97,7 @@ pub struct Lookups {
     names: watch::Sender<Arc<Names>>,
     errors: Arc<Mutex<BTreeMap<String, u64>>>,
     resolver: Arc<Resolver>,
-    /// The modification times of [`FILES`] when the resolver was created.
+    /// The modification times of [`SYSTEM_CONFIG_FILES`] when the resolver was created.
     files: [Option<SystemTime>; 2],
     cached: BTreeMap<DnsName, CachedLookup>,
     /// The schedule of upcoming lookups. An entry whose time differs from [`CachedLookup::due`] is stale and is
@@ -142,7 +142,7 @@ pub fn channel(servers: Vec<SocketAddr>) -> (Discovery, Lookups) {
     let errors = Arc::<Mutex<_>>::default();
     let lookups = Lookups {
         resolver: Arc::new(Resolver::new(&servers)),
-        files: files(),
+        files: resolver_file_mtimes(),
         servers,
         commands: receiver,
         names: found,
@@ -208,16 +208,17 @@ impl Source for Lookups {
 impl Lookups {
     /// Resolves names until all [`Discovery`] handles are dropped.
     pub async fn run(mut self) {
-        let mut maintenance = tokio::time::interval(PERIOD_MIN);
+        let mut maintenance = tokio::time::interval(LOOKUP_INTERVAL_MIN);
         maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let next = self.due.first().map(|(due, _)| *due).filter(|_| self.running.len() < LOOKUPS_MAX);
+            let next =
+                self.due.first().map(|(due, _)| *due).filter(|_| self.running.len() < CONCURRENT_LOOKUPS_MAX);
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(command) => self.handle(command),
                     None => return,
                 },
-                Some((name, result)) = self.running.next() => self.finish(name, result),
+                Some((name, result)) = self.running.next() => self.record_lookup_result(name, result),
                 () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => self.start_next_lookup(),
                 _ = maintenance.tick(), if !self.cached.is_empty() => {
                     self.reload_resolver_if_changed();
@@ -314,7 +315,7 @@ impl Lookups {
         }));
     }
 
-    fn finish(&mut self, name: DnsName, result: Result<Response, LookupError>) {
+    fn record_lookup_result(&mut self, name: DnsName, result: Result<Response, LookupError>) {
         let now = Instant::now();
         let Some(cached) = self.cached.get_mut(&name) else { return };
         cached.was_looked_up = true;
@@ -335,9 +336,9 @@ impl Lookups {
             Err(failure) if failure.is_gone => {
                 let gone_since = *cached.gone_since.get_or_insert(now);
                 cached.addresses.record_nxdomain(gone_since + NXDOMAIN_GRACE, now);
-                (cached.addresses.all(ADDRESSES_MAX), PERIOD_MAX, Some(failure.reason))
+                (cached.addresses.all(ADDRESSES_MAX), LOOKUP_BACKOFF_MAX, Some(failure.reason))
             }
-            Err(failure) => (cached.found.clone(), PERIOD_MAX, Some(failure.reason)),
+            Err(failure) => (cached.found.clone(), LOOKUP_BACKOFF_MAX, Some(failure.reason)),
         };
         let wait = if let Some(reason) = failure {
             let mut errors = self.errors.lock();
@@ -349,15 +350,15 @@ impl Lookups {
                 warn!(%name, reason, "cannot look up the name of an endpoint: its last addresses stay in use");
             }
             // Back off so that persistently failing names occupy at most half of the lookup slots.
-            let pause = LOOKUP_TIMEOUT * self.failing / (LOOKUPS_MAX as u32 / 2);
-            let pause = pause.min(PERIOD_MIN * 2_u32.saturating_pow(cached.failures));
+            let pause = LOOKUP_TIMEOUT * self.failing / (CONCURRENT_LOOKUPS_MAX as u32 / 2);
+            let pause = pause.min(LOOKUP_INTERVAL_MIN * 2_u32.saturating_pow(cached.failures));
             cached.failures = cached.failures.saturating_add(1);
-            pause.clamp(PERIOD_MIN, ttl.max(PERIOD_MIN))
+            pause.clamp(LOOKUP_INTERVAL_MIN, ttl.max(LOOKUP_INTERVAL_MIN))
         } else {
             if std::mem::take(&mut cached.failures) > 0 {
                 info!(%name, "DNS lookup of an endpoint succeeds again");
             }
-            ttl.clamp(PERIOD_MIN, PERIOD_USUAL)
+            ttl.clamp(LOOKUP_INTERVAL_MIN, LOOKUP_INTERVAL_DEFAULT)
         };
         if cached.found != found {
             debug!(%name, ?found, "the addresses of a service changed");
@@ -377,7 +378,7 @@ impl Lookups {
 
     /// Recreates the resolver and resolves all names again if resolv.conf or the hosts file has changed.
     fn reload_resolver_if_changed(&mut self) {
-        let files = files();
+        let files = resolver_file_mtimes();
         if files == self.files {
             return;
         }
@@ -420,7 +421,7 @@ impl Lookups {
                 used.contains_key(&found.address.ip()) || (has_name && failed.contains(&found.address))
             };
             let has_lost = cached.failures > 0
-                && cached.addresses.drop_lost(|found| used.get(&found.address.ip()).copied());
+                && cached.addresses.drop_reassigned_addresses(|found| used.get(&found.address.ip()).copied());
             if cached.addresses.drop_missing(is_over) || has_lost {
                 cached.found = cached.addresses.all(ADDRESSES_MAX);
                 let found = cached.found.clone();
@@ -445,10 +446,8 @@ impl CachedLookup {
     }
 }
 
-// === DNS ===
-
-fn files() -> [Option<SystemTime>; 2] {
-    FILES.map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok())
+fn resolver_file_mtimes() -> [Option<SystemTime>; 2] {
+    SYSTEM_CONFIG_FILES.map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok())
 }
 
 async fn look_up(resolver: &Resolver, name: &DnsName, deadline: Instant) -> Result<Response, LookupError> {
@@ -467,9 +466,9 @@ async fn look_up(resolver: &Resolver, name: &DnsName, deadline: Instant) -> Resu
                 let found = with_deadline(deadline, found).await;
                 (host_and_port(&host, port), found)
             });
-            let mut lookups = stream::iter(lookups).buffer_unordered(TARGETS_AT_ONCE);
+            let mut lookups = stream::iter(lookups).buffer_unordered(CONCURRENT_SRV_LOOKUPS_MAX);
             let mut all = Response { found: Vec::new(), unknown: Vec::new(), ttl };
-            let mut failure = LookupError::gone();
+            let mut failure = LookupError::not_found();
             while let Some((host, response)) = lookups.next().await {
                 match response {
                     Ok(response) => {
@@ -537,7 +536,7 @@ mod tests {
         };
         let ttl = Duration::from_secs(600);
         let response = last.map(|last| Response { found: vec![found(last)], unknown: Vec::new(), ttl });
-        lookups.finish(name(host), response.ok_or(LookupError::new("no response")));
+        lookups.record_lookup_result(name(host), response.ok_or(LookupError::new("no response")));
     }
 
     fn last_octet(discovery: &Discovery, host: &str) -> Option<u8> {
@@ -569,7 +568,7 @@ mod tests {
                 assert_eq!(last_octet(&discovery, "shop"), Some(1), "round {round}, second {second}");
                 match second % 4 {
                     1 => complete_lookup(&mut lookups, "shop", None),
-                    _ => lookups.finish(name("shop"), Err(LookupError::gone())),
+                    _ => lookups.record_lookup_result(name("shop"), Err(LookupError::not_found())),
                 }
                 tokio::time::advance(Duration::from_secs(1)).await;
             }

@@ -35,17 +35,17 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a staged document to be activated or rejected. It is longer than the leader's own wait for the
 /// nodes.
-const DECISION_TIMEOUT: Duration = Duration::from_secs(30);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Retry interval while the cluster has no leader.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retry interval for a file that the nodes rejected, because the cause, such as a missing certificate, may
 /// have been fixed.
-const REFUSED_RETRY: Duration = Duration::from_secs(60);
+const REJECTED_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason that is logged for the first reload after startup.
-const START: &str = "start";
+const STARTUP_RELOAD_REASON: &str = "start";
 
 /// The task that watches the gateway file and proposes its changes.
 pub struct Reload {
@@ -92,33 +92,33 @@ impl Reload {
     pub async fn run(self) {
         // Record the file's metadata before the first read, so that no change is missed.
         let first = named_file::stamp(&self.file);
-        let mut changed = Box::pin(reader::changed(&self.file, first));
+        let mut changed = Box::pin(reader::wait_for_file_change(&self.file, first));
         let mut saved = self.load_state().await;
-        let (mut why, mut is_settled) = (START, true);
+        let (mut why, mut is_settled) = (STARTUP_RELOAD_REASON, true);
         loop {
             let was_settled = is_settled;
-            is_settled = if Stamp::lost_its_name(first, reader::stamp(&self.file).await) {
-                error!(file = %self.file.display(), why, "{LOST_ITS_NAME}");
+            is_settled = if Stamp::lost_its_name(first, reader::read_file_metadata(&self.file).await) {
+                error!(file = %self.file.display(), why, "cannot reload the gateway file: {LOST_ITS_NAME}");
                 self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
                 true
             } else {
                 self.reload(&mut saved, why).await
             };
             if was_settled && !is_settled {
-                info!(file = %self.file.display(), why, "cannot propose the gateway file yet; retrying");
+                info!(file = %self.file.display(), why, "cannot submit the gateway file to the cluster yet; retrying");
             }
             why = tokio::select! {
                 () = self.hangup.notified() => "SIGHUP",
                 seen = &mut changed, if self.watch => {
-                    changed.set(reader::changed(&self.file, seen));
+                    changed.set(reader::wait_for_file_change(&self.file, seen));
                     "the file changed"
                 }
-                () = tokio::time::sleep(RETRY), if !is_settled => why,
+                () = tokio::time::sleep(RETRY_INTERVAL), if !is_settled => why,
                 () = self.wait_until_active(&saved.sha256), if !saved.refused.is_empty() => {
                     saved.refused.clear();
                     "the file was applied elsewhere"
                 }
-                () = tokio::time::sleep(REFUSED_RETRY), if !saved.refused.is_empty() => "retry after rejection",
+                () = tokio::time::sleep(REJECTED_FILE_RETRY_INTERVAL), if !saved.refused.is_empty() => "retry after rejection",
             };
         }
     }
@@ -154,7 +154,7 @@ impl Reload {
             current.is_some_and(|current| current.sha256 == sha256)
         };
         while !is_current() {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -181,9 +181,9 @@ impl Reload {
         }
         let refused = match step {
             FileAction::Propose(current)
-                if current > 0 && why == START && !self.watch && saved.sha256 != sha256 =>
+                if current > 0 && why == STARTUP_RELOAD_REASON && !self.watch && saved.sha256 != sha256 =>
             {
-                info!(%file, "the gateway file changed while this node was away; SIGHUP proposes it");
+                info!(%file, "the gateway file changed while this node was away; send SIGHUP to apply it");
                 return true;
             }
             FileAction::Propose(current) => match self.propose(content, current, why).await {
@@ -191,11 +191,11 @@ impl Reload {
                 None => return false,
             },
             FileAction::AlreadyActive => {
-                info!(%file, why, "the gateway file equals what runs: nothing to do");
+                info!(%file, why, "the gateway file matches the active configuration; nothing to do");
                 String::new()
             }
             FileAction::Unchanged => {
-                info!(%file, why, "the gateway file has not changed, so it is not proposed; use `gogate config apply` to apply it anyway");
+                info!(%file, why, "the gateway file has not changed, so it is not applied; use `gogate config apply` to apply it anyway");
                 String::new()
             }
             FileAction::Replaced(version) => {
@@ -205,7 +205,8 @@ impl Reload {
         };
         self.report_error(refused.clone());
         let version = match saved.sha256 == sha256 {
-            // The file is unchanged, so all later versions still count as newer than the file.
+            // The file is unchanged, so keep its saved document version. Documents applied since then must
+            // still count as newer than the file.
             true if refused.is_empty() => saved.version,
             _ => self
                 .version_of(&sha256)
@@ -233,14 +234,15 @@ impl Reload {
         let whole = self.cluster.read(|state| {
             state.documents().get(current).map_or_else(|| "".into(), |current| current.content.clone())
         });
-        let whole = tokio::task::spawn_blocking(move || default_part::document(&whole, content));
+        let whole =
+            tokio::task::spawn_blocking(move || default_part::merge_file_into_document(&whole, content));
         let content = match whole.await.ok()? {
             Ok(content) => content,
             Err(problems) => {
                 problems.iter().for_each(|problem| error!("{}", problem.in_file(&file.to_string())));
-                error!(%file, why, "the gateway file does not fit the named parts of the document; keeping the current configuration");
+                error!(%file, why, "the gateway file conflicts with other named parts of the gateway document; keeping the current configuration");
                 return Some(format!(
-                    "{file} does not fit the named parts of the document: `gogate config apply --dry-run {file}` says why"
+                    "{file} conflicts with other named parts of the gateway document: `gogate config apply --dry-run {file}` says why"
                 ));
             }
         };
@@ -251,7 +253,7 @@ impl Reload {
             Ok(Outcome::Documented { .. }) => return Some(String::new()),
             // Another document is staged. Wait for its outcome, and then decide about the file again.
             Ok(Outcome::Refused(Refusal::Staging { version })) => {
-                self.cluster.activation_status(version, DECISION_TIMEOUT).await;
+                self.cluster.activation_status(version, ACTIVATION_TIMEOUT).await;
                 return None;
             }
             Ok(Outcome::Refused(Refusal::StaleDocument { .. })) => return None,
@@ -260,11 +262,11 @@ impl Reload {
                 return Some(format!("{file} was refused by the cluster: the log says why"));
             }
             Err(error) => {
-                warn!(%file, why, %error, "the gateway file could not be proposed");
+                warn!(%file, why, %error, "failed to submit the gateway file to the cluster");
                 return None;
             }
         };
-        match self.cluster.activation_status(version, DECISION_TIMEOUT).await {
+        match self.cluster.activation_status(version, ACTIVATION_TIMEOUT).await {
             ActivationStatus::Activated => {
                 info!(%file, why, version, "gateway file activated");
                 Some(String::new())

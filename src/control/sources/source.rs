@@ -1,4 +1,4 @@
-//! The interface between a source and the rest of the node.
+//! The interface between a source of configuration or endpoints, such as Docker, and the rest of the node.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,9 +20,9 @@ use crate::{
 };
 
 /// Maximum number of concurrent writes of one source to the cluster.
-pub(super) const WRITES_MAX: usize = 256;
-const INSTANCE_TIMEOUT: Duration = Duration::from_secs(5);
-const PART_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const CONCURRENT_WRITES_MAX: usize = 256;
+const INSTANCE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const DOCUMENT_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A task that runs as long as the node. If the task returns or panics, the node exits with an error that contains its name.
 pub(crate) type Task = (&'static str, BoxFuture<'static, ()>);
@@ -46,9 +46,9 @@ pub(super) struct Sink {
 impl Sink {
     /// Registers and deregisters instances, in no particular order. Deregistering an unknown instance is not an error.
     pub(super) async fn update_instances(&self, commands: Vec<Command>) -> Result<(), String> {
-        for batch in commands.chunks(WRITES_MAX) {
+        for batch in commands.chunks(CONCURRENT_WRITES_MAX) {
             let proposals =
-                batch.iter().map(|command| self.cluster.propose(command.clone(), INSTANCE_TIMEOUT));
+                batch.iter().map(|command| self.cluster.propose(command.clone(), INSTANCE_WRITE_TIMEOUT));
             for outcome in join_all(proposals).await {
                 match outcome.map_err(|error| error.to_string())? {
                     Outcome::Refused(Refusal::UnknownInstance { .. }) => {}
@@ -67,7 +67,7 @@ impl Sink {
         author: &str,
         make: impl Fn(&str) -> String + Send + Sync + 'static,
     ) -> Result<Replaced, ReplaceError> {
-        let deadline = Instant::now() + PART_TIMEOUT;
+        let deadline = Instant::now() + DOCUMENT_WRITE_TIMEOUT;
         named_parts::replace(&self.cluster, &self.published, part, author, deadline, make).await
     }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// The name under which peers request a node's notices.
+/// The name under which peers request a node's service discovery warnings.
 pub const NOTICES: &str = "docker notices";
 /// The name under which peers request a node's [`Duties`].
 pub const DUTIES: &str = "docker duties";
@@ -32,7 +32,7 @@ pub struct Notice {
     pub text: String,
 }
 
-/// The sources that a node is responsible for, as reported to the leader.
+/// The Docker engine and gateway file that a node watches, as reported to the leader.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Duties {
     /// The id of the Docker engine that the node watches, even while the engine is unreachable.
@@ -50,7 +50,7 @@ pub struct Status {
 }
 
 /// Requests the [`Duties`] of all members. The entry of a member that does not respond is `None`.
-pub(super) async fn duties_of_all(cluster: &Cluster) -> Vec<Option<Duties>> {
+pub(super) async fn query_sources_of_members(cluster: &Cluster) -> Vec<Option<Duties>> {
     let responses = cluster.member_observations(DUTIES, REQUEST_TIMEOUT).await;
     responses.into_iter().map(|(_, json)| serde_json::from_slice(&json?).ok()).collect()
 }

@@ -98,7 +98,7 @@ impl EventKind {
 impl Event {
     /// Converts a change to events. There are several if an instance moves between services, and none if the
     /// change is invisible to watchers.
-    pub(super) fn of(change: &Change) -> Vec<Self> {
+    pub(super) fn from_change(change: &Change) -> Vec<Self> {
         let at_ms = wall_clock_ms();
         let event =
             |kind, audience| Self { index: change.index, at_ms, kind, audience, frames: Default::default() };
@@ -148,7 +148,7 @@ impl Event {
     }
 
     /// Returns whether a watcher of `service`, or of all changes if `None`, receives this event.
-    pub(super) fn is_for(&self, service: Option<&str>, reads_checks: bool) -> bool {
+    pub(super) fn is_visible_to_watcher(&self, service: Option<&str>, reads_checks: bool) -> bool {
         match (service, self.audience) {
             (_, Audience::Checks) if !reads_checks => false,
             (None, audience) => audience != Audience::ServiceOnly,

@@ -27,7 +27,8 @@ pub(super) struct Ring {
     bytes: usize,
     /// The position of the first event, or of the next one if there is none.
     first: u64,
-    /// The position after the last reset.
+    /// The position of the first event after the buffer was last cleared. A watcher with an earlier position
+    /// needs a new snapshot.
     reset: u64,
     /// The index of the newest change that is no longer buffered.
     base: u64,
@@ -79,7 +80,7 @@ impl Ring {
             return;
         }
         self.last = change.index;
-        for event in Event::of(change) {
+        for event in Event::from_change(change) {
             on_event(&event);
             self.bytes += event.size();
             self.events.push_back(Arc::new(event));
@@ -99,11 +100,17 @@ impl Ring {
 
     /// Returns up to `count` of the most recent events of all services, newest first.
     pub(super) fn latest(&self, count: usize) -> Vec<Arc<Event>> {
-        self.events.iter().rev().filter(|event| event.is_for(None, false)).take(count).cloned().collect()
+        self.events
+            .iter()
+            .rev()
+            .filter(|event| event.is_visible_to_watcher(None, false))
+            .take(count)
+            .cloned()
+            .collect()
     }
 
     /// Returns a cursor to the events after `index`, or `None` if some of them have been evicted.
-    pub(super) fn after(&self, index: u64) -> Option<Cursor> {
+    pub(super) fn cursor_after(&self, index: u64) -> Option<Cursor> {
         if index < self.base {
             return None;
         }
@@ -126,7 +133,7 @@ impl Ring {
                 break;
             }
             cursor.position += 1;
-            if event.index > cursor.after && event.is_for(service, cursor.reads_checks) {
+            if event.index > cursor.after && event.is_visible_to_watcher(service, cursor.reads_checks) {
                 cursor.after = event.index;
                 bytes += event.size();
                 found.push(event.clone());
@@ -168,8 +175,8 @@ mod tests {
     }
 
     /// Returns the indexes of all events that a watcher receives after `since`.
-    fn seen(ring: &Ring, since: u64, service: Option<&str>) -> Vec<u64> {
-        let mut cursor = ring.after(since).expect("the index is still buffered");
+    fn received_indexes(ring: &Ring, since: u64, service: Option<&str>) -> Vec<u64> {
+        let mut cursor = ring.cursor_after(since).expect("the index is still buffered");
         let mut indexes = Vec::new();
         while let ReadOutcome::Events(events) = ring.read(&mut cursor, service) {
             indexes.extend(events.iter().map(|event| event.index));
@@ -181,19 +188,19 @@ mod tests {
     fn a_read_returns_only_newer_events_of_the_watched_service() {
         let ring =
             ring_with((1..=300).map(|index| registered(index, if index % 3 == 0 { "a" } else { "b" })));
-        assert_eq!(seen(&ring, 0, None), (1..=300).collect::<Vec<_>>());
-        assert_eq!(seen(&ring, 297, None), [298, 299, 300]);
-        assert_eq!(seen(&ring, 291, Some("a")), [294, 297, 300]);
-        assert_eq!(seen(&ring, 0, Some("c")), [0; 0]);
+        assert_eq!(received_indexes(&ring, 0, None), (1..=300).collect::<Vec<_>>());
+        assert_eq!(received_indexes(&ring, 297, None), [298, 299, 300]);
+        assert_eq!(received_indexes(&ring, 291, Some("a")), [294, 297, 300]);
+        assert_eq!(received_indexes(&ring, 0, Some("c")), [0; 0]);
     }
 
     #[test]
     fn duplicate_changes_are_delivered_once() {
         let twice = (1..=3).chain(2..=4).map(|index| registered(index, "a"));
-        assert_eq!(seen(&ring_with(twice), 0, None), [1, 2, 3, 4]);
+        assert_eq!(received_indexes(&ring_with(twice), 0, None), [1, 2, 3, 4]);
         // The watcher read the state at index 6, before the ring received the changes 5 and 6.
         let mut ring = ring_with((1..=4).map(|index| registered(index, "a")));
-        let mut cursor = ring.after(6).unwrap();
+        let mut cursor = ring.cursor_after(6).unwrap();
         (5..=7).for_each(|index| ring.push(&registered(index, "a"), |_| {}));
         let ReadOutcome::Events(events) = ring.read(&mut cursor, None) else {
             panic!("expected the event at index 7")
@@ -206,7 +213,7 @@ mod tests {
         let (was, now) = (instance("i", "a", "h:1"), instance("i", "b", "h:1"));
         let ring = ring_with([Change { index: 1, kind: ChangeKind::Updated { was, now } }]);
         let one = |service| {
-            let ReadOutcome::Events(events) = ring.read(&mut ring.after(0).unwrap(), service) else {
+            let ReadOutcome::Events(events) = ring.read(&mut ring.cursor_after(0).unwrap(), service) else {
                 return "";
             };
             assert_eq!(events.len(), 1);
@@ -224,12 +231,12 @@ mod tests {
     #[test]
     fn a_watcher_cannot_read_or_resume_at_an_evicted_event() {
         let mut ring = ring_with([registered(1, "a")]);
-        let mut cursor = ring.after(0).unwrap();
+        let mut cursor = ring.cursor_after(0).unwrap();
         let count = EVENTS_MAX as u64;
         (2..=count + 1).for_each(|index| ring.push(&registered(index, "a"), |_| {}));
         assert!(matches!(ring.read(&mut cursor, None), ReadOutcome::Lagged));
-        assert_eq!(ring.after(0), None);
-        assert_eq!(seen(&ring, 1, None).len(), EVENTS_MAX);
+        assert_eq!(ring.cursor_after(0), None);
+        assert_eq!(received_indexes(&ring, 1, None).len(), EVENTS_MAX);
     }
 
     #[test]
@@ -247,16 +254,17 @@ mod tests {
     #[test]
     fn a_reset_invalidates_only_earlier_cursors() {
         let mut ring = ring_with((1..=3).map(|index| registered(index, "a")));
-        let (mut at_the_start, mut at_the_end) = (ring.after(0).unwrap(), ring.after(3).unwrap());
+        let (mut at_the_start, mut at_the_end) =
+            (ring.cursor_after(0).unwrap(), ring.cursor_after(3).unwrap());
         ring.push(&Change { index: 9, kind: ChangeKind::Reset }, |_| {});
         assert!(matches!(ring.read(&mut at_the_start, None), ReadOutcome::Reset));
         assert!(matches!(ring.read(&mut at_the_end, None), ReadOutcome::Reset));
-        assert_eq!(ring.after(8), None, "a watcher cannot resume before a reset");
+        assert_eq!(ring.cursor_after(8), None, "a watcher cannot resume before a reset");
         ring.push(&registered(10, "a"), |_| {});
-        assert_eq!(seen(&ring, 9, None), [10]);
+        assert_eq!(received_indexes(&ring, 9, None), [10]);
         // Reset to a lower index, as after a restore.
         ring.push(&Change { index: 2, kind: ChangeKind::Reset }, |_| {});
         ring.push(&registered(3, "a"), |_| {});
-        assert_eq!(seen(&ring, 2, None), [3]);
+        assert_eq!(received_indexes(&ring, 2, None), [3]);
     }
 }

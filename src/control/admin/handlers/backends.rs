@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The first cluster format in which all nodes can filter their endpoints by a [`Selection`].
-const SELECTION_MIN_FORMAT: u8 = 6;
+const ENDPOINT_FILTER_MIN_FORMAT: u8 = 6;
 
 /// An endpoint, and its state as reported by each node.
 struct EndpointReports<'a> {
@@ -44,7 +44,7 @@ struct EndpointReports<'a> {
 pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
     /// Bounds concurrent queries, because reads have no rate limit and each query makes every node scan all
     /// its endpoints.
-    static PERMITS: Semaphore = Semaphore::const_new(4);
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(4);
     let service = query.text("service")?.map(String::from);
     if let Some(name) = service.as_ref().filter(|name| !context.published.services().contains(*name)) {
         let name = shown(name);
@@ -59,7 +59,7 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
     };
     let shared = context.views.backends(&selection);
     let all = shared.get(async {
-        let _permit = PERMITS.acquire().await;
+        let _permit = CONCURRENCY_LIMIT.acquire().await;
         let limit = selection.limit;
         let nodes = query_matching_reports(&context.cluster, selection).await;
         serialize_blocking(move || merge_reports(&nodes, limit)).await
@@ -90,7 +90,7 @@ async fn query_matching_reports(
 async fn query_nodes(cluster: &Cluster, selection: &Selection) -> NodeReports<SelectedEndpoints> {
     let view = format!("{SELECTED}{}", json!(selection));
     let mut nodes = NodeReports::query(cluster, &view).await;
-    if !nodes.missing.is_empty() && cluster.read(State::format) < SELECTION_MIN_FORMAT {
+    if !nodes.missing.is_empty() && cluster.read(State::format) < ENDPOINT_FILTER_MIN_FORMAT {
         // The missing nodes may run an older release, which supports only the unfiltered list.
         for (name, list) in NodeReports::query(cluster, BACKENDS).await.reports {
             if let Some(index) = nodes.missing.iter().position(|missing| *missing == name) {
@@ -141,7 +141,8 @@ fn merge_reports(nodes: &NodeReports<SelectedEndpoints>, limit: usize) -> api::B
     }
     for (name, service) in &mut services {
         service.name = name.to_string();
-        // Together, the nodes may report more endpoints and more failures than any single node.
+        // The merged reports may contain more endpoints, and more failing endpoints, than any single node
+        // counted for the service.
         let (up, total) = service.up();
         (service.total, service.failing) = (total, total - up);
     }

@@ -64,8 +64,9 @@ pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -
         let refused = |error| ApiError::Refused(format!("{error}; nothing was changed"));
         contents.sealed = Some(adopted.map_err(refused)?);
     }
-    // Advance the index to the current time in microseconds. That exceeds every index of a cluster that was
-    // restored from the same backup earlier, because a cluster makes less than one change per microsecond.
+    // Advance the backup's change index to the current time in microseconds, so that clients never see the
+    // index decrease. That exceeds every index of a cluster that was restored from the same backup earlier,
+    // because a cluster makes less than one change per microsecond.
     contents.index = contents.index.max(wall_clock_ms() * 1000);
     let (instances, versions) = (contents.instances.len(), contents.versions.len());
     let index = context.cluster.restore(contents, force, time_left(deadline)).await?;

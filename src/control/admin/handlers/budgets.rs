@@ -22,7 +22,7 @@ static EMPTY_REPORT: BudgetReport =
 /// `GET /v1/budgets`
 pub(crate) async fn list(call: Invocation<'_>) -> Vec<api::Budget> {
     let all = call.context.proxy.table().cluster_budgets().clone();
-    budgets(call, all.all()).await
+    query_budget_usage(call, all.all()).await
 }
 
 /// `GET /v1/budgets/{name}`
@@ -33,10 +33,10 @@ pub(crate) async fn get(call: Invocation<'_>, name: &str) -> Result<api::Budget,
             crate::config::problem::shown(name)
         ))
     })?;
-    Ok(budgets(call, &[budget]).await.pop().unwrap_or_default())
+    Ok(query_budget_usage(call, &[budget]).await.pop().unwrap_or_default())
 }
 
-async fn budgets(call: Invocation<'_>, budgets: &[ClusterBudget]) -> Vec<api::Budget> {
+async fn query_budget_usage(call: Invocation<'_>, budgets: &[ClusterBudget]) -> Vec<api::Budget> {
     let reports = call.context.cluster.budget_reports(REPORT_TIMEOUT.min(call.timeout())).await;
     let share = |budget: &ClusterBudget, member: &Member, report: Option<&BudgetReport>| api::BudgetShare {
         id: member.id,

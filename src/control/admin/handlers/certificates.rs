@@ -112,7 +112,7 @@ pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Cer
 }
 
 /// `GET /v1/internal-ca`
-pub(crate) async fn root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn get_internal_ca_root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let root = context.certificates.root().ok_or_else(|| {
         let detail = "the cluster has no CA of its own yet: it is made a few seconds after the document first has a certificate with `directory: internal`";
         ApiError::NotFound(detail.into())

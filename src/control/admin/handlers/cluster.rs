@@ -25,7 +25,7 @@ pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
         .max()
         .unwrap_or(status.applied);
     let mut nodes: Vec<_> =
-        reports.into_iter().map(|(member, report)| node(member, report, furthest)).collect();
+        reports.into_iter().map(|(member, report)| describe_node(member, report, furthest)).collect();
     let (leader, term, applied, format) = (status.leader, status.term, status.applied, status.format);
     if leader.is_none() {
         // Show a node that claims leadership without a quorum as a follower.
@@ -37,7 +37,7 @@ pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
     api::Cluster { cluster: context.cluster_name.clone(), leader, term, applied, format, nodes }
 }
 
-fn node(member: Member, report: Option<MemberReport>, furthest: u64) -> api::ClusterNode {
+fn describe_node(member: Member, report: Option<MemberReport>, furthest: u64) -> api::ClusterNode {
     let Member { id, name, peer, admin, voter, lag: _ } = member;
     let role = if voter { "voter" } else { "learner" };
     let state = report.as_ref().map_or_else(|| "unreachable".to_owned(), |report| report.state.clone());

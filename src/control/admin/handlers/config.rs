@@ -15,7 +15,7 @@ use gogate_cluster::{
 use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{containers, dry_run, services::unexpected};
+use super::{containers, dry_run, services::outcome_to_error};
 use crate::{
     clock::wall_clock_ms,
     config::{self, Problem, named_parts::keep_parts},
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A node that does not report its active version within this time counts as unreachable.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// The text of the document, or of one part.
+/// The text of the whole gateway document, or of one named part of it.
 pub(crate) struct DocumentText {
     pub(crate) content: Bytes,
     pub(crate) version: u64,
@@ -81,7 +81,7 @@ pub(crate) async fn get(
 ) -> Result<DocumentText, ApiError> {
     let Invocation { context, caller, .. } = call;
     if secrets {
-        caller.check_secrets()?;
+        caller.check_may_read_secrets()?;
     }
     call.ensure_consistent().await?;
     let found = context.cluster.read(|state| match wanted {
@@ -112,7 +112,7 @@ pub(crate) async fn put(call: Invocation<'_>, body: &[u8], dry_run: bool) -> Res
     let Invocation { context, caller, deadline, .. } = call;
     let expected = call.expected_version()?;
     let content: Arc<str> = config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
-    let once = call.once(body)?;
+    let once = call.idempotency_key(body)?;
     if content.contains(config::MARK) {
         let whole = move |current: &str| Ok(config::keep_secrets(&content, current).into_owned());
         return update_document(context, caller, expected, once, dry_run, deadline, whole).await;
@@ -143,7 +143,7 @@ async fn put_document(
     dry_run: bool,
     deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
-    const FAILED: &str = "the document could not be checked";
+    const VALIDATION_PANIC_MESSAGE: &str = "the document could not be checked";
     let DocumentUpdate { content, expected, once, changes } = new;
     let check = move |content: &str| match &changes {
         Some(current) => compile::check_change(content, &current.content),
@@ -153,11 +153,12 @@ async fn put_document(
     // without a quorum.
     let (submitted, first) = (content.clone(), check.clone());
     let begun = Instant::now();
-    let document = blocking(FAILED, move || first(&submitted)).await?.map_err(ApiError::Invalid)?;
+    let document =
+        blocking(VALIDATION_PANIC_MESSAGE, move || first(&submitted)).await?.map_err(ApiError::Invalid)?;
     check_validation_deadline(begun, deadline)?;
     context.cluster.linearizable(time_left(deadline)).await?;
     let current = context.cluster.read(|state| state.documents().current().cloned());
-    let with_parts = blocking(FAILED, move || {
+    let with_parts = blocking(VALIDATION_PANIC_MESSAGE, move || {
         match current.and_then(|current| match keep_parts(&content, &current.content) {
             Cow::Owned(whole) => Some(whole),
             Cow::Borrowed(_) => None,
@@ -175,7 +176,7 @@ async fn put_document(
     let command = Command::PutDocument(NewDocument { expected, content, by, at_ms: wall_clock_ms() });
     wait_for_activation(
         context,
-        stage(context, IdempotencyKey::command(once, command), deadline).await?,
+        stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?,
         deadline,
     )
     .await
@@ -197,7 +198,7 @@ pub(crate) async fn patch(
     let Invocation { context, caller, deadline, .. } = call;
     let given = call.expected_version()?;
     let patch = parse(body)?;
-    let once = call.once(body)?;
+    let once = call.idempotency_key(body)?;
     let merged = move |current: &str| {
         let merged = config::merge(current, &patch)?;
         Ok(config::keep_secrets(&merged, current).into_owned())
@@ -280,7 +281,7 @@ pub(crate) async fn diff(
 }
 
 /// Creates a new version with the content of the version `to`.
-pub(crate) async fn roll_back_whole(
+pub(crate) async fn roll_back_document(
     context: &Context,
     caller: &Caller,
     to: u64,
@@ -292,7 +293,7 @@ pub(crate) async fn roll_back_whole(
     let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
     wait_for_activation(
         context,
-        stage(context, IdempotencyKey::command(once, command), deadline).await?,
+        stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?,
         deadline,
     )
     .await
@@ -313,10 +314,11 @@ pub(crate) async fn versions(
         Some(part) => context.part_versions.changes(stored, part).await?,
         None => stored,
     };
-    let sees_secrets = caller.check_secrets().is_ok();
+    let sees_secrets = caller.check_may_read_secrets().is_ok();
     let mut list = Vec::with_capacity(stored.len());
     for version in &stored {
-        // A short secret could be guessed from the redacted text and the hash of the full text.
+        // Only callers who may read secrets get the hash of the unredacted document, because the hash would
+        // allow a short secret to be brute-forced.
         let sha256 = match sees_secrets {
             true => version.sha256.clone(),
             false => context.redacted.get(version).await?.sha256.to_string(),
@@ -354,7 +356,10 @@ pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<ap
         let detail = format!("not every node runs version {version} yet");
         return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
     }
-    let nodes = nodes.into_iter().map(|node| (node.name, node.running.json(node.file_error))).collect();
+    let nodes = nodes
+        .into_iter()
+        .map(|node| (node.name, node.running.into_api_node_config(node.file_error)))
+        .collect();
     let version = context.cluster.read(|state| state.documents().current_version());
     Ok(api::DocumentStatus { version, nodes, containers })
 }
@@ -369,7 +374,7 @@ pub(crate) async fn wait_for_activation(
     let (version, staged) = match outcome {
         Outcome::Staged { version } => (version, true),
         Outcome::Documented { version, .. } => (version, false),
-        outcome => return Err(unexpected(outcome)),
+        outcome => return Err(outcome_to_error(outcome)),
     };
     if staged {
         match context.cluster.activation_status(version, time_left(deadline)).await {
@@ -407,7 +412,7 @@ pub(crate) async fn wait_for_activation(
 }
 
 /// Proposes a document, waiting and retrying while another document is being activated.
-pub(crate) async fn stage(
+pub(crate) async fn stage_document(
     context: &Context,
     command: Command,
     deadline: Instant,
@@ -449,7 +454,8 @@ async fn query_node_states(context: &Context, version: u64, left: Duration) -> V
     let no_response =
         || if left < REPORT_TIMEOUT { ActivationState::TimedOut } else { ActivationState::Unreachable };
     let state = |(member, report): (Member, Option<MemberReport>)| {
-        let running = report.as_ref().map_or_else(no_response, |report| ActivationState::of(version, report));
+        let running =
+            report.as_ref().map_or_else(no_response, |report| ActivationState::from_report(version, report));
         let file_error = report.map(|report| report.file_error).unwrap_or_default();
         NodeState { name: member.name, running, file_error }
     };
@@ -461,7 +467,7 @@ fn describe_states(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
 }
 
 impl ActivationState {
-    fn of(version: u64, report: &MemberReport) -> Self {
+    fn from_report(version: u64, report: &MemberReport) -> Self {
         match refusal_of(version, &report.config_error) {
             Some(reason) => Self::Failed(report.config_version, reason.to_owned()),
             None if report.config_version >= version => Self::Active(report.config_version),
@@ -487,7 +493,7 @@ impl ActivationState {
         }
     }
 
-    fn json(self, file_error: String) -> api::NodeConfig {
+    fn into_api_node_config(self, file_error: String) -> api::NodeConfig {
         let (state, version, error) = match self {
             Self::Active(runs) => ("active", Some(runs), None),
             Self::Pending(runs) => ("pending", Some(runs), None),

@@ -39,11 +39,11 @@ pub(crate) fn route_browser_to_console(head: &mut Parts) {
 
 /// `GET /console/{file}`
 pub(crate) async fn file(Request { head, .. }: Request<'_>) -> Result<Response, ApiError> {
-    open_file(head)
+    serve_file(head)
 }
 
-/// Serves a console file. It needs no context, so that it also works during startup.
-pub(crate) fn open_file(head: &Parts) -> Result<Response, ApiError> {
+/// Serves a static file of the web console. It uses no cluster state, so that it also works during startup.
+pub(crate) fn serve_file(head: &Parts) -> Result<Response, ApiError> {
     let path = head.uri.path();
     let file =
         path.strip_prefix(PATH_PREFIX).and_then(console::file).ok_or_else(|| ApiError::unknown_path(path))?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gogate_cluster::state::{Command, HoldReason, Outcome};
 
-use super::services::{check_owner, unexpected, unknown};
+use super::services::{check_owner, instance_not_found, outcome_to_error};
 use crate::{
     clock::wall_clock_ms,
     config::parse_duration,
@@ -36,13 +36,13 @@ pub(crate) async fn disable(
         for_ms: duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
         at_ms: wall_clock_ms(),
     };
-    propose(call, id, IdempotencyKey::command(once, command)).await
+    propose(call, id, IdempotencyKey::wrap_command(once, command)).await
 }
 
 /// `DELETE /v1/services/{id}/disabled`
 pub(crate) async fn enable(call: Invocation<'_>, id: &str) -> Result<u64, ApiError> {
     let command = Command::Release { id: id.into(), reason: HoldReason::Disabled };
-    propose(call, id, IdempotencyKey::command(call.once(&[])?, command)).await
+    propose(call, id, IdempotencyKey::wrap_command(call.idempotency_key(&[])?, command)).await
 }
 
 /// Parses the duration in a JSON body. Returns `None` if the instance is to be disabled indefinitely.
@@ -66,10 +66,10 @@ async fn propose(call: Invocation<'_>, id: &str, command: Command) -> Result<u64
     let found = check_owner(context, caller, id, time_left(deadline)).await?;
     if caller.is_limited() && found.is_none() {
         // Without a registration, the caller's ownership of the id cannot be verified.
-        return Err(unknown(id));
+        return Err(instance_not_found(id));
     }
     match context.cluster.propose(command, time_left(deadline)).await? {
         Outcome::Held { index } => Ok(index),
-        outcome => Err(unexpected(outcome)),
+        outcome => Err(outcome_to_error(outcome)),
     }
 }

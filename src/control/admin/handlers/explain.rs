@@ -28,7 +28,7 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
     /// Limits explanations to one core, because reads have no rate limit and compete with the proxy.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let deadline = query.deadline()?;
-    let request = explained_request(&query)?;
+    let request = request_from_query(&query)?;
     let listener = query.text("listener")?.map(String::from);
     let running = context.proxy.table();
     let version = query.number("version")?.unwrap_or_else(|| running.version());
@@ -47,10 +47,10 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
         let table = if version == running.version() { running } else { compile_table(version, &document)? };
         proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
     });
-    Ok(json(StatusCode::OK, &describe(explained.await??)))
+    Ok(json(StatusCode::OK, &to_api_explanation(explained.await??)))
 }
 
-fn describe(explanation: Explanation) -> api::Explanation {
+fn to_api_explanation(explanation: Explanation) -> api::Explanation {
     let Explanation { split, steps, response, rejected, .. } = explanation;
     let split = split.into_iter().map(|own| api::SplitShare { service: own.service, percent: own.percent });
     let steps = steps.into_iter().map(|step| api::PolicyStep {
@@ -95,7 +95,7 @@ fn compile_table(version: u64, document: &Document) -> Result<Arc<RoutingTable>,
 
 /// Builds the request to explain from the query. Errors do not echo the URL or headers, which may contain
 /// secrets.
-fn explained_request(query: &Query<'_>) -> Result<Parts, ApiError> {
+fn request_from_query(query: &Query<'_>) -> Result<Parts, ApiError> {
     let (mut request, ()) = http::Request::new(()).into_parts();
     let url = query.text("url")?.ok_or_else(|| {
         ApiError::Malformed(
@@ -143,7 +143,7 @@ fn parse_absolute_url(url: &str) -> Result<Uri, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::admin::query::{text, texts};
+    use crate::control::admin::query::{repeatable_text, text};
 
     #[test]
     fn an_invalid_request_is_rejected_without_echoing_secrets() {
@@ -162,8 +162,11 @@ mod tests {
             ("url=http://a/&header=x:hunter2%0d%0ay:1", "NAME:VALUE"),
             ("url=http://a/&header=%20:1", "NAME:VALUE"),
         ] {
-            let read = Query::new(Some(query), &[text("url", ""), text("method", ""), texts("header", "")]);
-            let message = explained_request(&read.unwrap()).unwrap_err().to_string();
+            let read = Query::new(
+                Some(query),
+                &[text("url", ""), text("method", ""), repeatable_text("header", "")],
+            );
+            let message = request_from_query(&read.unwrap()).unwrap_err().to_string();
             assert!(message.contains(expected) && !message.contains("hunter2"), "{query}: {message}");
         }
     }

@@ -18,12 +18,12 @@ use crate::control::admin::{
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `GET /livez`
-pub(crate) async fn alive(_: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn liveness(_: Request<'_>) -> Result<Response, ApiError> {
     Ok(text(StatusCode::OK, "ok\n"))
 }
 
 /// Returns the `/readyz` response of a node that has not joined its cluster yet.
-pub(crate) fn starting(waits_for: &str, is_verbose: bool) -> Response {
+pub(crate) fn not_ready_during_startup(waits_for: &str, is_verbose: bool) -> Response {
     let waits_for = if waits_for.is_empty() { "this node opens its store" } else { waits_for };
     let why = if is_verbose { format!("[-] state: {waits_for}\n") } else { String::new() };
     text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}not ready\n"))
@@ -49,8 +49,8 @@ struct ReadinessConditions {
 }
 
 /// `GET /readyz`
-pub(crate) async fn ready(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let conditions = ReadinessConditions::of(context);
+pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let conditions = ReadinessConditions::from_context(context);
     let failed_parts = context.published.failed_parts();
     let has_better_peer =
         !failed_parts.is_empty() && peer_runs_complete_document(context, conditions.version).await;
@@ -123,11 +123,11 @@ pub(crate) async fn ready(Request { context, query, .. }: Request<'_>) -> Result
 
 /// Returns whether this node should receive traffic, judging by its own state only.
 pub(crate) fn is_ready(context: &Context) -> bool {
-    ReadinessConditions::of(context).are_met()
+    ReadinessConditions::from_context(context).are_met()
 }
 
 impl ReadinessConditions {
-    fn of(context: &Context) -> Self {
+    fn from_context(context: &Context) -> Self {
         let (version, error) = (context.published.version(), context.published.error());
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
         Self {

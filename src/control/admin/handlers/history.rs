@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gogate_api as api;
 use http::StatusCode;
 
-use super::observed::rounded;
+use super::observed::round_to_thousandths;
 use crate::control::{
     admin::{
         call::Request,
@@ -58,13 +58,14 @@ fn sum_samples(nodes: &NodeReports<Vec<Sample>>) -> api::StatsHistory {
     routes.sort_by(|a, b| b.0.total_cmp(&a.0));
     let routes = routes.into_iter().take(ROUTES_MAX).map(|(_, name, rates)| api::RouteHistory {
         name: name.to_string(),
-        rate: rates.iter().copied().map(rounded).collect(),
+        rate: rates.iter().copied().map(round_to_thousandths).collect(),
     });
-    let p95_ms = |sum: &Sample| sum.durations.quantile(0.95).map(|seconds| rounded(seconds * 1e3));
+    let p95_ms =
+        |sum: &Sample| sum.durations.quantile(0.95).map(|seconds| round_to_thousandths(seconds * 1e3));
     api::StatsHistory {
         period_ms: PERIOD.as_secs() * 1000,
-        rate: sums.iter().map(|sum| rounded(sum.rate)).collect(),
-        error_rate: sums.iter().map(|sum| rounded(sum.error_rate)).collect(),
+        rate: sums.iter().map(|sum| round_to_thousandths(sum.rate)).collect(),
+        error_rate: sums.iter().map(|sum| round_to_thousandths(sum.error_rate)).collect(),
         p95_ms: sums.iter().map(p95_ms).collect(),
         connections: sums.iter().map(|sum| sum.connections).collect(),
         routes: routes.collect(),

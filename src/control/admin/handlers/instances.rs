@@ -40,7 +40,7 @@ pub(crate) fn list_with_expiry(state: &State, service: Option<&str>) -> Vec<Expi
     }
 }
 
-pub(crate) fn json(instances: Vec<ExpiringInstance>) -> Response {
+pub(crate) fn json_list_response(instances: Vec<ExpiringInstance>) -> Response {
     let mut chunks = json_chunks(instances);
     let first: Vec<Bytes> = chunks.by_ref().take(2).collect();
     let body = match &*first {
@@ -76,7 +76,7 @@ fn json_chunks(instances: Vec<ExpiringInstance>) -> impl Iterator<Item = Bytes> 
 }
 
 /// Streams the instances as one gRPC message. `total` is the number of matches on all pages.
-pub(crate) async fn message(
+pub(crate) async fn grpc_list_response(
     index: u64,
     total: usize,
     instances: Vec<ExpiringInstance>,
@@ -110,7 +110,8 @@ pub(crate) async fn message(
         }
         (!chunk.is_empty()).then(|| chunk.freeze())
     });
-    let frames = chunks.chain([end.encode_to_vec().into()]).map(Frame::data).chain([grpc::end(None)]);
+    let frames =
+        chunks.chain([end.encode_to_vec().into()]).map(Frame::data).chain([grpc::status_trailers(None)]);
     let frames = stream::iter(frames.map(Ok::<_, Infallible>));
     Ok(grpc::with_grpc_content_type(Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()))))
 }
@@ -118,7 +119,7 @@ pub(crate) async fn message(
 /// Returns a reply with a single instance. Concatenated protobuf messages decode as one merged message, so
 /// the list can be encoded incrementally.
 fn single_instance_reply(instance: &Arc<Instance>, expires_in_ms: Option<u64>) -> v1::ListReply {
-    v1::ListReply { instances: vec![grpc::instance(instance, expires_in_ms)], index: 0, total: 0 }
+    v1::ListReply { instances: vec![grpc::instance_to_proto(instance, expires_in_ms)], index: 0, total: 0 }
 }
 
 /// Runs `render` for `count` instances. A long list is rendered on a blocking thread, so that other calls are
@@ -191,8 +192,13 @@ mod tests {
             let list: Vec<serde_json::Value> = serde_json::from_slice(&chunks.concat()).unwrap();
             assert_eq!(list.len(), count);
 
-            let message =
-                message(7, count, instances(count)).await.unwrap().into_body().collect().await.unwrap();
+            let message = grpc_list_response(7, count, instances(count))
+                .await
+                .unwrap()
+                .into_body()
+                .collect()
+                .await
+                .unwrap();
             assert_eq!(message.trailers().unwrap()["grpc-status"], "0");
             let bytes = message.to_bytes();
             assert_eq!(
@@ -207,7 +213,7 @@ mod tests {
     #[tokio::test]
     async fn a_list_is_encoded_only_as_the_client_reads_it() {
         let all = instances(1000);
-        let mut body = json(all.clone()).into_body();
+        let mut body = json_list_response(all.clone()).into_body();
         body.frame().await.unwrap().unwrap();
         let written = all.iter().filter(|(_, instance)| Arc::strong_count(instance) == 1).count();
         assert!((1..100).contains(&written), "{written} of 1000");

@@ -1,4 +1,5 @@
-//! Handlers for membership changes, leadership transfer, the storage format hold and draining.
+//! Handlers that change the membership, transfer the leadership, suspend storage format upgrades and drain a
+//! node.
 //!
 //! Any node accepts these calls, and the leader decides on membership and leadership. Only `drain` acts on
 //! just the node that receives the call.
@@ -62,7 +63,7 @@ pub(crate) async fn add(
         tokio::time::sleep(POLL_INTERVAL).await;
         member = find_member(context, id);
     }
-    Ok(describe(id, member))
+    Ok(to_api_member(id, member))
 }
 
 /// `POST /v1/cluster/members/{id}/promote`
@@ -74,13 +75,13 @@ pub(crate) async fn promote(call: Invocation<'_>, id: NodeId) -> Result<api::Mem
         tokio::time::sleep(POLL_INTERVAL).await;
         member = find_member(context, id);
     }
-    Ok(describe(id, member))
+    Ok(to_api_member(id, member))
 }
 
 /// `DELETE /v1/cluster/members/{id}`
 pub(crate) async fn remove(call: Invocation<'_>, id: NodeId) -> Result<(), ApiError> {
     let Invocation { context, deadline, .. } = call;
-    let once = call.once(&[])?;
+    let once = call.idempotency_key(&[])?;
     match context.cluster.remove_member(id, time_left(deadline)).await {
         // Node ids are never reused, so a retry with an idempotency key succeeds if the node is already
         // removed.
@@ -105,8 +106,9 @@ pub(crate) async fn transfer_leader(
     Ok(api::Leader { leader: call.context.cluster.transfer_leader(to, time_left(call.deadline)).await? })
 }
 
-/// `PUT` and `DELETE /v1/cluster/hold`
-pub(crate) async fn hold(
+/// `PUT` and `DELETE /v1/cluster/hold`. Suspends or resumes automatic upgrades of the cluster's storage
+/// format.
+pub(crate) async fn set_format_hold(
     Request { context, query, .. }: Request<'_>,
     hold: bool,
 ) -> Result<Response, ApiError> {
@@ -138,7 +140,7 @@ fn find_member(context: &Context, id: NodeId) -> Option<Member> {
     context.cluster.status().members.into_iter().find(|member| member.id == id)
 }
 
-fn describe(id: NodeId, member: Option<Member>) -> api::Member {
+fn to_api_member(id: NodeId, member: Option<Member>) -> api::Member {
     let role = member.as_ref().map(|member| if member.voter { "voter" } else { "learner" }.into());
     let (name, peer) = member.map(|member| (member.name, member.peer)).unzip();
     api::Member { id, name, role, peer }

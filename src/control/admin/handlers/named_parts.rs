@@ -10,7 +10,7 @@ use gogate_cluster::state::{Command, NewDocument, Outcome, Refusal, Version};
 use tokio::time::Instant;
 
 use super::{
-    config::{DocumentText, roll_back_whole, stage, version_not_found, wait_for_activation},
+    config::{DocumentText, roll_back_document, stage_document, version_not_found, wait_for_activation},
     dry_run::dry_run,
 };
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
             time::rfc3339,
             work::{blocking, check_validation_deadline},
         },
-        named_parts::{Base, Merged, OTHERS_FIRST, ReplaceError, merged},
+        named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, Merged, ReplaceError, merged},
     },
 };
 
@@ -80,9 +80,9 @@ pub(crate) async fn get(
     secrets: bool,
 ) -> Result<DocumentText, ApiError> {
     let Invocation { context, caller, .. } = call;
-    let part = part_name(part)?;
+    let part = parse_part_name(part)?;
     if secrets {
-        caller.check_secrets()?;
+        caller.check_may_read_secrets()?;
     }
     call.ensure_consistent().await?;
     let mut versions = stored_versions(context);
@@ -109,7 +109,7 @@ pub(crate) async fn put(
     let if_match = call.expected_version()?;
     let text =
         PartSource::Submitted(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
-    let once = call.once(body)?;
+    let once = call.idempotency_key(body)?;
     PartChange { part, text, if_match, once, is_dry_run, deadline }.apply(context, caller).await
 }
 
@@ -124,7 +124,7 @@ pub(crate) async fn delete(
     if &*part == DEFAULT_PART {
         return Err(ApiError::Refused(format!("the part `{DEFAULT_PART}` cannot be removed: replace it")));
     }
-    let (if_match, once) = (call.expected_version()?, call.once(&[])?);
+    let (if_match, once) = (call.expected_version()?, call.idempotency_key(&[])?);
     PartChange { part, text: PartSource::Removed, if_match, once, is_dry_run, deadline }
         .apply(context, caller)
         .await
@@ -138,11 +138,11 @@ pub(crate) async fn rollback(
 ) -> Result<api::Applied, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
     let if_match = call.expected_version()?;
-    caller.check_part(part.as_deref())?;
+    caller.check_may_change_part(part.as_deref())?;
     let Some(part) = part else {
-        return roll_back_whole(context, caller, to, if_match, once, deadline).await;
+        return roll_back_document(context, caller, to, if_match, once, deadline).await;
     };
-    let part = part_name(&part)?;
+    let part = parse_part_name(&part)?;
     call.ensure_consistent().await?;
     let old = context
         .cluster
@@ -153,7 +153,7 @@ pub(crate) async fn rollback(
         .await
 }
 
-fn part_name(name: &str) -> Result<Arc<str>, ApiError> {
+fn parse_part_name(name: &str) -> Result<Arc<str>, ApiError> {
     let wrong = |rule| ApiError::Malformed(format!("`{}` cannot be the name of a part: {rule}", shown(name)));
     check_name(name).map(|()| name.into()).map_err(wrong)
 }
@@ -167,7 +167,7 @@ fn stored_versions(context: &Context) -> Vec<Arc<Version>> {
     context.cluster.read(|state| state.documents().iter().rev().cloned().collect())
 }
 
-fn rights(context: &Context, caller: &Caller) -> Rights {
+fn caller_write_rights(context: &Context, caller: &Caller) -> Rights {
     let Some(grant) = caller.part_grant().cloned() else { return Rights::All };
     let mut addresses: Vec<(String, String)> = context.cluster.read(|state| {
         state
@@ -198,8 +198,8 @@ fn api_error(error: ReplaceError) -> ApiError {
 
 impl WritablePart {
     pub(crate) fn new(caller: &Caller, name: &str) -> Result<Self, ApiError> {
-        let part = part_name(name)?;
-        caller.check_part(Some(&part))?;
+        let part = parse_part_name(name)?;
+        caller.check_may_change_part(Some(&part))?;
         Ok(Self(part))
     }
 }
@@ -221,9 +221,9 @@ impl PartChange {
         let mut attempt = 0;
         loop {
             let guard = tokio::time::timeout_at(deadline, context.merging.lock()).await;
-            let guard = guard.map_err(|_| ApiError::Unavailable(OTHERS_FIRST.into()))?;
-            let base = Base::read(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
-            let (content, refused) = match self.content(context, caller, &base).await {
+            let guard = guard.map_err(|_| ApiError::Unavailable(CONTENTION_TIMEOUT_MESSAGE.into()))?;
+            let base = MergeBase::read(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
+            let (content, refused) = match self.merged_document(context, caller, &base).await {
                 Ok(content) => (content, None),
                 // An earlier execution of this same call may have caused the error, so look up the
                 // idempotency key before failing.
@@ -246,11 +246,12 @@ impl PartChange {
                 at_ms: wall_clock_ms(),
             });
             let once = self.once.as_ref().map(|once| once.for_attempt(attempt));
-            let outcome = stage(context, IdempotencyKey::command(once, command), deadline).await?;
+            let outcome =
+                stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;
             drop(guard);
             match outcome {
                 Outcome::Refused(Refusal::StaleDocument { current, expected: NO_VERSION }) => {
-                    return Err(refused.unwrap_or_else(|| self.stale(current)));
+                    return Err(refused.unwrap_or_else(|| self.precondition_error(current)));
                 }
                 Outcome::Refused(Refusal::StaleDocument { .. }) => attempt += 1,
                 outcome => return wait_for_activation(context, outcome, deadline).await,
@@ -259,14 +260,19 @@ impl PartChange {
     }
 
     /// Returns the whole document that results from applying this change to `base`.
-    async fn content(&self, context: &Context, caller: &Caller, base: &Base) -> Result<Arc<str>, ApiError> {
+    async fn merged_document(
+        &self,
+        context: &Context,
+        caller: &Caller,
+        base: &MergeBase,
+    ) -> Result<Arc<str>, ApiError> {
         self.check_precondition(context, base).await?;
         let current: Arc<str> =
             base.current.as_ref().map_or_else(|| "".into(), |current| current.content.clone());
         let (whole, part, text, rights) =
-            (current.clone(), self.part.clone(), self.text.clone(), rights(context, caller));
+            (current.clone(), self.part.clone(), self.text.clone(), caller_write_rights(context, caller));
         let made = blocking("the part could not be checked", move || {
-            let text = text.resolve(&whole, &part).map_err(|problem| vec![problem])?;
+            let text = text.resolve_part_text(&whole, &part).map_err(|problem| vec![problem])?;
             merged(&whole, &part, &text, &rights)
         });
         let begun = Instant::now();
@@ -287,7 +293,7 @@ impl PartChange {
 
     /// Checks that the part has not changed since the version in `If-Match`. Version 0 requires that the part
     /// does not exist.
-    async fn check_precondition(&self, context: &Context, base: &Base) -> Result<(), ApiError> {
+    async fn check_precondition(&self, context: &Context, base: &MergeBase) -> Result<(), ApiError> {
         let Some(if_match) = self.if_match.filter(|if_match| *if_match != base.version()) else {
             return Ok(());
         };
@@ -303,10 +309,10 @@ impl PartChange {
         if context.part_versions.is_unchanged(versions, self.part.clone(), if_match).await? {
             return Ok(());
         }
-        Err(self.stale(base.version()))
+        Err(self.precondition_error(base.version()))
     }
 
-    fn stale(&self, current: u64) -> ApiError {
+    fn precondition_error(&self, current: u64) -> ApiError {
         let detail = format!(
             "the part `{}` is not as in version {}, or that is no longer kept: read it again; nothing was changed",
             self.part,
@@ -317,7 +323,7 @@ impl PartChange {
 }
 
 impl PartSource {
-    fn resolve(&self, current: &str, part: &str) -> Result<String, Problem> {
+    fn resolve_part_text(&self, current: &str, part: &str) -> Result<String, Problem> {
         match self {
             Self::Submitted(text) => {
                 refuse_empty(text)?;

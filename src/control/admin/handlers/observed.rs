@@ -25,7 +25,8 @@ use crate::{
 /// Default and maximum number of failed requests in a response.
 const FAILURES_MAX: usize = 1000;
 
-/// Number of most-refused keys that are reported for each budget.
+/// Maximum number of client keys reported for each rate limit. The keys with the most rejected requests are
+/// chosen.
 const TOP_KEYS_MAX: usize = 5;
 
 /// The request statistics of a service and of each of its endpoints.
@@ -43,7 +44,7 @@ struct RouteTotals<'a> {
     services: BTreeMap<&'a Arc<str>, Flow>,
 }
 
-/// The rates at which a budget admitted and refused requests.
+/// The requests per second that a rate limit admitted and rejected.
 #[derive(Default)]
 struct BudgetTotals {
     admitted_rate: f64,
@@ -96,63 +97,71 @@ fn aggregate_traffic(nodes: &NodeReports<NodeTraffic>) -> api::Stats {
     }
     let node = |(name, report): &(String, NodeTraffic)| api::MemberStats {
         name: name.clone(),
-        totals: totals(&report.all),
+        totals: to_request_totals(&report.all),
         connections: api::Connections { active: report.connections_active, total: report.connections_total },
         rejections: report.rejections.clone(),
     };
     let route = |(name, all): (&Arc<str>, RouteTotals<'_>)| {
-        let services = all
-            .services
-            .iter()
-            .map(|(name, flow)| api::RouteServiceStats { name: name.to_string(), totals: totals(flow) });
-        api::RouteStats { name: name.to_string(), totals: totals(&all.flow), services: services.collect() }
+        let services = all.services.iter().map(|(name, flow)| api::RouteServiceStats {
+            name: name.to_string(),
+            totals: to_request_totals(flow),
+        });
+        api::RouteStats {
+            name: name.to_string(),
+            totals: to_request_totals(&all.flow),
+            services: services.collect(),
+        }
     };
     let service = |(name, ServiceTotals { flow, retries, endpoints }): (&Arc<str>, ServiceTotals)| {
         let endpoints = endpoints
             .iter()
-            .map(|(address, flow)| api::EndpointStats { address: address.to_string(), totals: totals(flow) })
+            .map(|(address, flow)| api::EndpointStats {
+                address: address.to_string(),
+                totals: to_request_totals(flow),
+            })
             .collect();
-        api::ServiceStats { name: name.to_string(), totals: totals(&flow), retries, endpoints }
+        api::ServiceStats { name: name.to_string(), totals: to_request_totals(&flow), retries, endpoints }
     };
     api::Stats {
         window_ms: nodes.reports.iter().map(|(_, report)| report.window_ms).max().unwrap_or(0),
         nodes: nodes.reports.iter().map(node).collect(),
         routes: routes.into_iter().map(route).collect(),
         services: services.into_iter().map(service).collect(),
-        budgets: budgets.into_iter().map(budget).collect(),
+        budgets: budgets.into_iter().map(to_budget_stats).collect(),
         omitted_routes: nodes.reports.iter().map(|(_, report)| report.omitted_routes).max().unwrap_or(0),
         missing: nodes.missing.clone(),
     }
 }
 
-fn budget((name, flows): (&Arc<str>, BudgetTotals)) -> api::BudgetStats {
+fn to_budget_stats((name, flows): (&Arc<str>, BudgetTotals)) -> api::BudgetStats {
     let BudgetTotals { admitted_rate, refused_rate, refusals } = flows;
     let mut keys: Vec<_> = refusals.keys.into_iter().collect();
     keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let keys = keys.into_iter().map(|(key, refused)| api::RefusedKey { key: key.to_string(), refused });
     api::BudgetStats {
         name: name.to_string(),
-        admitted_rate: rounded(admitted_rate),
-        refused_rate: rounded(refused_rate),
-        tolerated_rate: rounded(refusals.tolerated_rate),
+        admitted_rate: round_to_thousandths(admitted_rate),
+        refused_rate: round_to_thousandths(refused_rate),
+        tolerated_rate: round_to_thousandths(refusals.tolerated_rate),
         tolerated: refusals.tolerated,
         top_keys: keys.take(TOP_KEYS_MAX).collect(),
     }
 }
 
-fn totals(flow: &Flow) -> api::Totals {
-    let latency_ms = |share| flow.durations.quantile(share).map(|seconds| rounded(seconds * 1e3));
+fn to_request_totals(flow: &Flow) -> api::Totals {
+    let latency_ms =
+        |share| flow.durations.quantile(share).map(|seconds| round_to_thousandths(seconds * 1e3));
     api::Totals {
         requests: flow.requests(),
-        rate: rounded(flow.rate),
-        error_rate: rounded(flow.error_rate),
+        rate: round_to_thousandths(flow.rate),
+        error_rate: round_to_thousandths(flow.error_rate),
         codes: flow.codes.iter().map(|(code, count)| (code.to_string(), *count)).collect(),
         latency_ms: api::Latencies { p50: latency_ms(0.5), p95: latency_ms(0.95), p99: latency_ms(0.99) },
     }
 }
 
 /// Rounds to three decimal places, because more digits would suggest false precision.
-pub(crate) fn rounded(number: f64) -> f64 {
+pub(crate) fn round_to_thousandths(number: f64) -> f64 {
     (number * 1e3).round() / 1e3
 }
 
@@ -193,7 +202,7 @@ pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
         route: non_empty(&request.route),
         service: non_empty(&request.service),
         endpoint: non_empty(&request.endpoint),
-        duration_ms: Some(rounded(request.duration_ms)),
+        duration_ms: Some(round_to_thousandths(request.duration_ms)),
     };
     let failures = found.into_iter().map(describe).collect();
     Ok(response::json(StatusCode::OK, &api::Failures { failures, missing: nodes.missing.clone() }))

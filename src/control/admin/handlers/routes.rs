@@ -43,11 +43,11 @@ pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
 }
 
 fn routes_json(version: u64, document: &Document) -> Bytes {
-    let routes = document.routes.iter().map(|own| route(own, document)).collect();
+    let routes = document.routes.iter().map(|own| to_api_route(own, document)).collect();
     response::json_bytes(&api::Routes { version, routes }).into()
 }
 
-fn route(route: &Route, document: &Document) -> api::Route {
+fn to_api_route(route: &Route, document: &Document) -> api::Route {
     let matches = &route.matches;
     let names = |conditions: &[(String, Wanted)]| conditions.iter().map(|(name, _)| name.clone()).collect();
     let listeners =

@@ -18,7 +18,7 @@ use crate::{
     control::{
         admin::{
             body::Fields,
-            call::{Request, TEXT_MAX},
+            call::{Request, TEXT_BYTES_MAX},
             context::Context,
             error::ApiError,
             invocation::Invocation,
@@ -40,7 +40,7 @@ pub(crate) const BODY_MAX: usize = 64 << 10;
 const LABELS_MAX: usize = 64;
 
 /// Default time that a blocking query waits for a change.
-const WAIT_DEFAULT: Duration = Duration::from_secs(30);
+const BLOCKING_QUERY_WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// Maximum time that a blocking query waits for a change.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -62,8 +62,8 @@ const EPOCH_MIN_FORMAT: u8 = 6;
 /// An existing instance that a caller with limited permissions is allowed to change.
 pub(crate) struct OwnedInstance {
     pub(crate) instance: Arc<Instance>,
-    /// The value of [`Registrar::is_checked`](gogate_cluster::state::Registrar::is_checked) when the instance
-    /// was registered.
+    /// Whether nodes must check the instance's address against forbidden addresses, such as loopback, before
+    /// connecting.
     pub(crate) is_checked: bool,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct RegisteredInstance {
 }
 
 impl RegisteredInstance {
-    /// Adds the index header and the subject for the audit log.
+    /// Adds the `X-Gogate-Index` header to the response, and names the instance for the audit log.
     pub(crate) fn annotate(&self, mut response: Response) -> Response {
         response
             .extensions_mut()
@@ -92,15 +92,15 @@ pub(crate) async fn register(
     once: Option<IdempotencyKey>,
 ) -> Result<RegisteredInstance, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    let registration = validate(request, fields, once.as_ref())?;
-    caller.check_service(&registration.name)?;
+    let registration = validate_registration(request, fields, once.as_ref())?;
+    caller.check_may_change_service(&registration.name)?;
     let was = check_owner(context, caller, &registration.id, time_left(deadline)).await?;
-    let command = register_as(context, caller, registration, was)?;
-    match context.cluster.propose(IdempotencyKey::command(once, command), time_left(deadline)).await? {
+    let command = registration_command(context, caller, registration, was)?;
+    match context.cluster.propose(IdempotencyKey::wrap_command(once, command), time_left(deadline)).await? {
         Outcome::Registered { instance, created, expires_in_ms } => {
             Ok(RegisteredInstance { instance, created, expires_in_ms })
         }
-        outcome => Err(unexpected(outcome)),
+        outcome => Err(outcome_to_error(outcome)),
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) async fn register(
 /// trust requests that come from the gateway. Such an address is accepted only if the service allows it, if
 /// the caller renews an existing registration, or if the address was registered before this check was
 /// introduced.
-pub(crate) fn register_as(
+pub(crate) fn registration_command(
     context: &Context,
     caller: &Caller,
     registration: Registration,
@@ -150,15 +150,16 @@ pub(crate) async fn list(
     wait: Option<Duration>,
 ) -> Result<Response, ApiError> {
     let Invocation { context, stale, .. } = call;
-    let (page, wait) = (Page::new(page)?, wait.unwrap_or(WAIT_DEFAULT));
+    let (page, wait) = (Page::new(page)?, wait.unwrap_or(BLOCKING_QUERY_WAIT_DEFAULT));
     // Subscribe before reading the state, so that no change is missed.
     let watcher = known.map(|_| context.watches.join(page.name.as_deref())).transpose()?;
     let watcher = watcher.map(|watcher| watcher.stale(stale));
     call.ensure_consistent().await?;
     let mut unchanged = None;
     if let Some((known, watcher)) = known.zip(watcher) {
-        // After a linearizable read, a higher index must come from another cluster, so respond immediately.
-        // After a stale read, this node may just be behind, so wait.
+        // The client's change index may be ahead of this node's. After a linearizable read, such an index
+        // must come from another cluster, so respond immediately. After a stale read, this node may just be
+        // behind, so wait.
         let foreign = !stale && known > context.cluster.read(State::index);
         if !foreign && !wait_for_change(watcher, known, page.tag.as_deref(), wait).await? {
             unchanged = Some(known);
@@ -170,8 +171,8 @@ pub(crate) async fn list(
     // Return the caller's index if no matching instance has changed.
     let index = unchanged.map_or(index, |known| known.min(index));
     let mut response = match form {
-        Form::Grpc => instances::message(index, total, instances).await?,
-        Form::Json => instances::json(instances),
+        Form::Grpc => instances::grpc_list_response(index, total, instances).await?,
+        Form::Json => instances::json_list_response(instances),
     };
     response.headers_mut().insert("x-gogate-total", HeaderValue::from(total));
     Ok(with_index(response, index))
@@ -210,7 +211,7 @@ pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
         let found = state.registry().get(&id).cloned();
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
     });
-    let (expires_in_ms, instance) = found.ok_or_else(|| unknown(&id))?;
+    let (expires_in_ms, instance) = found.ok_or_else(|| instance_not_found(&id))?;
     Ok(with_index(json(StatusCode::OK, &instances::describe(&instance, expires_in_ms, None)), index))
 }
 
@@ -232,10 +233,10 @@ pub(crate) async fn deregister(call: Invocation<'_>, id: &str, epoch: Option<u64
         }
     };
     let meant = epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
-    let command = IdempotencyKey::command(call.once(meant.as_bytes())?, command);
+    let command = IdempotencyKey::wrap_command(call.idempotency_key(meant.as_bytes())?, command);
     match context.cluster.propose(command, time_left(deadline)).await? {
         Outcome::Deregistered { index } => Ok(index),
-        outcome => Err(unexpected(outcome)),
+        outcome => Err(outcome_to_error(outcome)),
     }
 }
 
@@ -260,8 +261,8 @@ pub(crate) async fn heartbeat(
             context.cluster.linearizable(time_left(deadline)).await?;
             seen = lookup();
         }
-        let (instance, index) = seen.ok_or_else(|| unknown(id))?;
-        caller.check_service(&instance.name)?;
+        let (instance, index) = seen.ok_or_else(|| instance_not_found(id))?;
+        caller.check_may_change_service(&instance.name)?;
         if epoch.is_some_and(|epoch| instance.epoch > epoch) {
             return Err(Refusal::Replaced { id: id.into(), epoch: instance.epoch }.into());
         }
@@ -291,24 +292,25 @@ pub(crate) async fn check_owner(
     }
     context.cluster.linearizable(timeout).await?;
     let found = context.cluster.read(|state| {
-        // An expired instance still owns its id as long as it can be revived.
+        // An expired instance keeps its id reserved for as long as the registry can still reactivate the
+        // instance.
         let listed = state.registry().listed(id)?;
         Some(OwnedInstance { instance: listed.instance, is_checked: listed.is_checked })
     });
     if let Some(found) = &found {
-        caller.check_service(&found.instance.name)?;
+        caller.check_may_change_service(&found.instance.name)?;
     }
     Ok(found)
 }
 
-pub(crate) fn unknown(id: &str) -> ApiError {
+pub(crate) fn instance_not_found(id: &str) -> ApiError {
     let problem = format!("no instance has the id `{id}`; it may have expired or been deregistered");
     ApiError::NotFound(format!("{problem}: `gogate service list` shows those that are there"))
 }
 
 /// Converts a refusal to an error. Any other outcome belongs to a different command, which indicates a bug in
 /// the cluster's codec.
-pub(crate) fn unexpected(outcome: Outcome) -> ApiError {
+pub(crate) fn outcome_to_error(outcome: Outcome) -> ApiError {
     match outcome {
         Outcome::Refused(refusal) => refusal.into(),
         other => ApiError::Unknown(format!("unexpected response from the cluster: {other:?}")),
@@ -324,14 +326,14 @@ pub(crate) fn parse_registration(body: &[u8]) -> Result<(api::Registration, Fiel
         address: fields.required_text("address").unwrap_or_default(),
         weight: fields.number("weight").map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
         ttl: fields.text("ttl"),
-        metadata: Some(fields.text_map("metadata")),
-        tags: Some(fields.texts("tags")),
+        metadata: Some(fields.take_string_map("metadata")),
+        tags: Some(fields.take_string_list("tags")),
     };
     Ok((request, fields))
 }
 
 /// Validates a registration and fills in its defaults. The error lists all problems, including those already in `fields`.
-fn validate(
+fn validate_registration(
     request: api::Registration,
     mut fields: Fields,
     once: Option<&IdempotencyKey>,
@@ -403,8 +405,8 @@ pub(crate) fn is_unspecified(address: &str) -> bool {
 }
 
 fn check_text(fields: &mut Fields, path: &str, value: &str, may_be_empty: bool) {
-    if value.len() > TEXT_MAX {
-        fields.add_problem(path, format!("has {} bytes, more than {TEXT_MAX}", value.len()), "");
+    if value.len() > TEXT_BYTES_MAX {
+        fields.add_problem(path, format!("has {} bytes, more than {TEXT_BYTES_MAX}", value.len()), "");
     } else if value.chars().any(char::is_control) || (value.is_empty() && !may_be_empty) {
         fields.add_problem(path, "is empty or has control characters".into(), "use printable characters");
     }
@@ -415,7 +417,7 @@ mod tests {
     use super::*;
 
     fn registration(body: &[u8]) -> Result<Registration, ApiError> {
-        parse_registration(body).and_then(|(request, fields)| validate(request, fields, None))
+        parse_registration(body).and_then(|(request, fields)| validate_registration(request, fields, None))
     }
 
     #[track_caller]

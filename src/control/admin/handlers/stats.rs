@@ -48,32 +48,32 @@ fn node_stats(node: &str, traffic: &Traffic) -> api::NodeStats {
     }
     for ((service, address), totals) in &traffic.endpoints {
         if let Some((_, endpoints)) = services.get_mut(service) {
-            let (totals, connections) = (describe(totals), pool(totals));
+            let (totals, connections) = (to_node_totals(totals), to_pool_stats(totals));
             endpoints.push(api::NodeEndpointStats { address: address.to_string(), totals, connections });
         }
     }
     let services = services.into_iter().map(|(name, (totals, endpoints))| api::NodeServiceStats {
         name: name.to_string(),
-        totals: describe(&totals),
-        connections: pool(&totals),
+        totals: to_node_totals(&totals),
+        connections: to_pool_stats(&totals),
         endpoints,
     });
     let clients = |count: fn(&Connections) -> u64| traffic.connections.values().map(count).sum::<u64>();
     let (r#in, out) = (clients(|own| own.stream_bytes_in), clients(|own| own.stream_bytes_out));
     api::NodeStats {
         node: node.into(),
-        totals: describe(&all),
+        totals: to_node_totals(&all),
         connections: api::Connections { active: clients(|own| own.active), total: clients(|own| own.total) },
         stream_bytes: api::Bytes { r#in, out },
         services: services.collect(),
     }
 }
 
-fn pool(totals: &RequestTotals) -> api::Pool {
+fn to_pool_stats(totals: &RequestTotals) -> api::Pool {
     api::Pool { active: totals.connections.active, idle: totals.connections.idle }
 }
 
-fn describe(totals: &RequestTotals) -> api::NodeTotals {
+fn to_node_totals(totals: &RequestTotals) -> api::NodeTotals {
     let latency_ms = |share| totals.durations.quantile(share).map(|seconds| (seconds * 1e6).round() / 1e3);
     api::NodeTotals {
         requests: totals.codes.values().sum(),

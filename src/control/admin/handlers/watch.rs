@@ -30,7 +30,7 @@ use crate::control::{
         error::ApiError,
         grpc,
         invocation::Invocation,
-        query::whole_number,
+        query::parse_non_negative_integer,
         response::{Body, INDEX, Response, WatchMarker, json_bytes},
         server::auth::RevocationWatch,
     },
@@ -47,7 +47,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Maximum size of the instances in one gRPC snapshot message. A single instance has at most 100 KiB.
-const PAGE_BYTES: usize = 1 << 20;
+const SNAPSHOT_MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The state of an open watch stream.
 struct WatchStream {
@@ -85,8 +85,8 @@ pub(crate) async fn watch(
     let revocation = caller.revocation().clone();
     let mut watch_stream = WatchStream { form, cluster, watcher, revocation, pending: None, ended: false };
     let known = match since {
-        // Either this node is behind or the index comes from another cluster. A linearizable read
-        // distinguishes the two cases.
+        // The client resumes at an index that this node has not reached. A linearizable read shows whether
+        // this node is lagging or the index comes from another cluster.
         Some(index) if index > context.cluster.read(State::index) => {
             context.cluster.linearizable(call.timeout()).await?;
             index <= context.cluster.read(State::index)
@@ -108,14 +108,14 @@ fn snapshot_memory_error() -> ApiError {
 
 fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
-    let index = value.to_str().ok().and_then(whole_number);
+    let index = value.to_str().ok().and_then(parse_non_negative_integer);
     index.map(Some).ok_or_else(|| ApiError::Malformed("`Last-Event-ID` must be the index of an event".into()))
 }
 
 /// Returns the encoded event, which is cached for all watchers.
-fn rendered(event: &Event, form: Form) -> Bytes {
+fn cached_event_bytes(event: &Event, form: Form) -> Bytes {
     if form == Form::Grpc {
-        return event.rendered(form, message).clone();
+        return event.rendered(form, encode_grpc_event).clone();
     }
     event
         .rendered(form, |event| {
@@ -130,15 +130,15 @@ fn rendered(event: &Event, form: Form) -> Bytes {
                     json_bytes(&api::ConfigChange { version: *version, index: event.index })
                 }
             };
-            frame(Some(event.index), event.kind.name(), &data)
+            encode_sse_event(Some(event.index), event.kind.name(), &data)
         })
         .clone()
 }
 
 /// Encodes an event as a gRPC message.
-fn message(event: &Event) -> Bytes {
+fn encode_grpc_event(event: &Event) -> Bytes {
     let instance = |instance: &Instance, is_live: bool| {
-        grpc::instance(instance, (is_live && instance.ttl_ms > 0).then_some(instance.ttl_ms))
+        grpc::instance_to_proto(instance, (is_live && instance.ttl_ms > 0).then_some(instance.ttl_ms))
     };
     watch_event(
         event.index,
@@ -166,11 +166,12 @@ fn snapshot_messages(index: u64, config_version: Option<u64>, instances: &[Expir
         let mut size = 0;
         let page = rest.iter().take_while(|(_, instance)| {
             size += estimated_size(instance);
-            size <= PAGE_BYTES
+            size <= SNAPSHOT_MESSAGE_BYTES_MAX
         });
         let (page, left) = rest.split_at(page.count().max(1).min(rest.len()));
         rest = left;
-        let instances = page.iter().map(|(expiry, instance)| grpc::instance(instance, *expiry)).collect();
+        let instances =
+            page.iter().map(|(expiry, instance)| grpc::instance_to_proto(instance, *expiry)).collect();
         let snapshot = v1::Snapshot { instances, config_version, more: !rest.is_empty() };
         let event = Some(watch_event::Event::Snapshot(snapshot));
         grpc::encode_with_prefix(&v1::WatchEvent { index, event }, &mut bytes);
@@ -189,7 +190,7 @@ fn estimated_size(instance: &Instance) -> usize {
 }
 
 /// Formats a server-sent event. `data` must not contain a line break.
-fn frame(index: Option<u64>, name: &str, data: &[u8]) -> Bytes {
+fn encode_sse_event(index: Option<u64>, name: &str, data: &[u8]) -> Bytes {
     let id = index.map_or_else(String::new, |index| format!("id: {index}\n"));
     let head = format!("{id}event: {name}\ndata: ");
     let mut bytes = Vec::with_capacity(head.len() + data.len() + 2);
@@ -214,7 +215,7 @@ async fn render_snapshot(cluster: Cluster, service: Option<Arc<str>>, form: Form
         let instances =
             instances.iter().map(|(expiry, instance)| instances::describe(instance, *expiry, None)).collect();
         let snapshot = api::Snapshot { index, config_version, instances };
-        frame(Some(index), "snapshot", &json_bytes(&snapshot))
+        encode_sse_event(Some(index), "snapshot", &json_bytes(&snapshot))
     };
     (index, instances::render_list(count, render).await)
 }
@@ -248,7 +249,7 @@ impl WatchStream {
                 // An `end` event cannot be sent in the middle of a snapshot, so the stream then just closes.
                 let is_within = self.pending.take().is_some();
                 self.ended = true;
-                return (!is_within).then(|| self.end(&revoked));
+                return (!is_within).then(|| self.end_with_error(&revoked));
             }
             if let Some(chunk) = self.next_snapshot_chunk() {
                 return Some(Frame::data(chunk));
@@ -276,14 +277,14 @@ impl WatchStream {
                     // Box the snapshot future, so that it does not enlarge every watcher's state.
                     let deadline = Instant::now() + SNAPSHOT_DEADLINE;
                     if Box::pin(self.begin_snapshot(deadline)).await.is_none() {
-                        return Some(self.end(&snapshot_memory_error()));
+                        return Some(self.end_with_error(&snapshot_memory_error()));
                     }
                 }
-                Notification::TooSlow => return Some(self.end(&ApiError::TooSlow)),
-                Notification::Leaderless => return Some(self.end(&ApiError::leaderless())),
+                Notification::TooSlow => return Some(self.end_with_error(&ApiError::TooSlow)),
+                Notification::Leaderless => return Some(self.end_with_error(&ApiError::leaderless())),
                 Notification::Stopping => {
                     let stopping = "this node no longer receives changes: reconnect to another node with the last event's id";
-                    return Some(self.end(&ApiError::Unavailable(stopping.into())));
+                    return Some(self.end_with_error(&ApiError::Unavailable(stopping.into())));
                 }
             }
         }
@@ -338,11 +339,11 @@ impl WatchStream {
     }
 
     /// Ends the stream and returns the final frame, which reports `error`.
-    fn end(&mut self, error: &ApiError) -> Frame<Bytes> {
+    fn end_with_error(&mut self, error: &ApiError) -> Frame<Bytes> {
         self.ended = true;
         match self.form {
-            Form::Json => Frame::data(frame(None, "end", &error.problem_json(None))),
-            Form::Grpc => grpc::end(Some(error)),
+            Form::Json => Frame::data(encode_sse_event(None, "end", &error.problem_json(None))),
+            Form::Grpc => grpc::status_trailers(Some(error)),
         }
     }
 }
@@ -350,9 +351,9 @@ impl WatchStream {
 /// Concatenates the encoded events, because one copy is cheaper than several writes.
 fn concatenate_events(events: &[Arc<Event>], form: Form) -> Bytes {
     if let [event] = events {
-        return rendered(event, form);
+        return cached_event_bytes(event, form);
     }
-    let frames: Vec<Bytes> = events.iter().map(|event| rendered(event, form)).collect();
+    let frames: Vec<Bytes> = events.iter().map(|event| cached_event_bytes(event, form)).collect();
     let mut bytes = BytesMut::with_capacity(frames.iter().map(Bytes::len).sum());
     frames.iter().for_each(|frame| bytes.extend_from_slice(frame));
     bytes.freeze()

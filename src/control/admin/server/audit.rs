@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The tracing target of audit log lines.
-const TARGET: &str = crate::telemetry::AUDIT;
+const AUDIT_LOG_TARGET: &str = crate::telemetry::AUDIT;
 
 /// A response extension that names the affected resource for the audit log.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ impl<'a> ReceivedCall<'a> {
         Self { access, origin, head, call: None, caller: None, is_logged: false }
     }
 
-    /// Writes an audit log line if the call is audited, was denied, or has a [`AuditSubject`].
+    /// Writes an audit log line if the call is audited, was denied, or has an [`AuditSubject`].
     pub(crate) fn log(mut self, status: StatusCode, response: &Response) {
         self.is_logged = true;
         let refused = matches!(
@@ -63,7 +63,7 @@ impl<'a> ReceivedCall<'a> {
         self.write_line(if refused { "refused" } else { "request" }, status.as_u16(), subject, version);
         if last {
             tracing::info!(
-                target: TARGET,
+                target: AUDIT_LOG_TARGET,
                 from = %self.origin.address.ip().to_canonical(),
                 "audit: further refusals to this address are not logged for up to a minute"
             );
@@ -80,7 +80,7 @@ impl<'a> ReceivedCall<'a> {
 
     fn write_line(&self, what: &str, outcome: u16, subject: Option<&AuditSubject>, version: Option<&str>) {
         tracing::info!(
-            target: TARGET,
+            target: AUDIT_LOG_TARGET,
             by = self.name().unwrap_or("-"),
             from = %self.origin.address.ip().to_canonical(),
             method = %self.head.method,

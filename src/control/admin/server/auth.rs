@@ -31,25 +31,25 @@ use crate::{
     control::admin::error::ApiError,
 };
 
-/// Maximum number of distinct invalid tokens from one address within [`GUESS_WINDOW`]. A repeated token
+/// Maximum number of distinct invalid tokens from one address within [`AUTH_FAILURE_WINDOW`]. A repeated token
 /// counts once, so that a client with an outdated token does not get its address throttled.
-const GUESSES_MAX: usize = 10;
+const INVALID_TOKENS_PER_ADDRESS_MAX: usize = 10;
 
 /// The period over which an address's failures are counted, starting at its first failure.
-const GUESS_WINDOW: Duration = Duration::from_secs(60);
+const AUTH_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Maximum number of refusals that are logged for one address within [`GUESS_WINDOW`].
+/// Maximum number of refusals that are logged for one address within [`AUTH_FAILURE_WINDOW`].
 const LOGGED_REFUSALS_MAX: u32 = 20;
 
 /// Maximum number of addresses whose failures are tracked. At the limit, the oldest entry is evicted.
-const ADDRESSES_MAX: usize = 4096;
+const TRACKED_ADDRESSES_MAX: usize = 4096;
 
 /// Tokens longer than this are always rejected.
 const TOKEN_BYTES_MAX: usize = 1024;
 
 /// The header that carries the token if a reverse proxy uses `Authorization` itself. An empty value means no
 /// token. Browsers send this header cross-origin only if CORS allows it, which this node never does.
-const TOKEN: HeaderName = HeaderName::from_static("x-gogate-token");
+const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-gogate-token");
 
 /// The client of an admin connection.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ pub struct Origin {
 /// The identity and permissions of a caller.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// `None` if no credential is required.
+    /// The credential that the caller authenticated with, or `None` if no credential is required.
     who: Option<Arc<Credential>>,
     address: IpAddr,
     revocation: RevocationWatch,
@@ -72,7 +72,7 @@ pub struct Caller {
 /// Tracks whether a caller's credential is revoked during a long-running call.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RevocationWatch {
-    /// `None` if the credential cannot be revoked.
+    /// Becomes true when the caller's credential is revoked. `None` if the credential cannot be revoked.
     is_revoked: Option<watch::Receiver<bool>>,
 }
 
@@ -106,11 +106,11 @@ struct CredentialEntry {
 /// The authentication failures of the last minute, by address.
 #[derive(Debug, Default)]
 struct FailureTracker {
-    addresses: HashMap<IpAddr, Failures>,
+    addresses: HashMap<IpAddr, AuthFailures>,
 }
 
 #[derive(Debug)]
-struct Failures {
+struct AuthFailures {
     since: Instant,
     /// The first eight bytes of the hash of each invalid token.
     guesses: Vec<u64>,
@@ -126,7 +126,7 @@ impl Access {
     #[must_use]
     pub fn new(listed: Option<Vec<Credential>>, certificates: bool, change_rate: u32, hosts: Hosts) -> Self {
         let known = match (listed, certificates) {
-            (Some(listed), _) => AuthMode::listed(listed, &[]),
+            (Some(listed), _) => AuthMode::from_credentials(listed, &[]),
             (None, true) => AuthMode::Certificates,
             (None, false) => AuthMode::Anyone,
         };
@@ -138,7 +138,7 @@ impl Access {
     pub fn replace(&self, listed: Vec<Credential>) {
         let known = self.known.load_full();
         let before = known.entries();
-        let now = Arc::new(AuthMode::listed(listed, before));
+        let now = Arc::new(AuthMode::from_credentials(listed, before));
         self.known.store(now.clone());
         for entry in before {
             // Revoke after the new list is stored, so that a caller who concurrently matched the old list is
@@ -158,7 +158,8 @@ impl Access {
         headers: &HeaderMap,
         origin: &Origin,
     ) -> Result<Caller, ApiError> {
-        let has_another_login = headers.contains_key(TOKEN) && headers.contains_key(header::AUTHORIZATION);
+        let has_another_login =
+            headers.contains_key(TOKEN_HEADER) && headers.contains_key(header::AUTHORIZATION);
         self.find_caller(is_required, version, headers, origin).map_err(|error| match error {
             // Return 403, because on 401 a browser discards the reverse proxy's password and prompts for it
             // again.
@@ -241,22 +242,22 @@ impl Access {
         // Accept a valid token even from a throttled address, because many clients may share an address, and
         // guessing 256 random bits is infeasible anyway.
         found.filter(|_| token.len() <= TOKEN_BYTES_MAX).ok_or_else(|| {
-            let (mut tracker, now) = (self.tracker(), Instant::now());
+            let (mut tracker, now) = (self.lock_failure_tracker(), Instant::now());
             if let Some(left) = tracker.throttled_for(address, now) {
                 return ApiError::TooManyGuesses { seconds: left.as_secs() + 1 };
             }
             let guess = u64::from_le_bytes(hash[..8].try_into().expect("8 of 32 bytes"));
-            tracker.record_guess(address, guess, now);
+            tracker.record_invalid_token(address, guess, now);
             let detail = "unknown token";
             ApiError::Unauthenticated { detail: detail.into(), is_wrong: true }
         })
     }
 
     /// Rejects a cross-origin request, because the browser may have attached a credential automatically.
-    /// Browsers never attach [`TOKEN`], so a request with that header passes if its token is going to be
+    /// Browsers never attach [`TOKEN_HEADER`], so a request with that header passes if its token is going to be
     /// verified.
     pub(crate) fn check_origin(&self, is_required: bool, headers: &HeaderMap) -> Result<(), ApiError> {
-        let has_token = headers.contains_key(TOKEN) && matches!(token(headers), Ok(Some(_)));
+        let has_token = headers.contains_key(TOKEN_HEADER) && matches!(token(headers), Ok(Some(_)));
         if is_required && has_token && matches!(**self.known.load(), AuthMode::Listed(_)) {
             return Ok(());
         }
@@ -267,7 +268,7 @@ impl Access {
     pub(crate) fn check_rate(&self, caller: &Caller) -> Result<(), ApiError> {
         let counted = match caller.name() {
             Some(name) => RateKey::Named(name.to_owned()),
-            None => RateKey::From(network(caller.address)),
+            None => RateKey::From(client_network_prefix(caller.address)),
         };
         self.changes.take(&counted, Instant::now()).map_err(|too_fast| ApiError::TooManyChanges {
             caller: caller.to_string(),
@@ -276,20 +277,20 @@ impl Access {
         })
     }
 
-    /// Counts a refusal. Returns `None` if the refusal must not be logged, and `Some(true)` if it is the last
-    /// to be logged in this window.
+    /// Counts a denied request, to limit the audit log lines per client address. Returns `None` if the denial
+    /// must not be logged, and `Some(true)` if it is the last to be logged in this minute.
     pub(crate) fn should_log_refusal(&self, origin: &Origin) -> Option<bool> {
-        self.tracker().should_log_refusal(origin.address.ip().to_canonical(), Instant::now())
+        self.lock_failure_tracker().should_log_refusal(origin.address.ip().to_canonical(), Instant::now())
     }
 
-    fn tracker(&self) -> parking_lot::MutexGuard<'_, FailureTracker> {
+    fn lock_failure_tracker(&self) -> parking_lot::MutexGuard<'_, FailureTracker> {
         self.tracker.lock()
     }
 }
 
 /// Returns the token from `X-Gogate-Token`, or else from `Authorization`. A repeated header is an error.
 fn token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
-    let mut values = headers.get_all(TOKEN).iter();
+    let mut values = headers.get_all(TOKEN_HEADER).iter();
     match (values.next(), values.next()) {
         (None, _) => bearer(headers),
         (Some(value), None) => Ok(Some(value.as_bytes().trim_ascii()).filter(|token| !token.is_empty())),
@@ -317,7 +318,7 @@ fn bearer(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
 impl AuthMode {
     /// Builds the list of credentials. Unchanged entries of `before` are reused, so that their calls in
     /// flight are not revoked.
-    fn listed(credentials: Vec<Credential>, before: &[Arc<CredentialEntry>]) -> Self {
+    fn from_credentials(credentials: Vec<Credential>, before: &[Arc<CredentialEntry>]) -> Self {
         let entry = |credential: Credential| {
             let known = before.iter().find(|entry| *entry.credential == credential).cloned();
             known.unwrap_or_else(|| {
@@ -364,14 +365,14 @@ impl RevocationWatch {
 impl FailureTracker {
     /// Returns the remaining throttling time if the address has sent too many invalid tokens.
     fn throttled_for(&self, address: IpAddr, now: Instant) -> Option<Duration> {
-        let failures = self.addresses.get(&network(address))?;
-        let left = GUESS_WINDOW.checked_sub(now.saturating_duration_since(failures.since))?;
-        (failures.guesses.len() >= GUESSES_MAX).then_some(left)
+        let failures = self.addresses.get(&client_network_prefix(address))?;
+        let left = AUTH_FAILURE_WINDOW.checked_sub(now.saturating_duration_since(failures.since))?;
+        (failures.guesses.len() >= INVALID_TOKENS_PER_ADDRESS_MAX).then_some(left)
     }
 
-    fn record_guess(&mut self, address: IpAddr, guess: u64, now: Instant) {
+    fn record_invalid_token(&mut self, address: IpAddr, guess: u64, now: Instant) {
         let failures = self.failures_of(address, now);
-        if !failures.guesses.contains(&guess) && failures.guesses.len() < GUESSES_MAX {
+        if !failures.guesses.contains(&guess) && failures.guesses.len() < INVALID_TOKENS_PER_ADDRESS_MAX {
             failures.guesses.push(guess);
         }
     }
@@ -382,19 +383,20 @@ impl FailureTracker {
         (failures.refusals <= LOGGED_REFUSALS_MAX).then_some(failures.refusals == LOGGED_REFUSALS_MAX)
     }
 
-    fn failures_of(&mut self, address: IpAddr, now: Instant) -> &mut Failures {
-        let address = network(address);
-        let is_over = |failures: &Failures| now.saturating_duration_since(failures.since) >= GUESS_WINDOW;
-        if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
+    fn failures_of(&mut self, address: IpAddr, now: Instant) -> &mut AuthFailures {
+        let address = client_network_prefix(address);
+        let is_over =
+            |failures: &AuthFailures| now.saturating_duration_since(failures.since) >= AUTH_FAILURE_WINDOW;
+        if self.addresses.len() >= TRACKED_ADDRESSES_MAX && !self.addresses.contains_key(&address) {
             self.addresses.retain(|_, failures| !is_over(failures));
-            if self.addresses.len() >= ADDRESSES_MAX {
+            if self.addresses.len() >= TRACKED_ADDRESSES_MAX {
                 let oldest = self.addresses.iter().min_by_key(|(_, failures)| failures.since);
                 if let Some(oldest) = oldest.map(|(address, _)| *address) {
                     self.addresses.remove(&oldest);
                 }
             }
         }
-        let fresh = || Failures { since: now, guesses: Vec::new(), refusals: 0 };
+        let fresh = || AuthFailures { since: now, guesses: Vec::new(), refusals: 0 };
         let failures = self.addresses.entry(address).or_insert_with(fresh);
         if is_over(failures) {
             *failures = fresh();
@@ -404,7 +406,7 @@ impl FailureTracker {
 }
 
 /// Reduces an IPv6 address to its /64 prefix, because one client usually controls the whole prefix.
-fn network(address: IpAddr) -> IpAddr {
+fn client_network_prefix(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
@@ -445,14 +447,15 @@ impl Caller {
         self.role() == Role::Register || self.part_grant().is_some()
     }
 
-    /// Returns the caller's grant if the caller is restricted to one part of the document.
+    /// Returns the caller's permissions within its named part of the gateway document, if the caller is
+    /// restricted to one part.
     pub(crate) fn part_grant(&self) -> Option<&PartGrant> {
         self.who.as_ref()?.part.as_ref()
     }
 
     /// Rejects a caller that is restricted to a part other than `part`. `None` denotes a change that is not
     /// confined to a part.
-    pub(crate) fn check_part(&self, part: Option<&str>) -> Result<(), ApiError> {
+    pub(crate) fn check_may_change_part(&self, part: Option<&str>) -> Result<(), ApiError> {
         match self.part_grant() {
             Some(PartGrant { name, .. }) if part != Some(name.as_str()) => {
                 Err(self.refusal(&format!("it may change the part `{name}` only (`--part {name}`)")))
@@ -474,7 +477,7 @@ impl Caller {
     }
 
     /// Returns an error if the caller may not change the instances of `service`.
-    pub(crate) fn check_service(&self, service: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_may_change_service(&self, service: &str) -> Result<(), ApiError> {
         let Some(who) = self.who.as_ref().filter(|_| self.is_limited()) else { return Ok(()) };
         if who.services.iter().any(|pattern| pattern.matches(service)) {
             return Ok(());
@@ -484,7 +487,7 @@ impl Caller {
     }
 
     /// Returns an error unless the caller has the admin role, which is required to read secrets.
-    pub(crate) fn check_secrets(&self) -> Result<(), ApiError> {
+    pub(crate) fn check_may_read_secrets(&self) -> Result<(), ApiError> {
         if self.role() == Role::Admin {
             return Ok(());
         }
@@ -564,7 +567,7 @@ mod tests {
 
     #[test]
     fn an_unverified_token_does_not_bypass_the_origin_check() {
-        let sent = [(header::ORIGIN, "https://other.example"), (TOKEN, "any")];
+        let sent = [(header::ORIGIN, "https://other.example"), (TOKEN_HEADER, "any")];
         let headers = HeaderMap::from_iter(sent.map(|(name, value)| (name, HeaderValue::from_static(value))));
         assert!(
             access().check_origin(true, &headers).is_ok() && access().check_origin(false, &headers).is_err()
@@ -581,10 +584,10 @@ mod tests {
         };
         let (reader, registrar) = (caller("reading"), caller("registering"));
         assert_eq!((reader.role(), registrar.role()), (Role::Read, Role::Register));
-        assert!(registrar.check_service("api").is_ok());
-        let refusal = registrar.check_service("web").unwrap_err();
+        assert!(registrar.check_may_change_service("api").is_ok());
+        let refusal = registrar.check_may_change_service("web").unwrap_err();
         assert!(refusal.to_string().contains("limited to the services api, not `web`"), "{refusal}");
-        assert!(registrar.check_secrets().is_err());
+        assert!(registrar.check_may_read_secrets().is_err());
     }
 
     #[test]
@@ -592,31 +595,43 @@ mod tests {
         let (mut tracker, now) = (FailureTracker::default(), Instant::now());
         let (one, other) = (address("10.0.0.1"), address("10.0.0.2"));
         for _ in 0..1000 {
-            tracker.record_guess(one, 7, now);
+            tracker.record_invalid_token(one, 7, now);
         }
         assert_eq!(tracker.throttled_for(one, now), None);
         for guess in 0..10 {
-            tracker.record_guess(one, guess, now);
+            tracker.record_invalid_token(one, guess, now);
         }
-        assert_eq!(tracker.throttled_for(one, now), Some(GUESS_WINDOW));
+        assert_eq!(tracker.throttled_for(one, now), Some(AUTH_FAILURE_WINDOW));
         assert_eq!(tracker.throttled_for(other, now), None);
-        assert_eq!(tracker.throttled_for(one, now + GUESS_WINDOW + Duration::from_millis(1)), None);
-        tracker.record_guess(one, 1, now + GUESS_WINDOW);
-        assert_eq!(tracker.throttled_for(one, now + GUESS_WINDOW), None, "a new window resets the count");
+        assert_eq!(tracker.throttled_for(one, now + AUTH_FAILURE_WINDOW + Duration::from_millis(1)), None);
+        tracker.record_invalid_token(one, 1, now + AUTH_FAILURE_WINDOW);
+        assert_eq!(
+            tracker.throttled_for(one, now + AUTH_FAILURE_WINDOW),
+            None,
+            "a new window resets the count"
+        );
     }
 
     #[test]
     fn failure_tracking_and_logging_are_bounded() {
         let (mut tracker, now) = (FailureTracker::default(), Instant::now());
-        for number in 0..ADDRESSES_MAX + 100 {
+        for number in 0..TRACKED_ADDRESSES_MAX + 100 {
             let address = IpAddr::V4(std::net::Ipv4Addr::from(u32::try_from(number).unwrap()));
             for guess in 0..=10 {
-                tracker.record_guess(address, guess, now);
+                tracker.record_invalid_token(address, guess, now);
             }
         }
-        assert_eq!(tracker.addresses.len(), ADDRESSES_MAX);
-        assert!(tracker.addresses.values().all(|failures| failures.guesses.len() <= GUESSES_MAX));
-        assert_eq!(network(address("fd00::1:2:3:4")), network(address("fd00::5")));
+        assert_eq!(tracker.addresses.len(), TRACKED_ADDRESSES_MAX);
+        assert!(
+            tracker
+                .addresses
+                .values()
+                .all(|failures| failures.guesses.len() <= INVALID_TOKENS_PER_ADDRESS_MAX)
+        );
+        assert_eq!(
+            client_network_prefix(address("fd00::1:2:3:4")),
+            client_network_prefix(address("fd00::5"))
+        );
         let refusals =
             (0..100).filter_map(|_| tracker.should_log_refusal(address("::1"), now)).collect::<Vec<_>>();
         assert_eq!((refusals.len(), refusals.last()), (20, Some(&true)));

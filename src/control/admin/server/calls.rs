@@ -25,26 +25,27 @@ use crate::{
             observed, routes, services, stats,
         },
         query::{
-            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE, TIMEOUT, duration, flag, header, in_path,
-            number, text, texts,
+            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE, TIMEOUT, duration, flag, header, number,
+            path_parameter, repeatable_text, text,
         },
     },
 };
 
-const INSTANCE_ID: Parameter = in_path("id", "The id of the instance.")
+const INSTANCE_ID: Parameter = path_parameter("id", "The id of the instance.")
     .with_schema(r#"{ "type": "string", "minLength": 1, "maxLength": 255 }"#);
-const EPOCH: Parameter = number(
+const REGISTRATION_EPOCH: Parameter = number(
     "epoch",
     "The epoch from the registration response. If the id has been registered again since, \
      nothing is changed. The epoch may be sent in a JSON body instead.",
 );
-const NODE_ID: Parameter = in_path("id", "The node id, as in `/v1/cluster`.")
+const NODE_ID: Parameter = path_parameter("id", "The node id, as in `/v1/cluster`.")
     .with_schema(r##"{ "$ref": "#/components/schemas/Id" }"##);
-const PART: Parameter = in_path("part", "The name of the part; `default` has all unassigned entries.")
-    .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
-const NAME: Parameter = text("name", "Filter by service.");
+const PART_NAME: Parameter =
+    path_parameter("part", "The name of the part; `default` has all unassigned entries.")
+        .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
+const SERVICE_NAME_FILTER: Parameter = text("name", "Filter by service.");
 
-const DOCUMENT: RequestBody = RequestBody {
+const DOCUMENT_BODY: RequestBody = RequestBody {
     content_types: &["application/yaml", "application/json"],
     example: Some(
         r#"{
@@ -55,7 +56,7 @@ const DOCUMENT: RequestBody = RequestBody {
     ),
     ..body::<AnyObject>()
 };
-const PATCH: RequestBody = RequestBody {
+const MERGE_PATCH_BODY: RequestBody = RequestBody {
     content_types: &["application/merge-patch+json"],
     example: Some(r#"{ "services": { "old": null } }"#),
     ..body::<AnyObject>()
@@ -66,7 +67,7 @@ const VERSION_HEADERS: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version"
 
 pub(crate) const READINESS_PARAMETERS: &[Parameter] =
     &[flag("verbose", "List each readiness condition."), TIMEOUT];
-const READINESS: &[SuccessResponse] = &[
+const READINESS_RESPONSES: &[SuccessResponse] = &[
     plain(200, "The node is ready."),
     plain(503, "The node is not ready, for example because it is starting, draining or removed."),
 ];
@@ -74,24 +75,24 @@ const READINESS: &[SuccessResponse] = &[
 /// All calls of the admin API.
 pub static CALLS: &[Call] = &[
     // Probes require no credential, because health checkers usually have no token.
-    get("/livez", None, |call| Box::pin(health::alive(call)))
+    get("/livez", None, |call| Box::pin(health::liveness(call)))
         .named("node", "isAlive", "Whether the process runs")
-        .described("It never depends on other nodes.")
-        .responds(&[plain(200, "The process is running.")]),
-    get("/readyz", None, |call| Box::pin(health::ready(call)))
+        .with_description("It never depends on other nodes.")
+        .with_responses(&[plain(200, "The process is running.")]),
+    get("/readyz", None, |call| Box::pin(health::readiness(call)))
         .named("node", "isReady", "Whether this node can serve traffic")
-        .takes(READINESS_PARAMETERS)
-        .responds(READINESS),
-    get("/health", None, |call| Box::pin(health::ready(call)))
+        .with_parameters(READINESS_PARAMETERS)
+        .with_responses(READINESS_RESPONSES),
+    get("/health", None, |call| Box::pin(health::readiness(call)))
         .named("node", "isHealthy", "The same as /readyz")
-        .takes(READINESS_PARAMETERS)
-        .responds(READINESS),
+        .with_parameters(READINESS_PARAMETERS)
+        .with_responses(READINESS_RESPONSES),
     // The console's files require no credential, because the browser loads them before the user enters a
     // token.
     get("/console/{file}", None, |call| Box::pin(console::file(call))),
-    get("/", Some(Read), |call| Box::pin(openapi::index(call, CALLS)))
+    get("/", Some(Read), |call| Box::pin(openapi::list_calls_as_text(call, CALLS)))
         .named("node", "listCalls", "The calls of this API, for people")
-        .responds(&[content::<String>(
+        .with_responses(&[content::<String>(
             200,
             "One line per call; browsers get the web console.",
             &["text/plain", "text/html"],
@@ -100,24 +101,24 @@ pub static CALLS: &[Call] = &[
     // vulnerabilities.
     get("/openapi.json", Some(Read), |call| Box::pin(openapi::document(call, CALLS)))
         .named("node", "getDescription", "This document")
-        .responds(&[json::<AnyObject>(200, "An OpenAPI document.")]),
+        .with_responses(&[json::<AnyObject>(200, "An OpenAPI document.")]),
     get("/metrics", Some(Read), |call| Box::pin(metrics::metrics(call)))
         .named("node", "getMetrics", "This node's metrics for Prometheus")
-        .responds(&[plain(200, "In the text format, version 0.0.4.")]),
+        .with_responses(&[plain(200, "In the text format, version 0.0.4.")]),
     get("/backends", Some(Read), |call| Box::pin(stats::backends(call)))
         .named("node", "getNodeBackends", "Every endpoint as this node sees it")
-        .responds(&[json::<api::NodeBackends>(200, "All services of the current document.")]),
+        .with_responses(&[json::<api::NodeBackends>(200, "All services of the current document.")]),
     get("/stats", Some(Read), |call| Box::pin(stats::stats(call)))
         .named("node", "getNodeStats", "What this node has proxied since it started")
-        .responds(&[json::<api::NodeStats>(200, "In total, and by service and endpoint.")]),
+        .with_responses(&[json::<api::NodeStats>(200, "In total, and by service and endpoint.")]),
     get("/v1/caller", Some(Read), |call| Box::pin(console::caller(call)))
         .named("node", "getCaller", "Your name and role")
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::Caller>(200, "The caller's identity.")]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::Caller>(200, "The caller's identity.")]),
     get("/v1/services", Some(Read), |call| Box::pin(http_adapters::list_instances(call)))
         .named("services", "listInstances", "The registered instances")
-        .takes(&[
-            NAME,
+        .with_parameters(&[
+            SERVICE_NAME_FILTER,
             text("tag", "Filter by tag."),
             text("search", "Case-insensitive search in the id, service and address."),
             number("limit", "The maximum number of results."),
@@ -133,167 +134,167 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[json::<Vec<api::Instance>>(200, "At the index in `X-Gogate-Index`.")
+        .with_responses(&[json::<Vec<api::Instance>>(200, "At the index in `X-Gogate-Index`.")
             .with_headers(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
         .grpc(&["Registry/List"], |call| Box::pin(grpc_adapters::list_instances(call))),
     post("/v1/services", Some(Register), |call| Box::pin(http_adapters::register(call)))
         .named("services", "registerInstance", "Register an instance")
-        .takes(&[TIMEOUT, IDEMPOTENCY_KEY])
+        .with_parameters(&[TIMEOUT, IDEMPOTENCY_KEY])
         .with_body(body::<api::Registration>())
-        .responds(&[
+        .with_responses(&[
             json::<api::Instance>(200, "An instance with this id was replaced.").with_headers(INDEX_HEADERS),
             json::<api::Instance>(201, "The instance was created.").with_headers(INDEX_HEADERS),
         ])
-        .fails(&[422, 504])
+        .with_error_statuses(&[422, 504])
         .grpc(&["Registry/Register"], |call| Box::pin(grpc_adapters::register(call))),
     get("/v1/services/{id}", Some(Read), |call| Box::pin(services::get(call)))
         .named("services", "getInstance", "One instance")
-        .takes(&[INSTANCE_ID, STALE, TIMEOUT])
-        .responds(&[json::<api::Instance>(200, "The registered instance.").with_headers(INDEX_HEADERS)])
-        .fails(&[404]),
+        .with_parameters(&[INSTANCE_ID, STALE, TIMEOUT])
+        .with_responses(&[json::<api::Instance>(200, "The registered instance.").with_headers(INDEX_HEADERS)])
+        .with_error_statuses(&[404]),
     delete("/v1/services/{id}", Some(Register), |call| Box::pin(http_adapters::deregister(call)))
         .named("services", "deregisterInstance", "Deregister an instance")
-        .takes(&[INSTANCE_ID, EPOCH, TIMEOUT, IDEMPOTENCY_KEY])
-        .responds(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
-        .fails(&[404, 409, 422, 504])
+        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT, IDEMPOTENCY_KEY])
+        .with_responses(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
+        .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Registry/Deregister"], |call| Box::pin(grpc_adapters::deregister(call))),
     put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(http_adapters::heartbeat(call)))
         .heartbeat()
         .named("services", "sendHeartbeat", "Renew an instance")
-        .described(
+        .with_description(
             "Send three for each TTL. After 404 register it again. 409, with an `epoch` only: another \
              registration has the id; continue, and register again once it is gone (404).",
         )
-        .takes(&[INSTANCE_ID, EPOCH, TIMEOUT])
-        .responds(&[json::<api::Heartbeat>(200, "The TTL has restarted.")])
-        .fails(&[404, 409, 504])
+        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT])
+        .with_responses(&[json::<api::Heartbeat>(200, "The TTL has restarted.")])
+        .with_error_statuses(&[404, 409, 504])
         .grpc(&["Registry/Heartbeat", "Registry/Beat"], |call| Box::pin(grpc_adapters::heartbeat(call))),
     put("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::disable(call)))
         .named("services", "disableInstance", "Send an instance no new requests")
-        .described(
+        .with_description(
             "It stays registered. This belongs to the id, through new registrations, until it is enabled \
              or the time is over.",
         )
-        .takes(&[
+        .with_parameters(&[
             INSTANCE_ID,
             duration("for", "How long; by default until it is enabled. The body may say it instead."),
             TIMEOUT,
             IDEMPOTENCY_KEY,
         ])
         .with_body(RequestBody { is_required: false, ..body::<api::Disabled>() })
-        .responds(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
-        .fails(&[404, 422, 504])
+        .with_responses(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
+        .with_error_statuses(&[404, 422, 504])
         .grpc(&["Registry/Disable"], |call| Box::pin(grpc_adapters::disable(call))),
     delete("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::enable(call)))
         .named("services", "enableInstance", "Send an instance new requests again")
-        .takes(&[INSTANCE_ID, TIMEOUT, IDEMPOTENCY_KEY])
-        .responds(&[empty(204, "The instance is enabled.").with_headers(INDEX_HEADERS)])
-        .fails(&[404, 422, 504])
+        .with_parameters(&[INSTANCE_ID, TIMEOUT, IDEMPOTENCY_KEY])
+        .with_responses(&[empty(204, "The instance is enabled.").with_headers(INDEX_HEADERS)])
+        .with_error_statuses(&[404, 422, 504])
         .grpc(&["Registry/Enable"], |call| Box::pin(grpc_adapters::enable(call))),
     get("/v1/config", Some(Read), |call| Box::pin(http_adapters::get_document(call)))
         .named("config", "getDocument", "The gateway document")
-        .takes(&[
+        .with_parameters(&[
             number("version", "This version; the current one by default."),
             flag("secrets", "Include secrets. Requires the role `admin`."),
             STALE,
             TIMEOUT,
         ])
-        .responds(&[content::<AnyObject>(
+        .with_responses(&[content::<AnyObject>(
             200,
             "The document as it was submitted. Secrets are `***`.",
             &["application/yaml", "application/json"],
         )
         .with_headers(VERSION_HEADERS)])
-        .fails(&[404])
+        .with_error_statuses(&[404])
         .grpc(&["Config/Get"], |call| Box::pin(grpc_adapters::get_document(call))),
     put("/v1/config", Some(Write), |call| Box::pin(http_adapters::apply_document(call)))
         .named("config", "applyDocument", "Replace the gateway document")
-        .described(
+        .with_description(
             "Its JSON Schema is at `/v1/config/schema`. It takes effect on all nodes or on none. A \
              secret that is `***` is kept.",
         )
-        .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body(DOCUMENT)
-        .responds(&[
+        .with_parameters(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_body(DOCUMENT_BODY)
+        .with_responses(&[
             json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
         ])
-        .fails(&[409, 422, 504])
+        .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Apply"], |call| Box::pin(grpc_adapters::apply_document(call))),
     patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
         .named("config", "patchDocument", "Change some keys of the gateway document")
-        .described("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
-        .takes(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body(PATCH)
-        .responds(&[
+        .with_description("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
+        .with_parameters(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_body(MERGE_PATCH_BODY)
+        .with_responses(&[
             json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
         ])
-        .fails(&[409, 422, 504])
+        .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Patch"], |call| Box::pin(grpc_adapters::patch_document(call))),
     get("/v1/config/parts", Some(Read), |call| Box::pin(http_adapters::list_parts(call)))
         .named("config", "listParts", "The parts of the gateway document")
-        .takes(&[STALE, TIMEOUT])
-        .responds(&[json::<Vec<api::NamedPart>>(200, "The parts, sorted by name.")])
+        .with_parameters(&[STALE, TIMEOUT])
+        .with_responses(&[json::<Vec<api::NamedPart>>(200, "The parts, sorted by name.")])
         .grpc(&["Config/ListParts"], |call| Box::pin(grpc_adapters::list_parts(call))),
     get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(http_adapters::get_part(call)))
         .named("config", "getPart", "One part of the gateway document")
-        .takes(&[
-            PART,
+        .with_parameters(&[
+            PART_NAME,
             number("version", "As in this version of the document; the current one by default."),
             flag("secrets", "Include secrets. Requires the role `admin`."),
             STALE,
             TIMEOUT,
         ])
-        .responds(&[content::<AnyObject>(
+        .with_responses(&[content::<AnyObject>(
             200,
             "The part's entries, and the version of its last change. Secrets are `***`.",
             &["application/yaml", "application/json"],
         )
         .with_headers(VERSION_HEADERS)])
-        .fails(&[404])
+        .with_error_statuses(&[404])
         .grpc(&["Config/GetPart"], |call| Box::pin(grpc_adapters::get_part(call))),
     put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::apply_part(call)))
         .named("config", "applyPart", "Replace one part of the gateway document")
-        .described(
+        .with_description(
             "Other parts stay as they are. `If-Match` takes any version since which this part is unchanged.",
         )
-        .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body(DOCUMENT)
-        .responds(&[
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_body(DOCUMENT_BODY)
+        .with_responses(&[
             json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
         ])
-        .fails(&[409, 422, 504])
+        .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_part(call))),
     delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_part(call)))
         .named("config", "removePart", "Remove one part of the gateway document")
-        .takes(&[PART, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .responds(&[
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_responses(&[
             json::<api::Applied>(200, "Removed on every reachable node.").with_headers(VERSION_HEADERS)
         ])
-        .fails(&[404, 409, 422, 504])
+        .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Config/RemovePart"], |call| Box::pin(grpc_adapters::remove_part(call))),
     get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
-        .takes(&[TIMEOUT])
-        .responds(&[content::<AnyObject>(200, "Draft 2020-12.", &["application/schema+json"])]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[content::<AnyObject>(200, "Draft 2020-12.", &["application/schema+json"])]),
     get("/v1/config/versions", Some(Read), |call| Box::pin(http_adapters::list_versions(call)))
         .named("config", "listVersions", "The versions that are kept, newest first")
-        .takes(&[text("part", "Only versions that changed this part."), STALE, TIMEOUT])
-        .responds(&[json::<Vec<api::Version>>(200, "Who applied them, and when.")])
+        .with_parameters(&[text("part", "Only versions that changed this part."), STALE, TIMEOUT])
+        .with_responses(&[json::<Vec<api::Version>>(200, "Who applied them, and when.")])
         .grpc(&["Config/ListVersions"], |call| Box::pin(grpc_adapters::list_versions(call))),
     get("/v1/config/diff", Some(Read), |call| Box::pin(http_adapters::diff(call)))
         .named("config", "diffVersions", "What changed between two versions")
-        .takes(&[
+        .with_parameters(&[
             number("from", "The version before `to` by default."),
             number("to", "The current version by default."),
             STALE,
             TIMEOUT,
         ])
-        .responds(&[plain(200, "A unified diff.")])
-        .fails(&[404])
+        .with_responses(&[plain(200, "A unified diff.")])
+        .with_error_statuses(&[404])
         .grpc(&["Config/Diff"], |call| Box::pin(grpc_adapters::diff(call))),
     get("/v1/config/status", Some(Read), |call| Box::pin(http_adapters::document_status(call)))
         .named("config", "getDocumentStatus", "What each node runs")
-        .takes(&[
+        .with_parameters(&[
             number(
                 "wait",
                 "Respond once every node that responds runs this version, or a later one; 504 if that \
@@ -302,33 +303,33 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[json::<api::DocumentStatus>(200, "The result for each node.")])
-        .fails(&[504])
+        .with_responses(&[json::<api::DocumentStatus>(200, "The result for each node.")])
+        .with_error_statuses(&[504])
         .grpc(&["Config/Status"], |call| Box::pin(grpc_adapters::document_status(call))),
     post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back(call)))
         .named("config", "rollBack", "Apply an earlier version again")
-        .takes(&[TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(body::<api::Rollback>())
-        .responds(&[json::<api::Applied>(200, "It is a new version with the old content.")
+        .with_responses(&[json::<api::Applied>(200, "It is a new version with the old content.")
             .with_headers(VERSION_HEADERS)])
-        .fails(&[404, 409, 422, 504])
+        .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Config/Rollback"], |call| Box::pin(grpc_adapters::roll_back(call))),
     get("/v1/budgets", Some(Read), |call| Box::pin(http_adapters::list_budgets(call)))
         .named("budgets", "listBudgets", "The cluster-wide budgets")
-        .takes(&[STALE, TIMEOUT])
-        .responds(&[json::<Vec<api::Budget>>(200, "With each node's share.")])
+        .with_parameters(&[STALE, TIMEOUT])
+        .with_responses(&[json::<Vec<api::Budget>>(200, "With each node's share.")])
         .grpc(&["Budgets/List"], |call| Box::pin(grpc_adapters::list_budgets(call))),
     get("/v1/budgets/{name}", Some(Read), |call| Box::pin(http_adapters::get_budget(call)))
         .named("budgets", "getBudget", "One budget")
-        .takes(&[in_path("name", ""), STALE, TIMEOUT])
-        .responds(&[json::<api::Budget>(200, "With each node's share.")])
-        .fails(&[404])
+        .with_parameters(&[path_parameter("name", ""), STALE, TIMEOUT])
+        .with_responses(&[json::<api::Budget>(200, "With each node's share.")])
+        .with_error_statuses(&[404])
         .grpc(&["Budgets/Get"], |call| Box::pin(grpc_adapters::get_budget(call))),
     get("/v1/certificates", Some(Read), |call| Box::pin(http_adapters::list_certificates(call)))
         .named("certificates", "listCertificates", "The certificates of the gateway document")
-        .takes(&[STALE, TIMEOUT])
-        .responds(&[json::<Vec<api::Certificate>>(200, "With their state on each node.")])
-        .fails(&[422])
+        .with_parameters(&[STALE, TIMEOUT])
+        .with_responses(&[json::<Vec<api::Certificate>>(200, "With their state on each node.")])
+        .with_error_statuses(&[422])
         .grpc(&["Certificates/List"], |call| Box::pin(grpc_adapters::list_certificates(call))),
     post("/v1/certificates", Some(Write), |call| Box::pin(certificates::import(call)))
         .named(
@@ -336,47 +337,47 @@ pub static CALLS: &[Call] = &[
             "importCertificate",
             "Take over a certificate, to be served and renewed instead of ordered",
         )
-        .takes(&[TIMEOUT])
+        .with_parameters(&[TIMEOUT])
         .with_body(body::<api::CertificateWithKey>())
-        .responds(&[json::<api::ImportedCertificate>(200, "The certificate is stored encrypted.")])
-        .fails(&[422, 504]),
+        .with_responses(&[json::<api::ImportedCertificate>(200, "The certificate is stored encrypted.")])
+        .with_error_statuses(&[422, 504]),
     post("/v1/certificates/{name}/renew", Some(Write), |call| {
         Box::pin(http_adapters::renew_certificate(call))
     })
     .named("certificates", "renewCertificate", "Order a certificate anew")
-    .described(
+    .with_description(
         "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
              504, the cluster goes on trying.",
     )
-    .takes(&[in_path("name", "The name of the certificate."), TIMEOUT])
-    .responds(&[json::<api::Certificate>(200, "Every node that responds serves the new one.")])
-    .fails(&[404, 409, 422, 504])
+    .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT])
+    .with_responses(&[json::<api::Certificate>(200, "Every node that responds serves the new one.")])
+    .with_error_statuses(&[404, 409, 422, 504])
     .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_adapters::renew_certificate(call))),
-    get("/v1/internal-ca", Some(Read), |call| Box::pin(certificates::root(call)))
+    get("/v1/internal-ca", Some(Read), |call| Box::pin(certificates::get_internal_ca_root(call)))
         .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
-        .takes(&[TIMEOUT])
-        .responds(&[plain(200, "In PEM, for clients to trust.")])
-        .fails(&[404]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[plain(200, "In PEM, for clients to trust.")])
+        .with_error_statuses(&[404]),
     get("/v1/stats", Some(Read), |call| Box::pin(observed::stats(call)))
         .named("traffic", "getStats", "The traffic of the whole cluster")
-        .described(
+        .with_description(
             "The window is about the last ten seconds. In the first response after a while \
              `window_ms` is 0, and with it the rates: ask again after a second.",
         )
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::Stats>(200, "By node, route, service, endpoint and budget.")]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::Stats>(200, "By node, route, service, endpoint and budget.")]),
     get("/v1/stats/history", Some(Read), |call| Box::pin(history::traffic(call)))
         .named("traffic", "getStatsHistory", "The traffic of the last five minutes")
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::StatsHistory>(200, "Each list has the oldest value first.")]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::StatsHistory>(200, "Each list has the oldest value first.")]),
     get("/v1/routes", Some(Read), |call| Box::pin(routes::list(call)))
         .named("traffic", "listRoutes", "The routes of the current document")
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::Routes>(200, "The routes in document order.")])
-        .fails(&[422]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::Routes>(200, "The routes in document order.")])
+        .with_error_statuses(&[422]),
     get("/v1/failures", Some(Read), |call| Box::pin(observed::failures(call)))
         .named("traffic", "listFailures", "The last failed requests")
-        .takes(&[
+        .with_parameters(&[
             text("node", "Filter by node."),
             text("route", "Filter by route."),
             text("service", "Filter by service."),
@@ -386,74 +387,78 @@ pub static CALLS: &[Call] = &[
             number("limit", "The maximum number of results."),
             TIMEOUT,
         ])
-        .responds(&[json::<api::Failures>(
+        .with_responses(&[json::<api::Failures>(
             200,
             "Newest first: 5xx, and what the gateway refused. Each node keeps 200.",
         )]),
     get("/v1/backends", Some(Read), |call| Box::pin(backends::list(call)))
         .named("traffic", "listBackends", "Every endpoint as every node sees it")
-        .takes(&[
+        .with_parameters(&[
             text("service", "Filter by service."),
             text("search", "Case-insensitive search in the address and service name."),
             number("limit", "The maximum number of endpoints, up to 10,000."),
             TIMEOUT,
         ])
-        .responds(&[json::<api::Backends>(200, "By service, failing endpoints first.")])
-        .fails(&[404]),
+        .with_responses(&[json::<api::Backends>(200, "By service, failing endpoints first.")])
+        .with_error_statuses(&[404]),
     get("/v1/explain", Some(Read), |call| Box::pin(explain::explain(call)))
         .named("traffic", "explain", "Where a request would go, and why")
-        .takes(&[
+        .with_parameters(&[
             text("method", "The request method.").with_schema(r#"{ "type": "string", "default": "GET" }"#),
             text("url", "The request URL.").required(),
-            texts("header", "A header of the request, as `NAME:VALUE`; may be repeated."),
+            repeatable_text("header", "A header of the request, as `NAME:VALUE`; may be repeated."),
             text("listener", "The receiving listener; by default the listener of the port in `url`."),
             number("version", "By this version of the document; by default the one that this node runs."),
             TIMEOUT,
         ])
-        .responds(&[json::<api::Explanation>(200, "No request is sent.")])
-        .fails(&[404, 409, 422]),
+        .with_responses(&[json::<api::Explanation>(200, "No request is sent.")])
+        .with_error_statuses(&[404, 409, 422]),
     get("/v1/cluster", Some(Read), |call| Box::pin(http_adapters::cluster_status(call)))
         .named("cluster", "getCluster", "The nodes and the leader")
-        .takes(&[STALE, TIMEOUT])
-        .responds(&[json::<api::Cluster>(200, "The status, available even without a quorum.")])
+        .with_parameters(&[STALE, TIMEOUT])
+        .with_responses(&[json::<api::Cluster>(200, "The status, available even without a quorum.")])
         .grpc(&["Cluster/Status"], |call| Box::pin(grpc_adapters::cluster_status(call))),
     post("/v1/cluster/members", Some(Admin), |call| Box::pin(http_adapters::add_member(call)))
         .named("cluster", "addMember", "Add a node that waits to join")
-        .takes(&[TIMEOUT])
+        .with_parameters(&[TIMEOUT])
         .with_body(body::<api::NewMember>())
-        .responds(&[json::<api::Member>(201, "The node was added.")])
-        .fails(&[404, 409, 422, 504])
+        .with_responses(&[json::<api::Member>(201, "The node was added.")])
+        .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Cluster/AddMember"], |call| Box::pin(grpc_adapters::add_member(call))),
     delete("/v1/cluster/members/{id}", Some(Admin), |call| Box::pin(http_adapters::remove_member(call)))
         .named("cluster", "removeMember", "Remove a node for good")
-        .takes(&[NODE_ID, TIMEOUT, IDEMPOTENCY_KEY])
-        .responds(&[empty(204, "The node was removed.")])
-        .fails(&[404, 409, 504])
+        .with_parameters(&[NODE_ID, TIMEOUT, IDEMPOTENCY_KEY])
+        .with_responses(&[empty(204, "The node was removed.")])
+        .with_error_statuses(&[404, 409, 504])
         .grpc(&["Cluster/RemoveMember"], |call| Box::pin(grpc_adapters::remove_member(call))),
     post("/v1/cluster/members/{id}/promote", Some(Admin), |call| {
         Box::pin(http_adapters::promote_member(call))
     })
     .named("cluster", "promoteMember", "Promote a learner to voter")
-    .takes(&[NODE_ID, TIMEOUT])
-    .responds(&[json::<api::Member>(200, "The node votes, or will once it has caught up.")])
-    .fails(&[404, 409, 504])
+    .with_parameters(&[NODE_ID, TIMEOUT])
+    .with_responses(&[json::<api::Member>(200, "The node votes, or will once it has caught up.")])
+    .with_error_statuses(&[404, 409, 504])
     .grpc(&["Cluster/PromoteMember"], |call| Box::pin(grpc_adapters::promote_member(call))),
     post("/v1/cluster/transfer-leader", Some(Admin), |call| Box::pin(http_adapters::transfer_leader(call)))
         .named("cluster", "transferLeader", "Hand over the leadership")
-        .takes(&[TIMEOUT])
+        .with_parameters(&[TIMEOUT])
         .with_body(RequestBody { is_required: false, ..body::<api::NewLeader>() })
-        .responds(&[json::<api::Leader>(200, "Another node leads.")])
-        .fails(&[404, 409, 422, 504])
+        .with_responses(&[json::<api::Leader>(200, "Another node leads.")])
+        .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Cluster/TransferLeader"], |call| Box::pin(grpc_adapters::transfer_leader(call))),
     // A backup requires the admin role, because it contains all secrets.
     get("/v1/cluster/backup", Some(Admin), |call| Box::pin(backup::backup(call)))
         .named("cluster", "backUp", "All instances and documents as one file")
-        .takes(&[STALE, TIMEOUT])
-        .responds(&[content::<Binary>(200, "The backup, with secrets.", &["application/octet-stream"])
-            .with_headers(INDEX_HEADERS)]),
+        .with_parameters(&[STALE, TIMEOUT])
+        .with_responses(&[content::<Binary>(
+            200,
+            "The backup, with secrets.",
+            &["application/octet-stream"],
+        )
+        .with_headers(INDEX_HEADERS)]),
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup into an empty cluster")
-        .takes(&[
+        .with_parameters(&[
             flag("force", "Replace the contents of a cluster that is not empty."),
             flag(
                 "without_secrets",
@@ -462,45 +467,45 @@ pub static CALLS: &[Call] = &[
             TIMEOUT,
         ])
         .with_body(RequestBody { content_types: &["application/octet-stream"], ..body::<Binary>() })
-        .responds(&[json::<api::Restored>(200, "The backup was restored.")])
-        .fails(&[409, 504]),
+        .with_responses(&[json::<api::Restored>(200, "The backup was restored.")])
+        .with_error_statuses(&[409, 504]),
     post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(http_adapters::snapshot(call)))
         .named("cluster", "takeSnapshots", "Have every node take a snapshot")
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::Snapshots>(200, "The result for each node.")])
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::Snapshots>(200, "The result for each node.")])
         .grpc(&["Cluster/Snapshot"], |call| Box::pin(grpc_adapters::snapshot(call))),
-    put("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::hold(call, true)))
+    put("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::set_format_hold(call, true)))
         .named(
             "cluster",
             "holdFormat",
             "Keep the storage format during an upgrade, so that the old release can start again",
         )
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::FormatHold>(200, "The result on each node.")]),
-    delete("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::hold(call, false)))
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::FormatHold>(200, "The result on each node.")]),
+    delete("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::set_format_hold(call, false)))
         .named("cluster", "releaseFormat", "Let the storage format rise")
-        .takes(&[TIMEOUT])
-        .responds(&[json::<api::FormatHold>(200, "The result on each node.")]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<api::FormatHold>(200, "The result on each node.")]),
     post("/v1/node/drain", Some(Admin), |call| Box::pin(http_adapters::drain(call)))
         .named("node", "drain", "Drain this node")
-        .described(
+        .with_description(
             "It reports not ready, finishes open requests, and hands over if it leads. It does not \
              end by itself.",
         )
-        .takes(&[TIMEOUT])
-        .responds(&[
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[
             json::<api::Drain>(200, "The node is drained and can be stopped."),
             json::<api::Drain>(202, "The node is still draining. Repeat the call."),
         ])
         .grpc(&["Cluster/Drain"], |call| Box::pin(grpc_adapters::drain(call))),
     get("/v1/events", Some(Read), |call| Box::pin(history::events(call)))
         .named("services", "listEvents", "The last 300 changes that this node remembers")
-        .takes(&[TIMEOUT])
-        .responds(&[json::<Vec<api::PastEvent>>(200, "Newest first.")]),
+        .with_parameters(&[TIMEOUT])
+        .with_responses(&[json::<Vec<api::PastEvent>>(200, "Newest first.")]),
     get("/v1/watch", Some(Read), |call| Box::pin(http_adapters::watch(call)))
         .named("services", "watch", "Changes as they happen")
-        .takes(&[
-            NAME,
+        .with_parameters(&[
+            SERVICE_NAME_FILTER,
             number(
                 "since",
                 "Continue after this index. Without it, or if it is too old, a `snapshot` comes first.",
@@ -509,7 +514,7 @@ pub static CALLS: &[Call] = &[
             STALE,
             TIMEOUT,
         ])
-        .responds(&[content::<api::Event>(
+        .with_responses(&[content::<api::Event>(
             200,
             "Server-sent events, until the client disconnects.",
             &["text/event-stream"],
@@ -522,7 +527,7 @@ pub static CALLS: &[Call] = &[
 pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiError> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let mut allow = Vec::new();
-    for call in CALLS.iter().filter(|call| call.is_at(path)) {
+    for call in CALLS.iter().filter(|call| call.matches_path(path)) {
         if call.method == method {
             return Ok(call);
         }

@@ -38,8 +38,8 @@ use tracing::{debug, warn};
 
 use super::{
     auth::{Access, Origin},
-    handle,
-    slot::{CallGuard, Slot, TrackedBody},
+    handle_request,
+    slot::{CallGuard, ConnectionSlot, TrackedBody},
 };
 use crate::{
     config::{certificates, document::Limits},
@@ -52,11 +52,11 @@ use crate::{
 };
 
 /// Size of the socket's send buffer, which bounds the kernel memory for a client that does not read.
-const SEND_BUFFER: usize = 128 << 10;
-const USER_TIMEOUT: Duration = Duration::from_secs(60);
+const SEND_BUFFER_BYTES: usize = 128 << 10;
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a request head in bytes.
-const HEAD_MAX: usize = 64 << 10;
+const REQUEST_HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Grace period for calls in flight when the server stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -68,34 +68,34 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAMS_MAX: u32 = 256;
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Minimum time that the client on the spare file descriptor gets to send its request before a connection is
-/// evicted.
+/// When file descriptors are exhausted, one client is accepted on a reserved descriptor. That client gets
+/// this long to send its request before a connection is evicted.
 const SPARE_DESCRIPTOR_GRACE: Duration = Duration::from_millis(250);
 
 /// The connection builders for HTTP/1.1 and HTTP/2. hyper's own protocol detection is not used, because a
 /// graceful shutdown during detection closes the connection and loses the incoming request.
-static PROTOCOLS: LazyLock<[auto::Builder<TokioExecutor>; 2]> = LazyLock::new(|| {
+static HTTP_CONNECTION_BUILDERS: LazyLock<[auto::Builder<TokioExecutor>; 2]> = LazyLock::new(|| {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    // `Slot` enforces the timeouts, because hyper's header timeout would also count idle time.
-    builder.http1().header_read_timeout(None).max_buf_size(HEAD_MAX).half_close(false);
+    // `ConnectionSlot` enforces the timeouts, because hyper's header timeout would also count idle time.
+    builder.http1().header_read_timeout(None).max_buf_size(REQUEST_HEAD_BYTES_MAX).half_close(false);
     builder
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(u32::try_from(HEAD_MAX).unwrap_or(u32::MAX))
-        .max_send_buf_size(HEAD_MAX)
+        .max_header_list_size(u32::try_from(REQUEST_HEAD_BYTES_MAX).unwrap_or(u32::MAX))
+        .max_send_buf_size(REQUEST_HEAD_BYTES_MAX)
         .keep_alive_interval(Some(HEARTBEAT))
         .keep_alive_timeout(HEARTBEAT);
     [builder.clone().http1_only(), builder.http2_only()]
 });
 
-/// The open connections.
+/// The open connections of an admin listener.
 #[derive(Default)]
 struct Connections {
     open: JoinSet<()>,
-    slots: HashMap<task::Id, Arc<Slot>>,
+    slots: HashMap<task::Id, Arc<ConnectionSlot>>,
 }
 
 /// The state that the requests on one connection share.
@@ -103,7 +103,7 @@ struct Connection {
     access: Arc<Access>,
     start: Starting,
     origin: Origin,
-    slot: Arc<Slot>,
+    slot: Arc<ConnectionSlot>,
     /// The reason why the HTTP/1.1 framing is ambiguous, which could allow request smuggling.
     ambiguous: OnceLock<&'static str>,
     serves: Serves,
@@ -139,16 +139,19 @@ pub async fn serve(
         if spare.is_none() && !connections.open.is_empty() && !*stop.borrow() {
             // A connection is using the spare descriptor. Free a descriptor, because no further client can be
             // accepted without a spare.
-            if tokio::time::timeout(SPARE_DESCRIPTOR_GRACE, connections.ended()).await.is_err() {
+            if tokio::time::timeout(SPARE_DESCRIPTOR_GRACE, connections.wait_for_any_to_close())
+                .await
+                .is_err()
+            {
                 let eviction = connections.evict_until_below(connections.open.len());
-                let _ = tokio::time::timeout(ACCEPT_PAUSE, eviction).await;
+                let _ = tokio::time::timeout(ACCEPT_RETRY_DELAY, eviction).await;
             }
             continue;
         }
         let accepted = tokio::select! {
             _ = stop.wait_for(|stopped| *stopped) => break,
             accepted = listener.accept() => accepted,
-            () = connections.ended(), if !connections.open.is_empty() => continue,
+            () = connections.wait_for_any_to_close(), if !connections.open.is_empty() => continue,
         };
         let accepted = match accepted {
             Err(_) if spare.take().is_some() => match listener.accept().now_or_never() {
@@ -161,8 +164,8 @@ pub async fn serve(
             Ok((stream, peer)) => {
                 let _ = stream.set_nodelay(true);
                 let socket = socket2::SockRef::from(&stream);
-                let _ = socket.set_send_buffer_size(SEND_BUFFER);
-                let _ = socket.set_tcp_user_timeout(Some(USER_TIMEOUT));
+                let _ = socket.set_send_buffer_size(SEND_BUFFER_BYTES);
+                let _ = socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
                 let connection =
                     Connection { serves, ..Connection::new(access.clone(), context.clone(), peer) };
                 let tls = tls.as_ref().map(|tls| TlsAcceptor::from(tls.load_full()));
@@ -171,7 +174,7 @@ pub async fn serve(
             }
             Err(error) => {
                 warn!(%error, "cannot accept an admin connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -190,7 +193,7 @@ fn connections_max(start: &Starting) -> usize {
 
 /// Peeks at the first bytes to detect the HTTP/2 preface (RFC 9113, section 3.4), with which no HTTP/1.1
 /// request begins.
-async fn is_http2(stream: &TcpStream, slot: &Slot) -> io::Result<bool> {
+async fn is_http2(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool> {
     const PREFACE: &[u8] = b"PRI ";
     let mut first = [0; PREFACE.len()];
     loop {
@@ -198,7 +201,7 @@ async fn is_http2(stream: &TcpStream, slot: &Slot) -> io::Result<bool> {
         let peeked = stream.try_io(Interest::READABLE, || {
             let (_, count) = rustix::net::recv(stream, &mut first, RecvFlags::PEEK)?;
             if (1..PREFACE.len()).contains(&count) && PREFACE.starts_with(&first[..count]) && !is_closed {
-                slot.received(true);
+                slot.on_bytes_received(true);
                 // Clear the socket's readiness, so that the task sleeps until more bytes arrive.
                 return Err(io::ErrorKind::WouldBlock.into());
             }
@@ -218,7 +221,7 @@ impl Connection {
             access,
             start,
             origin,
-            slot: Arc::new(Slot::new()),
+            slot: Arc::new(ConnectionSlot::new()),
             ambiguous: OnceLock::new(),
             serves: Serves::All,
             request_received: Notify::new(),
@@ -267,10 +270,14 @@ impl Connection {
         let (inspected, served) = (connection.clone(), connection.clone());
         // Check the framing strictly, because a reverse proxy may send the requests of many callers over one
         // connection.
-        let limits = Limits { header_bytes: HEAD_MAX, uri_bytes: HEAD_MAX, ..Limits::default() };
+        let limits = Limits {
+            header_bytes: REQUEST_HEAD_BYTES_MAX,
+            uri_bytes: REQUEST_HEAD_BYTES_MAX,
+            ..Limits::default()
+        };
         let mut framing = Framing::new(Arc::new(limits));
         let stream = InspectReader::new(stream, move |bytes: &[u8]| {
-            inspected.slot.received(!is_http2);
+            inspected.slot.on_bytes_received(!is_http2);
             if !is_http2
                 && inspected.ambiguous.get().is_none()
                 && let Err(why) = framing.check(bytes)
@@ -279,8 +286,9 @@ impl Connection {
             }
         });
         let service = service_fn(move |request| served.clone().respond(request));
-        let mut serving =
-            pin!(PROTOCOLS[usize::from(is_http2)].serve_connection(TokioIo::new(stream), service));
+        let mut serving = pin!(
+            HTTP_CONNECTION_BUILDERS[usize::from(is_http2)].serve_connection(TokioIo::new(stream), service)
+        );
         let may_stop = async {
             let _ = stop.wait_for(|stopped| *stopped).await;
             // Wait for the first HTTP/1.1 request. Otherwise hyper would close the connection immediately,
@@ -297,7 +305,7 @@ impl Connection {
             }
             is_evicted = connection.slot.wait_for_close() => {
                 if !is_evicted && connection.slot.is_streaming() {
-                    debug!(peer = %connection.origin.address, "client does not read its stream: connection closed");
+                    debug!(peer = %connection.origin.address, "closing an admin connection, because the client stopped reading a streamed response");
                     if let Some(context) = connection.start.context.get() {
                         context.watches.count_cut();
                     }
@@ -332,7 +340,7 @@ impl Connection {
             None if self.serves == Serves::Consul && !consul::has(request.uri().path()) => consul::refusal(
                 &ApiError::NotFound("this port has Consul's calls only: use `admin.listen`".into()),
             ),
-            None => handle(&self.start, &self.access, &self.origin, request).await,
+            None => handle_request(&self.start, &self.access, &self.origin, request).await,
         };
         // hyper omits the body of a `HEAD` response by itself only over HTTP/1.1.
         Ok(call.respond(if is_http2 && is_head { response::without_body(response) } else { response }))
@@ -356,7 +364,7 @@ impl Connections {
     }
 
     /// Waits until a connection closes. Returns immediately if no connection is open.
-    async fn ended(&mut self) {
+    async fn wait_for_any_to_close(&mut self) {
         if let Some(ended) = self.open.join_next_with_id().await {
             self.slots.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
         }
@@ -372,7 +380,7 @@ impl Connections {
             }
             // If the chosen connection has just received a request, it stays open, and the next iteration
             // chooses again.
-            let _ = tokio::time::timeout(ACCEPT_PAUSE, self.ended()).await;
+            let _ = tokio::time::timeout(ACCEPT_RETRY_DELAY, self.wait_for_any_to_close()).await;
         }
     }
 }
@@ -393,7 +401,7 @@ mod tests {
     };
 
     /// Starts serving a new connection and returns the client's socket.
-    async fn connected(
+    async fn connect_client(
         connections: &mut Connections,
         tls: Option<TlsAcceptor>,
         stopped: &Receiver<bool>,
@@ -422,7 +430,7 @@ mod tests {
         // Repeat the test, because the server notices the request and the shutdown in random order.
         for _ in 0..20 {
             let mut connections = Connections::default();
-            let mut client = connected(&mut connections, None, &stopped).await;
+            let mut client = connect_client(&mut connections, None, &stopped).await;
             client.write_all(b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
             let mut response = String::new();
             client.read_to_string(&mut response).await.unwrap();
@@ -441,16 +449,19 @@ mod tests {
             ("a ClientHello", Some(acceptor()), b"", b"\x16\x03\x01\x02\x00\x01", b"x"),
         ] {
             let mut connections = Connections::default();
-            let mut client = connected(&mut connections, tls, &stopped).await;
+            let mut client = connect_client(&mut connections, tls, &stopped).await;
             if !call.is_empty() {
                 client.write_all(call).await.unwrap();
                 assert!(client.read(&mut [0; 1024]).await.unwrap() > 0);
-                let idle = tokio::time::timeout(IDLE_TIMEOUT / 2, connections.ended()).await;
+                let idle = tokio::time::timeout(IDLE_TIMEOUT / 2, connections.wait_for_any_to_close()).await;
                 assert!(idle.is_err(), "the head timeout must not apply to an idle connection");
             }
             let began = Instant::now();
             client.write_all(first).await.unwrap();
-            while tokio::time::timeout(Duration::from_secs(1), connections.ended()).await.is_err() {
+            while tokio::time::timeout(Duration::from_secs(1), connections.wait_for_any_to_close())
+                .await
+                .is_err()
+            {
                 assert!(began.elapsed() < 2 * HEAD_TIMEOUT, "{what}: the connection is still open");
                 client.write_all(more).await.unwrap();
             }
@@ -466,7 +477,7 @@ mod tests {
     async fn a_connection_with_a_stalled_tls_handshake_is_evicted() {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let mut connections = Connections::default();
-        let _silent = connected(&mut connections, Some(acceptor()), &stopped).await;
+        let _silent = connect_client(&mut connections, Some(acceptor()), &stopped).await;
         connections.evict_until_below(1).await;
         assert!(connections.open.is_empty() && connections.slots.is_empty());
     }
@@ -477,7 +488,7 @@ mod tests {
         let mut connections = Connections::default();
         let mut held = Vec::new();
         for _ in 0..20 {
-            let client = connected(&mut connections, None, &stopped).await;
+            let client = connect_client(&mut connections, None, &stopped).await;
             let mut builder = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
             let (mut caller, work) =
                 builder.initial_stream_window_size(0).handshake(TokioIo::new(client)).await.unwrap();
@@ -498,7 +509,7 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             client.write_all(b"P").await.unwrap();
             stream.readable().await.unwrap();
-            let slot = Slot::new();
+            let slot = ConnectionSlot::new();
             let mut found = pin!(is_http2(&stream, &slot));
             assert!(found.as_mut().now_or_never().is_none());
             client.write_all(rest.as_bytes()).await.unwrap();
@@ -515,7 +526,7 @@ mod tests {
         let (mut connections, mut calls) = (Connections::default(), Vec::new());
         for (has_body, after) in [(false, 0), (true, 1), (true, 1)] {
             tokio::time::advance(Duration::from_secs(after)).await;
-            let slot = Arc::new(Slot::new());
+            let slot = Arc::new(ConnectionSlot::new());
             calls.push(CallGuard::new(&slot, has_body));
             let task = slot.clone();
             let task = connections.open.spawn(async move { assert!(task.wait_for_close().await) });

@@ -33,9 +33,9 @@ pub(super) async fn register(request: GrpcRequest<'_>) -> Result<Response, ApiEr
     let (metadata, tags) = (Some(metadata.into_iter().collect()), Some(tags));
     let registration = api::Registration { name, address, id, ttl, weight, metadata, tags };
     let call = request.invocation();
-    let once = call.once(&fingerprint(&registration))?;
+    let once = call.idempotency_key(&idempotency_fingerprint(&registration))?;
     let done = services::register(call, registration, fields, once).await?;
-    let instance = Some(grpc::instance(&done.instance, done.expires_in_ms));
+    let instance = Some(grpc::instance_to_proto(&done.instance, done.expires_in_ms));
     Ok(done.annotate(reply(&v1::RegisterReply {
         instance,
         created: done.created,
@@ -47,47 +47,52 @@ pub(super) async fn list_instances(request: GrpcRequest<'_>) -> Result<Response,
     let v1::ListRequest { name, tag, stale, index, wait_ms, search, limit, after, sort } =
         request.message()?;
     let [name, tag, search, after, sort] = [name, tag, search, after, sort].map(non_empty);
-    let page = PageRequest { name, tag, search, after, sort, limit: int64("limit", limit)? };
-    let (known, wait) = (int64("index", index)?, duration("wait_ms", wait_ms, services::WAIT_MAX)?);
+    let page = PageRequest { name, tag, search, after, sort, limit: check_fits_i64("limit", limit)? };
+    let (known, wait) = (check_fits_i64("index", index)?, duration("wait_ms", wait_ms, services::WAIT_MAX)?);
     services::list(request.invocation().with_stale(stale), Form::Grpc, page, known, wait).await
 }
 
 pub(super) async fn deregister(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::DeregisterRequest { id, epoch } = request.message()?;
-    let index = services::deregister(request.invocation_on(&id)?, &id, int64("epoch", epoch)?).await?;
+    let index =
+        services::deregister(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
+            .await?;
     Ok(with_index(reply(&v1::DeregisterReply { index }), index))
 }
 
 pub(super) async fn heartbeat(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::HeartbeatRequest { id, epoch } = request.message()?;
     let api::Heartbeat { epoch, expires_in_ms, index, held_back: _ } =
-        services::heartbeat(request.invocation_on(&id)?, &id, int64("epoch", epoch)?).await?;
+        services::heartbeat(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
+            .await?;
     Ok(reply(&v1::HeartbeatReply { epoch, expires_in_ms, index }))
 }
 
 pub(super) async fn disable(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::DisableRequest { id, for_ms } = request.message()?;
-    let (call, duration) = (request.invocation_on(&id)?, duration("for_ms", for_ms, disabled::DURATION_MAX)?);
-    let index = disabled::disable(call, &id, duration, call.once(&[])?).await?;
+    let (call, duration) =
+        (request.invocation_for_resource(&id)?, duration("for_ms", for_ms, disabled::DURATION_MAX)?);
+    let index = disabled::disable(call, &id, duration, call.idempotency_key(&[])?).await?;
     Ok(with_index(reply(&v1::DisableReply { index }), index))
 }
 
 pub(super) async fn enable(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::EnableRequest { id } = request.message()?;
-    let index = disabled::enable(request.invocation_on(&id)?, &id).await?;
+    let index = disabled::enable(request.invocation_for_resource(&id)?, &id).await?;
     Ok(with_index(reply(&v1::EnableReply { index }), index))
 }
 
 pub(super) async fn watch(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::WatchRequest { name, since, stale } = request.message()?;
     let call = request.invocation().with_stale(stale);
-    watch::watch(call, Form::Grpc, non_empty(name).as_deref(), int64("since", since)?).await
+    watch::watch(call, Form::Grpc, non_empty(name).as_deref(), check_fits_i64("since", since)?).await
 }
 
 pub(super) async fn get_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::GetConfigRequest { version, stale, secrets } = request.message()?;
-    Ok(document(
-        &config::get(request.invocation().with_stale(stale), int64("version", version)?, secrets).await?,
+    Ok(document_reply(
+        &config::get(request.invocation().with_stale(stale), check_fits_i64("version", version)?, secrets)
+            .await?,
     ))
 }
 
@@ -111,20 +116,20 @@ pub(super) async fn list_parts(request: GrpcRequest<'_>) -> Result<Response, Api
 
 pub(super) async fn get_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::GetPartRequest { part, version, stale, secrets } = request.message()?;
-    let call = request.invocation_on(&part)?.with_stale(stale);
-    Ok(document(&named_parts::get(call, &part, int64("version", version)?, secrets).await?))
+    let call = request.invocation_for_resource(&part)?.with_stale(stale);
+    Ok(document_reply(&named_parts::get(call, &part, check_fits_i64("version", version)?, secrets).await?))
 }
 
 pub(super) async fn apply_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ApplyPartRequest { part, content, dry_run, if_version } = request.message()?;
-    let call = request.invocation_on(&part)?.with_if_version(if_version);
+    let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
     let part = WritablePart::new(call.caller, &part)?;
     named_parts::put(call, part, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
 }
 
 pub(super) async fn remove_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RemovePartRequest { part, dry_run, if_version } = request.message()?;
-    let call = request.invocation_on(&part)?.with_if_version(if_version);
+    let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
     named_parts::delete(call, &part, dry_run).await.map(applied_reply)
 }
 
@@ -136,22 +141,27 @@ pub(super) async fn list_versions(request: GrpcRequest<'_>) -> Result<Response, 
 
 pub(super) async fn diff(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::DiffConfigRequest { from, to, stale } = request.message()?;
-    let content =
-        config::diff(request.invocation().with_stale(stale), int64("from", from)?, int64("to", to)?).await?;
+    let content = config::diff(
+        request.invocation().with_stale(stale),
+        check_fits_i64("from", from)?,
+        check_fits_i64("to", to)?,
+    )
+    .await?;
     Ok(reply(&v1::DiffConfigReply { content }))
 }
 
 pub(super) async fn document_status(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ConfigStatusRequest { wait, stale } = request.message()?;
-    let status = config::status(request.invocation().with_stale(stale), int64("wait", wait)?).await?;
+    let status =
+        config::status(request.invocation().with_stale(stale), check_fits_i64("wait", wait)?).await?;
     Ok(reply(&status.into_proto()))
 }
 
 pub(super) async fn roll_back(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RollbackConfigRequest { version, if_version, part } = request.message()?;
     let call = request.invocation().with_if_version(if_version);
-    let rollback = api::Rollback { version, part: short(part)? };
-    let once = call.once(&fingerprint(&rollback))?;
+    let rollback = api::Rollback { version, part: non_empty_within_size_limit(part)? };
+    let once = call.idempotency_key(&idempotency_fingerprint(&rollback))?;
     named_parts::rollback(call, rollback, once).await.map(applied_reply)
 }
 
@@ -162,7 +172,7 @@ pub(super) async fn list_budgets(request: GrpcRequest<'_>) -> Result<Response, A
 
 pub(super) async fn get_budget(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::GetBudgetRequest { id } = request.message()?;
-    Ok(reply(&budgets::get(request.invocation_on(&id)?, &id).await?.into_proto()))
+    Ok(reply(&budgets::get(request.invocation_for_resource(&id)?, &id).await?.into_proto()))
 }
 
 pub(super) async fn list_certificates(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -173,7 +183,7 @@ pub(super) async fn list_certificates(request: GrpcRequest<'_>) -> Result<Respon
 
 pub(super) async fn renew_certificate(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RenewCertificateRequest { name } = request.message()?;
-    Ok(reply(&certificates::renew(request.invocation_on(&name)?, name).await?.into_proto()))
+    Ok(reply(&certificates::renew(request.invocation_for_resource(&name)?, name).await?.into_proto()))
 }
 
 pub(super) async fn cluster_status(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -184,7 +194,8 @@ pub(super) async fn cluster_status(request: GrpcRequest<'_>) -> Result<Response,
 pub(super) async fn add_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::AddMemberRequest { address, role } = request.message()?;
     let fields = Fields::requiring(&[("address", &address)]);
-    let (address, role) = (short(address)?.unwrap_or_default(), short(role)?);
+    let (address, role) =
+        (non_empty_within_size_limit(address)?.unwrap_or_default(), non_empty_within_size_limit(role)?);
     Ok(reply(
         &members::add(request.invocation(), api::NewMember { address, role }, fields).await?.into_proto(),
     ))
@@ -192,13 +203,17 @@ pub(super) async fn add_member(request: GrpcRequest<'_>) -> Result<Response, Api
 
 pub(super) async fn remove_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RemoveMemberRequest { id } = request.message()?;
-    members::remove(request.invocation_on(&id.to_string())?, node_id(id)?).await?;
+    members::remove(request.invocation_for_resource(&id.to_string())?, node_id(id)?).await?;
     Ok(reply(&v1::RemoveMemberReply {}))
 }
 
 pub(super) async fn promote_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::PromoteMemberRequest { id } = request.message()?;
-    Ok(reply(&members::promote(request.invocation_on(&id.to_string())?, node_id(id)?).await?.into_proto()))
+    Ok(reply(
+        &members::promote(request.invocation_for_resource(&id.to_string())?, node_id(id)?)
+            .await?
+            .into_proto(),
+    ))
 }
 
 pub(super) async fn transfer_leader(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -219,7 +234,7 @@ pub(super) async fn drain(request: GrpcRequest<'_>) -> Result<Response, ApiError
     Ok(reply(&members::drain(request.invocation()).await.into_proto()))
 }
 
-fn document(document: &DocumentText) -> Response {
+fn document_reply(document: &DocumentText) -> Response {
     let content = String::from_utf8_lossy(&document.content).into_owned();
     document.annotate(reply(&v1::Document { content, version: document.version }))
 }
@@ -231,7 +246,7 @@ fn applied_reply(applied: api::Applied) -> Response {
 
 /// Returns the bytes that identify a request for its idempotency key. They must remain JSON with sorted keys, so that a
 /// node of another release recognizes a retry.
-fn fingerprint(request: &impl Serialize) -> Vec<u8> {
+fn idempotency_fingerprint(request: &impl Serialize) -> Vec<u8> {
     json_bytes(&serde_json::json!(request))
 }
 
@@ -241,7 +256,7 @@ fn non_empty(text: String) -> Option<String> {
 }
 
 /// Like [`non_empty`], but applies the size limit of the HTTP body that contains the same field.
-fn short(text: String) -> Result<Option<String>, ApiError> {
+fn non_empty_within_size_limit(text: String) -> Result<Option<String>, ApiError> {
     check_size(&text, SMALL_BODY_MAX)?;
     Ok(non_empty(text))
 }
@@ -251,15 +266,15 @@ fn check_size(text: &str, limit: usize) -> Result<&[u8], ApiError> {
 }
 
 /// Rejects a number above `i64::MAX`, as the HTTP API does.
-fn int64(name: &str, number: Option<u64>) -> Result<Option<u64>, ApiError> {
-    at_most(name, number, i64::MAX as u128)
+fn check_fits_i64(name: &str, number: Option<u64>) -> Result<Option<u64>, ApiError> {
+    check_at_most(name, number, i64::MAX as u128)
 }
 
 fn duration(name: &str, ms: Option<u64>, max: Duration) -> Result<Option<Duration>, ApiError> {
-    Ok(at_most(name, ms, max.as_millis())?.map(Duration::from_millis))
+    Ok(check_at_most(name, ms, max.as_millis())?.map(Duration::from_millis))
 }
 
-fn at_most(name: &str, number: Option<u64>, max: u128) -> Result<Option<u64>, ApiError> {
+fn check_at_most(name: &str, number: Option<u64>, max: u128) -> Result<Option<u64>, ApiError> {
     if number.is_some_and(|number| u128::from(number) > max) {
         return Err(ApiError::Malformed(format!("`{name}` must be at most {max}")));
     }

@@ -24,13 +24,13 @@ use crate::{
 };
 
 /// Maximum size in bytes of a request message for calls below the write role, such as a registration.
-const MESSAGE_MAX: usize = 64 << 10;
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum size in bytes of a request message for calls that require the write or admin role, which may carry
 /// a document.
-const DOCUMENT_MAX: usize = config::TEXT_BYTES_MAX + MESSAGE_MAX;
+const DOCUMENT_MESSAGE_BYTES_MAX: usize = config::TEXT_BYTES_MAX + MESSAGE_BYTES_MAX;
 
-const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+const GRPC_TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// A gRPC method and its entry in the table of calls.
 #[derive(Clone, Copy)]
@@ -63,7 +63,8 @@ impl GrpcCall {
         body: Incoming,
     ) -> Result<Response, ApiError> {
         let Self { call, rpc } = self;
-        let limit = if call.role >= Some(Role::Write) { DOCUMENT_MAX } else { MESSAGE_MAX };
+        let limit =
+            if call.role >= Some(Role::Write) { DOCUMENT_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
         let timeout =
             timeout(&head.headers)?.map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));
@@ -80,7 +81,7 @@ pub(crate) fn has_service(name: &str) -> bool {
 /// Returns the client's `grpc-timeout`, or `None` if the header is absent.
 fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     match grpc_timeout(headers) {
-        None if headers.contains_key(TIMEOUT) => {
+        None if headers.contains_key(GRPC_TIMEOUT_HEADER) => {
             Err(ApiError::Malformed("`grpc-timeout` is not a duration".into()))
         }
         timeout => Ok(timeout),
@@ -120,7 +121,10 @@ mod tests {
     #[test]
     fn grpc_timeout_is_parsed_and_malformed_values_are_rejected() {
         let read = |text: &'static str| {
-            timeout(&HeaderMap::from_iter([(TIMEOUT, HeaderValue::from_bytes(text.as_bytes()).unwrap())]))
+            timeout(&HeaderMap::from_iter([(
+                GRPC_TIMEOUT_HEADER,
+                HeaderValue::from_bytes(text.as_bytes()).unwrap(),
+            )]))
         };
         assert_eq!(read("250m"), Ok(Some(Duration::from_millis(250))));
         assert_eq!(read("2S"), Ok(Some(Duration::from_secs(2))));

@@ -23,7 +23,7 @@ use crate::{
         body::{Incoming, read_body},
         context::Starting,
         error::ApiError,
-        grpc::{encode_with_prefix, end, reply, strip_length_prefix, with_grpc_content_type},
+        grpc::{encode_with_prefix, reply, status_trailers, strip_length_prefix, with_grpc_content_type},
         handlers::health,
         query::TIMEOUT_DEFAULT,
         response::{Body, Response},
@@ -31,16 +31,16 @@ use crate::{
 };
 
 /// Maximum size of a health check request in bytes.
-const HEALTH_REQUEST_MAX: usize = 4 << 10;
+const HEALTH_REQUEST_BYTES_MAX: usize = 4 << 10;
 
 /// Maximum total size in bytes of the requests on one reflection stream.
-const REFLECTION_MAX: usize = 64 << 10;
+const REFLECTION_STREAM_BYTES_MAX: usize = 64 << 10;
 
 /// How often `Watch` checks whether this node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Concurrent `Watch` streams. They are bounded, because their callers need no token.
-static WATCHERS: Semaphore = Semaphore::const_new(1000);
+static HEALTH_WATCH_PERMITS: Semaphore = Semaphore::const_new(1000);
 
 /// A call of the gRPC health or reflection service.
 pub(crate) enum StandardCall {
@@ -67,7 +67,7 @@ impl StandardCall {
         if let Self::Reflect(head) = self {
             return Ok(reflect(Request::from_parts(*head, body)).await);
         }
-        let message = read_body(body, HEALTH_REQUEST_MAX, Instant::now() + TIMEOUT_DEFAULT).await?;
+        let message = read_body(body, HEALTH_REQUEST_BYTES_MAX, Instant::now() + TIMEOUT_DEFAULT).await?;
         let request = HealthCheckRequest::decode(strip_length_prefix(message)?);
         let service = request.map_err(|error| ApiError::Malformed(error.to_string()))?.service;
         let is_known = service.is_empty() || has_service(&service);
@@ -76,14 +76,14 @@ impl StandardCall {
                 Err(ApiError::NotFound(format!("there is no service `{}`", shown(&service))))
             }
             Self::Check => Ok(reply(&health_message(status(start)))),
-            _ => watch(start.clone(), is_known),
+            _ => stream_health_status(start.clone(), is_known),
         }
     }
 }
 
 /// Serves a gRPC reflection request.
 async fn reflect(request: Request<Incoming>) -> Response {
-    let request = request.map(|body| Limited::new(body, REFLECTION_MAX));
+    let request = request.map(|body| Limited::new(body, REFLECTION_STREAM_BYTES_MAX));
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(gogate_proto::CONTROL_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
@@ -96,7 +96,9 @@ async fn reflect(request: Request<Incoming>) -> Response {
     };
     response.map(|body| {
         let frames = BodyStream::new(body).map(|frame| {
-            let failed = |status: tonic::Status| end(Some(&ApiError::Unknown(status.message().to_owned())));
+            let failed = |status: tonic::Status| {
+                status_trailers(Some(&ApiError::Unknown(status.message().to_owned())))
+            };
             Ok::<_, Infallible>(frame.unwrap_or_else(failed))
         });
         Body::Stream(StreamBody::new(frames).boxed_unsync())
@@ -113,8 +115,8 @@ fn health_message(status: ServingStatus) -> HealthCheckResponse {
 }
 
 /// Streams this node's health status, initially and after every change, until the node stops.
-fn watch(start: Starting, is_known: bool) -> Result<Response, ApiError> {
-    let Ok(permit) = WATCHERS.try_acquire() else {
+fn stream_health_status(start: Starting, is_known: bool) -> Result<Response, ApiError> {
+    let Ok(permit) = HEALTH_WATCH_PERMITS.try_acquire() else {
         return Err(ApiError::Unavailable(
             "this node's health already has too many watchers: use `Check`".into(),
         ));
@@ -133,7 +135,7 @@ fn watch(start: Starting, is_known: bool) -> Result<Response, ApiError> {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    let stopping = end(Some(&ApiError::Unavailable("this node is stopping".into())));
+    let stopping = status_trailers(Some(&ApiError::Unavailable("this node is stopping".into())));
     let frames = changes.chain(stream::iter([stopping])).map(Ok::<_, Infallible>);
     Ok(with_grpc_content_type(Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()))))
 }

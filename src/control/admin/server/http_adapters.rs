@@ -28,7 +28,7 @@ use crate::control::{
 pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
     let body = read_body(request.body, services::BODY_MAX, call.deadline).await?;
-    let once = call.once(&body)?;
+    let once = call.idempotency_key(&body)?;
     let (registration, fields) = services::parse_registration(&body)?;
     let done = services::register(call, registration, fields, once).await?;
     let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
@@ -48,12 +48,15 @@ pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, Api
 
 pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, id) = (request.invocation, request.id()?);
-    Ok(with_index(no_content(), services::deregister(call, &id, epoch(request).await?).await?))
+    Ok(with_index(
+        no_content(),
+        services::deregister(call, &id, read_registration_epoch(request).await?).await?,
+    ))
 }
 
 pub(super) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, id) = (request.invocation, request.id()?);
-    ok(&services::heartbeat(call, &id, epoch(request).await?).await?)
+    ok_json(&services::heartbeat(call, &id, read_registration_epoch(request).await?).await?)
 }
 
 pub(super) async fn disable(request: Request<'_>) -> Result<Response, ApiError> {
@@ -63,7 +66,7 @@ pub(super) async fn disable(request: Request<'_>) -> Result<Response, ApiError> 
         None => disabled::parse_body(&body)?,
         duration => duration,
     };
-    Ok(with_index(no_content(), disabled::disable(call, &id, duration, call.once(&body)?).await?))
+    Ok(with_index(no_content(), disabled::disable(call, &id, duration, call.idempotency_key(&body)?).await?))
 }
 
 pub(super) async fn enable(request: Request<'_>) -> Result<Response, ApiError> {
@@ -81,40 +84,44 @@ pub(super) async fn watch(request: Request<'_>) -> Result<Response, ApiError> {
 
 pub(super) async fn get_document(request: Request<'_>) -> Result<Response, ApiError> {
     let (version, secrets) = (request.query.number("version")?, request.query.flag("secrets")?);
-    Ok(document(&config::get(request.invocation, version, secrets).await?))
+    Ok(document_response(&config::get(request.invocation, version, secrets).await?))
 }
 
 pub(super) async fn apply_document(request: Request<'_>) -> Result<Response, ApiError> {
     let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
-    applied(&config::put(request.invocation, &content, request.query.flag("dry_run")?).await?)
+    applied_response(&config::put(request.invocation, &content, request.query.flag("dry_run")?).await?)
 }
 
 pub(super) async fn patch_document(request: Request<'_>) -> Result<Response, ApiError> {
     let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
-    applied(&config::patch(request.invocation, &content, request.query.flag("dry_run")?).await?)
+    applied_response(&config::patch(request.invocation, &content, request.query.flag("dry_run")?).await?)
 }
 
 pub(super) async fn list_parts(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&named_parts::list(request.invocation).await?)
+    ok_json(&named_parts::list(request.invocation).await?)
 }
 
 pub(super) async fn get_part(request: Request<'_>) -> Result<Response, ApiError> {
     let (version, secrets) = (request.query.number("version")?, request.query.flag("secrets")?);
-    Ok(document(&named_parts::get(request.invocation, &request.id()?, version, secrets).await?))
+    Ok(document_response(&named_parts::get(request.invocation, &request.id()?, version, secrets).await?))
 }
 
 pub(super) async fn apply_part(request: Request<'_>) -> Result<Response, ApiError> {
     let part = WritablePart::new(request.caller, &request.id()?)?;
     let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
-    applied(&named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?).await?)
+    applied_response(
+        &named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?).await?,
+    )
 }
 
 pub(super) async fn remove_part(request: Request<'_>) -> Result<Response, ApiError> {
-    applied(&named_parts::delete(request.invocation, &request.id()?, request.query.flag("dry_run")?).await?)
+    applied_response(
+        &named_parts::delete(request.invocation, &request.id()?, request.query.flag("dry_run")?).await?,
+    )
 }
 
 pub(super) async fn list_versions(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&config::versions(request.invocation, request.query.text("part")?.map(String::from)).await?)
+    ok_json(&config::versions(request.invocation, request.query.text("part")?.map(String::from)).await?)
 }
 
 pub(super) async fn diff(request: Request<'_>) -> Result<Response, ApiError> {
@@ -123,13 +130,13 @@ pub(super) async fn diff(request: Request<'_>) -> Result<Response, ApiError> {
 }
 
 pub(super) async fn document_status(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&config::status(request.invocation, request.query.number("wait")?).await?)
+    ok_json(&config::status(request.invocation, request.query.number("wait")?).await?)
 }
 
 pub(super) async fn roll_back(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
     let body = read_body(request.body, SMALL_BODY_MAX, call.deadline).await?;
-    let once = call.once(&body)?;
+    let once = call.idempotency_key(&body)?;
     let mut fields = Fields::new(&body, &["version", "part"])?;
     let (version, part) = (fields.number("version"), fields.text("part"));
     if version.is_none() {
@@ -137,27 +144,27 @@ pub(super) async fn roll_back(request: Request<'_>) -> Result<Response, ApiError
     }
     fields.into_result()?;
     let rollback = api::Rollback { version: version.unwrap_or_default(), part };
-    applied(&named_parts::rollback(call, rollback, once).await?)
+    applied_response(&named_parts::rollback(call, rollback, once).await?)
 }
 
 pub(super) async fn list_budgets(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&budgets::list(request.invocation).await)
+    ok_json(&budgets::list(request.invocation).await)
 }
 
 pub(super) async fn get_budget(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&budgets::get(request.invocation, &request.id()?).await?)
+    ok_json(&budgets::get(request.invocation, &request.id()?).await?)
 }
 
 pub(super) async fn list_certificates(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&certificates::list(request.invocation).await?)
+    ok_json(&certificates::list(request.invocation).await?)
 }
 
 pub(super) async fn renew_certificate(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&certificates::renew(request.invocation, request.id()?.into_owned()).await?)
+    ok_json(&certificates::renew(request.invocation, request.id()?.into_owned()).await?)
 }
 
 pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&cluster::status(request.invocation).await)
+    ok_json(&cluster::status(request.invocation).await)
 }
 
 pub(super) async fn add_member(request: Request<'_>) -> Result<Response, ApiError> {
@@ -175,18 +182,18 @@ pub(super) async fn remove_member(request: Request<'_>) -> Result<Response, ApiE
 }
 
 pub(super) async fn promote_member(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&members::promote(request.invocation, node_id(&request)?).await?)
+    ok_json(&members::promote(request.invocation, node_id(&request)?).await?)
 }
 
 pub(super) async fn transfer_leader(request: Request<'_>) -> Result<Response, ApiError> {
     let body = read_body(request.body, SMALL_BODY_MAX, request.invocation.deadline).await?;
     let mut fields = if body.is_empty() { Fields::default() } else { Fields::new(&body, &["to"])? };
     let leader = api::NewLeader { to: fields.number("to") };
-    ok(&members::transfer_leader(request.invocation, leader, fields).await?)
+    ok_json(&members::transfer_leader(request.invocation, leader, fields).await?)
 }
 
 pub(super) async fn snapshot(request: Request<'_>) -> Result<Response, ApiError> {
-    ok(&backup::snapshot(request.invocation).await)
+    ok_json(&backup::snapshot(request.invocation).await)
 }
 
 pub(super) async fn drain(request: Request<'_>) -> Result<Response, ApiError> {
@@ -194,11 +201,11 @@ pub(super) async fn drain(request: Request<'_>) -> Result<Response, ApiError> {
     Ok(json(if drain.state == "drained" { StatusCode::OK } else { StatusCode::ACCEPTED }, &drain))
 }
 
-fn ok(body: &impl Serialize) -> Result<Response, ApiError> {
+fn ok_json(body: &impl Serialize) -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, body))
 }
 
-fn document(document: &DocumentText) -> Response {
+fn document_response(document: &DocumentText) -> Response {
     let is_json = document.content.trim_ascii_start().starts_with(b"{");
     let kind = if is_json { "application/json" } else { "application/yaml" };
     let mut response = text(StatusCode::OK, document.content.clone());
@@ -206,13 +213,15 @@ fn document(document: &DocumentText) -> Response {
     document.annotate(response)
 }
 
-fn applied(applied: &api::Applied) -> Result<Response, ApiError> {
-    ok(applied)
+fn applied_response(applied: &api::Applied) -> Result<Response, ApiError> {
+    ok_json(applied)
         .map(|response| if applied.dry_run { response } else { with_version(response, applied.version) })
 }
 
 /// Returns the `epoch` from the query or, if it is absent there, from the body.
-async fn epoch(Request { query, body, invocation, .. }: Request<'_>) -> Result<Option<u64>, ApiError> {
+async fn read_registration_epoch(
+    Request { query, body, invocation, .. }: Request<'_>,
+) -> Result<Option<u64>, ApiError> {
     if let Some(epoch) = query.number("epoch")? {
         return Ok(Some(epoch));
     }

@@ -19,7 +19,7 @@ use crate::control::admin::{
 };
 
 /// The status, component name and description of each error response.
-const ERRORS: [(u16, &str, &str); 12] = [
+const ERROR_RESPONSES: [(u16, &str, &str); 12] = [
     (400, "Malformed", "The request is malformed."),
     (401, "Unauthenticated", "A token or a client certificate is required."),
     (403, "NotAllowed", "The caller's role does not permit it, or a web page of another host made the call."),
@@ -42,7 +42,7 @@ pub(crate) async fn document(request: Request<'_>, calls: &[Call]) -> Result<Res
 }
 
 /// `GET /`
-pub(crate) async fn index(request: Request<'_>, calls: &[Call]) -> Result<Response, ApiError> {
+pub(crate) async fn list_calls_as_text(request: Request<'_>, calls: &[Call]) -> Result<Response, ApiError> {
     let mut lines = format!("gogate {} node {}\n\n", request.context.build, request.context.node);
     for call in calls.iter().filter(|call| !call.id.is_empty()) {
         let query = call.parameters.iter().filter(|parameter| parameter.is_in_query());
@@ -92,7 +92,7 @@ fn components(mut generator: SchemaGenerator) -> Value {
     let problem =
         json!({ "application/problem+json": { "schema": generator.subschema_for::<api::Problem>() } });
     let mut responses = json!({});
-    for (status, name, description) in ERRORS {
+    for (status, name, description) in ERROR_RESPONSES {
         responses[name] = json!({ "description": description, "content": problem });
         match status {
             401 => responses[name]["headers"] = json!({ "WWW-Authenticate": { "schema": string } }),
@@ -143,13 +143,15 @@ fn operation(call: &Call, generator: &mut SchemaGenerator) -> Value {
     let role = call.role.map(|role| role.word());
     let security = role.map_or(json!([]), |role| json!([{ "token": [role] }, { "certificate": [role] }]));
     let mut responses = Map::new();
-    for (status, name, _) in ERRORS {
+    for (status, name, _) in ERROR_RESPONSES {
         if can_fail(call, status) {
-            responses.insert(status.to_string(), reference("responses", name));
+            responses.insert(status.to_string(), component_reference("responses", name));
         }
     }
     responses.extend(
-        call.responses.iter().map(|response| (response.status.to_string(), success(response, generator))),
+        call.responses
+            .iter()
+            .map(|response| (response.status.to_string(), describe_success_response(response, generator))),
     );
     let mut operation = json!({
         "operationId": call.id, "tags": [call.tag], "summary": call.summary, "security": security, "responses": responses,
@@ -190,17 +192,17 @@ fn request_body(body: &RequestBody, generator: &mut SchemaGenerator) -> Value {
     object
 }
 
-fn success(response: &SuccessResponse, generator: &mut SchemaGenerator) -> Value {
+fn describe_success_response(response: &SuccessResponse, generator: &mut SchemaGenerator) -> Value {
     let mut object = json!({ "description": response.description });
     for kind in response.content_types {
         object["content"][kind]["schema"] = (response.schema)(generator).into();
     }
     for (name, header) in response.headers {
-        object["headers"][name] = reference("headers", header);
+        object["headers"][name] = component_reference("headers", header);
     }
     object
 }
 
-fn reference(kind: &str, name: &str) -> Value {
+fn component_reference(kind: &str, name: &str) -> Value {
     json!({ "$ref": format!("#/components/{kind}/{name}") })
 }

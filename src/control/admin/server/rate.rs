@@ -15,9 +15,9 @@ use crate::proxy::ClientRates;
 const BURST_SECONDS: u32 = 4;
 
 /// Maximum number of callers whose rates are tracked.
-const CALLERS_MAX: usize = 4096;
+const TRACKED_CALLERS_MAX: usize = 4096;
 
-/// The key by which changes are counted.
+/// Identifies a caller for the rate limit on configuration and cluster changes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum RateKey {
     /// The name of the caller's token or certificate.
@@ -45,7 +45,7 @@ pub(crate) struct RateExceeded {
 impl ChangeRate {
     /// Creates the limiter. A rate of 0 is treated as 1.
     pub(crate) fn new(per_second: u32) -> Self {
-        Self { per_second: per_second.max(1), callers: ClientRates::new(CALLERS_MAX, Instant::now()) }
+        Self { per_second: per_second.max(1), callers: ClientRates::new(TRACKED_CALLERS_MAX, Instant::now()) }
     }
 
     /// Counts a change, or returns an error if it would exceed the caller's limit.

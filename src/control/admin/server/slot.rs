@@ -33,22 +33,22 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// other clients.
 pub(crate) const BUSY_EVICTION_DELAY: Duration = Duration::from_secs(5);
 
-/// Number of unread HTTP/2 responses above which [`UNREAD_TIMEOUT`] replaces the idle timeout, because each
+/// Number of unread HTTP/2 responses above which [`UNREAD_RESPONSES_TIMEOUT`] replaces the idle timeout, because each
 /// response holds several KiB.
-const UNREAD_MAX: usize = 16;
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(5);
+const UNREAD_RESPONSES_MAX: usize = 16;
+const UNREAD_RESPONSES_TIMEOUT: Duration = Duration::from_secs(5);
 /// Total size of unread responses above which the connection is closed immediately. It allows a few documents
 /// of the maximum size. A single response is exempt.
 const UNREAD_BYTES_MAX: usize = 32 << 20;
 
 /// The timeout and eviction state of one open connection.
-pub(crate) struct Slot {
-    activity: Mutex<Activity>,
+pub(crate) struct ConnectionSlot {
+    activity: Mutex<ConnectionActivity>,
     /// Notified when the connection may have to close before its current deadline.
     changed: Notify,
 }
 
-struct Activity {
+struct ConnectionActivity {
     /// The number of calls in flight, including streams.
     calls: usize,
     /// The number of calls that may be waiting for a change. `control::watch` bounds the number of waiters.
@@ -80,22 +80,22 @@ pub(crate) enum CallStage {
     Sent(usize),
 }
 
-/// A guard that counts a call in its connection's [`Slot`] until the response ends.
+/// A guard that counts a call in its connection's [`ConnectionSlot`] until the response ends.
 pub(crate) struct CallGuard {
-    slot: Arc<Slot>,
+    slot: Arc<ConnectionSlot>,
     stage: CallStage,
 }
 
-/// A response body that reports the client's read progress to the connection's [`Slot`].
+/// A response body that reports the client's read progress to the connection's [`ConnectionSlot`].
 pub(crate) struct TrackedBody {
     body: Body,
     call: CallGuard,
 }
 
-impl Slot {
+impl ConnectionSlot {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
-        let activity = Activity {
+        let activity = ConnectionActivity {
             calls: 0,
             waiting: 0,
             streams: 0,
@@ -111,7 +111,7 @@ impl Slot {
 
     /// Records that bytes arrived. On an idle HTTP/1.1 connection, this starts the timeout for the request
     /// head.
-    pub(crate) fn received(&self, is_http1: bool) {
+    pub(crate) fn on_bytes_received(&self, is_http1: bool) {
         let mut activity = self.activity.lock();
         if activity.calls == 0 && activity.has_head != is_http1 {
             (activity.has_head, activity.since) = (is_http1, Instant::now());
@@ -156,7 +156,7 @@ impl Slot {
     }
 }
 
-impl Activity {
+impl ConnectionActivity {
     fn is_evictable(&self) -> bool {
         self.waiting == 0 && (self.calls == 0 || self.since.elapsed() >= BUSY_EVICTION_DELAY)
     }
@@ -169,7 +169,7 @@ impl Activity {
     fn deadline(&self) -> Option<Instant> {
         match self.calls {
             _ if self.unread > 1 && self.unread_bytes > UNREAD_BYTES_MAX => Some(Instant::now()),
-            0 if self.unread > UNREAD_MAX => Some(self.since + UNREAD_TIMEOUT),
+            0 if self.unread > UNREAD_RESPONSES_MAX => Some(self.since + UNREAD_RESPONSES_TIMEOUT),
             0 if self.has_head => Some(self.since + HEAD_TIMEOUT),
             0 => Some(self.since + IDLE_TIMEOUT),
             _ => self.is_streaming().then(|| self.last_read + STALL_TIMEOUT),
@@ -193,13 +193,13 @@ impl Activity {
 }
 
 impl CallGuard {
-    pub(crate) fn new(slot: &Arc<Slot>, has_body: bool) -> Self {
+    pub(crate) fn new(slot: &Arc<ConnectionSlot>, has_body: bool) -> Self {
         let stage = CallStage::Handling { has_body };
         Self::count(slot, None, Some(stage));
         Self { slot: slot.clone(), stage }
     }
 
-    fn count(slot: &Slot, before: Option<CallStage>, after: Option<CallStage>) {
+    fn count(slot: &ConnectionSlot, before: Option<CallStage>, after: Option<CallStage>) {
         let mut activity = slot.activity.lock();
         let was_idle = activity.calls == 0;
         if let Some(stage) = after {
@@ -209,15 +209,15 @@ impl CallGuard {
             activity.count(stage, |count, change| *count -= change);
         }
         let now = Instant::now();
-        // Reset the timer only between idle and busy, so that short calls cannot protect a long call from
-        // eviction.
+        // Reset the timer only when the connection switches between idle and busy. Otherwise a client could
+        // avoid eviction by sending short requests alongside a stalled request.
         if was_idle != (activity.calls == 0) {
             (activity.since, activity.has_head) = (now, false);
         }
         if matches!(after, Some(CallStage::Streaming { .. })) {
             activity.last_read = now;
         }
-        if activity.unread > UNREAD_MAX || activity.unread_bytes > UNREAD_BYTES_MAX {
+        if activity.unread > UNREAD_RESPONSES_MAX || activity.unread_bytes > UNREAD_BYTES_MAX {
             slot.changed.notify_one();
         }
     }
@@ -279,11 +279,11 @@ mod tests {
 
     use super::*;
 
-    fn buffered_response(slot: &Arc<Slot>, bytes: usize) -> http::Response<TrackedBody> {
+    fn buffered_response(slot: &Arc<ConnectionSlot>, bytes: usize) -> http::Response<TrackedBody> {
         CallGuard::new(slot, false).respond(Response::new(Full::new(vec![0; bytes].into()).into()))
     }
 
-    fn watch(slot: &Arc<Slot>) -> http::Response<TrackedBody> {
+    fn watch(slot: &Arc<ConnectionSlot>) -> http::Response<TrackedBody> {
         let frames = futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>();
         let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
         response.extensions_mut().insert(WatchMarker);
@@ -292,8 +292,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_unread_responses_shorten_the_idle_timeout() {
-        for (unread, limit) in [(UNREAD_MAX, IDLE_TIMEOUT), (UNREAD_MAX + 1, UNREAD_TIMEOUT)] {
-            let (slot, began) = (Arc::new(Slot::new()), Instant::now());
+        for (unread, limit) in
+            [(UNREAD_RESPONSES_MAX, IDLE_TIMEOUT), (UNREAD_RESPONSES_MAX + 1, UNREAD_RESPONSES_TIMEOUT)]
+        {
+            let (slot, began) = (Arc::new(ConnectionSlot::new()), Instant::now());
             let mut closing = pin!(slot.wait_for_close());
             assert!(closing.as_mut().now_or_never().is_none());
             let _unread: Vec<_> = (0..unread).map(|_| buffered_response(&slot, 1)).collect();
@@ -304,7 +306,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn too_many_unread_bytes_close_even_a_busy_connection() {
-        let slot = Arc::new(Slot::new());
+        let slot = Arc::new(ConnectionSlot::new());
         let _call = CallGuard::new(&slot, true);
         let mut closing = pin!(slot.wait_for_close());
         let _large = buffered_response(&slot, 2 * UNREAD_BYTES_MAX);
@@ -315,7 +317,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_watch_stream_closes_only_when_its_client_stops_reading() {
-        let slot = Arc::new(Slot::new());
+        let slot = Arc::new(ConnectionSlot::new());
         let mut response = watch(&slot);
         slot.evict();
         let mut closing = pin!(slot.wait_for_close());
@@ -333,7 +335,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_watch_prevents_eviction_but_short_calls_do_not() {
-        let slot = Arc::new(Slot::new());
+        let slot = Arc::new(ConnectionSlot::new());
         let endless = CallGuard::new(&slot, true);
         for _ in 0..5 {
             tokio::time::advance(BUSY_EVICTION_DELAY / 4).await;

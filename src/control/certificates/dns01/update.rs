@@ -12,19 +12,19 @@ use tokio::time::timeout;
 use crate::{
     clock::wall_clock_ms,
     config::document::{DnsServer, TsigAlgorithm},
-    control::resolver::over_tcp,
+    control::resolver::query_over_tcp,
 };
 
 /// Timeout for one exchange with the name server.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum length of a CNAME chain.
-const ALIASES_MAX: usize = 8;
+const CNAME_CHAIN_MAX: usize = 8;
 
 const TTL_S: u32 = 60;
 
 /// The permitted clock skew for TSIG signatures, as RFC 8945 recommends.
-const FUDGE_S: u16 = 300;
+const TSIG_FUDGE_SECONDS: u16 = 300;
 
 const OPCODE_UPDATE: u16 = 5 << 11;
 const TYPE_SOA: u16 = 6;
@@ -36,12 +36,17 @@ const CLASS_NONE: u16 = 254;
 const CLASS_ANY: u16 = 255;
 
 /// Adds the TXT record if `adds` is true, and deletes it otherwise.
-pub(super) async fn change(server: &DnsServer, name: &str, text: &str, adds: bool) -> Result<(), String> {
+pub(super) async fn update_txt_record(
+    server: &DnsServer,
+    name: &str,
+    text: &str,
+    adds: bool,
+) -> Result<(), String> {
     let changed = async {
         let (name, zone) = find_zone(server, name).await?;
         let (class, ttl_s) = if adds { (CLASS_IN, TTL_S) } else { (CLASS_NONE, 0) };
-        let mut update = message(OPCODE_UPDATE, 1, &zone)?;
-        update.extend(record(&name, TYPE_TXT, class, ttl_s, &label(text)?)?);
+        let mut update = encode_soa_message(OPCODE_UPDATE, 1, &zone)?;
+        update.extend(encode_record(&name, TYPE_TXT, class, ttl_s, &encode_label(text)?)?);
         let response = exchange(server, &append_tsig(update, server, wall_clock_ms() / 1000)?).await?;
         match header_buffer::rcode(&response).map_err(|error| error.to_string())? {
             RCODE::NoError => Ok(()),
@@ -60,8 +65,8 @@ pub(super) async fn change(server: &DnsServer, name: &str, text: &str, adds: boo
 /// Follows CNAMEs from `name`, and returns the final name and its zone.
 async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), String> {
     let mut name = name.to_owned();
-    for _ in 0..ALIASES_MAX {
-        let response = exchange(server, &message(0, 0, &name)?).await?;
+    for _ in 0..CNAME_CHAIN_MAX {
+        let response = exchange(server, &encode_soa_message(0, 0, &name)?).await?;
         let response =
             Packet::parse(&response).map_err(|error| format!("its response is malformed: {error}"))?;
         let mut records = response.answers.iter().chain(&response.name_servers);
@@ -76,7 +81,7 @@ async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), S
 }
 
 async fn exchange(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String> {
-    let response = timeout(TIMEOUT, over_tcp(server.address.as_str(), message)).await;
+    let response = timeout(TIMEOUT, query_over_tcp(server.address.as_str(), message)).await;
     let response =
         response.map_err(|_| "no response in time".to_owned())?.map_err(|error| error.to_string())?;
     // Check that the message id matches and that the response flag is set.
@@ -87,9 +92,9 @@ async fn exchange(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String>
 }
 
 /// Encodes a DNS header and an SOA question for `name`. In an update, this question identifies the zone.
-fn message(flags: u16, updates: u16, name: &str) -> Result<Vec<u8>, String> {
-    let header = numbers(&[rand::random(), flags, 1, 0, updates, 0]);
-    Ok([header, labels(name)?, numbers(&[TYPE_SOA, CLASS_IN])].concat())
+fn encode_soa_message(flags: u16, updates: u16, name: &str) -> Result<Vec<u8>, String> {
+    let header = encode_u16s(&[rand::random(), flags, 1, 0, updates, 0]);
+    Ok([header, encode_domain_name(name)?, encode_u16s(&[TYPE_SOA, CLASS_IN])].concat())
 }
 
 /// Appends a TSIG signature (RFC 8945, section 4.3) to a message that has no additional records.
@@ -99,41 +104,49 @@ fn append_tsig(mut message: Vec<u8>, server: &DnsServer, now_s: u64) -> Result<V
         TsigAlgorithm::Sha384 => hmac::HMAC_SHA384,
         TsigAlgorithm::Sha512 => hmac::HMAC_SHA512,
     };
-    let algorithm = labels(server.algorithm.name())?;
-    let algorithm_and_time = [&algorithm[..], &now_s.to_be_bytes()[2..], &FUDGE_S.to_be_bytes()].concat();
+    let algorithm = encode_domain_name(server.algorithm.name())?;
+    let algorithm_and_time =
+        [&algorithm[..], &now_s.to_be_bytes()[2..], &TSIG_FUDGE_SECONDS.to_be_bytes()].concat();
     // The TSIG fields "Error" and "Other Len" are both zero.
-    let end = numbers(&[0, 0]);
-    let class_and_ttl = numbers(&[CLASS_ANY, 0, 0]);
+    let end = encode_u16s(&[0, 0]);
+    let class_and_ttl = encode_u16s(&[CLASS_ANY, 0, 0]);
     let covered =
-        [&message[..], &labels(&server.key_name)?, &class_and_ttl, &algorithm_and_time, &end].concat();
+        [&message[..], &encode_domain_name(&server.key_name)?, &class_and_ttl, &algorithm_and_time, &end]
+            .concat();
     let mac = hmac::sign(&hmac::Key::new(hash, &server.key()), &covered);
-    let data = [&algorithm_and_time[..], &with_length(mac.as_ref()), &message[..2], &end].concat();
-    message.extend(record(&server.key_name, TYPE_TSIG, CLASS_ANY, 0, &data)?);
+    let data = [&algorithm_and_time[..], &with_length_prefix(mac.as_ref()), &message[..2], &end].concat();
+    message.extend(encode_record(&server.key_name, TYPE_TSIG, CLASS_ANY, 0, &data)?);
     // Set the number of additional records to 1.
     message[11] = 1;
     Ok(message)
 }
 
-fn record(name: &str, kind: u16, class: u16, ttl_s: u32, data: &[u8]) -> Result<Vec<u8>, String> {
-    Ok([labels(name)?, numbers(&[kind, class]), ttl_s.to_be_bytes().into(), with_length(data)].concat())
+fn encode_record(name: &str, kind: u16, class: u16, ttl_s: u32, data: &[u8]) -> Result<Vec<u8>, String> {
+    Ok([
+        encode_domain_name(name)?,
+        encode_u16s(&[kind, class]),
+        ttl_s.to_be_bytes().into(),
+        with_length_prefix(data),
+    ]
+    .concat())
 }
 
-fn labels(name: &str) -> Result<Vec<u8>, String> {
-    let labels = name.split('.').filter(|label| !label.is_empty()).chain([""]).map(label);
+fn encode_domain_name(name: &str) -> Result<Vec<u8>, String> {
+    let labels = name.split('.').filter(|label| !label.is_empty()).chain([""]).map(encode_label);
     let bytes = labels.collect::<Result<Vec<_>, _>>()?.concat();
     if bytes.len() > 255 { Err("the name is too long for DNS".to_owned()) } else { Ok(bytes) }
 }
 
-fn label(text: &str) -> Result<Vec<u8>, String> {
+fn encode_label(text: &str) -> Result<Vec<u8>, String> {
     let length = u8::try_from(text.len()).ok().filter(|length| *length <= 63);
     Ok([&[length.ok_or("a label is too long for DNS")?][..], text.as_bytes()].concat())
 }
 
-fn with_length(data: &[u8]) -> Vec<u8> {
+fn with_length_prefix(data: &[u8]) -> Vec<u8> {
     let length = u16::try_from(data.len()).expect("a record is made of names and digests");
     [&length.to_be_bytes(), data].concat()
 }
 
-fn numbers(numbers: &[u16]) -> Vec<u8> {
+fn encode_u16s(numbers: &[u16]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
 }

@@ -11,18 +11,18 @@ use tokio::time::Instant;
 
 use super::{
     parameters::{Parameters, deadline, rest_of_path},
-    registration::{self, Object, Owner},
-    shapes::{implied_check, status_name},
+    registration::{self, CheckedInstance, Object},
+    shapes::{implied_ttl_check_id, status_name},
 };
 use crate::{
     config::problem::shown,
     control::{
         admin::{
             body::read_body,
-            call::{Request, TEXT_MAX},
+            call::{Request, TEXT_BYTES_MAX},
             context::Context,
             error::ApiError,
-            handlers::services::{OwnedInstance, is_unspecified, register_as, unexpected},
+            handlers::services::{OwnedInstance, is_unspecified, outcome_to_error, registration_command},
             once::IdempotencyKey,
             query::time_left,
             response::{Response, text},
@@ -34,14 +34,14 @@ use crate::{
 };
 
 /// Maximum size of a request body.
-const BODY_MAX: usize = 64 << 10;
+const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The number of path segments before the id.
 const SEGMENTS_BEFORE_ID: usize = 4;
 
 /// Interval for polling the cluster's format version while it is too old for a command.
-const FORMAT_PAUSE: Duration = Duration::from_millis(50);
-const PROPOSAL_MIN: Duration = Duration::from_secs(2);
+const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// The context of a Consul write request.
 struct WriteRequest<'a> {
@@ -59,9 +59,9 @@ fn unknown_check(check: &str) -> ApiError {
     Refusal::UnknownCheck { check: check.into() }.into()
 }
 
-/// Truncates `text` to at most `TEXT_MAX` bytes, at a character boundary.
+/// Truncates `text` to at most `TEXT_BYTES_MAX` bytes, at a character boundary.
 fn truncate(text: &str) -> &str {
-    let end = (0..=TEXT_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+    let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
     &text[..end.unwrap_or(0)]
 }
 
@@ -69,17 +69,17 @@ fn truncate(text: &str) -> &str {
 pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
     let WriteRequest { context, caller, head, deadline } = write;
-    let body = read_body(request.body, BODY_MAX, deadline).await?;
+    let body = read_body(request.body, BODY_BYTES_MAX, deadline).await?;
     let parsed = registration::parse(&body)?;
     let (registration, checks) =
-        registration::service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
-    let keeps_others = !Parameters::of(head).flag("replace-existing-checks")?;
-    caller.check_service(&registration.name)?;
+        registration::parse_service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
+    let keeps_others = !Parameters::from_request(head).flag("replace-existing-checks")?;
+    caller.check_may_change_service(&registration.name)?;
     let previous = if caller.is_limited() { write.find(&registration.id).await? } else { None };
     let previous = previous
         .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
     let subject = format!("{} of {}", registration.id, registration.name);
-    let registrar = match register_as(context, caller, registration.clone(), previous)? {
+    let registrar = match registration_command(context, caller, registration.clone(), previous)? {
         Command::RegisterLimited { registrar, .. } => Some(registrar),
         _ => None,
     };
@@ -96,9 +96,9 @@ pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiErro
 }
 
 /// `PUT /v1/agent/service/maintenance/{id}`
-pub(super) async fn maintain(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn set_maintenance_mode(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
-    let parameters = Parameters::of(write.head);
+    let parameters = Parameters::from_request(write.head);
     let missing = || ApiError::Malformed("`enable` is missing: add ?enable=true or ?enable=false".into());
     let enables = parameters.boolean("enable")?.ok_or_else(missing)?;
     let note = enables.then(|| Arc::from(truncate(&parameters.get("reason").unwrap_or_default())));
@@ -110,21 +110,22 @@ pub(super) async fn maintain(request: Request<'_>) -> Result<Response, ApiError>
 /// `PUT /v1/agent/check/register`
 pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
-    let body = read_body(request.body, BODY_MAX, write.deadline).await?;
+    let body = read_body(request.body, BODY_BYTES_MAX, write.deadline).await?;
     let parsed = registration::parse(&body)?;
     let object = Object::new(&parsed);
     let missing = |problem: &str| ApiError::Malformed(format!("{problem}; nothing was done"));
-    let id = object.text("ServiceID", TEXT_MAX)?;
+    let id = object.text("ServiceID", TEXT_BYTES_MAX)?;
     let id = id.ok_or_else(|| missing("`ServiceID` is missing: gogate has no checks of nodes"))?;
-    let check_id = object.text("ID", TEXT_MAX)?.or(object.text("CheckID", TEXT_MAX)?);
-    let check_id = check_id.or(object.text("Name", TEXT_MAX)?).ok_or_else(|| missing("`Name` is missing"))?;
+    let check_id = object.text("ID", TEXT_BYTES_MAX)?.or(object.text("CheckID", TEXT_BYTES_MAX)?);
+    let check_id =
+        check_id.or(object.text("Name", TEXT_BYTES_MAX)?).ok_or_else(|| missing("`Name` is missing"))?;
     let listed = write.find(id).await?.ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?;
     reject_implied_check(&listed)?;
     let (name, address) = (&*listed.instance.name, &*listed.instance.address);
-    let check = registration::check(
+    let check = registration::parse_check(
         object,
         check_id,
-        Owner { id, name, address, is_limited: write.caller.is_limited() },
+        CheckedInstance { id, name, address, is_limited: write.caller.is_limited() },
     )?;
     let registrar = write.caller.registrar(listed.is_checked);
     write
@@ -149,7 +150,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
             )));
         }
     };
-    write.caller.check_service(&instance.name)?;
+    write.caller.check_may_change_service(&instance.name)?;
     let subject = format!("{check} of {}", instance.id);
     write.propose(CheckChange::Remove { id: instance.id.clone(), check: check.into() }, &[], subject).await
 }
@@ -157,23 +158,23 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
 /// `PUT /v1/agent/check/pass/{id}`, `warn` and `fail`
 pub(super) async fn report(request: Request<'_>, status: CheckStatus) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
-    let note = Parameters::of(write.head).get("note").unwrap_or_default();
+    let note = Parameters::from_request(write.head).get("note").unwrap_or_default();
     write.report(status, &note).await
 }
 
 /// `PUT /v1/agent/check/update/{id}`
-pub(super) async fn update(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn update_ttl_check(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
-    let parsed = registration::parse(&read_body(request.body, BODY_MAX, write.deadline).await?)?;
+    let parsed = registration::parse(&read_body(request.body, BODY_BYTES_MAX, write.deadline).await?)?;
     let object = Object::new(&parsed);
     let missing = || ApiError::Malformed("`Status` is missing: write passing, warning or critical".into());
-    write.report(object.status()?.ok_or_else(missing)?, object.free_text("Output", BODY_MAX)?).await
+    write.report(object.status()?.ok_or_else(missing)?, object.free_text("Output", BODY_BYTES_MAX)?).await
 }
 
 /// Rejects changes to the checks of an instance that was registered by gogate's own API and has only an
 /// implied TTL check.
 fn reject_implied_check(listed: &InstanceHealth) -> Result<(), ApiError> {
-    if implied_check(listed).is_none() {
+    if implied_ttl_check_id(listed).is_none() {
         return Ok(());
     }
     Err(ApiError::Malformed(format!(
@@ -203,7 +204,7 @@ impl<'a> WriteRequest<'a> {
         self.context.cluster.linearizable(time_left(self.deadline)).await?;
         let found = self.context.cluster.read(|state| state.registry().listed(id));
         if let Some(found) = &found {
-            self.caller.check_service(&found.instance.name)?;
+            self.caller.check_may_change_service(&found.instance.name)?;
         }
         Ok(found)
     }
@@ -225,14 +226,16 @@ impl<'a> WriteRequest<'a> {
         payload: &[u8],
         subject: String,
     ) -> Result<Response, ApiError> {
-        let command =
-            IdempotencyKey::command(IdempotencyKey::of(self.head, payload)?, Command::Check(change));
-        // A new cluster briefly uses the oldest format. Wait for the upgrade, because Consul clients do not
-        // retry.
+        let command = IdempotencyKey::wrap_command(
+            IdempotencyKey::from_request(self.head, payload)?,
+            Command::Check(change),
+        );
+        // A new cluster briefly uses the oldest storage format, which may not support this command. Wait for
+        // the format upgrade, because Consul clients do not retry.
         while self.context.cluster.read(State::format) < command.format()
-            && time_left(self.deadline) > PROPOSAL_MIN
+            && time_left(self.deadline) > PROPOSAL_TIMEOUT_MIN
         {
-            tokio::time::sleep(FORMAT_PAUSE).await;
+            tokio::time::sleep(FORMAT_UPGRADE_POLL_INTERVAL).await;
         }
         match self.context.cluster.propose(command, time_left(self.deadline)).await? {
             Outcome::Checked => {
@@ -240,7 +243,7 @@ impl<'a> WriteRequest<'a> {
                 response.extensions_mut().insert(AuditSubject(subject));
                 Ok(response)
             }
-            outcome => Err(unexpected(outcome)),
+            outcome => Err(outcome_to_error(outcome)),
         }
     }
 
@@ -261,7 +264,8 @@ impl<'a> WriteRequest<'a> {
                     None => error.into(),
                 })?;
             }
-            let is_own = |listed: &InstanceHealth| caller.check_service(&listed.instance.name).is_ok();
+            let is_own =
+                |listed: &InstanceHealth| caller.check_may_change_service(&listed.instance.name).is_ok();
             let Some(listed) = self.find_by_ttl_check(&check).filter(|own| !own.is_lapsed && is_own(own))
             else {
                 continue;
@@ -276,7 +280,7 @@ impl<'a> WriteRequest<'a> {
         }
         let listed = self.find_by_ttl_check(&check).ok_or_else(|| unknown_check(&check))?;
         let id = listed.instance.id.clone();
-        caller.check_service(&listed.instance.name)?;
+        caller.check_may_change_service(&listed.instance.name)?;
         let current_status = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
         let is_recorded = match listed.is_lapsed {
             true => status == CheckStatus::Critical,
@@ -301,7 +305,9 @@ impl<'a> WriteRequest<'a> {
         self.context.cluster.read(|state| {
             let registry = state.registry();
             let implied = || {
-                registry.listed(check.strip_prefix("service:")?).filter(|own| implied_check(own).is_some())
+                registry
+                    .listed(check.strip_prefix("service:")?)
+                    .filter(|own| implied_ttl_check_id(own).is_some())
             };
             registry.with_check(check).filter(has_ttl).max_by_key(|own| own.instance.epoch).or_else(implied)
         })

@@ -41,14 +41,14 @@ use crate::{
 };
 
 /// The default wait time of a blocking query.
-const WAIT_DEFAULT: Duration = Duration::from_secs(300);
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const BLOCKING_QUERY_WAIT_DEFAULT: Duration = Duration::from_secs(300);
+const BLOCKING_QUERY_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Timeout for a stale read to catch up with the leader when the client's index is ahead of this node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of instances in one chunk of a streamed response.
-const CHUNK_INSTANCES: usize = 64;
+const INSTANCES_PER_CHUNK: usize = 64;
 
 /// The number of path segments before the name.
 const SEGMENTS_BEFORE_NAME: usize = 3;
@@ -67,19 +67,22 @@ pub(super) async fn agent_self(Request { context, .. }: Request<'_>) -> Result<R
     let status = context.cluster.status();
     let own = status.members.iter().find(|member| member.id == status.node);
     let own = own.ok_or_else(|| ApiError::Unavailable("this node is no member of its cluster yet".into()))?;
-    Ok(json(StatusCode::OK, &shapes::agent(own, context.build)))
+    Ok(json(StatusCode::OK, &shapes::agent_json(own, context.build)))
 }
 
 /// `GET /v1/agent/members`
 pub(super) async fn agent_members(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &context.cluster.status().members.iter().map(shapes::member).collect::<Value>()))
+    Ok(json(
+        StatusCode::OK,
+        &context.cluster.status().members.iter().map(shapes::member_json).collect::<Value>(),
+    ))
 }
 
 /// `GET /v1/agent/services`
 pub(super) async fn agent_services(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
     let all = read.instances(None).await?;
-    read.respond(all, Some("ID"), |listed| vec![shapes::service(listed)])
+    read.respond(all, Some("ID"), |listed| vec![shapes::service_json(listed)])
 }
 
 /// `GET /v1/agent/service/{id}`
@@ -87,14 +90,14 @@ pub(super) async fn agent_service(request: Request<'_>) -> Result<Response, ApiE
     let (id, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let found = read.state(None, |state| state.registry().listed(&id)).await?;
     let found = found.ok_or(Refusal::UnknownInstance { id: id.into() })?;
-    Ok(read.with_consul_headers(json(StatusCode::OK, &shapes::service(&found))))
+    Ok(read.with_consul_headers(json(StatusCode::OK, &shapes::service_json(&found))))
 }
 
 /// `GET /v1/agent/checks`
 pub(super) async fn agent_checks(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
     let all = read.instances(None).await?;
-    read.respond(all, Some("CheckID"), shapes::checks)
+    read.respond(all, Some("CheckID"), shapes::checks_json)
 }
 
 /// `GET /v1/catalog/datacenters`
@@ -108,9 +111,9 @@ pub(super) async fn nodes(request: Request<'_>) -> Result<Response, ApiError> {
     read.state(None, |_| ()).await?;
     let members = read.context.cluster.status().members;
     let mut nodes: Vec<Value> =
-        members.iter().map(|own| shapes::node(&own.name, host_and_port(&own.peer).0)).collect();
+        members.iter().map(|own| shapes::node_json(&own.name, host_and_port(&own.peer).0)).collect();
     if let Some(filter) = &read.filter {
-        filter.check(nodes.first())?;
+        filter.validate_selectors(nodes.first())?;
         nodes.retain(|node| filter.matches(node));
     }
     Ok(read.with_consul_headers(json(StatusCode::OK, &nodes)))
@@ -121,7 +124,7 @@ pub(super) async fn services(request: Request<'_>) -> Result<Response, ApiError>
     let mut read = ReadRequest::new(&request)?;
     let (all, filter) = (read.instances(None).await?, read.filter.take());
     if let Some(filter) = &filter {
-        filter.check(all.first().map(shapes::catalog_service).as_ref())?;
+        filter.validate_selectors(all.first().map(shapes::catalog_service).as_ref())?;
     }
     let _permit = scan_permit().await;
     let tags = render_list(all.len(), move || {
@@ -149,14 +152,14 @@ pub(super) async fn health(request: Request<'_>) -> Result<Response, ApiError> {
     let only_passing = read.parameters.flag("passing")?;
     let mut all = read.instances(Some(&name)).await?;
     all.retain(|listed| !only_passing || listed.status() == CheckStatus::Passing);
-    read.respond(all, None, |listed| vec![shapes::health(listed)])
+    read.respond(all, None, |listed| vec![shapes::health_json(listed)])
 }
 
 /// `GET /v1/health/checks/{name}`
 pub(super) async fn checks(request: Request<'_>) -> Result<Response, ApiError> {
     let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let all = read.instances(Some(&name)).await?;
-    read.respond(all, None, shapes::checks)
+    read.respond(all, None, shapes::checks_json)
 }
 
 /// `GET /v1/health/state/{state}`
@@ -170,7 +173,7 @@ pub(super) async fn state(request: Request<'_>) -> Result<Response, ApiError> {
     }
     let all = read.instances(None).await?;
     read.respond(all, None, move |listed| {
-        let mut checks = shapes::checks(listed);
+        let mut checks = shapes::checks_json(listed);
         checks.retain(|check| state == "any" || check["Status"] == *state);
         checks
     })
@@ -212,7 +215,7 @@ async fn wait_for_change(mut watcher: Watcher, client_index: u64, wait: Duration
 
 impl<'a> ReadRequest<'a> {
     fn new(request: &Request<'a>) -> Result<Self, ApiError> {
-        let (context, parameters) = (request.context, Parameters::of(request.head));
+        let (context, parameters) = (request.context, Parameters::from_request(request.head));
         let other = parameters.get("dc").filter(|name| !is_datacenter(name, &context.cluster_name));
         if let Some(other) = other.or_else(|| parameters.get("peer")) {
             return Err(ApiError::Malformed(format!(
@@ -236,7 +239,10 @@ impl<'a> ReadRequest<'a> {
         let client_index = parameters.read("index", "a whole number", |text| text.parse::<u64>().ok())?;
         let client_index = client_index.filter(|client_index| *client_index > 0);
         let wait = parameters.read("wait", "a duration such as 30s", duration)?;
-        let wait = wait.filter(|wait| !wait.is_zero()).unwrap_or(WAIT_DEFAULT).min(WAIT_MAX);
+        let wait = wait
+            .filter(|wait| !wait.is_zero())
+            .unwrap_or(BLOCKING_QUERY_WAIT_DEFAULT)
+            .min(BLOCKING_QUERY_WAIT_MAX);
         let is_stale = parameters.flag("stale")?;
         // Subscribe before reading the state, so that no change is missed.
         let watcher = client_index.map(|_| self.context.watches.join(service)).transpose()?;
@@ -296,13 +302,15 @@ impl<'a> ReadRequest<'a> {
     ) -> Result<Response, ApiError> {
         let filter = self.filter.take();
         if let Some(filter) = &filter {
-            filter.check(all.iter().take(CHUNK_INSTANCES).flat_map(&shape).next().as_ref())?;
+            filter
+                .validate_selectors(all.iter().take(INSTANCES_PER_CHUNK).flat_map(&shape).next().as_ref())?;
         }
         let [open, close] = if key.is_some() { *b"{}" } else { *b"[]" };
-        let is_short = all.len() < CHUNK_INSTANCES;
+        let is_short = all.len() < INSTANCES_PER_CHUNK;
         let (mut rest, mut before) = (Some(all.into_iter()), open);
         let mut chunks = std::iter::from_fn(move || {
-            let (mut chunk, some) = (Vec::new(), rest.as_mut()?.take(CHUNK_INSTANCES).collect::<Vec<_>>());
+            let (mut chunk, some) =
+                (Vec::new(), rest.as_mut()?.take(INSTANCES_PER_CHUNK).collect::<Vec<_>>());
             let passes = |item: &Value| filter.as_ref().is_none_or(|filter| filter.matches(item));
             for item in some.iter().flat_map(&shape).filter(passes) {
                 chunk.push(std::mem::replace(&mut before, b','));
@@ -312,7 +320,7 @@ impl<'a> ReadRequest<'a> {
                 }
                 chunk.extend(json_bytes(&item));
             }
-            if some.len() < CHUNK_INSTANCES {
+            if some.len() < INSTANCES_PER_CHUNK {
                 rest = None;
                 chunk.extend((before == open).then_some(open));
                 chunk.push(close);

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{config::problem::shown, control::admin::error::ApiError};
 
-const BYTES_MAX: usize = 2048;
+const EXPRESSION_BYTES_MAX: usize = 2048;
 const DEPTH_MAX: usize = 32;
 
 /// Maximum size of one compiled regex.
@@ -47,7 +47,7 @@ fn invalid_filter(problem: &str) -> ApiError {
     ApiError::Malformed(format!("`filter` is not understood: {problem}"))
 }
 
-fn tokens(text: &str) -> Result<Vec<Token>, ApiError> {
+fn tokenize(text: &str) -> Result<Vec<Token>, ApiError> {
     let is_word = |char: &char| char.is_alphanumeric() || "_-.:/".contains(*char);
     let (mut chars, mut tokens) = (text.chars().peekable(), Vec::new());
     while let Some(char) = chars.next() {
@@ -101,20 +101,22 @@ fn any_selected(value: &Value, selector: &[String], holds: &impl Fn(&Value) -> b
 
 impl Filter {
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        if text.len() > BYTES_MAX {
-            return Err(invalid_filter(&format!("it has more than {BYTES_MAX} bytes")));
+        if text.len() > EXPRESSION_BYTES_MAX {
+            return Err(invalid_filter(&format!("it has more than {EXPRESSION_BYTES_MAX} bytes")));
         }
-        let mut parser = Parser(tokens(text)?.into_iter().peekable());
+        let mut parser = Parser(tokenize(text)?.into_iter().peekable());
         let filter = parser.parse_expression(0)?;
         parser.0.next().map_or(Ok(filter), |_| Err(invalid_filter("expected `and` or `or`")))
     }
 
     /// Rejects a selector that does not exist in the `sample` entry, because it would silently match nothing.
-    pub(super) fn check(&self, sample: Option<&Value>) -> Result<(), ApiError> {
+    pub(super) fn validate_selectors(&self, sample: Option<&Value>) -> Result<(), ApiError> {
         match (self, sample) {
             (_, None) => Ok(()),
-            (Self::Any(all) | Self::All(all), _) => all.iter().try_for_each(|one| one.check(sample)),
-            (Self::Not(filter), _) => filter.check(sample),
+            (Self::Any(all) | Self::All(all), _) => {
+                all.iter().try_for_each(|one| one.validate_selectors(sample))
+            }
+            (Self::Not(filter), _) => filter.validate_selectors(sample),
             (Self::Match { selector, .. }, Some(sample)) => {
                 let map =
                     selector.iter().position(|part| MAP_FIELD_SUFFIXES.iter().any(|map| part.ends_with(map)));
@@ -187,7 +189,7 @@ impl Parser {
             let inner = self.parse_expression(depth + 1)?;
             return if self.consume(")") { Ok(inner) } else { Err(invalid_filter("`)` is missing")) };
         }
-        let first = self.token()?;
+        let first = self.next_token()?;
         let is = self.consume("is");
         let is_negated = self.consume("not");
         let (selector, test, is_negated) = if is {
@@ -195,11 +197,11 @@ impl Parser {
                 .then_some((first, Predicate::IsEmpty, is_negated))
                 .ok_or_else(|| invalid_filter("expected `empty`"))?
         } else if self.consume("in") {
-            (self.token()?, Predicate::Contains(first.text()), is_negated)
+            (self.next_token()?, Predicate::Contains(first.text()), is_negated)
         } else if self.consume("contains") {
-            (first, Predicate::Contains(self.token()?.text()), is_negated)
+            (first, Predicate::Contains(self.next_token()?.text()), is_negated)
         } else if self.consume("matches") {
-            let pattern = RegexBuilder::new(&self.token()?.text()).size_limit(PATTERN_BYTES_MAX).build();
+            let pattern = RegexBuilder::new(&self.next_token()?.text()).size_limit(PATTERN_BYTES_MAX).build();
             (
                 first,
                 Predicate::Matches(
@@ -208,9 +210,9 @@ impl Parser {
                 is_negated,
             )
         } else if !is_negated && self.consume("==") {
-            (first, Predicate::Equals(self.token()?.text()), false)
+            (first, Predicate::Equals(self.next_token()?.text()), false)
         } else if !is_negated && self.consume("!=") {
-            (first, Predicate::Equals(self.token()?.text()), true)
+            (first, Predicate::Equals(self.next_token()?.text()), true)
         } else {
             return Err(invalid_filter("expected ==, !=, is, in, contains or matches"));
         };
@@ -222,7 +224,7 @@ impl Parser {
         }
     }
 
-    fn token(&mut self) -> Result<Token, ApiError> {
+    fn next_token(&mut self) -> Result<Token, ApiError> {
         self.0.next().ok_or_else(|| invalid_filter("it ends too early"))
     }
 }
@@ -242,13 +244,13 @@ mod tests {
 
     use super::*;
 
-    fn selects(text: &str) -> Result<bool, ApiError> {
+    fn matches_sample_entry(text: &str) -> Result<bool, ApiError> {
         let entry = json!({
             "Service": { "Service": "api", "Port": 80, "Tags": ["v2", "eu"], "Meta": { "a.b": "x\"y", "version": "1.2" } },
             "Checks": [{ "Status": "passing" }, { "Status": "warning" }],
         });
         let filter = Filter::parse(text)?;
-        filter.check(Some(&entry)).map(|()| filter.matches(&entry))
+        filter.validate_selectors(Some(&entry)).map(|()| filter.matches(&entry))
     }
 
     #[test]
@@ -268,7 +270,7 @@ mod tests {
             ("Service.Port == 1 and (Service.Port == 2 or Service.Port == 80)", false),
             ("not Checks.Status == critical", true),
         ] {
-            assert_eq!(selects(text), Ok(expected), "{text}");
+            assert_eq!(matches_sample_entry(text), Ok(expected), "{text}");
         }
     }
 
@@ -284,7 +286,7 @@ mod tests {
             "Service.Port == 1 x",
             &deep,
         ] {
-            assert!(selects(text).is_err(), "{text}");
+            assert!(matches_sample_entry(text).is_err(), "{text}");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Maximum length of an id in a path. It allows for a check id that contains an instance id.
-const ID_MAX: usize = 300;
+const ID_BYTES_MAX: usize = 300;
 
 /// The query string of a Consul request.
 #[derive(Clone, Copy)]
@@ -23,10 +23,11 @@ pub(super) struct Parameters<'a>(&'a str);
 /// Returns the percent-decoded remainder of the path after the first `segments` segments.
 pub(super) fn rest_of_path(head: &Parts, segments: usize) -> Result<String, ApiError> {
     let rest = head.uri.path().splitn(segments + 2, '/').nth(segments + 1).and_then(decode_strict);
-    let rest = rest.filter(|rest| (1..=ID_MAX).contains(&rest.len()) && !rest.contains(char::is_control));
+    let rest =
+        rest.filter(|rest| (1..=ID_BYTES_MAX).contains(&rest.len()) && !rest.contains(char::is_control));
     rest.map(String::from).ok_or_else(|| {
         ApiError::Malformed(format!(
-            "the id or name in the path is empty, badly encoded or longer than {ID_MAX} bytes"
+            "the id or name in the path is empty, badly encoded or longer than {ID_BYTES_MAX} bytes"
         ))
     })
 }
@@ -65,7 +66,7 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
 }
 
 impl<'a> Parameters<'a> {
-    pub(super) fn of(head: &'a Parts) -> Self {
+    pub(super) fn from_request(head: &'a Parts) -> Self {
         Self(head.uri.query().unwrap_or_default())
     }
 

@@ -16,7 +16,7 @@ use super::{parameters::duration, shapes::parse_status};
 use crate::{
     config::{check_name, problem::shown, reach},
     control::{
-        admin::{call::TEXT_MAX, error::ApiError, handlers::services::is_unspecified},
+        admin::{call::TEXT_BYTES_MAX, error::ApiError, handlers::services::is_unspecified},
         consul::host_and_port,
     },
 };
@@ -26,13 +26,13 @@ use crate::{
 const LABELS_MAX: usize = 256;
 
 /// Maximum length in bytes of a tag, metadata value, note, URL or probe body.
-const LONG_TEXT_MAX: usize = 2048;
+const LONG_TEXT_BYTES_MAX: usize = 2048;
 
 /// The minimum TTL and probe interval. Shorter values are raised to this.
-const PERIOD_MIN: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The maximum for any duration in a check definition.
-const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+const CHECK_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -59,7 +59,7 @@ pub(super) struct Object<'a>(&'a Map<String, Value>);
 
 /// The instance that a check belongs to.
 #[derive(Clone, Copy)]
-pub(super) struct Owner<'a> {
+pub(super) struct CheckedInstance<'a> {
     pub(super) id: &'a str,
     pub(super) name: &'a str,
     pub(super) address: &'a str,
@@ -89,12 +89,12 @@ pub(super) fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
 }
 
 /// Parses a service registration and its checks. `from` is the caller's host, which is the default `Address`.
-pub(super) fn service(
+pub(super) fn parse_service(
     body: Object<'_>,
     from: &str,
     is_limited: bool,
 ) -> Result<(Registration, Vec<NewCheck>), ApiError> {
-    let name = body.text("Name", TEXT_MAX)?.ok_or_else(|| invalid_field("Name", "is missing"))?;
+    let name = body.text("Name", TEXT_BYTES_MAX)?.ok_or_else(|| invalid_field("Name", "is missing"))?;
     check_name(name).map_err(|rule| invalid_field("Name", &format!("cannot name a service: {rule}")))?;
     let has_sidecar = body.object("Connect")?.is_some_and(|connect| connect.get("SidecarService").is_some());
     if has_sidecar || body.get("Kind").is_some() || body.get("SocketPath").is_some() {
@@ -103,8 +103,8 @@ pub(super) fn service(
             "and sidecars and sockets are not supported: gogate has no service mesh",
         ));
     }
-    let id = body.text("ID", TEXT_MAX)?.unwrap_or(name);
-    let host = host(body.text("Address", TEXT_MAX)?.unwrap_or(from))?;
+    let id = body.text("ID", TEXT_BYTES_MAX)?.unwrap_or(name);
+    let host = normalize_host(body.text("Address", TEXT_BYTES_MAX)?.unwrap_or(from))?;
     let address = format!("{host}:{}", body.number::<u16>("Port")?.unwrap_or(0));
     if is_unspecified(&address) {
         return Err(invalid_field(
@@ -113,7 +113,7 @@ pub(super) fn service(
         ));
     }
     let weight = body.object("Weights")?.map(|weights| weights.number::<u16>("Passing")).transpose()?;
-    let (tags, metadata) = labels(body)?;
+    let (tags, metadata) = parse_tags_and_metadata(body)?;
 
     let mut bodies: Vec<Object<'_>> = body.object("Check")?.into_iter().collect();
     for check in body.list("Checks")?.iter().filter(|check| !check.is_null()) {
@@ -126,11 +126,15 @@ pub(super) fn service(
     for (index, own) in bodies.iter().enumerate() {
         let default_id =
             if bodies.len() == 1 { format!("service:{id}") } else { format!("service:{id}:{}", index + 1) };
-        let check_id = own.text("CheckID", TEXT_MAX)?.unwrap_or(&default_id);
+        let check_id = own.text("CheckID", TEXT_BYTES_MAX)?.unwrap_or(&default_id);
         if checks.iter().any(|other| *other.definition.id == *check_id) {
             return Err(invalid_field("CheckID", "is the same in two checks"));
         }
-        checks.push(check(*own, check_id, Owner { id, name, address: &address, is_limited })?);
+        checks.push(parse_check(
+            *own,
+            check_id,
+            CheckedInstance { id, name, address: &address, is_limited },
+        )?);
     }
     let weight = weight.flatten().unwrap_or(1).max(1).into();
     Ok((
@@ -140,7 +144,7 @@ pub(super) fn service(
 }
 
 /// Validates and normalizes a host, and puts an IPv6 address in brackets.
-fn host(written: &str) -> Result<String, ApiError> {
+fn normalize_host(written: &str) -> Result<String, ApiError> {
     let is_bare_v6 = written.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6());
     let address = reach(&if is_bare_v6 { format!("[{written}]:1") } else { format!("{written}:1") });
     let address = address.map_err(|_| {
@@ -149,16 +153,16 @@ fn host(written: &str) -> Result<String, ApiError> {
     Ok(address.trim_end_matches('1').trim_end_matches(':').to_owned())
 }
 
-fn labels(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), ApiError> {
+fn parse_tags_and_metadata(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), ApiError> {
     let text = |key: &str, value: &Value| {
         let text = value.as_str().ok_or_else(|| invalid_field(key, "must have texts only"))?;
-        validate_text(key, text, LONG_TEXT_MAX).map(|()| text.to_owned())
+        validate_text(key, text, LONG_TEXT_BYTES_MAX).map(|()| text.to_owned())
     };
     let tags: Vec<String> =
         body.list("Tags")?.iter().map(|tag| text("Tags", tag)).collect::<Result<_, _>>()?;
     let mut metadata = BTreeMap::new();
     for (key, value) in body.object("Meta")?.into_iter().flat_map(|meta| meta.0) {
-        validate_text("Meta", key, TEXT_MAX)?;
+        validate_text("Meta", key, TEXT_BYTES_MAX)?;
         metadata.insert(key.clone(), text("Meta", value)?);
     }
     if tags.len().max(metadata.len()) > LABELS_MAX {
@@ -168,7 +172,11 @@ fn labels(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), A
 }
 
 /// Parses a check definition.
-pub(super) fn check(body: Object<'_>, id: &str, owner: Owner<'_>) -> Result<NewCheck, ApiError> {
+pub(super) fn parse_check(
+    body: Object<'_>,
+    id: &str,
+    owner: CheckedInstance<'_>,
+) -> Result<NewCheck, ApiError> {
     if let Some(key) = UNSUPPORTED_CHECK_KEYS.iter().find(|key| body.get(key).is_some()) {
         return Err(invalid_field(key, "is not supported: use a check with TTL, HTTP, TCP or GRPC"));
     }
@@ -179,40 +187,40 @@ pub(super) fn check(body: Object<'_>, id: &str, owner: Owner<'_>) -> Result<NewC
     }
     let probes = ["HTTP", "TCP", "GRPC"].iter().filter(|key| body.get(key).is_some()).count();
     let kind = match (body.duration("TTL")?, probes) {
-        (Some(ttl), 0) => CheckKind::Ttl(ms(ttl.max(PERIOD_MIN))),
-        (None, 1) => CheckKind::Probe(probe(body, owner)?),
+        (Some(ttl), 0) => CheckKind::Ttl(ms(ttl.max(CHECK_INTERVAL_MIN))),
+        (None, 1) => CheckKind::Probe(parse_probe(body, owner)?),
         _ => return Err(invalid_field("Check", "must have exactly one of TTL, HTTP, TCP and GRPC")),
     };
     let default_name = format!("Service '{}' check", owner.name);
     let definition = CheckDefinition {
         id: id.into(),
-        name: body.text("Name", TEXT_MAX)?.map_or(default_name, str::to_owned),
-        notes: body.free_text("Notes", LONG_TEXT_MAX)?.to_owned(),
+        name: body.text("Name", TEXT_BYTES_MAX)?.map_or(default_name, str::to_owned),
+        notes: body.free_text("Notes", LONG_TEXT_BYTES_MAX)?.to_owned(),
         kind,
         deregister_after_ms: body.duration("DeregisterCriticalServiceAfter")?.map(ms),
     };
     Ok(NewCheck { definition: Arc::new(definition), status: body.status()? })
 }
 
-fn probe(body: Object<'_>, owner: Owner<'_>) -> Result<Probe, ApiError> {
-    let (protocol, port, has_tls) = if let Some(url) = body.text("HTTP", LONG_TEXT_MAX)? {
-        http(body, url, owner)?
-    } else if let Some(target) = body.text("GRPC", LONG_TEXT_MAX)? {
+fn parse_probe(body: Object<'_>, owner: CheckedInstance<'_>) -> Result<Probe, ApiError> {
+    let (protocol, port, has_tls) = if let Some(url) = body.text("HTTP", LONG_TEXT_BYTES_MAX)? {
+        parse_http_probe(body, url, owner)?
+    } else if let Some(target) = body.text("GRPC", LONG_TEXT_BYTES_MAX)? {
         let (address, service) = target.split_once('/').unwrap_or((target, ""));
         let protocol = ProbeProtocol::Grpc { service: service.to_owned() };
-        (protocol, own_port("GRPC", address, owner)?, body.flag("GRPCUseTLS")?)
+        (protocol, permitted_probe_port("GRPC", address, owner)?, body.flag("GRPCUseTLS")?)
     } else {
-        let address = body.text("TCP", LONG_TEXT_MAX)?.unwrap_or_default();
-        (ProbeProtocol::Tcp, own_port("TCP", address, owner)?, body.flag("TCPUseTLS")?)
+        let address = body.text("TCP", LONG_TEXT_BYTES_MAX)?.unwrap_or_default();
+        (ProbeProtocol::Tcp, permitted_probe_port("TCP", address, owner)?, body.flag("TCPUseTLS")?)
     };
-    let server_name = body.text("TLSServerName", TEXT_MAX)?.unwrap_or_default().to_owned();
+    let server_name = body.text("TLSServerName", TEXT_BYTES_MAX)?.unwrap_or_default().to_owned();
     let verifies = !body.flag("TLSSkipVerify")?;
     let interval = body.duration("Interval")?.ok_or_else(|| invalid_field("Interval", "is missing"))?;
     Ok(Probe {
         protocol,
         port,
         tls: has_tls.then_some(ProbeTls { server_name, verifies }),
-        interval_ms: ms(interval.max(PERIOD_MIN)),
+        interval_ms: ms(interval.max(CHECK_INTERVAL_MIN)),
         timeout_ms: ms(body.duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)),
         successes: body.number("SuccessBeforePassing")?.unwrap_or(0),
         failures: body.number("FailuresBeforeCritical")?.unwrap_or(0),
@@ -220,7 +228,11 @@ fn probe(body: Object<'_>, owner: Owner<'_>) -> Result<Probe, ApiError> {
 }
 
 /// Parses an HTTP probe. Returns the request, the port, and whether TLS is used.
-fn http(body: Object<'_>, url: &str, owner: Owner<'_>) -> Result<(ProbeProtocol, u16, bool), ApiError> {
+fn parse_http_probe(
+    body: Object<'_>,
+    url: &str,
+    owner: CheckedInstance<'_>,
+) -> Result<(ProbeProtocol, u16, bool), ApiError> {
     let is_plain = |url: &Uri| url.authority().is_some_and(|authority| !authority.as_str().contains('@'));
     let url = url
         .parse()
@@ -230,9 +242,9 @@ fn http(body: Object<'_>, url: &str, owner: Owner<'_>) -> Result<(ProbeProtocol,
         url.ok_or_else(|| invalid_field("HTTP", "must be a URL with http or https, and without a user"))?;
     let has_tls = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
-    let port = own_port("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
-    let method = body.text("Method", TEXT_MAX)?.unwrap_or("GET").to_ascii_uppercase();
-    let sent = body.free_text("Body", LONG_TEXT_MAX)?;
+    let port = permitted_probe_port("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
+    let method = body.text("Method", TEXT_BYTES_MAX)?.unwrap_or("GET").to_ascii_uppercase();
+    let sent = body.free_text("Body", LONG_TEXT_BYTES_MAX)?;
     if method == "CONNECT" || method.parse::<Method>().is_err() {
         return Err(invalid_field("Method", "is not a method for a check"));
     }
@@ -274,14 +286,14 @@ fn http(body: Object<'_>, url: &str, owner: Owner<'_>) -> Result<(ProbeProtocol,
 }
 
 /// Returns the port of `address`, after checking that the instance's probes may connect there.
-fn own_port(key: &str, address: &str, owner: Owner<'_>) -> Result<u16, ApiError> {
+fn permitted_probe_port(key: &str, address: &str, owner: CheckedInstance<'_>) -> Result<u16, ApiError> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     let (written, port) = parts
         .filter(|(_, port)| *port > 0)
         .ok_or_else(|| invalid_field(key, "must have a host and a port"))?;
     let (own_host, own_port) = host_and_port(owner.address);
     let is_own = LOCAL_HOSTS.contains(&written)
-        || host(written).is_ok_and(|host| host_and_port(&format!("{host}:1")).0 == own_host);
+        || normalize_host(written).is_ok_and(|host| host_and_port(&format!("{host}:1")).0 == own_host);
     if !is_own || (owner.is_limited && port != own_port) {
         let problem =
             format!("leads to `{}`: a check may only go to its instance, {}", shown(address), owner.address);
@@ -363,7 +375,7 @@ impl<'a> Object<'a> {
         let read =
             |value: &Value| value.as_u64().map(Duration::from_nanos).or_else(|| duration(value.as_str()?));
         let read = self.parse_field(key, "a duration such as 10s, of a year at most", |value| {
-            read(value).filter(|duration| *duration <= TIME_MAX)
+            read(value).filter(|duration| *duration <= CHECK_DURATION_MAX)
         });
         Ok(read?.filter(|duration| !duration.is_zero()))
     }
@@ -375,7 +387,7 @@ mod tests {
 
     fn read(body: &str, is_limited: bool) -> Result<(Registration, Vec<NewCheck>), String> {
         let body = parse(body.as_bytes()).map_err(|error| error.to_string())?;
-        service(Object(&body), "127.0.1.9", is_limited).map_err(|error| error.to_string())
+        parse_service(Object(&body), "127.0.1.9", is_limited).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -40,35 +40,35 @@ pub(super) fn parse_status(text: &str) -> Option<CheckStatus> {
 
 /// Returns the id of the synthetic check that represents the TTL of an instance registered by gogate's own
 /// API.
-pub(super) fn implied_check(listed: &InstanceHealth) -> Option<String> {
+pub(super) fn implied_ttl_check_id(listed: &InstanceHealth) -> Option<String> {
     (listed.checks().is_empty() && listed.instance.ttl_ms > 0)
         .then(|| format!("service:{}", listed.instance.id))
 }
 
-pub(super) fn node(name: &str, host: &str) -> Value {
+pub(super) fn node_json(name: &str, host: &str) -> Value {
     json!({
         "ID": "", "Node": name, "Address": host, "Datacenter": DATACENTER,
         "TaggedAddresses": { "lan": host, "wan": host }, "Meta": {}, "CreateIndex": 1, "ModifyIndex": 1,
     })
 }
 
-pub(super) fn member(member: &Member) -> Value {
+pub(super) fn member_json(member: &Member) -> Value {
     let (host, port) = host_and_port(&member.peer);
     json!({ "Name": member.name, "Addr": host, "Port": port, "Tags": { "dc": DATACENTER, "role": "consul" }, "Status": 1 })
 }
 
-pub(super) fn agent(own: &Member, build: &str) -> Value {
+pub(super) fn agent_json(own: &Member, build: &str) -> Value {
     json!({
         "Config": {
             "Datacenter": DATACENTER, "PrimaryDatacenter": DATACENTER, "NodeName": own.name, "NodeID": own.id.to_string(),
             "Server": true, "Version": VERSION, "Revision": format!("gogate {build}"),
         },
-        "DebugConfig": {}, "Member": member(own), "Meta": {}, "Stats": {},
+        "DebugConfig": {}, "Member": member_json(own), "Meta": {}, "Stats": {},
     })
 }
 
 /// Renders an instance for the agent and health APIs.
-pub(super) fn service(listed: &InstanceHealth) -> Value {
+pub(super) fn service_json(listed: &InstanceHealth) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
     json!({
@@ -92,19 +92,19 @@ pub(super) fn catalog_service(listed: &InstanceHealth) -> Value {
 }
 
 /// Renders an instance with its node and checks. The first check is always the node's `serfHealth`.
-pub(super) fn health(listed: &InstanceHealth) -> Value {
+pub(super) fn health_json(listed: &InstanceHealth) -> Value {
     let (host, _) = host_and_port(&listed.instance.address);
     let mut of_node =
         CheckView::new("serfHealth", "Serf Health Status", "", CheckStatus::Passing).render(listed);
     (of_node["ServiceID"], of_node["ServiceName"], of_node["ServiceTags"]) =
         (json!(""), json!(""), json!([]));
-    let checks: Vec<Value> = [of_node].into_iter().chain(checks(listed)).collect();
-    json!({ "Node": node(host, host), "Service": service(listed), "Checks": checks })
+    let checks: Vec<Value> = [of_node].into_iter().chain(checks_json(listed)).collect();
+    json!({ "Node": node_json(host, host), "Service": service_json(listed), "Checks": checks })
 }
 
-/// Renders an instance's registered checks, plus synthetic checks for its TTL and for any reason why it is
-/// held back.
-pub(super) fn checks(listed: &InstanceHealth) -> Vec<Value> {
+/// Renders an instance's registered health checks, plus synthetic checks for its TTL and for any reason, such
+/// as maintenance, why it receives no new requests.
+pub(super) fn checks_json(listed: &InstanceHealth) -> Vec<Value> {
     let mut all = Vec::new();
     for check in listed.checks() {
         let definition = &check.definition;
@@ -120,7 +120,7 @@ pub(super) fn checks(listed: &InstanceHealth) -> Vec<Value> {
         all.push(CheckView { notes: &definition.notes, output: &check.output, ..view }.render(listed));
     }
     let Instance { id, name, .. } = &*listed.instance;
-    if let Some(id) = implied_check(listed) {
+    if let Some(id) = implied_ttl_check_id(listed) {
         all.push(
             CheckView::new(&id, &format!("Service '{name}' check"), "ttl", CheckStatus::Passing)
                 .render(listed),

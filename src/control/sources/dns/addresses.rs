@@ -72,7 +72,7 @@ impl Addresses {
 
     /// Drops the addresses that another name has acquired since this name's last response, and returns
     /// whether there were any. Used while the name's lookups fail.
-    pub(super) fn drop_lost(&mut self, since: impl Fn(&Found) -> Option<Instant>) -> bool {
+    pub(super) fn drop_reassigned_addresses(&mut self, since: impl Fn(&Found) -> Option<Instant>) -> bool {
         let (before, received_at) = (self.last.len(), self.received_at);
         self.last.retain(|(found, _)| since(found) <= received_at);
         self.last.len() < before
@@ -92,7 +92,7 @@ impl Addresses {
 mod tests {
     use super::*;
 
-    fn found(last: u8) -> Found {
+    fn address_with_last_octet(last: u8) -> Found {
         Found { address: ([10, 0, 0, last], 80).into(), host: "a:80".into(), weight: 1, priority: 0 }
     }
 
@@ -103,22 +103,25 @@ mod tests {
         let all = |addresses: &Addresses| -> Vec<Found> {
             addresses.all(9).iter().flat_map(|all| all.iter().cloned()).collect()
         };
-        addresses.record(vec![found(1), found(2)], ttl, at(0));
-        addresses.record(vec![found(2), found(3)], ttl, at(5));
-        assert_eq!(all(&addresses), [1, 2, 3].map(found));
-        // Rotating responses change nothing.
-        addresses.record(vec![found(1), found(2)], ttl, at(10));
-        assert_eq!(all(&addresses), [1, 2, 3].map(found));
-        addresses.record(vec![found(1)], ttl, at(606));
+        addresses.record(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(0));
+        addresses.record(vec![address_with_last_octet(2), address_with_last_octet(3)], ttl, at(5));
+        assert_eq!(all(&addresses), [1, 2, 3].map(address_with_last_octet));
+        // A DNS server that returns a different subset each time does not change the addresses in use.
+        addresses.record(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(10));
+        assert_eq!(all(&addresses), [1, 2, 3].map(address_with_last_octet));
+        addresses.record(vec![address_with_last_octet(1)], ttl, at(606));
         assert_eq!(
             all(&addresses),
-            [1, 2].map(found),
+            [1, 2].map(address_with_last_octet),
             "address 3 was last returned at second 5 and has expired"
         );
-        assert!(addresses.drop_missing(|missing| *missing == found(2)) && !addresses.has_missing());
+        assert!(
+            addresses.drop_missing(|missing| *missing == address_with_last_octet(2))
+                && !addresses.has_missing()
+        );
         addresses.record_nxdomain(at(640), at(610));
         addresses.record_nxdomain(at(645), at(615));
-        assert_eq!(all(&addresses), [found(1)]);
+        assert_eq!(all(&addresses), [address_with_last_octet(1)]);
         addresses.record_nxdomain(at(670), at(640));
         assert_eq!(addresses.all(9), None);
     }

@@ -34,7 +34,7 @@ const NO_SHARED_NETWORK_WARNING: &str =
 impl NodeLocation {
     /// Chooses the address for a container's port, preferring `network` among its networks. Returns `None` if
     /// the container has no address.
-    pub(super) fn reach(
+    pub(super) fn reachable_address(
         &self,
         container: &Container,
         port: u16,
@@ -55,7 +55,7 @@ impl NodeLocation {
         });
         let Some((name, network)) = self.network_of(container, network) else { return published };
         let warning = match machine {
-            Some(machine) if network.has(machine) => None,
+            Some(machine) if network.subnet_contains(machine) => None,
             Some(_) if published.is_some() => return published,
             Some(machine) if !machine.is_loopback() => Some(HOST_LOCAL_WARNING),
             _ if self.networks.is_empty() || self.networks.contains_key(name) => None,
@@ -80,7 +80,8 @@ impl NodeLocation {
         let of_project = of_project.map(|(project, name)| format!("{project}_{name}"));
         let named = named.into_iter().chain(of_project.as_deref()).find_map(|name| all.get_key_value(name));
         let is_shared = |(name, network): &(&String, &Network)| {
-            self.networks.contains_key(*name) || self.advertised.is_some_and(|own| network.has(own))
+            self.networks.contains_key(*name)
+                || self.advertised.is_some_and(|own| network.subnet_contains(own))
         };
         named.or_else(|| all.iter().find(is_shared)).or_else(|| all.first_key_value())
     }
@@ -102,10 +103,15 @@ mod tests {
         Container::of("a", &json!({ "NetworkSettings": { "Networks": networks, "Ports": ports } }))
     }
 
-    fn check(advertised: Option<&str>, own: &[(&str, &str)], of: &Container, expected: (&str, Option<&str>)) {
+    fn assert_chosen_address(
+        advertised: Option<&str>,
+        own: &[(&str, &str)],
+        of: &Container,
+        expected: (&str, Option<&str>),
+    ) {
         let advertised = advertised.map(|address| address.parse().unwrap());
         let location = NodeLocation { advertised, networks: container(own, None).networks };
-        let reached = location.reach(of, 80, None).unwrap();
+        let reached = location.reachable_address(of, 80, None).unwrap();
         assert_eq!((reached.address.to_string().as_str(), reached.warning), expected);
     }
 
@@ -113,21 +119,31 @@ mod tests {
     fn a_single_host_prefers_the_network_shared_with_gogate() {
         let shop = container(&[("back", "172.19.0.5"), ("front", "172.18.0.5")], Some("0.0.0.0"));
         let own = [("front", "172.18.0.2"), ("peers", "172.20.0.2")];
-        check(None, &[], &shop, ("172.19.0.5:80", None));
-        check(None, &own, &shop, ("172.18.0.5:80", None));
-        check(Some("172.20.0.2"), &own, &shop, ("172.18.0.5:80", None));
+        assert_chosen_address(None, &[], &shop, ("172.19.0.5:80", None));
+        assert_chosen_address(None, &own, &shop, ("172.18.0.5:80", None));
+        assert_chosen_address(Some("172.20.0.2"), &own, &shop, ("172.18.0.5:80", None));
         let apart = container(&[("back", "172.19.0.5")], None);
-        check(None, &own, &apart, ("172.19.0.5:80", Some(NO_SHARED_NETWORK_WARNING)));
+        assert_chosen_address(None, &own, &apart, ("172.19.0.5:80", Some(NO_SHARED_NETWORK_WARNING)));
     }
 
     #[test]
     fn multiple_hosts_use_published_ports_and_warn_about_host_local_addresses() {
         let shop = |published_at| container(&[("front", "172.18.0.5")], published_at);
         let node = Some("10.0.0.1");
-        check(node, &[], &shop(Some("0.0.0.0")), ("10.0.0.1:8000", None));
-        check(node, &[("front", "172.18.0.2")], &shop(Some("10.1.0.1")), ("10.1.0.1:8000", None));
-        check(node, &[], &shop(Some("127.0.0.1")), ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)));
-        check(node, &[], &shop(None), ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)));
-        check(node, &[], &container(&[("lan", "10.0.0.77")], None), ("10.0.0.77:80", None));
+        assert_chosen_address(node, &[], &shop(Some("0.0.0.0")), ("10.0.0.1:8000", None));
+        assert_chosen_address(
+            node,
+            &[("front", "172.18.0.2")],
+            &shop(Some("10.1.0.1")),
+            ("10.1.0.1:8000", None),
+        );
+        assert_chosen_address(
+            node,
+            &[],
+            &shop(Some("127.0.0.1")),
+            ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)),
+        );
+        assert_chosen_address(node, &[], &shop(None), ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)));
+        assert_chosen_address(node, &[], &container(&[("lan", "10.0.0.77")], None), ("10.0.0.77:80", None));
     }
 }

@@ -28,8 +28,8 @@ pub(super) struct Catalog {
     stored: BTreeMap<Arc<str>, (u64, usize)>,
     bytes: usize,
     entries: BTreeMap<String, Entry>,
-    /// For each name, the digests of the entries that define it.
-    holders: BTreeMap<(Kind, String), BTreeSet<String>>,
+    /// For each router, rule, service or middleware name, the digests of the label sets that define it.
+    holders: BTreeMap<(DefinitionKind, String), BTreeSet<String>>,
 }
 
 /// A set of labels, with the records of all engines that report it.
@@ -42,7 +42,7 @@ pub(super) struct Entry {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum DefinitionKind {
     Router,
     Middleware,
     Service,
@@ -61,11 +61,12 @@ pub(super) struct Changed {
     pub(super) has_removals: bool,
 }
 
-fn defined_names(labels: &Labels) -> impl Iterator<Item = (Kind, String)> {
+fn defined_names(labels: &Labels) -> impl Iterator<Item = (DefinitionKind, String)> {
     let routers = labels.routers.iter();
-    let routers = routers.flat_map(|(name, router)| [(Kind::Router, name), (Kind::Rule, &router.rule)]);
-    let middlewares = labels.middlewares.keys().map(|name| (Kind::Middleware, name));
-    let services = labels.services.keys().map(|name| (Kind::Service, name));
+    let routers = routers
+        .flat_map(|(name, router)| [(DefinitionKind::Router, name), (DefinitionKind::Rule, &router.rule)]);
+    let middlewares = labels.middlewares.keys().map(|name| (DefinitionKind::Middleware, name));
+    let services = labels.services.keys().map(|name| (DefinitionKind::Service, name));
     routers.chain(middlewares).chain(services).map(|(kind, name)| (kind, name.clone()))
 }
 
@@ -87,7 +88,8 @@ impl Catalog {
         secrets: &Secrets,
         changed: &mut Changed,
     ) -> Result<(), String> {
-        let (revision, names) = cluster.read(|state| (state.sealed().revision(), self.differences(state)));
+        let (revision, names) =
+            cluster.read(|state| (state.sealed().revision(), self.changed_record_names(state)));
         for name in names {
             let loaded = records::load(secrets, &name);
             if loaded.is_none() && secrets.revision(&name).is_some() {
@@ -102,15 +104,15 @@ impl Catalog {
     }
 
     /// Returns the names of the records that were added, removed or updated.
-    fn differences(&self, state: &State) -> Vec<Arc<str>> {
+    fn changed_record_names(&self, state: &State) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         if state.sealed().revision() == self.revision {
             return names;
         }
-        let from = (Bound::Included(records::PREFIX), Bound::Unbounded);
+        let from = (Bound::Included(records::SECRET_NAME_PREFIX), Bound::Unbounded);
         let all = state.sealed().values().range::<str, _>(from);
         let mut known = self.stored.iter().peekable();
-        for (name, value) in all.take_while(|(name, _)| name.starts_with(records::PREFIX)) {
+        for (name, value) in all.take_while(|(name, _)| name.starts_with(records::SECRET_NAME_PREFIX)) {
             // Revisions are unique, so an equal revision identifies the same, unchanged record.
             if known.next_if(|(_, (revision, _))| *revision == value.revision).is_some() {
                 continue;
@@ -128,7 +130,7 @@ impl Catalog {
     }
 
     pub(super) fn set(&mut self, name: Arc<str>, loaded: Option<(u64, Record)>, changed: &mut Changed) {
-        let Some((engine, digest)) = records::split(&name) else { return };
+        let Some((engine, digest)) = records::split_record_name(&name) else { return };
         let before = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.precedence()));
         let size = loaded.as_ref().map(|(revision, record)| (*revision, records::digest(&record.labels).1));
         if let Some((revision, record)) = loaded {
@@ -142,7 +144,7 @@ impl Catalog {
         } else if let Some(entry) = self.entries.get_mut(digest) {
             entry.records.remove(engine);
             if entry.records.is_empty() {
-                self.forget(digest);
+                self.remove_entry(digest);
                 changed.has_removals = true;
             }
         }
@@ -159,7 +161,7 @@ impl Catalog {
         self.stored.extend(size.map(|size| (name, size)));
     }
 
-    fn forget(&mut self, digest: &str) {
+    fn remove_entry(&mut self, digest: &str) {
         let Some(entry) = self.entries.remove(digest) else { return };
         for key in defined_names(&entry.labels) {
             let Some(holders) = self.holders.get_mut(&key) else { continue };
@@ -172,8 +174,8 @@ impl Catalog {
 
     fn mark_related_entries(&self, digest: &str, labels: &Labels, changed: &mut Changed) {
         for (kind, name) in defined_names(labels) {
-            for other in self.holders(kind, &name).filter(|other| other.digest != digest) {
-                if kind == Kind::Middleware {
+            for other in self.entries_defining(kind, &name).filter(|other| other.digest != digest) {
+                if kind == DefinitionKind::Middleware {
                     changed.concerns_routes |=
                         other.labels.middlewares.get(&name) != labels.middlewares.get(&name);
                 } else {
@@ -189,11 +191,15 @@ impl Catalog {
         self.revision
     }
 
-    /// Returns the latest revision among `entry` and the entries that share a service with it, or `None` if
-    /// no service is shared. Until the document reflects that revision, another entry's routes may reach the
-    /// service without this entry's authentication.
-    pub(super) fn shared_until(&self, entry: &Entry) -> Option<u64> {
-        let holders = entry.labels.services.keys().flat_map(|name| self.holders(Kind::Service, name));
+    /// Returns the latest revision among the label set `entry` and the label sets that define one of the same
+    /// services, or `None` if no service is shared. Until the gateway document reflects that revision,
+    /// another container's routes may reach the service without the authentication that `entry` requires.
+    pub(super) fn latest_revision_sharing_service(&self, entry: &Entry) -> Option<u64> {
+        let holders = entry
+            .labels
+            .services
+            .keys()
+            .flat_map(|name| self.entries_defining(DefinitionKind::Service, name));
         let others: Vec<&Entry> = holders.filter(|other| other.digest != entry.digest).collect();
         let records = others.iter().flat_map(|other| other.records.values().chain(entry.records.values()));
         records.map(|(revision, _)| *revision).max()
@@ -212,14 +218,18 @@ impl Catalog {
         self.entries.values()
     }
 
-    pub(super) fn holders(&self, kind: Kind, name: &str) -> impl Iterator<Item = &Entry> + Clone + use<'_> {
+    pub(super) fn entries_defining(
+        &self,
+        kind: DefinitionKind,
+        name: &str,
+    ) -> impl Iterator<Item = &Entry> + Clone + use<'_> {
         let digests = self.holders.get(&(kind, name.to_owned())).into_iter().flatten();
         digests.filter_map(|digest| self.entries.get(digest))
     }
 
-    /// Returns the entry whose definition of `name` takes effect.
-    pub(super) fn winner(&self, kind: Kind, name: &str) -> Option<&Entry> {
-        let holders = self.holders(kind, name);
+    /// Returns the label set whose definition takes effect when several containers define `name`.
+    pub(super) fn winner(&self, kind: DefinitionKind, name: &str) -> Option<&Entry> {
+        let holders = self.entries_defining(kind, name);
         let first = holders.clone().min_by_key(|entry| (!entry.is_present(), entry.since_ms()))?;
         Some(first.newest_version(holders))
     }
@@ -227,24 +237,25 @@ impl Catalog {
     /// Returns the entry that defines a middleware for routers that only refer to it. A stopped container
     /// still counts, so that no other container can take over the middleware during a restart.
     pub(super) fn middleware_owner(&self, name: &str) -> Option<&Entry> {
-        let holders = self.holders(Kind::Middleware, name);
+        let holders = self.entries_defining(DefinitionKind::Middleware, name);
         let first = holders.clone().min_by_key(|entry| entry.since_ms())?;
         Some(first.newest_version(holders))
     }
 
     /// Returns the services that the entry's containers must not join, because they would receive the
     /// requests of a conflicting router.
-    pub(super) fn withheld(&self, entry: &Entry) -> BTreeSet<String> {
+    pub(super) fn services_blocked_by_conflicts(&self, entry: &Entry) -> BTreeSet<String> {
         let Labels { routers, services, .. } = &*entry.labels;
         let rival = |kind, name: &str| {
             self.winner(kind, name).filter(|winner| !winner.is_same_compose_service(entry))
         };
         let by_service = services.iter().filter(|(name, own)| {
-            rival(Kind::Service, name).is_some_and(|rival| rival.labels.services.get(*name) != Some(*own))
+            rival(DefinitionKind::Service, name)
+                .is_some_and(|rival| rival.labels.services.get(*name) != Some(*own))
         });
         let by_router = routers.iter().filter_map(|(name, own)| {
-            let rival =
-                rival(Kind::Router, name).filter(|rival| rival.labels.routers.get(name) != Some(own))?;
+            let rival = rival(DefinitionKind::Router, name)
+                .filter(|rival| rival.labels.routers.get(name) != Some(own))?;
             local_name(&own.service).filter(|service| rival.labels.services.contains_key(service))
         });
         by_service

@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use serde_json::Value;
 
 /// Docker's default number of seconds between the stop signal and SIGKILL.
-const STOP_TIMEOUT: u64 = 10;
+const STOP_TIMEOUT_SECONDS: u64 = 10;
 
 /// The Linux numbers of the signals that images use as their stop signal.
-const SIGNALS: [(&str, &str); 8] = [
+const SIGNAL_NUMBERS: [(&str, &str); 8] = [
     ("HUP", "1"),
     ("INT", "2"),
     ("QUIT", "3"),
@@ -50,35 +50,39 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+fn object_fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 fn signal_number(signal: &str) -> &str {
     let name = signal.trim_start_matches("SIG");
-    SIGNALS.iter().find(|(known, _)| *known == name).map_or(name, |(_, number)| number)
+    SIGNAL_NUMBERS.iter().find(|(known, _)| *known == name).map_or(name, |(_, number)| number)
 }
 
 impl Container {
     pub(super) fn of(id: &str, json: &Value) -> Self {
         let (config, state, settings) = (&json["Config"], &json["State"], &json["NetworkSettings"]);
-        let labels = fields(&config["Labels"]).map(|(key, value)| (key.clone(), text(value).to_owned()));
-        let networks = fields(&settings["Networks"]);
+        let labels =
+            object_fields(&config["Labels"]).map(|(key, value)| (key.clone(), text(value).to_owned()));
+        let networks = object_fields(&settings["Networks"]);
         let networks = networks.filter_map(|(name, network)| Some((name.clone(), Network::of(network)?)));
         let binding = |binding: &Value| {
             let host = text(&binding["HostIp"]).parse().unwrap_or(IpAddr::from([0, 0, 0, 0]));
             Some((host, text(&binding["HostPort"]).parse().ok()?))
         };
-        let ports = fields(&config["ExposedPorts"]).chain(fields(&settings["Ports"]));
+        let ports = object_fields(&config["ExposedPorts"]).chain(object_fields(&settings["Ports"]));
         let ports = ports.filter_map(|(port, bindings)| {
-            Some((port.strip_suffix("/tcp")?.parse().ok()?, items(bindings).filter_map(binding).collect()))
+            Some((
+                port.strip_suffix("/tcp")?.parse().ok()?,
+                array_items(bindings).filter_map(binding).collect(),
+            ))
         });
         let is_running = state["Running"].as_bool().unwrap_or(state["Status"] == "running");
-        let stop_timeout = config["StopTimeout"].as_u64().unwrap_or(STOP_TIMEOUT);
+        let stop_timeout = config["StopTimeout"].as_u64().unwrap_or(STOP_TIMEOUT_SECONDS);
         Self {
             id: id.to_owned(),
             name: text(&json["Name"]).trim_start_matches('/').to_owned(),
@@ -100,7 +104,7 @@ impl Container {
     }
 
     /// Returns whether `signal` stops the container. Other signals usually make it reload or reopen files.
-    pub(super) fn stops_at(&self, signal: &str) -> bool {
+    pub(super) fn is_stop_signal(&self, signal: &str) -> bool {
         ["", "9", "15", signal_number(&self.stop_signal)].contains(&signal_number(signal))
     }
 
@@ -113,8 +117,8 @@ impl Container {
 /// Returns whether the container runs a gogate node. `gogate sample` counts as an ordinary service.
 fn is_gateway(json: &Value) -> bool {
     let config = &json["Config"];
-    let command = [&json["Path"]].into_iter().chain(items(&json["Args"]));
-    let command = command.chain(items(&config["Entrypoint"])).chain(items(&config["Cmd"]));
+    let command = [&json["Path"]].into_iter().chain(array_items(&json["Args"]));
+    let command = command.chain(array_items(&config["Entrypoint"])).chain(array_items(&config["Cmd"]));
     let words: Vec<&str> = command.filter_map(Value::as_str).collect();
     let is_ours = |path: &str| {
         let name = path.split('@').next().unwrap_or(path).rsplit('/').next();
@@ -138,7 +142,7 @@ impl Network {
     }
 
     /// Returns whether `other` is in this network's subnet.
-    pub(super) fn has(&self, other: IpAddr) -> bool {
+    pub(super) fn subnet_contains(&self, other: IpAddr) -> bool {
         let same_bits = match (self.address, other) {
             (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
             (IpAddr::V6(own), IpAddr::V6(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),

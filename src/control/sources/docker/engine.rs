@@ -23,16 +23,16 @@ use crate::{config::docker::DockerEndpoint, http_client::send_over};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response, enough to list 10,000 containers with many labels.
-const BODY_MAX: usize = 64 << 20;
+const BODY_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a response head.
-const HEAD_MAX: usize = 408 << 10;
+const RESPONSE_HEAD_BYTES_MAX: usize = 408 << 10;
 /// Maximum size of one event, which includes the container's labels.
-const EVENT_MAX: usize = 8 << 20;
+const EVENT_BYTES_MAX: usize = 8 << 20;
 /// Capacity of the event queue. If the engine drops events while the queue is full, the next listing finds
 /// the changes.
-const EVENTS_MAX: usize = 4096;
+const EVENT_QUEUE_CAPACITY: usize = 4096;
 /// The path of the event stream, with the URL-encoded filter `{"type":["container","network"]}`.
-const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
+const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
 #[derive(Debug)]
 pub(super) struct Engine(pub(super) DockerEndpoint);
@@ -64,7 +64,7 @@ impl Engine {
     /// cloned machines share Docker's id. If a socket proxy blocks `/info`, the id is derived from the node's
     /// name.
     pub(super) async fn identity(&self, node: &str) -> Result<String, String> {
-        match self.json::<Value>("/info").await? {
+        match self.get_json::<Value>("/info").await? {
             Ok(info) if info["ID"].is_string() => Ok(short_hash(&format!("{} {}", info["ID"], info["Name"]))),
             Err(status) if !matches!(status.as_u16(), 401 | 403..=405) => Err(format!("GET /info: {status}")),
             Ok(_) | Err(_) => Ok(short_hash(node)),
@@ -78,16 +78,16 @@ impl Engine {
             #[serde(rename = "Id")]
             id: String,
         }
-        let listed = self.json::<Vec<ContainerSummary>>("/containers/json").await?;
+        let listed = self.get_json::<Vec<ContainerSummary>>("/containers/json").await?;
         let listed = listed.map_err(|status| format!("GET /containers/json: {status}"))?;
         Ok(listed.into_iter().map(|listed| listed.id).collect())
     }
 
     /// Inspects a container. Returns `None` if it does not exist.
     pub(super) async fn inspect(&self, id: &str) -> Result<Option<Container>, String> {
-        let Some(mut container) = self.describe(id).await? else { return Ok(None) };
+        let Some(mut container) = self.fetch_container(id).await? else { return Ok(None) };
         if let Some(other) = container.network_mode.strip_prefix("container:")
-            && let Some(other) = self.describe(other).await?
+            && let Some(other) = self.fetch_container(other).await?
         {
             container.network_mode = other.network_mode;
             container.networks = other.networks;
@@ -96,11 +96,11 @@ impl Engine {
         Ok(Some(container))
     }
 
-    async fn describe(&self, id: &str) -> Result<Option<Container>, String> {
+    async fn fetch_container(&self, id: &str) -> Result<Option<Container>, String> {
         if crate::config::check_name(id).is_err() {
             return Ok(None);
         }
-        match self.json::<Value>(&format!("/containers/{id}/json")).await? {
+        match self.get_json::<Value>(&format!("/containers/{id}/json")).await? {
             Ok(json) if json["State"].is_object() => Ok(Some(Container::of(id, &json))),
             // A malformed response must not be mistaken for a stopped container, which would cut off its
             // traffic.
@@ -112,28 +112,28 @@ impl Engine {
 
     pub(super) async fn events(&self) -> Result<Events, String> {
         let mut tasks = JoinSet::new();
-        let response = timeout(TIMEOUT, self.get(EVENTS, &mut tasks)).await;
+        let response = timeout(TIMEOUT, self.get(EVENTS_PATH, &mut tasks)).await;
         let response = response.map_err(|_| "GET /events: no response in time".to_owned())??;
         if response.status() != StatusCode::OK {
             return Err(format!("GET /events: {}", response.status()));
         }
-        let (sender, queue) = mpsc::channel(EVENTS_MAX);
+        let (sender, queue) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         tasks.spawn(async move {
-            let end = forward(response.into_body(), &sender).await;
+            let end = forward_events(response.into_body(), &sender).await;
             let _ = sender.send(Err(end)).await;
         });
         Ok(Events { queue, _tasks: tasks })
     }
 
     /// Fetches and parses a JSON response. The inner error is an HTTP status other than 200.
-    async fn json<T: DeserializeOwned>(&self, path: &str) -> Result<Result<T, StatusCode>, String> {
+    async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<Result<T, StatusCode>, String> {
         let mut tasks = JoinSet::new();
         let read = async {
             let response = self.get(path, &mut tasks).await?;
             if response.status() != StatusCode::OK {
                 return Ok(Err(response.status()));
             }
-            let body = Limited::new(response.into_body(), BODY_MAX).collect().await;
+            let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             serde_json::from_slice(&body).map(Ok).map_err(|_| format!("GET {path}: this is not Docker's API"))
         };
@@ -162,20 +162,20 @@ async fn send(
 ) -> Result<Response<Incoming>, String> {
     let request = Request::get(path).header(header::HOST, host).body(Full::default());
     let request = request.map_err(|error| error.to_string())?;
-    send_over(stream, request, HEAD_MAX, tasks).await.map_err(|error| error.to_string())
+    send_over(stream, request, RESPONSE_HEAD_BYTES_MAX, tasks).await.map_err(|error| error.to_string())
 }
 
 /// Sends each line of the body as an event, and returns the reason why the stream ended.
-async fn forward(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>>) -> String {
+async fn forward_events(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>>) -> String {
     let mut line = Vec::new();
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else { continue };
         for chunk in data.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(chunk);
-            if line.len() > EVENT_MAX {
+            if line.len() > EVENT_BYTES_MAX {
                 return "an event is too long".to_owned();
             } else if line.ends_with(b"\n") {
-                let event = serde_json::from_slice(&line).ok().and_then(|json| Event::of(&json));
+                let event = serde_json::from_slice(&line).ok().and_then(|json| Event::from_json(&json));
                 line.clear();
                 if let Some(event) = event {
                     let _ = sender.send(Ok(event)).await;
@@ -188,7 +188,7 @@ async fn forward(mut body: Incoming, sender: &mpsc::Sender<Result<Event, String>
 
 impl Event {
     /// Parses an event. Returns `None` if it does not affect routing.
-    fn of(json: &Value) -> Option<Self> {
+    fn from_json(json: &Value) -> Option<Self> {
         let (action, actor) = (json["Action"].as_str()?, &json["Actor"]);
         let attribute = |name: &str| actor["Attributes"][name].as_str();
         if json["Type"] == "network" {

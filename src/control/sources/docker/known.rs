@@ -5,7 +5,7 @@
 
 /// The way in which a Traefik option is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Treatment {
+pub(super) enum OptionSupport {
     Translated,
     /// The option only tunes behaviour, so it is safe to ignore.
     LeftOut,
@@ -15,14 +15,14 @@ pub(super) enum Treatment {
 /// Two space-separated lists, of the translated and the ignored options. A trailing `*` matches any suffix.
 type Options = (&'static str, &'static str);
 
-const SERVICE: Options = (
+const SERVICE_OPTIONS: Options = (
     "server.port server.scheme passhostheader sticky sticky.cookie sticky.cookie.name healthcheck.path \
      healthcheck.interval healthcheck.hostname",
     "sticky.cookie.* healthcheck.* passivehealthcheck.* responseforwarding.* serverstransport strategy \
      server.weight server.preservepath",
 );
 
-const HEADERS: Options = (
+const HEADERS_MIDDLEWARE_OPTIONS: Options = (
     "customrequestheaders.* customresponseheaders.* stsseconds stsincludesubdomains stspreload framedeny \
      contenttypenosniff browserxssfilter customframeoptionsvalue contentsecuritypolicy referrerpolicy \
      permissionspolicy accesscontrolalloworiginlist accesscontrolallowmethods accesscontrolallowheaders \
@@ -48,7 +48,7 @@ const MIDDLEWARES: &[(&str, Options)] = &[
              headerfield tls.insecureskipverify",
         ),
     ),
-    ("headers", HEADERS),
+    ("headers", HEADERS_MIDDLEWARE_OPTIONS),
     ("ipallowlist", ("sourcerange", "rejectstatuscode")),
     ("ipwhitelist", ("sourcerange", "")),
     (
@@ -68,34 +68,35 @@ const MIDDLEWARES: &[(&str, Options)] = &[
 ];
 
 /// The middlewares that are accepted but have no effect.
-pub(super) const IDLE: [&str; 4] = ["circuitbreaker", "contenttype", "errors", "retry"];
+pub(super) const NO_OP_MIDDLEWARES: [&str; 4] = ["circuitbreaker", "contenttype", "errors", "retry"];
 
 /// The middlewares that restrict access.
-pub(super) const GUARDS: [&str; 4] = ["basicauth", "forwardauth", "ipallowlist", "ipwhitelist"];
+pub(super) const ACCESS_CONTROL_MIDDLEWARES: [&str; 4] =
+    ["basicauth", "forwardauth", "ipallowlist", "ipwhitelist"];
 
 /// Classifies a service option, given as the lowercase text after `loadbalancer.`.
-pub(super) fn of_service(option: &str) -> Treatment {
-    treatment(SERVICE, option)
+pub(super) fn classify_service_option(option: &str) -> OptionSupport {
+    classify_option(SERVICE_OPTIONS, option)
 }
 
 /// Classifies a middleware option. Both arguments must be lowercase, and `option` is empty for
 /// `compress=true`.
-pub(super) fn of_middleware(kind: &str, option: &str) -> Treatment {
+pub(super) fn classify_middleware_option(kind: &str, option: &str) -> OptionSupport {
     match MIDDLEWARES.iter().find(|(known, _)| *known == kind) {
-        Some(_) if kind == "compress" && option.is_empty() => Treatment::Translated,
-        Some((_, options)) => treatment(*options, option),
-        None => Treatment::Unknown,
+        Some(_) if kind == "compress" && option.is_empty() => OptionSupport::Translated,
+        Some((_, options)) => classify_option(*options, option),
+        None => OptionSupport::Unknown,
     }
 }
 
-fn treatment((translated, left_out): Options, option: &str) -> Treatment {
+fn classify_option((translated, left_out): Options, option: &str) -> OptionSupport {
     let fits =
         |known: &str| known.strip_suffix('*').map_or(known == option, |start| option.starts_with(start));
     if translated.split_whitespace().any(fits) {
-        Treatment::Translated
+        OptionSupport::Translated
     } else if left_out.split_whitespace().any(fits) {
-        Treatment::LeftOut
+        OptionSupport::LeftOut
     } else {
-        Treatment::Unknown
+        OptionSupport::Unknown
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     container::Container,
-    known::{self, Treatment},
+    known::{self, OptionSupport},
     names::{self, document_name},
 };
 use crate::config::{docker::DockerConfig, reach};
@@ -60,7 +60,7 @@ pub(super) enum Tls {
     Only,
     /// Plaintext only, which is the setting for the default router of a container without router labels.
     Never,
-    /// The router applies like a route that lists no `listeners`.
+    /// The router applies to TLS and plaintext listeners, like a route that lists no `listeners`.
     Either,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct Service {
 
 /// The result of parsing a container's labels.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct ParsedLabels {
     pub(super) labels: Labels,
     /// The registry services that the container joins, each with its port if a label specifies one.
     pub(super) ports: BTreeMap<String, Option<u16>>,
@@ -89,7 +89,7 @@ pub(super) struct Reading {
 
 #[derive(Default)]
 struct LabelParser {
-    reading: Reading,
+    reading: ParsedLabels,
     /// The port of each TCP service, if a label specifies one.
     tcp_ports: BTreeMap<String, Option<u16>>,
     /// The values of the `gogate.*` shorthand labels.
@@ -101,7 +101,7 @@ struct LabelParser {
 }
 
 /// Parses a container's labels. Returns `None` if the container is not exposed through the gateway.
-pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<Reading> {
+pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<ParsedLabels> {
     let mut parser = LabelParser { shares_loopback: container.shares_loopback(), ..LabelParser::default() };
     let (mut is_enabled, mut has_labels) = (None, false);
     for (key, value) in &container.labels {
@@ -118,14 +118,14 @@ pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<Readi
     }
     let is_enabled = is_enabled.unwrap_or(config.exposed_by_default || !parser.shorthand.is_empty());
     let can_serve = !container.is_gateway && !container.ports.is_empty();
-    (is_enabled && (has_labels || can_serve)).then(|| parser.complete(container, config))
+    (is_enabled && (has_labels || can_serve)).then(|| parser.apply_defaults(container, config))
 }
 
 fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
 }
 
-pub(super) fn list(value: &str) -> Vec<String> {
+pub(super) fn split_list(value: &str) -> Vec<String> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
@@ -178,15 +178,15 @@ impl LabelParser {
 
     /// Adds a notice if a label is ignored or unknown. Returns `true` if it is unknown, so that its routers
     /// must fail closed.
-    fn report_label(&mut self, key: &str, treatment: Treatment, what: &str) -> bool {
+    fn report_label(&mut self, key: &str, treatment: OptionSupport, what: &str) -> bool {
         match treatment {
-            Treatment::Translated => {}
-            Treatment::LeftOut => self.add_notice(format!("label `{key}` is left out")),
-            Treatment::Unknown => {
+            OptionSupport::Translated => {}
+            OptionSupport::LeftOut => self.add_notice(format!("label `{key}` is left out")),
+            OptionSupport::Unknown => {
                 self.add_notice(format!("label `{key}` is not understood, and closes {what}"));
             }
         }
-        treatment == Treatment::Unknown
+        treatment == OptionSupport::Unknown
     }
 
     /// Parses a `traefik.*` label. `rest` is the lowercase key without that prefix.
@@ -195,34 +195,36 @@ impl LabelParser {
             ["docker", "network"] => self.reading.network = Some(value.to_owned()),
             ["http", "routers", name, option] => {
                 let router = self.reading.labels.routers.entry(document_name(name)).or_default();
-                let treatment = router.set(option, value);
-                router.is_closed |= treatment == Treatment::Unknown;
+                let treatment = router.set_option(option, value);
+                router.is_closed |= treatment == OptionSupport::Unknown;
                 self.report_label(key, treatment, "its router");
             }
             ["http", "middlewares", name, option] => {
-                self.middleware(key, &document_name(name), option, value);
+                self.parse_middleware_label(key, &document_name(name), option, value);
             }
-            ["http", "services", name, option] => self.service(key, &document_name(name), option, value),
+            ["http", "services", name, option] => {
+                self.parse_service_label(key, &document_name(name), option, value)
+            }
             ["tcp", "routers", name, option] => {
                 let router = self.reading.labels.streams.entry(document_name(name)).or_default();
                 let is_known = option == "tls.passthrough"
-                    || option != "middlewares" && router.set(option, value) != Treatment::Unknown;
+                    || option != "middlewares" && router.set_option(option, value) != OptionSupport::Unknown;
                 self.closes_tcp |=
-                    !is_known && self.report_label(key, Treatment::Unknown, "the routers for TCP");
+                    !is_known && self.report_label(key, OptionSupport::Unknown, "the routers for TCP");
             }
             ["tcp", "services", name, "loadbalancer.server.port"] if port(value).is_some() => {
                 self.tcp_ports.insert(document_name(name), port(value));
             }
             ["tcp", ..] => {
-                self.closes_tcp |= self.report_label(key, Treatment::Unknown, "the routers for TCP");
+                self.closes_tcp |= self.report_label(key, OptionSupport::Unknown, "the routers for TCP");
             }
-            ["http", ..] => self.closes_http |= self.report_label(key, Treatment::Unknown, "all routers"),
+            ["http", ..] => self.closes_http |= self.report_label(key, OptionSupport::Unknown, "all routers"),
             ["udp", ..] => {
                 self.has_udp = true;
                 self.add_notice("labels `traefik.udp.*` are left out: gogate has no UDP".to_owned());
             }
             // Traefik ignores other labels too; most are left over from version 1.
-            _ => drop(self.report_label(key, Treatment::LeftOut, "")),
+            _ => drop(self.report_label(key, OptionSupport::LeftOut, "")),
         }
     }
 
@@ -242,25 +244,25 @@ impl LabelParser {
         if is_understood {
             self.shorthand.insert(option.to_owned(), value.to_owned());
         } else {
-            self.closes_http |= self.report_label(key, Treatment::Unknown, "all routers");
+            self.closes_http |= self.report_label(key, OptionSupport::Unknown, "all routers");
         }
     }
 
-    fn middleware(&mut self, key: &str, name: &str, option: &str, value: &str) {
+    fn parse_middleware_label(&mut self, key: &str, name: &str, option: &str, value: &str) {
         let (kind, option) = option.split_once('.').unwrap_or((option, ""));
-        let mut treatment = known::of_middleware(kind, option);
+        let mut treatment = known::classify_middleware_option(kind, option);
         let mut value = value.to_owned();
         if (kind, option) == ("forwardauth", "address") {
             match self.register_auth_service(&value) {
                 Some(address) => value = address,
-                None => treatment = Treatment::Unknown,
+                None => treatment = OptionSupport::Unknown,
             }
         }
         let is_closed = self.report_label(key, treatment, "the routers with its middleware");
         let middleware = self.reading.labels.middlewares.entry(name.to_owned()).or_default();
         middleware.is_closed |= is_closed;
         let options = middleware.kinds.entry(kind.to_owned()).or_default();
-        if treatment == Treatment::Translated && !option.is_empty() {
+        if treatment == OptionSupport::Translated && !option.is_empty() {
             // Preserve the case of header names.
             let option = match option.split_once('.').filter(|_| kind == "headers") {
                 Some((start, header)) => format!("{start}.{}", &key[key.len() - header.len()..]),
@@ -293,13 +295,13 @@ impl LabelParser {
         Some(url)
     }
 
-    fn service(&mut self, key: &str, name: &str, option: &str, value: &str) {
+    fn parse_service_label(&mut self, key: &str, name: &str, option: &str, value: &str) {
         let option = option.strip_prefix("loadbalancer.").unwrap_or_default();
         let treatment = match option {
-            "server.port" if port(value).is_none() => Treatment::Unknown,
-            "server.scheme" if !matches!(value, "http" | "https" | "h2c") => Treatment::Unknown,
-            "passhostheader" if !is_true(value) => Treatment::LeftOut,
-            _ => known::of_service(option),
+            "server.port" if port(value).is_none() => OptionSupport::Unknown,
+            "server.scheme" if !matches!(value, "http" | "https" | "h2c") => OptionSupport::Unknown,
+            "passhostheader" if !is_true(value) => OptionSupport::LeftOut,
+            _ => known::classify_service_option(option),
         };
         let is_closed = self.report_label(key, treatment, "the routers with its service");
         let service = self.reading.labels.services.entry(name.to_owned()).or_default();
@@ -313,7 +315,7 @@ impl LabelParser {
             "healthcheck.port" | "healthcheck.scheme" | "healthcheck.mode" => {
                 service.options.insert("healthcheck.elsewhere".to_owned(), String::new());
             }
-            _ if treatment == Treatment::Translated => {
+            _ if treatment == OptionSupport::Translated => {
                 service.options.insert(option.to_owned(), value.to_owned());
             }
             _ => {}
@@ -321,7 +323,7 @@ impl LabelParser {
     }
 
     /// Adds the default routers, services, rule and network that the labels omit.
-    fn complete(mut self, container: &Container, config: &DockerConfig) -> Reading {
+    fn apply_defaults(mut self, container: &Container, config: &DockerConfig) -> ParsedLabels {
         let compose = container.label("com.docker.compose.project");
         let compose = compose.zip(container.label("com.docker.compose.service"));
         let name =
@@ -334,9 +336,9 @@ impl LabelParser {
         let own = document_name(&normalized(&name));
         if has_http || !(has_streams || container.is_gateway) {
             let rule = default_rule(&config.default_rule, container, &name);
-            self.complete_http(&own, &rule.unwrap_or_else(|| config.default_rule.clone()), container);
+            self.apply_http_defaults(&own, &rule.unwrap_or_else(|| config.default_rule.clone()), container);
         }
-        self.complete_tcp(&own);
+        self.apply_tcp_defaults(&own);
         if container.is_gateway {
             self.reading.ports.clear();
             self.report_routers_to_gateway();
@@ -364,8 +366,8 @@ impl LabelParser {
         }
     }
 
-    fn complete_http(&mut self, own: &str, default_rule: &str, container: &Container) {
-        let Reading { labels, ports, .. } = &mut self.reading;
+    fn apply_http_defaults(&mut self, own: &str, default_rule: &str, container: &Container) {
+        let ParsedLabels { labels, ports, .. } = &mut self.reading;
         if labels.services.is_empty() || self.shorthand.contains_key("port") {
             labels.services.entry(own.to_owned()).or_default();
         }
@@ -377,7 +379,7 @@ impl LabelParser {
             let service = if self.shorthand.contains_key("port") { own } else { "" };
             // The suffix cannot collide, because router names in Traefik labels contain no dot.
             let name = if labels.routers.contains_key(own) { format!("{own}.short") } else { own.to_owned() };
-            labels.routers.insert(name, Router::shorthand(&self.shorthand, default_rule, service));
+            labels.routers.insert(name, Router::from_gogate_labels(&self.shorthand, default_rule, service));
         } else if labels.routers.is_empty() && labels.services.len() == 1 && !container.is_gateway {
             labels.routers.insert(own.to_owned(), Router { tls: Tls::Never, ..Router::default() });
         }
@@ -394,15 +396,16 @@ impl LabelParser {
         for name in labels.services.keys() {
             ports.entry(names::http_service(name)).or_default();
         }
-        // Register no endpoints; otherwise identical routers of other containers would send this container
-        // the requests that it should deny.
+        // An unknown label makes this container's HTTP routers deny all requests. Do not register the
+        // container as an endpoint, because it could still be reached through identical routers of other
+        // containers.
         if self.closes_http {
             ports.clear();
         }
     }
 
-    fn complete_tcp(&mut self, own: &str) {
-        let Reading { labels, ports, .. } = &mut self.reading;
+    fn apply_tcp_defaults(&mut self, own: &str) {
+        let ParsedLabels { labels, ports, .. } = &mut self.reading;
         if self.closes_tcp {
             return labels.streams.clear();
         } else if self.tcp_ports.is_empty() && !labels.streams.is_empty() {
@@ -422,19 +425,19 @@ impl Router {
         self.is_closed || !self.middlewares.is_empty()
     }
 
-    fn set(&mut self, option: &str, value: &str) -> Treatment {
+    fn set_option(&mut self, option: &str, value: &str) -> OptionSupport {
         match option {
             "rule" => value.clone_into(&mut self.rule),
-            "entrypoints" => self.entry_points = list(value),
-            "middlewares" => self.middlewares = list(value),
+            "entrypoints" => self.entry_points = split_list(value),
+            "middlewares" => self.middlewares = split_list(value),
             "service" => value.clone_into(&mut self.service),
             "priority" => match value.parse() {
                 Ok(priority) => self.priority = priority,
-                Err(_) => return Treatment::Unknown,
+                Err(_) => return OptionSupport::Unknown,
             },
             "rulesyntax" => {}
             "tls" if value.eq_ignore_ascii_case("false") => {}
-            _ if option.starts_with("observability.") => return Treatment::LeftOut,
+            _ if option.starts_with("observability.") => return OptionSupport::LeftOut,
             _ if option.split('.').next() == Some("tls") => {
                 self.tls = Tls::Only;
                 // Certificate options are safe to ignore, because listeners own the certificates. Other TLS
@@ -442,16 +445,16 @@ impl Router {
                 let is_known = matches!(option, "tls" | "tls.certresolver")
                     || option.starts_with("tls.domains[")
                     || option == "tls.options" && matches!(value, "default" | "default@file");
-                return if is_known { Treatment::Translated } else { Treatment::Unknown };
+                return if is_known { OptionSupport::Translated } else { OptionSupport::Unknown };
             }
-            _ => return Treatment::Unknown,
+            _ => return OptionSupport::Unknown,
         }
-        Treatment::Translated
+        OptionSupport::Translated
     }
 
     /// Builds the router for the `gogate.*` labels. Its path matches whole segments, like `path_prefix`.
-    fn shorthand(labels: &Options, default_rule: &str, service: &str) -> Self {
-        let items = |key: &str| labels.get(key).map(|value| list(value)).unwrap_or_default();
+    fn from_gogate_labels(labels: &Options, default_rule: &str, service: &str) -> Self {
+        let items = |key: &str| labels.get(key).map(|value| split_list(value)).unwrap_or_default();
         let hosts: Vec<String> = items("host").iter().map(|host| format!("Host(`{host}`)")).collect();
         let path = labels.get("path").map(|path| path.trim_end_matches('/'));
         let folder = |path: &str| format!("(Path(`{path}`) || PathPrefix(`{path}/`))");
@@ -462,8 +465,8 @@ impl Router {
             (hosts, None | Some("")) => hosts,
             (hosts, Some(path)) => format!("({hosts}) && {}", folder(path)),
         };
-        // Approximate the length of a Traefik rule with one host, so that the longer path wins regardless of
-        // the number of hosts.
+        // Traefik uses a rule's length as its default priority. Use the length of a rule with only one host,
+        // so that the longer path wins regardless of the number of hosts.
         let host = items("host").iter().map(|host| "Host(``)".len() + host.len()).min();
         let path = path.filter(|path| !path.is_empty()).map(|path| "PathPrefix(``)".len() + path.len());
         let priority = host.unwrap_or(0) + path.unwrap_or(0);

@@ -6,21 +6,21 @@
 use crate::config::{docker::ENDING, sha256_hex};
 
 /// The name of the document part that holds the routes of containers.
-pub(super) const PART: &str = "docker";
+pub(super) const DOCUMENT_PART_NAME: &str = "docker";
 
 /// The prefix of every instance ID that Docker discovery registers.
-pub(super) const INSTANCES: &str = "docker-";
+pub(super) const INSTANCE_ID_PREFIX: &str = "docker-";
 
 /// The metadata key for the Docker engine of an instance.
-pub(super) const ENGINE: &str = "docker_engine";
-/// The metadata key for an instance's kind of address: [`PUBLISHED`], [`NETWORK`] or [`LOGIN`].
-pub(super) const REACHED_BY: &str = "docker_address";
+pub(super) const ENGINE_METADATA_KEY: &str = "docker_engine";
+/// The metadata key for an instance's kind of address: [`ADDRESS_KIND_PUBLISHED`], [`ADDRESS_KIND_NETWORK`] or [`ADDRESS_KIND_FORWARD_AUTH`].
+pub(super) const ADDRESS_KIND_METADATA_KEY: &str = "docker_address";
 /// Marks an address that is a published port on the host.
-pub(super) const PUBLISHED: &str = "published";
+pub(super) const ADDRESS_KIND_PUBLISHED: &str = "published";
 /// Marks an address on a container network, which the engine may reassign to another container.
-pub(super) const NETWORK: &str = "network";
+pub(super) const ADDRESS_KIND_NETWORK: &str = "network";
 /// Marks the address of a `forwardAuth` service.
-pub(super) const LOGIN: &str = "login";
+pub(super) const ADDRESS_KIND_FORWARD_AUTH: &str = "login";
 
 /// The maximum length of a normalized name, chosen so that two names and a suffix still form a valid name in
 /// the document.
@@ -58,14 +58,14 @@ pub(super) fn noop_service() -> String {
 }
 
 /// Returns the ID prefix of all instances of an engine.
-pub(super) fn instances_of(engine: &str) -> String {
-    format!("{INSTANCES}{engine}-")
+pub(super) fn engine_instance_id_prefix(engine: &str) -> String {
+    format!("{INSTANCE_ID_PREFIX}{engine}-")
 }
 
 /// Returns the ID prefix of all instances of a container. The container ID is hashed rather than truncated,
 /// because non-Docker IDs may share a prefix.
-pub(super) fn instances_of_container(engine: &str, container: &str) -> String {
-    format!("{}{}-", instances_of(engine), short_hash(container))
+pub(super) fn container_instance_id_prefix(engine: &str, container: &str) -> String {
+    format!("{}{}-", engine_instance_id_prefix(engine), short_hash(container))
 }
 
 pub(super) fn short_hash(text: &str) -> String {

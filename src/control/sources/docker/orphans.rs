@@ -25,20 +25,20 @@ use tracing::info;
 use super::{
     names,
     records::{self, Record},
-    status::duties_of_all,
+    status::query_sources_of_members,
 };
 use crate::control::secrets::Secrets;
 
 /// Interval between checks for orphaned containers, and the connect timeout of a probe.
-const PERIOD: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long an engine may go unwatched before cleanup, which gives its node time to restart.
 const RESTART_GRACE: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent TCP probes.
-const PROBES: usize = 128;
+const CONCURRENT_PROBES_MAX: usize = 128;
 
 #[derive(Default)]
-struct Orphans {
+struct OrphanCleaner {
     /// The unwatched engines, each with the time at which that was first noticed.
     engines: BTreeMap<String, Instant>,
     /// The instances whose last probe failed.
@@ -47,48 +47,50 @@ struct Orphans {
 
 /// Removes orphaned containers while this node is the leader. Runs until dropped.
 pub async fn run(cluster: Cluster, secrets: Secrets) {
-    let mut orphans = Orphans::default();
+    let mut orphans = OrphanCleaner::default();
     loop {
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         if cluster.leads() {
             orphans.clean_up(&cluster, &secrets).await;
         } else {
-            orphans = Orphans::default();
+            orphans = OrphanCleaner::default();
         }
     }
 }
 
-fn reached_by(instance: &Instance) -> &str {
-    instance.metadata.get(names::REACHED_BY).map_or("", String::as_str)
+fn address_kind(instance: &Instance) -> &str {
+    instance.metadata.get(names::ADDRESS_KIND_METADATA_KEY).map_or("", String::as_str)
 }
 
 /// Returns the instances of an engine. Instances from restricted callers are excluded, because a caller could
 /// forge the id to make the leader probe a forbidden address.
 fn instances(cluster: &Cluster, engine: &str) -> Vec<Arc<Instance>> {
     cluster.read(|state| {
-        let (registry, start) = (state.registry(), names::instances_of(engine));
+        let (registry, start) = (state.registry(), names::engine_instance_id_prefix(engine));
         let is_ours = |instance: &&Arc<Instance>| {
-            reached_by(instance) == names::LOGIN || !registry.is_checked(&instance.id)
+            address_kind(instance) == names::ADDRESS_KIND_FORWARD_AUTH || !registry.is_checked(&instance.id)
         };
         registry.with_id_prefix(&start).filter(is_ours).cloned().collect()
     })
 }
 
-async fn accepts(instance: &Instance) -> bool {
-    matches!(timeout(PERIOD, TcpStream::connect(instance.address.as_str())).await, Ok(Ok(_)))
+async fn accepts_connections(instance: &Instance) -> bool {
+    matches!(timeout(CHECK_INTERVAL, TcpStream::connect(instance.address.as_str())).await, Ok(Ok(_)))
 }
 
-impl Orphans {
+impl OrphanCleaner {
     async fn clean_up(&mut self, cluster: &Cluster, secrets: &Secrets) {
         let mut engines: BTreeSet<String> = cluster.read(|state| {
-            let instances = state.registry().with_id_prefix(names::INSTANCES);
-            let of_instances =
-                instances.filter_map(|instance| instance.metadata.get(names::ENGINE).map(String::as_str));
-            let of_records = state.sealed().values().keys().filter_map(|name| Some(records::split(name)?.0));
+            let instances = state.registry().with_id_prefix(names::INSTANCE_ID_PREFIX);
+            let of_instances = instances
+                .filter_map(|instance| instance.metadata.get(names::ENGINE_METADATA_KEY).map(String::as_str));
+            let of_records =
+                state.sealed().values().keys().filter_map(|name| Some(records::split_record_name(name)?.0));
             of_instances.chain(of_records).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
         });
         if !engines.is_empty() {
-            let reported = duties_of_all(cluster).await.into_iter().filter_map(|duties| duties?.engine);
+            let reported =
+                query_sources_of_members(cluster).await.into_iter().filter_map(|duties| duties?.engine);
             for engine in reported {
                 engines.remove(&engine);
             }
@@ -100,33 +102,37 @@ impl Orphans {
                 self.engines.entry(engine.clone()).or_insert_with(Instant::now).elapsed() >= RESTART_GRACE;
             let (published, others): (Vec<_>, Vec<_>) = instances(cluster, &engine)
                 .into_iter()
-                .partition(|instance| reached_by(instance) == names::PUBLISHED);
-            let mut gone = self.probe(&published, &was_unreachable).await;
-            let is_needed =
-                |instance: &Instance| reached_by(instance) == names::LOGIN && !published.is_empty();
+                .partition(|instance| address_kind(instance) == names::ADDRESS_KIND_PUBLISHED);
+            let mut gone = self.find_unreachable_instances(&published, &was_unreachable).await;
+            let is_needed = |instance: &Instance| {
+                address_kind(instance) == names::ADDRESS_KIND_FORWARD_AUTH && !published.is_empty()
+            };
             gone.extend(others.into_iter().filter(|instance| is_overdue && !is_needed(instance)));
             for instance in gone {
-                info!(id = &*instance.id, "deregistering a container whose Docker engine no node watches");
+                info!(
+                    id = &*instance.id,
+                    "deregistering a container because no gateway node watches its Docker engine any more"
+                );
                 let command = Command::DeregisterEpoch { id: instance.id.clone(), epoch: instance.epoch };
                 if cluster.propose(command, TIMEOUT).await.is_err() {
                     return;
                 }
             }
             if is_overdue {
-                retire_labels(secrets, &engine, &published).await;
+                mark_unused_labels_absent(secrets, &engine, &published).await;
             }
         }
     }
 
     /// Probes the instances and returns those that have failed twice in a row.
-    async fn probe(
+    async fn find_unreachable_instances(
         &mut self,
         all: &[Arc<Instance>],
         was_unreachable: &BTreeSet<Arc<str>>,
     ) -> Vec<Arc<Instance>> {
         let mut gone = Vec::new();
-        for batch in all.chunks(PROBES) {
-            let probes: Vec<_> = batch.iter().map(|instance| accepts(instance)).collect();
+        for batch in all.chunks(CONCURRENT_PROBES_MAX) {
+            let probes: Vec<_> = batch.iter().map(|instance| accepts_connections(instance)).collect();
             for (_, instance) in join_all(probes).await.into_iter().zip(batch).filter(|(accepts, _)| !accepts)
             {
                 self.unreachable.insert(instance.id.clone());
@@ -137,9 +143,9 @@ impl Orphans {
     }
 }
 
-/// Marks label records without a live instance as absent. Records that define middlewares stay while the
-/// engine has any instance that may need them.
-async fn retire_labels(secrets: &Secrets, engine: &str, living: &[Arc<Instance>]) {
+/// Marks an engine's stored label sets as having no running container if none of their instances is left.
+/// Label sets that define middlewares stay while the engine has any instance that may need them.
+async fn mark_unused_labels_absent(secrets: &Secrets, engine: &str, living: &[Arc<Instance>]) {
     let services: BTreeSet<&str> = living.iter().map(|instance| &*instance.name).collect();
     for (name, _) in secrets.names(&records::name(engine, "")) {
         let Some((revision, record)) = records::load(secrets, &name) else { continue };

@@ -11,8 +11,8 @@ use super::{
     names::{document_name, noop_service},
     routers::{Action, Router},
     status::Notice,
-    surroundings::Surroundings,
-    translation::{RouteOrigin, Translation, Translator, close_reasons},
+    surroundings::OtherDocumentParts,
+    translation::{RouteOrigin, Translation, Translator, fail_closed_reasons},
 };
 use crate::config::{
     docker::ENDING,
@@ -20,10 +20,10 @@ use crate::config::{
     spec::{DocumentSpec, HealthCheckSpec, Map, RespondSpec, RouteSpec},
 };
 
-/// The maximum number of matchers in a rule. This and `FACTORS_MAX` bound the translation time, which grows
+/// The maximum number of matchers in a rule. This and `RULE_OR_GROUPS_MAX` bound the translation time, which grows
 /// with the product of the alternatives.
 const MATCHERS_MAX: usize = 64;
-const FACTORS_MAX: usize = 6;
+const RULE_OR_GROUPS_MAX: usize = 6;
 /// The maximum number of routes that one rule may expand to.
 const ROUTES_MAX: usize = 128;
 /// The maximum number of wildcard or hostless routers per container.
@@ -33,13 +33,13 @@ const LOWEST_PRIORITY: u64 = 1;
 
 /// The treatment of a router that would make the document invalid, with the reason.
 #[derive(Debug, Clone)]
-pub(super) enum Verdict {
+pub(super) enum InvalidRouterAction {
     Closed(String),
     LeftOut(String),
 }
 
-/// The verdicts on invalid routers, keyed by label digest and router name.
-pub(super) type Verdicts = BTreeMap<(String, String), Verdict>;
+/// The handling of each invalid router, keyed by label digest and router name.
+pub(super) type InvalidRouterActions = BTreeMap<(String, String), InvalidRouterAction>;
 
 /// The hosts that a router's rule matches.
 #[derive(Debug, Default)]
@@ -47,15 +47,15 @@ struct HostCoverage {
     hosts: BTreeSet<String>,
     /// Whether the rule also matches a wildcard host or any host.
     has_wildcard: bool,
-    /// Whether gogate cannot select routes by the whole rule, so that lower-priority routes would fail
-    /// closed.
+    /// Whether gogate supports only some conditions of the rule. Lower-priority routes that overlap with such
+    /// a rule would deny their requests.
     is_partly_unsupported: bool,
 }
 
 pub(super) struct Builder<'b> {
     pub(super) translator: &'b mut Translator,
-    pub(super) surroundings: &'b Surroundings,
-    pub(super) verdicts: &'b Verdicts,
+    pub(super) surroundings: &'b OtherDocumentParts,
+    pub(super) verdicts: &'b InvalidRouterActions,
     pub(super) notices: &'b mut BTreeSet<Notice>,
 }
 
@@ -65,7 +65,7 @@ struct Part {
     route_names: BTreeSet<String>,
 }
 
-pub(super) fn key(router: &Router<'_>) -> (String, String) {
+pub(super) fn router_key(router: &Router<'_>) -> (String, String) {
     (router.entry.digest.clone(), router.name.to_owned())
 }
 
@@ -79,7 +79,7 @@ fn exact_host_of(route: &RouteSpec) -> Option<&str> {
 
 /// Returns whether two different routers belong to the same container, so that one could bypass the other's
 /// middlewares.
-fn are_siblings(one: &Router<'_>, other: &Router<'_>) -> bool {
+fn belong_to_same_container(one: &Router<'_>, other: &Router<'_>) -> bool {
     one.entry.digest == other.entry.digest && one.name != other.name
 }
 
@@ -121,7 +121,7 @@ impl Builder<'_> {
                 part.add_route(route.clone(), origin, router, &translated.document);
             }
         }
-        part.text(self.surroundings)
+        part.into_json_text(self.surroundings)
     }
 
     fn may_use_host(&mut self, host: &str, router: &Router<'_>) -> bool {
@@ -131,18 +131,19 @@ impl Builder<'_> {
         false
     }
 
-    /// Checks each router on its own, and drops it, closes it or lowers its priority where necessary.
+    /// Validates each router on its own. A router with a problem is dropped, made to deny its requests, or
+    /// given a lower priority.
     fn check_routers<'a>(&mut self, routers: &[Router<'a>]) -> Vec<(Router<'a>, HostCoverage)> {
         let (mut screened, mut left_out) = (Vec::<(Router<'a>, HostCoverage)>::new(), Vec::new());
         for router in routers {
-            let verdict = self.verdicts.get(&key(router));
+            let verdict = self.verdicts.get(&router_key(router));
             // Wildcard and hostless routers are limited, because each is translated again for every host.
             let wide =
                 screened.iter().rev().take_while(|(other, _)| other.entry.digest == router.entry.digest);
             let is_full = wide.filter(|(_, coverage)| coverage.has_wildcard).count() >= WILDCARD_ROUTERS_MAX;
             let coverage = match verdict {
-                Some(Verdict::LeftOut(why)) => Err(why.clone()),
-                Some(Verdict::Closed(_)) | None => self.coverage(router),
+                Some(InvalidRouterAction::LeftOut(why)) => Err(why.clone()),
+                Some(InvalidRouterAction::Closed(_)) | None => self.matched_hosts(router),
             };
             let mut router = router.clone();
             match coverage {
@@ -153,12 +154,12 @@ impl Builder<'_> {
                     left_out.extend(router.definition.may_restrict_access().then_some(router));
                 }
                 Ok(coverage) => {
-                    if let Some(Verdict::Closed(why)) = verdict {
+                    if let Some(InvalidRouterAction::Closed(why)) = verdict {
                         self.notices.insert(router.notice(&format!("is closed: {why}")));
                         router.action = Action::Closed;
                     }
                     let alone = self.translator.translate(&[&router]);
-                    let closed = close_reasons(&alone)
+                    let closed = fail_closed_reasons(&alone)
                         .map(|note| router.notice(&format!("is closed, as this is not understood: {note}")));
                     self.notices.extend(closed);
                     screened.push((router, coverage));
@@ -170,7 +171,7 @@ impl Builder<'_> {
             }
         }
         for (router, coverage) in &mut screened {
-            if let Some(guarded) = left_out.iter().find(|other| are_siblings(other, router)) {
+            if let Some(guarded) = left_out.iter().find(|other| belong_to_same_container(other, router)) {
                 let text = format!(
                     "is closed: it would get the requests of `{}`, without its middlewares",
                     guarded.name
@@ -179,7 +180,7 @@ impl Builder<'_> {
                 router.action = Action::Closed;
             } else if coverage.is_partly_unsupported
                 && !(router.definition.may_restrict_access()
-                    && routers.iter().any(|other| are_siblings(other, router)))
+                    && routers.iter().any(|other| belong_to_same_container(other, router)))
             {
                 router.priority = LOWEST_PRIORITY;
             }
@@ -189,12 +190,12 @@ impl Builder<'_> {
 
     /// Determines the hosts that a router's rule matches, or returns the reason why the rule cannot become
     /// routes.
-    fn coverage(&mut self, router: &Router<'_>) -> Result<HostCoverage, String> {
+    fn matched_hosts(&mut self, router: &Router<'_>) -> Result<HostCoverage, String> {
         let rule = &router.definition.rule;
         let count = |text: &str| rule.matches(text).count();
         let alternatives = count("||") + count("!") + count(",");
         let too_large = || "its rule has too many alternatives: divide it among several routers".to_owned();
-        if count("(") + count(",") > MATCHERS_MAX || alternatives.min(count("&&")) > FACTORS_MAX {
+        if count("(") + count(",") > MATCHERS_MAX || alternatives.min(count("&&")) > RULE_OR_GROUPS_MAX {
             return Err(too_large());
         }
         let action = Action::Forward { service: noop_service(), declared: None, steps: Vec::new() };
@@ -210,7 +211,8 @@ impl Builder<'_> {
             coverage.is_partly_unsupported |= is_closed || !route.policies.is_empty();
             match exact_host_of(route) {
                 Some(host) => coverage.hosts.extend([host.to_owned()]),
-                // Without an exact host, the 503 route would capture requests meant for other containers.
+                // An unsupported rule becomes a route that responds with 503. Drop it if it has no exact
+                // host, because it would capture requests meant for other containers.
                 None if is_closed => return Err(format!("its rule is not understood: {rule}")),
                 None => coverage.has_wildcard = true,
             }
@@ -228,7 +230,8 @@ impl Builder<'_> {
         Ok(coverage)
     }
 
-    /// Adds notices for routers that are demoted or closed only because they share a host with other routers.
+    /// Warns about routers that lose priority or deny their requests only because they share a host with
+    /// other routers.
     fn report_conflicts(&mut self, together: &Translation, routers: &[&Router<'_>]) {
         let [_, .., newest] = routers else { return };
         let last = routers.iter().filter(|router| router.priority == LOWEST_PRIORITY);
@@ -236,12 +239,12 @@ impl Builder<'_> {
             router
                 .notice("comes after the other routers of its host: gogate cannot select by all of its rule")
         }));
-        if close_reasons(together).next().is_none() {
+        if fail_closed_reasons(together).next().is_none() {
             return;
         }
         let alone: Vec<_> = routers.iter().map(|router| self.translator.translate(&[*router])).collect();
-        let reported: BTreeSet<String> = alone.iter().flat_map(|one| close_reasons(one)).collect();
-        for note in close_reasons(together).filter(|note| !reported.contains(note)) {
+        let reported: BTreeSet<String> = alone.iter().flat_map(|one| fail_closed_reasons(one)).collect();
+        for note in fail_closed_reasons(together).filter(|note| !reported.contains(note)) {
             let text =
                 format!("and the others of its host are closed where they cannot be told apart: {note}");
             self.notices.insert(newest.notice(&text));
@@ -263,7 +266,8 @@ impl Part {
             .find(|name| self.route_names.insert(name.clone()));
         route.name = name;
         if route.service.take_if(|service| *service == noop_service()).is_some() {
-            // The 418 is set only now because `import` drops the policies of error responses, and the router may exist solely for its
+            // Traefik's `noop@internal` service responds with 418. Set that status after translation, because
+            // the importer drops the policies of error responses, and the router may exist solely for its
             // `forwardAuth`.
             route.respond = Some(RespondSpec { status: Some(418), ..Default::default() });
         } else if let Some(service) = &route.service
@@ -295,7 +299,7 @@ impl Part {
     }
 
     /// Serializes the part for storage, retaining earlier entries that other parts still refer to.
-    fn text(self, surroundings: &Surroundings) -> String {
+    fn into_json_text(self, surroundings: &OtherDocumentParts) -> String {
         let mut part = self.document.to_json();
         for ((section, name), value) in &surroundings.used {
             if part[section][name].is_null() {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::labels::Labels;
 use crate::{config::sha256_hex, control::secrets::Secrets};
 
-pub(super) const PREFIX: &str = "docker/";
+pub(super) const SECRET_NAME_PREFIX: &str = "docker/";
 
 /// The name of the secret that stores the record revision from which the active routes were built.
 const ROUTED_REVISION_SECRET: &str = "docker-routed";
@@ -31,12 +31,12 @@ pub(super) fn digest(labels: &Labels) -> (String, usize) {
 }
 
 pub(super) fn name(engine: &str, digest: &str) -> String {
-    format!("{PREFIX}{engine}/{digest}")
+    format!("{SECRET_NAME_PREFIX}{engine}/{digest}")
 }
 
 /// Splits a record name into engine and digest.
-pub(super) fn split(name: &str) -> Option<(&str, &str)> {
-    name.strip_prefix(PREFIX)?.split_once('/')
+pub(super) fn split_record_name(name: &str) -> Option<(&str, &str)> {
+    name.strip_prefix(SECRET_NAME_PREFIX)?.split_once('/')
 }
 
 /// Loads a record with its revision. Returns `None` if the record is missing or this node cannot decode it.
@@ -56,13 +56,14 @@ pub(super) async fn store(
     secrets.put_transient(name, &json, Some(revision)).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Returns the revision up to which the document reflects the records that share a service.
-pub(super) fn routed(secrets: &Secrets) -> u64 {
+/// Returns the revision of the stored container labels up to which the routes of shared services are known to
+/// be in the gateway document.
+pub(super) fn load_routed_revision(secrets: &Secrets) -> u64 {
     secrets.get(ROUTED_REVISION_SECRET).and_then(|(_, json)| serde_json::from_slice(&json).ok()).unwrap_or(0)
 }
 
 /// Stores the record revision that the routes reflect. Returns `false` if the write failed or its outcome is
 /// unknown.
-pub(super) async fn set_routed(secrets: &Secrets, revision: u64) -> bool {
+pub(super) async fn store_routed_revision(secrets: &Secrets, revision: u64) -> bool {
     secrets.put_transient(ROUTED_REVISION_SECRET, revision.to_string().as_bytes(), None).await.is_ok()
 }

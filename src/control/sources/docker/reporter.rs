@@ -40,26 +40,26 @@ use crate::{
     config::{docker::DockerConfig, node::NodeConfig},
     control::{
         secrets::Secrets,
-        sources::source::{Sink, WRITES_MAX},
+        sources::source::{CONCURRENT_WRITES_MAX, Sink},
     },
 };
 
 /// Retry interval after a failure.
-const TICK: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between reconciliations with the cluster's state.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between full container listings, which make up for lost events.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout of a linearizable read.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent inspect calls to the engine.
-const INSPECTIONS_MAX: usize = 8;
+const CONCURRENT_INSPECTIONS_MAX: usize = 8;
 /// Maximum count and total bytes of the label records of all engines. It is a quarter of the capacity for
 /// secrets, to leave space for certificates.
 const RECORDS_MAX: (usize, usize) = (5000, 8 << 20);
 
-const SOURCE: &str = "docker engine";
-const CATALOG_FULL: &str =
+const NOTICE_SOURCE: &str = "docker engine";
+const CATALOG_FULL_MESSAGE: &str =
     "the container is left out: the cluster stores at most 5000 different sets of labels, and 8 MiB in all";
 
 /// The task that watches the Docker engine configured in `discovery.docker`.
@@ -75,7 +75,7 @@ pub struct Reporter {
 }
 
 /// The state of one subscription to the engine's events.
-struct Session<'a> {
+struct EngineSession<'a> {
     reporter: &'a Reporter,
     engine_id: String,
     wanted: DesiredState<'a>,
@@ -116,7 +116,7 @@ impl Reporter {
         let mut stopping = BTreeMap::new();
         loop {
             let start = Instant::now();
-            let Err(error) = self.follow(&mut stopping).await;
+            let Err(error) = self.watch_engine(&mut stopping).await;
             // Report only connections that fail quickly, because socket proxies close every connection after
             // a few minutes.
             if start.elapsed() < RECONCILE_INTERVAL {
@@ -127,20 +127,20 @@ impl Reporter {
                     "the engine at {} cannot be read, so its containers stay as they are: {error}",
                     self.config.endpoint
                 );
-                self.sink.report(SOURCE, BTreeSet::from([Notice::new("", text)]));
-                tokio::time::sleep(TICK).await;
+                self.sink.report(NOTICE_SOURCE, BTreeSet::from([Notice::new("", text)]));
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
-    async fn follow(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
+    async fn watch_engine(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
         let engine_id = self.engine.identity(&self.node).await?;
         self.sink.status.set_engine(&engine_id);
         // Subscribe to events before listing the containers, so that no change is missed.
         let mut events = self.engine.events().await?;
         let mut secrets = self.sink.secrets.changes();
-        let mut session = Session::begin(self, engine_id, stopping).await?;
-        let mut ticks = tokio::time::interval(TICK);
+        let mut session = EngineSession::begin(self, engine_id, stopping).await?;
+        let mut ticks = tokio::time::interval(RETRY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut repaired, mut listed) = (None::<Instant>, Instant::now());
         loop {
@@ -159,11 +159,11 @@ impl Reporter {
             session.flush().await;
             next.transpose()?;
             if listed.elapsed() >= LIST_INTERVAL {
-                session.compare_list().await?;
+                session.reconcile_with_container_list().await?;
                 listed = Instant::now();
             }
             if session.failure.is_none() && repaired.is_none_or(|at| at.elapsed() >= RECONCILE_INTERVAL) {
-                session.compare_cluster();
+                session.reconcile_with_cluster();
                 repaired = Some(Instant::now());
             }
             if !session.changed.is_empty() {
@@ -176,7 +176,7 @@ impl Reporter {
     /// Inspects containers, and returns the results and the ids whose inspection failed.
     async fn inspect(&self, ids: Vec<String>) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
         let (mut read, mut unread) = (Vec::new(), BTreeSet::new());
-        for ids in ids.chunks(INSPECTIONS_MAX) {
+        for ids in ids.chunks(CONCURRENT_INSPECTIONS_MAX) {
             let calls: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
             for (found, id) in join_all(calls).await.into_iter().zip(ids) {
                 match found {
@@ -209,7 +209,7 @@ impl Reporter {
     }
 }
 
-impl<'a> Session<'a> {
+impl<'a> EngineSession<'a> {
     async fn begin(
         reporter: &'a Reporter,
         engine_id: String,
@@ -218,7 +218,7 @@ impl<'a> Session<'a> {
         let (read, unread) = reporter.inspect(reporter.engine.list().await?).await;
         let containers: Vec<Container> = read.into_iter().filter_map(|(_, found)| found).collect();
         let location = reporter.location(&containers).await?;
-        info!(endpoint = %reporter.config.endpoint, containers = containers.len(), "following the Docker engine");
+        info!(endpoint = %reporter.config.endpoint, containers = containers.len(), "connected to the Docker engine; watching its containers");
         let mut wanted = DesiredState::new(&reporter.config, engine_id.clone(), location);
         containers
             .into_iter()
@@ -230,8 +230,8 @@ impl<'a> Session<'a> {
             Self { reporter, engine_id, wanted, catalog, changed, unread, unrouted, stopping, failure: None };
         // Find the containers that stopped while disconnected, so that they are deregistered before their
         // addresses are reused.
-        let _ = reporter.sink.cluster.linearizable(TIMEOUT).await;
-        session.compare_cluster();
+        let _ = reporter.sink.cluster.linearizable(CLUSTER_READ_TIMEOUT).await;
+        session.reconcile_with_cluster();
         session.changed.clear();
         Ok(session)
     }
@@ -246,14 +246,16 @@ impl<'a> Session<'a> {
                 return;
             }
             EventKind::Signalled(signal) => match self.wanted.container(id) {
-                Some(container) if container.stops_at(signal) => container.stop_timeout + RECONCILE_INTERVAL,
+                Some(container) if container.is_stop_signal(signal) => {
+                    container.stop_timeout + RECONCILE_INTERVAL
+                }
                 // The container has just started and has not been inspected yet.
-                None if self.changed.contains(id) && Container::default().stops_at(signal) => {
+                None if self.changed.contains(id) && Container::default().is_stop_signal(signal) => {
                     RECONCILE_INTERVAL
                 }
                 _ => return,
             },
-            EventKind::Ended => 2 * TICK,
+            EventKind::Ended => 2 * RETRY_INTERVAL,
         };
         self.stopping.insert(id.clone(), Instant::now() + time);
         self.wanted.remove(id);
@@ -281,7 +283,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    async fn compare_list(&mut self) -> Result<(), String> {
+    async fn reconcile_with_container_list(&mut self) -> Result<(), String> {
         let listed: BTreeSet<String> = self.reporter.engine.list().await?.into_iter().collect();
         self.changed.extend(listed.symmetric_difference(&self.wanted.ids().cloned().collect()).cloned());
         Ok(())
@@ -289,16 +291,16 @@ impl<'a> Session<'a> {
 
     /// Compares the cluster's instances and records of this engine with the desired state, and queues the
     /// corrections.
-    fn compare_cluster(&mut self) {
-        let start = names::instances_of(&self.engine_id);
+    fn reconcile_with_cluster(&mut self) {
+        let start = names::engine_instance_id_prefix(&self.engine_id);
         let registered: BTreeSet<Arc<str>> = self.reporter.sink.cluster.read(|state| {
             state.registry().with_id_prefix(&start).map(|instance| instance.id.clone()).collect()
         });
-        let (lacking, mut surplus) = self.wanted.compare(registered);
+        let (lacking, mut surplus) = self.wanted.diff_against_registered(registered);
         // Inspect a container before registering it again, because another node may have seen it stop first.
         self.changed.extend(lacking);
         for id in self.unread.iter().chain(&self.changed) {
-            let start = names::instances_of_container(&self.engine_id, id);
+            let start = names::container_instance_id_prefix(&self.engine_id, id);
             surplus.retain(|instance| !instance.starts_with(&start));
         }
         self.wanted.pending.obsolete.extend(surplus);
@@ -308,7 +310,8 @@ impl<'a> Session<'a> {
         // them.
         let stored = stored.map(|entry| &entry.digest).filter(|_| self.unread.is_empty());
         let all = stored.chain(self.wanted.digests());
-        let wrong: Vec<String> = all.filter(|digest| self.record(digest).is_some()).cloned().collect();
+        let wrong: Vec<String> =
+            all.filter(|digest| self.record_to_store(digest).is_some()).cloned().collect();
         self.wanted.pending.digests.extend(wrong);
     }
 
@@ -326,10 +329,11 @@ impl<'a> Session<'a> {
         let entry = self.catalog.get(digest).filter(|entry| entry.records.contains_key(&self.engine_id));
         match entry {
             Some(entry) => {
-                let until = self.catalog.shared_until(entry);
-                let is_routed =
-                    until.is_none_or(|revision| revision <= records::routed(&self.reporter.sink.secrets));
-                self.wanted.admit(digest, self.catalog.withheld(entry), is_routed);
+                let until = self.catalog.latest_revision_sharing_service(entry);
+                let is_routed = until.is_none_or(|revision| {
+                    revision <= records::load_routed_revision(&self.reporter.sink.secrets)
+                });
+                self.wanted.admit(digest, self.catalog.services_blocked_by_conflicts(entry), is_routed);
                 self.unrouted.extend((!is_routed).then(|| digest.to_owned()));
             }
             None if self.wanted.labels(digest).is_some() => {
@@ -340,7 +344,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the record to store and the revision that it replaces, or `None` if the cluster is up to date.
-    fn record(&self, digest: &str) -> Option<(Record, u64)> {
+    fn record_to_store(&self, digest: &str) -> Option<(Record, u64)> {
         let entry = self.catalog.get(digest);
         let stored = entry.and_then(|entry| entry.records.get(&self.engine_id));
         let record = match (self.wanted.labels(digest), stored) {
@@ -369,13 +373,13 @@ impl<'a> Session<'a> {
         let lasting = lasting
             .map(|why| Notice::new("", format!("cannot write container changes to the cluster: {why}")));
         self.failure = failure;
-        self.reporter.sink.report(SOURCE, self.wanted.notices().cloned().chain(lasting).collect());
+        self.reporter.sink.report(NOTICE_SOURCE, self.wanted.notices().cloned().chain(lasting).collect());
     }
 
     async fn write(&mut self) -> Result<(), String> {
         let reporter = self.reporter;
         // Catch up first, so that the comparisons below see all earlier writes.
-        reporter.sink.cluster.linearizable(TIMEOUT).await.map_err(|error| error.reason)?;
+        reporter.sink.cluster.linearizable(CLUSTER_READ_TIMEOUT).await.map_err(|error| error.reason)?;
         self.deregister().await?;
         self.read_catalog()?;
         let stored = self.store_records().await;
@@ -404,14 +408,14 @@ impl<'a> Session<'a> {
         let (mut count, mut bytes) = self.catalog.size();
         let mut writes = Vec::new();
         for digest in mem::take(&mut self.wanted.pending.digests) {
-            let Some((record, revision)) = self.record(&digest) else {
+            let Some((record, revision)) = self.record_to_store(&digest) else {
                 self.admit(&digest);
                 continue;
             };
             if revision == 0 {
                 let size = records::digest(&record.labels).1;
                 if count >= RECORDS_MAX.0 || bytes + size > RECORDS_MAX.1 {
-                    self.wanted.refuse(&digest, CATALOG_FULL);
+                    self.wanted.report_rejected_labels(&digest, CATALOG_FULL_MESSAGE);
                     continue;
                 }
                 (count, bytes) = (count + 1, bytes + size);
@@ -419,7 +423,7 @@ impl<'a> Session<'a> {
             writes.push((records::name(&self.engine_id, &digest), record, revision, digest));
         }
         let (secrets, mut result) = (&self.reporter.sink.secrets, Ok(()));
-        for writes in writes.chunks(WRITES_MAX) {
+        for writes in writes.chunks(CONCURRENT_WRITES_MAX) {
             let calls = writes.iter().map(|write| records::store(secrets, &write.0, &write.1, write.2));
             let calls: Vec<_> = calls.collect();
             for (stored, (.., digest)) in join_all(calls).await.into_iter().zip(writes) {

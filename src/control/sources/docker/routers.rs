@@ -11,16 +11,16 @@ use std::{
 };
 
 use super::{
-    catalog::{Catalog, Entry, Kind, local_name},
+    catalog::{Catalog, DefinitionKind, Entry, local_name},
     known,
     labels::{self, Middleware, Service, Tls},
     names,
     status::Notice,
-    surroundings::{Listener, Surroundings},
+    surroundings::{Listener, OtherDocumentParts},
 };
 
 /// The maximum number of middlewares per router, including chains.
-const STEPS_MAX: usize = 64;
+const MIDDLEWARES_PER_ROUTER_MAX: usize = 64;
 
 /// A router whose listeners, service and middlewares have been resolved.
 #[derive(Debug, Clone)]
@@ -58,20 +58,20 @@ pub(super) enum Step<'a> {
 
 struct Resolver<'a> {
     catalog: &'a Catalog,
-    surroundings: &'a Surroundings,
+    surroundings: &'a OtherDocumentParts,
     /// A cache of the winning entry for each name, because a thousand containers may define the same
     /// middleware.
-    winners: RefCell<BTreeMap<WinnerKey, Option<&'a Entry>>>,
+    winners: RefCell<BTreeMap<DefinitionCacheKey, Option<&'a Entry>>>,
 }
 
 /// The kind and name of a definition, and whether the lookup is for a container that uses it without defining
 /// it.
-type WinnerKey = (Kind, String, bool);
+type DefinitionCacheKey = (DefinitionKind, String, bool);
 
 /// Resolves the routers of all containers and returns them oldest first.
 pub(super) fn resolve<'a>(
     catalog: &'a Catalog,
-    surroundings: &'a Surroundings,
+    surroundings: &'a OtherDocumentParts,
     notices: &mut BTreeSet<Notice>,
 ) -> Vec<Router<'a>> {
     let resolver = Resolver { catalog, surroundings, winners: RefCell::default() };
@@ -82,7 +82,7 @@ pub(super) fn resolve<'a>(
         let mut messages: Vec<String> = entry.labels.notices.iter().cloned().collect();
         for (name, definition) in &entry.labels.routers {
             let mut report = |text: String| messages.push(format!("router `{name}` {text}"));
-            routers.extend(resolver.router(entry, name, definition, &mut report));
+            routers.extend(resolver.resolve_router(entry, name, definition, &mut report));
         }
         messages.extend(
             entry
@@ -111,26 +111,32 @@ impl Step<'_> {
 }
 
 impl<'a> Resolver<'a> {
-    fn winner(&self, kind: Kind, name: &str) -> Option<&'a Entry> {
-        self.cached((kind, name.to_owned(), false), || self.catalog.winner(kind, name))
+    fn winner(&self, kind: DefinitionKind, name: &str) -> Option<&'a Entry> {
+        self.cached_definition((kind, name.to_owned(), false), || self.catalog.winner(kind, name))
     }
 
     fn middleware_owner(&self, name: &str) -> Option<&'a Entry> {
-        self.cached((Kind::Middleware, name.to_owned(), true), || self.catalog.middleware_owner(name))
+        self.cached_definition((DefinitionKind::Middleware, name.to_owned(), true), || {
+            self.catalog.middleware_owner(name)
+        })
     }
 
-    fn cached(&self, key: WinnerKey, find: impl FnOnce() -> Option<&'a Entry>) -> Option<&'a Entry> {
+    fn cached_definition(
+        &self,
+        key: DefinitionCacheKey,
+        find: impl FnOnce() -> Option<&'a Entry>,
+    ) -> Option<&'a Entry> {
         *self.winners.borrow_mut().entry(key).or_insert_with(find)
     }
 
-    fn router(
+    fn resolve_router(
         &self,
         entry: &'a Entry,
         name: &'a str,
         definition: &'a labels::Router,
         report: &mut dyn FnMut(String),
     ) -> Option<Router<'a>> {
-        let winner = self.winner(Kind::Router, name)?;
+        let winner = self.winner(DefinitionKind::Router, name)?;
         let is_own = winner.digest == entry.digest;
         let is_rival =
             !winner.is_same_compose_service(entry) && winner.labels.routers.get(name) != Some(definition);
@@ -142,7 +148,7 @@ impl<'a> Resolver<'a> {
             return None;
         }
         let action = match is_own {
-            true => self.action(entry, definition, &listeners, report),
+            true => self.resolve_action(entry, definition, &listeners, report),
             false => Err(format!("container {} has another router of this name", winner.container())),
         };
         let action = action.unwrap_or_else(|why| {
@@ -166,7 +172,7 @@ impl<'a> Resolver<'a> {
             (&other.rule, &other.entry_points, other.tls, other.priority)
                 == (&definition.rule, &definition.entry_points, definition.tls, definition.priority)
         };
-        let mut others = self.catalog.holders(Kind::Rule, &definition.rule);
+        let mut others = self.catalog.entries_defining(DefinitionKind::Rule, &definition.rule);
         !entry.is_present()
             && others.any(|other| other.is_present() && other.labels.routers.values().any(is_same))
     }
@@ -186,9 +192,9 @@ impl<'a> Resolver<'a> {
         let has_plain = all.values().any(|listener| !listener.is_tls && !listener.redirects);
         let has_acme = all.values().any(|listener| listener.has_acme);
         let names_none = definition.entry_points.is_empty();
-        // A TLS listener may or may not correspond to an entry point with `http.tls`. A router without a
-        // `tls` label therefore uses it only if it names the listener or no plaintext listener serves
-        // requests.
+        // In Traefik, an entry point can enable TLS for all its routers, but a gogate listener does not show
+        // whether that is intended. A router without a `tls` label therefore uses a TLS listener only if it
+        // names the listener or no plaintext listener serves requests.
         let fits = |listener: &Listener| match definition.tls {
             Tls::Only => listener.is_tls,
             Tls::Never => !listener.is_tls,
@@ -212,7 +218,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// Resolves a router's service and middlewares, or returns the reason why the router must fail closed.
-    fn action(
+    fn resolve_action(
         &self,
         entry: &'a Entry,
         definition: &'a labels::Router,
@@ -226,7 +232,7 @@ impl<'a> Resolver<'a> {
             report("responds with 404: it names no service, and the container has several".to_owned());
             return Ok(Action::NotFound);
         }
-        let steps = self.steps(entry, definition)?;
+        let steps = self.resolve_middlewares(entry, definition)?;
         if definition.service == "noop@internal" {
             return Ok(Action::Forward { service: names::noop_service(), declared: None, steps });
         } else if definition.service.ends_with("@internal") {
@@ -236,8 +242,8 @@ impl<'a> Resolver<'a> {
             );
             return Ok(Action::NotFound);
         }
-        let of_labels =
-            local_name(&definition.service).and_then(|name| Some((self.winner(Kind::Service, &name)?, name)));
+        let of_labels = local_name(&definition.service)
+            .and_then(|name| Some((self.winner(DefinitionKind::Service, &name)?, name)));
         let (service, declared) = match of_labels {
             // The router's container has stopped, and the containers that now provide its service do not
             // define this router.
@@ -289,7 +295,11 @@ impl<'a> Resolver<'a> {
             .filter(|theirs| local_name(&theirs.service).as_deref() == Some(name))
         {
             let unknown = || format!("a router of container {other} to the service `{name}` is closed");
-            let theirs = self.steps(owner, theirs).ok().filter(|_| !theirs.is_closed).ok_or_else(unknown)?;
+            let theirs = self
+                .resolve_middlewares(owner, theirs)
+                .ok()
+                .filter(|_| !theirs.is_closed)
+                .ok_or_else(unknown)?;
             if let Some(guard) =
                 theirs.iter().find(|step| self.restricts_access(step) && !steps.contains(step))
             {
@@ -301,7 +311,9 @@ impl<'a> Resolver<'a> {
 
     fn restricts_access(&self, step: &Step<'_>) -> bool {
         match step {
-            Step::Middleware(_, own) => own.kinds.keys().any(|kind| known::GUARDS.contains(&kind.as_str())),
+            Step::Middleware(_, own) => {
+                own.kinds.keys().any(|kind| known::ACCESS_CONTROL_MIDDLEWARES.contains(&kind.as_str()))
+            }
             Step::Policy(name) => self.surroundings.policies.get(name) == Some(&true),
         }
     }
@@ -314,7 +326,7 @@ impl<'a> Resolver<'a> {
         steps: &[Step<'_>],
         listeners: &[(&str, bool)],
     ) -> Result<(), String> {
-        let Surroundings { reserved, guards, listeners: all, .. } = self.surroundings;
+        let OtherDocumentParts { reserved, guards, listeners: all, .. } = self.surroundings;
         if reserved.contains(service) {
             return Err(format!("the service `{service}` is for `forward_auth`, or for a listener"));
         }
@@ -331,28 +343,33 @@ impl<'a> Resolver<'a> {
     }
 
     /// Resolves the middlewares of a router in order, expanding chains.
-    fn steps(&self, entry: &'a Entry, definition: &labels::Router) -> Result<Vec<Step<'a>>, String> {
+    fn resolve_middlewares(
+        &self,
+        entry: &'a Entry,
+        definition: &labels::Router,
+    ) -> Result<Vec<Step<'a>>, String> {
         let mut waiting: Vec<String> = definition.middlewares.iter().rev().cloned().collect();
         let mut steps = Vec::new();
-        for _ in 0..=STEPS_MAX {
+        for _ in 0..=MIDDLEWARES_PER_ROUTER_MAX {
             let Some(reference) = waiting.pop() else { return Ok(steps) };
-            let step = self.step(entry, &reference)?;
+            let step = self.resolve_middleware(entry, &reference)?;
             if let Step::Middleware(_, middleware) = &step
                 && let Some(inner) = middleware.kinds.get("chain").and_then(|chain| chain.get("middlewares"))
             {
-                waiting.extend(labels::list(inner).into_iter().rev());
+                waiting.extend(labels::split_list(inner).into_iter().rev());
             }
             steps.push(step);
         }
-        Err(format!("it has more than {STEPS_MAX} middlewares, or a chain contains itself"))
+        Err(format!("it has more than {MIDDLEWARES_PER_ROUTER_MAX} middlewares, or a chain contains itself"))
     }
 
-    fn step(&self, entry: &'a Entry, reference: &str) -> Result<Step<'a>, String> {
+    fn resolve_middleware(&self, entry: &'a Entry, reference: &str) -> Result<Step<'a>, String> {
         let name = local_name(reference);
         let own = name.as_ref().and_then(|name| entry.labels.middlewares.get(name));
         let policy = reference.rsplit_once('@').map(|(policy, _)| policy);
-        let is_of_labels =
-            name.as_ref().is_some_and(|name| self.catalog.holders(Kind::Middleware, name).next().is_some());
+        let is_of_labels = name.as_ref().is_some_and(|name| {
+            self.catalog.entries_defining(DefinitionKind::Middleware, name).next().is_some()
+        });
         if let Some(policy) =
             policy.filter(|policy| !is_of_labels && self.surroundings.policies.contains_key(*policy))
         {
@@ -362,7 +379,7 @@ impl<'a> Resolver<'a> {
             || format!("no container has the middleware `{reference}`, and no part a policy for it");
         let name = name.ok_or_else(missing)?;
         let holder = match own {
-            Some(_) => self.winner(Kind::Middleware, &name),
+            Some(_) => self.winner(DefinitionKind::Middleware, &name),
             None => self.middleware_owner(&name),
         };
         let holder = holder.ok_or_else(missing)?;

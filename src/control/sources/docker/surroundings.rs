@@ -1,10 +1,11 @@
-//! A summary of the document's other parts, which constrain the routers of containers.
+//! A summary of the listeners, hosts, services and policies that the gateway document defines outside its
+//! `docker` part. They restrict which routes container labels may create.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::names::PART;
+use super::names::DOCUMENT_PART_NAME;
 use crate::config::{
     self, Problem, check,
     docker::ENDING,
@@ -15,7 +16,7 @@ use crate::config::{
 const SECTIONS: [&str; 3] = ["services", "policies", "budgets"];
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Surroundings {
+pub(super) struct OtherDocumentParts {
     /// The HTTP listeners, by name.
     pub(super) listeners: BTreeMap<String, Listener>,
     /// The non-HTTP listeners, each with the services that it forwards to.
@@ -70,16 +71,16 @@ fn collect_references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::String(text) if text.contains(ENDING) => found.push(text.clone()),
         Value::Array(items) => items.iter().for_each(|item| collect_references(item, found)),
-        Value::Object(fields) if value["part"] != PART => {
+        Value::Object(fields) if value["part"] != DOCUMENT_PART_NAME => {
             fields.values().for_each(|one| collect_references(one, found));
         }
         _ => {}
     }
 }
 
-impl Surroundings {
+impl OtherDocumentParts {
     /// Summarizes the document `whole`, which is empty if the cluster has no document yet.
-    pub(super) fn of(whole: &str) -> Result<Self, String> {
+    pub(super) fn from_document(whole: &str) -> Result<Self, String> {
         let mut own = Self::default();
         if whole.is_empty() {
             own.add_listeners(&Document { listeners: default_listeners(), ..Document::default() });
@@ -89,7 +90,7 @@ impl Surroundings {
         let (document, _) = check::stored_document(whole).map_err(first)?;
         let json = config::merge(whole, &json!({})).map_err(|problem| problem.message())?;
         let json: Value = serde_json::from_str(&json).map_err(|error| error.to_string())?;
-        let is_theirs = |section: &str, name: &str| json[section][name]["part"] != PART;
+        let is_theirs = |section: &str, name: &str| json[section][name]["part"] != DOCUMENT_PART_NAME;
         own.add_listeners(&document);
         own.services = document
             .services
@@ -106,15 +107,18 @@ impl Surroundings {
             }
         }
         let written = json["routes"].as_array().into_iter().flatten();
-        for (route, written) in document.routes.iter().zip(written).filter(|(_, one)| one["part"] != PART) {
+        for (route, written) in
+            document.routes.iter().zip(written).filter(|(_, one)| one["part"] != DOCUMENT_PART_NAME)
+        {
             own.add_route(route, written, &document);
         }
         let routes = json["routes"].as_array().into_iter().flatten();
         let routes = routes.map(|route| (route["name"].as_str().unwrap_or_default(), route));
         let sections = json.as_object().into_iter().flatten().filter_map(|(_, section)| section.as_object());
         let mut entries = sections.flatten().map(|(name, entry)| (name.as_str(), entry)).chain(routes);
-        own.has_foreign_part = entries.any(|(name, entry)| entry["part"] == PART && !name.contains(ENDING));
-        own.add_used(&json);
+        own.has_foreign_part =
+            entries.any(|(name, entry)| entry["part"] == DOCUMENT_PART_NAME && !name.contains(ENDING));
+        own.add_referenced_entries(&json);
         Ok(own)
     }
 
@@ -158,11 +162,13 @@ impl Surroundings {
             is_catch_all(route) && !route.matches.one_level;
     }
 
-    fn add_used(&mut self, json: &Value) {
+    fn add_referenced_entries(&mut self, json: &Value) {
         let mut names = Vec::new();
         collect_references(json, &mut names);
         while let Some(name) = names.pop() {
-            for section in SECTIONS.into_iter().filter(|section| json[*section][&name]["part"] == PART) {
+            for section in
+                SECTIONS.into_iter().filter(|section| json[*section][&name]["part"] == DOCUMENT_PART_NAME)
+            {
                 let mut entry = json[section][&name].clone();
                 entry.as_object_mut().map(|fields| fields.remove("part"));
                 if self.used.insert((section, name.clone()), entry.clone()).is_none() {

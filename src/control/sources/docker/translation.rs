@@ -13,7 +13,8 @@ use crate::import::routers::{self as traefik, Target, translate_routers};
 
 pub(super) use crate::import::{RouteOrigin, Translation};
 
-/// A cache of the translations that the previous and the current planning round have used.
+/// Caches the routes translated from Traefik routers during the previous and the current rebuild of the
+/// container routes.
 #[derive(Debug, Default)]
 pub(super) struct Translator {
     previous: HashMap<Vec<traefik::Router>, Arc<Translation>>,
@@ -21,8 +22,9 @@ pub(super) struct Translator {
 }
 
 impl Translator {
-    /// Starts a planning round, and evicts the translations that the last round did not use.
-    pub(super) fn begin(&mut self) {
+    /// Evicts the translations that the last rebuild of the container routes did not use. Call it before each
+    /// rebuild.
+    pub(super) fn evict_unused_translations(&mut self) {
         self.previous = mem::take(&mut self.current);
     }
 
@@ -35,7 +37,7 @@ impl Translator {
 }
 
 /// Returns the reasons for which a translation made routes fail closed.
-pub(super) fn close_reasons(translation: &Translation) -> impl Iterator<Item = String> {
+pub(super) fn fail_closed_reasons(translation: &Translation) -> impl Iterator<Item = String> {
     translation.origins.iter().filter_map(|origin| Some(origin.note.as_ref()?.message()))
 }
 
@@ -70,7 +72,7 @@ fn convert_step(step: &Step<'_>) -> Vec<traefik::Step> {
     match step {
         Step::Policy(name) => vec![traefik::Step::Policy(name.clone())],
         Step::Middleware(name, middleware) => {
-            let is_active = |kind: &str| kind != "chain" && !known::IDLE.contains(&kind);
+            let is_active = |kind: &str| kind != "chain" && !known::NO_OP_MIDDLEWARES.contains(&kind);
             let active = middleware.kinds.iter().filter(|(kind, _)| is_active(kind));
             active.map(|(kind, options)| convert_middleware(name, kind, options.clone())).collect()
         }

@@ -18,12 +18,12 @@ use tracing::info;
 
 use super::{
     catalog::{Catalog, Changed},
-    names::PART,
-    part::{self, Builder, Verdict, Verdicts},
+    names::DOCUMENT_PART_NAME,
+    part::{self, Builder, InvalidRouterAction, InvalidRouterActions},
     records,
     routers::{self, Router},
-    status::{Notice, Status, duties_of_all},
-    surroundings::Surroundings,
+    status::{Notice, Status, query_sources_of_members},
+    surroundings::OtherDocumentParts,
     translation::Translator,
 };
 use crate::{
@@ -41,16 +41,16 @@ use crate::{
 };
 
 /// How long a router outlives its last container.
-const GRACE: Duration = Duration::from_secs(30);
+const STOPPED_CONTAINER_GRACE: Duration = Duration::from_secs(30);
 /// Polling interval for leadership and the document version.
-const TICK: Duration = Duration::from_millis(250);
-/// Retry interval after the part was rejected.
-const RETRY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Retry interval after the routes generated from container labels were rejected.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of invalid routers of one container after which its remaining routers are omitted.
-const SEARCHES_MAX: usize = 3;
+const INVALID_ROUTERS_PER_CONTAINER_MAX: usize = 3;
 /// Maximum number of label records that are removed concurrently.
-const REMOVALS: usize = 256;
-const SOURCE: &str = "docker labels";
+const CONCURRENT_REMOVALS_MAX: usize = 256;
+const NOTICE_SOURCE: &str = "docker labels";
 
 /// The task that writes the part `docker`. It runs on every node, but acts only on the leader.
 pub struct Writer {
@@ -73,14 +73,16 @@ pub(super) struct PartWriter {
 struct LeaderState {
     planner: Planner,
     changed: Changed,
-    /// The last document version whose `docker` part matches the catalog and whose other parts the planner
-    /// has read.
+    /// The latest version of the gateway document whose container routes are known to be up to date with both
+    /// the labels and the rest of the document.
     version: Option<u64>,
     /// Records without a running container, by digest and engine, with their revision and removal time.
     absent: BTreeMap<(String, String), (u64, Instant)>,
-    /// Whether the last part failed validation, so that the next plan must search for the invalid routers.
+    /// Whether the generated routes failed validation, so that the next rebuild must identify the invalid
+    /// routers.
     is_invalid: bool,
-    /// Whether reporters may be waiting for confirmation that their routes are in the document.
+    /// Whether nodes may be delaying the registration of containers until the leader confirms that their
+    /// routes are in the gateway document.
     is_awaited: bool,
     has_seen_labels: bool,
     /// The time since which labels have been waiting for the cluster's first document.
@@ -90,21 +92,22 @@ struct LeaderState {
     not_before: Option<Instant>,
 }
 
-/// Builds the part from the catalog. It runs on a blocking thread, because it is too slow for the control
-/// thread.
+/// Builds the `docker` part of the gateway document from the stored container labels. It runs on a blocking
+/// thread, because it is too slow for the control thread.
 #[derive(Default)]
 struct Planner {
     catalog: Catalog,
-    surroundings: Surroundings,
+    surroundings: OtherDocumentParts,
     translator: Translator,
-    verdicts: Verdicts,
-    /// The text of the most recently built part.
+    verdicts: InvalidRouterActions,
+    /// The text of the most recently built `docker` part of the gateway document.
     text: Arc<str>,
     notices: BTreeSet<Notice>,
 }
 
 impl Writer {
-    /// Updates the part while this node is the leader. Runs until dropped.
+    /// Keeps the container routes in the gateway document up to date while this node is the leader. Runs
+    /// until dropped.
     pub async fn run(self) {
         let Self { cluster, published, secrets, status } = self;
         PartWriter { sink: Sink { cluster, published, secrets, status } }.run().await;
@@ -118,21 +121,24 @@ impl PartWriter {
         loop {
             if !self.sink.cluster.leads() {
                 if term.take().is_some() {
-                    self.sink.report(SOURCE, BTreeSet::new());
+                    self.sink.report(NOTICE_SOURCE, BTreeSet::new());
                 }
             } else if let Some(term) = &mut term {
                 if let Err(why) = self.reconcile(term).await {
                     let notice = Notice::new("", format!("cannot update the routes of containers: {why}"));
-                    self.sink.report(SOURCE, term.planner.notices.iter().cloned().chain([notice]).collect());
-                    term.not_before = Some(Instant::now() + RETRY);
+                    self.sink.report(
+                        NOTICE_SOURCE,
+                        term.planner.notices.iter().cloned().chain([notice]).collect(),
+                    );
+                    term.not_before = Some(Instant::now() + RETRY_INTERVAL);
                 }
-            } else if self.sink.cluster.linearizable(RETRY).await.is_ok() {
+            } else if self.sink.cluster.linearizable(RETRY_INTERVAL).await.is_ok() {
                 term = Some(LeaderState::default());
                 continue;
             }
             tokio::select! {
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(TICK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -142,7 +148,7 @@ impl PartWriter {
             return Ok(());
         }
         term.planner.catalog.refresh(&self.sink.cluster, &self.sink.secrets, &mut term.changed)?;
-        term.note_absent();
+        term.schedule_label_record_removals();
         let current = self.sink.cluster.read(|state| state.documents().current().cloned());
         let (version, whole) =
             current.map_or_else(|| (0, Arc::from("")), |one| (one.version, one.content.clone()));
@@ -151,15 +157,16 @@ impl PartWriter {
         if term.version != Some(version) || term.changed.concerns_routes {
             if is_empty && !whole.contains(ENDING) {
                 *term = LeaderState { version: Some(version), ..LeaderState::default() };
-                self.sink.report(SOURCE, BTreeSet::new());
+                self.sink.report(NOTICE_SOURCE, BTreeSet::new());
             } else if !term.has_seen_labels
-                && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < GRACE
+                && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < STOPPED_CONTAINER_GRACE
             {
-                // A restored backup contains the part but no labels, so give the nodes time to report them.
-            } else if version == 0 && self.awaits_file().await {
+                // A restored backup contains the container routes but not their labels, so give the nodes
+                // time to report the labels again.
+            } else if version == 0 && self.must_wait_for_gateway_file().await {
                 let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
-                if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY {
-                    self.sink.report(SOURCE, BTreeSet::from([Notice::new("", text)]));
+                if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY_INTERVAL {
+                    self.sink.report(NOTICE_SOURCE, BTreeSet::from([Notice::new("", text)]));
                 }
             } else {
                 self.write(term, version, whole).await?;
@@ -168,17 +175,19 @@ impl PartWriter {
         if term.version.is_some() && !term.changed.concerns_routes {
             if term.is_awaited {
                 term.is_awaited =
-                    !records::set_routed(&self.sink.secrets, term.planner.catalog.revision()).await;
+                    !records::store_routed_revision(&self.sink.secrets, term.planner.catalog.revision())
+                        .await;
             }
-            self.remove_absent(term).await;
+            self.remove_expired_label_records(term).await;
         }
         Ok(())
     }
 
-    /// Returns whether any node has a `gateway.file` or does not respond. The part must wait then, because an
-    /// unchanged file is applied automatically only as the first version.
-    async fn awaits_file(&self) -> bool {
-        duties_of_all(&self.sink.cluster)
+    /// Returns whether any node has a `gateway.file` or does not respond. The container routes must not
+    /// become the cluster's first document then, because an unchanged file is applied automatically only to a
+    /// cluster without a document.
+    async fn must_wait_for_gateway_file(&self) -> bool {
+        query_sources_of_members(&self.sink.cluster)
             .await
             .iter()
             .any(|duties| duties.as_ref().is_none_or(|own| own.has_file))
@@ -196,7 +205,7 @@ impl PartWriter {
                 planner.verdicts.clear();
             }
             let read = if is_known { Ok(()) } else { planner.read(&base) };
-            let planned = read.and_then(|()| planner.plan(is_invalid.then_some(&*base)));
+            let planned = read.and_then(|()| planner.build_docker_part(is_invalid.then_some(&*base)));
             (planner, planned)
         });
         let (planner, planned) = planned.await.map_err(|error| error.to_string())?;
@@ -210,13 +219,13 @@ impl PartWriter {
             self.replace(term, version, whole, text).await?;
         }
         if term.version.is_some() {
-            self.sink.report(SOURCE, term.planner.notices.clone());
+            self.sink.report(NOTICE_SOURCE, term.planner.notices.clone());
         }
         Ok(())
     }
 
-    /// Submits the part and sets `term.version` on success. If the version stays unset, the part is built
-    /// again.
+    /// Writes the container routes to the gateway document and sets `term.version` on success. If the version
+    /// stays unset, the routes are built again.
     async fn replace(
         &self,
         term: &mut LeaderState,
@@ -232,9 +241,9 @@ impl PartWriter {
                 return text.to_string();
             }
             stale.send_replace(true);
-            text_of_part(current, PART).map(|own| own.into_owned()).unwrap_or_default()
+            text_of_part(current, DOCUMENT_PART_NAME).map(|own| own.into_owned()).unwrap_or_default()
         };
-        match self.sink.replace_part(PART, "labels of containers", make).await {
+        match self.sink.replace_part(DOCUMENT_PART_NAME, "labels of containers", make).await {
             _ if *is_stale.borrow() => {}
             Ok(replaced) if replaced.changed => {
                 info!(version = replaced.version, "the routes of containers have changed");
@@ -248,9 +257,9 @@ impl PartWriter {
         Ok(())
     }
 
-    async fn remove_absent(&self, term: &LeaderState) {
+    async fn remove_expired_label_records(&self, term: &LeaderState) {
         let now = Instant::now();
-        let due = term.absent.iter().filter(|(_, (_, end))| *end <= now).take(REMOVALS);
+        let due = term.absent.iter().filter(|(_, (_, end))| *end <= now).take(CONCURRENT_REMOVALS_MAX);
         let due: Vec<_> =
             due.map(|((digest, engine), (revision, _))| (records::name(engine, digest), *revision)).collect();
         let removals: Vec<_> =
@@ -261,7 +270,7 @@ impl PartWriter {
 }
 
 impl LeaderState {
-    fn note_absent(&mut self) {
+    fn schedule_label_record_removals(&mut self) {
         for digest in mem::take(&mut self.changed.digests) {
             let previous =
                 self.absent.range((digest.clone(), String::new())..).take_while(|(key, _)| key.0 == digest);
@@ -270,13 +279,17 @@ impl LeaderState {
                 self.absent.remove(key);
             }
             let catalog = &self.planner.catalog;
-            self.is_awaited |=
-                catalog.get(&digest).is_some_and(|entry| catalog.shared_until(entry).is_some());
+            self.is_awaited |= catalog
+                .get(&digest)
+                .is_some_and(|entry| catalog.latest_revision_sharing_service(entry).is_some());
             let records = catalog.get(&digest).into_iter().flat_map(|entry| &entry.records);
             for (engine, (revision, _)) in records.filter(|(_, (_, record))| !record.is_present) {
                 let key = (digest.clone(), engine.clone());
                 let same = previous.get(&key).filter(|(before, _)| before == revision).copied();
-                self.absent.insert(key, same.unwrap_or_else(|| (*revision, Instant::now() + GRACE)));
+                self.absent.insert(
+                    key,
+                    same.unwrap_or_else(|| (*revision, Instant::now() + STOPPED_CONTAINER_GRACE)),
+                );
             }
         }
     }
@@ -284,7 +297,7 @@ impl LeaderState {
 
 impl Planner {
     fn read(&mut self, whole: &str) -> Result<(), String> {
-        let surroundings = Surroundings::of(whole)?;
+        let surroundings = OtherDocumentParts::from_document(whole)?;
         if surroundings != self.surroundings {
             self.verdicts.clear();
         }
@@ -294,18 +307,18 @@ impl Planner {
 
     /// Builds the part. If `rejected_by` is a document in which the part was invalid, bisects for the
     /// offending routers and disables or omits them until the part is valid.
-    fn plan(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
+    fn build_docker_part(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
         let Self { catalog, surroundings, translator, verdicts, .. } = self;
         let mut notices = BTreeSet::new();
         let routers = routers::resolve(catalog, surroundings, &mut notices);
-        translator.begin();
+        translator.evict_unused_translations();
         // The routers before this index are known to be valid together.
         let mut valid = 0;
         while let Some(whole) = rejected_by {
             let mut problem = |routers: &[Router<'_>]| {
                 let notices = &mut BTreeSet::new();
                 let text = Builder { translator, surroundings, verdicts, notices }.build(routers);
-                let problems = named_parts::merged(whole, PART, &text, &Rights::All).err()?;
+                let problems = named_parts::merged(whole, DOCUMENT_PART_NAME, &text, &Rights::All).err()?;
                 problems.into_iter().next().map(|Problem { problem, .. }| problem)
             };
             let Some(mut why) = problem(&routers) else { break };
@@ -317,18 +330,21 @@ impl Planner {
                     None => valid = middle,
                 }
             }
-            let Some(key) = routers.get(valid).map(part::key) else { return Err(why) };
+            let Some(key) = routers.get(valid).map(part::router_key) else { return Err(why) };
             let verdict = match verdicts.remove(&key) {
-                None => Verdict::Closed(why),
-                Some(Verdict::Closed(_)) => Verdict::LeftOut(why),
+                None => InvalidRouterAction::Closed(why),
+                Some(InvalidRouterAction::Closed(_)) => InvalidRouterAction::LeftOut(why),
                 // The router is already omitted, so the problem has another cause.
-                Some(Verdict::LeftOut(_)) => return Err(why),
+                Some(InvalidRouterAction::LeftOut(_)) => return Err(why),
             };
-            // Limit the searches per container, because each one validates the whole document several times.
-            if verdicts.keys().filter(|(digest, _)| *digest == key.0).count() >= SEARCHES_MAX {
+            // Give up on a container with too many invalid routers, because finding each of them by bisection
+            // validates the whole document several times.
+            if verdicts.keys().filter(|(digest, _)| *digest == key.0).count()
+                >= INVALID_ROUTERS_PER_CONTAINER_MAX
+            {
                 let why = "the document refuses several routers of this container";
                 for other in routers[valid..].iter().filter(|other| other.entry.digest == key.0) {
-                    verdicts.insert(part::key(other), Verdict::LeftOut(why.to_owned()));
+                    verdicts.insert(part::router_key(other), InvalidRouterAction::LeftOut(why.to_owned()));
                 }
             }
             verdicts.insert(key, verdict);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gogate_cluster::{Cluster, state::Documents};
 
 use super::{
-    default_part::{self, History},
+    default_part::{self, HistoryMatch},
     state::ReloadState,
 };
 
@@ -32,13 +32,13 @@ pub(super) async fn next_action(
 ) -> FileAction {
     let (action, versions) = cluster.read(|state| {
         let versions: Vec<_> = state.documents().iter().rev().cloned().collect();
-        (FileAction::of(state.documents(), saved, sha256), versions)
+        (FileAction::decide(state.documents(), saved, sha256), versions)
     });
     let (current, file) = (versions.first().map_or(0, |current| current.version), content.clone());
-    match tokio::task::spawn_blocking(move || default_part::history(&versions, &file)).await {
-        Ok(History::Current) => FileAction::AlreadyActive,
-        Ok(History::First) => FileAction::Propose(current),
-        Ok(History::Was(version)) if version > saved.version && saved.sha256 != sha256 => {
+    match tokio::task::spawn_blocking(move || default_part::find_file_in_history(&versions, &file)).await {
+        Ok(HistoryMatch::Current) => FileAction::AlreadyActive,
+        Ok(HistoryMatch::First) => FileAction::Propose(current),
+        Ok(HistoryMatch::Was(version)) if version > saved.version && saved.sha256 != sha256 => {
             FileAction::Replaced(version)
         }
         _ => action,
@@ -46,7 +46,7 @@ pub(super) async fn next_action(
 }
 
 impl FileAction {
-    fn of(documents: &Documents, saved: &ReloadState, sha256: &str) -> Self {
+    fn decide(documents: &Documents, saved: &ReloadState, sha256: &str) -> Self {
         let Some(current) = documents.current() else { return Self::Propose(0) };
         if current.sha256 == sha256 {
             return Self::AlreadyActive;
@@ -74,7 +74,7 @@ mod tests {
     use crate::config::sha256_hex;
 
     /// Returns a state in which `contents` were activated in order, starting at version 1.
-    fn state(contents: &[&str]) -> State {
+    fn state_with_documents(contents: &[&str]) -> State {
         let mut state = State::default();
         state.apply(Command::RaiseFormat { to: FORMAT }, 0, &mut Vec::new());
         for (version, content) in (1..).zip(contents) {
@@ -96,7 +96,11 @@ mod tests {
                 version: saved.1,
                 refused: refused.to_owned(),
             };
-            let step = FileAction::of(state(versions).documents(), &saved, &sha256_hex(file.as_bytes()));
+            let step = FileAction::decide(
+                state_with_documents(versions).documents(),
+                &saved,
+                &sha256_hex(file.as_bytes()),
+            );
             assert_eq!(step, expected, "{versions:?} {saved:?} {file}");
         };
         check(&[], ("a", 0), "a", FileAction::Propose(0));

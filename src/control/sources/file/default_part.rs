@@ -18,24 +18,24 @@ use crate::{
     control::publish::compile,
 };
 
-/// The result of searching the version history for the file's parts. Hashes cannot find them, because each
-/// version also contains other parts.
-pub(super) enum History {
+/// The result of searching earlier versions of the gateway document for the named parts that the gateway file
+/// defines. Comparing document hashes is not enough, because each version also contains other parts.
+pub(super) enum HistoryMatch {
     /// The file's parts match the active document.
     Current,
-    /// No retained version has any entry in the file's parts.
+    /// No retained document version has any content in the named parts that the gateway file defines.
     First,
     /// The file's parts were last active in this version.
     Was(u64),
-    /// The search found nothing, so the content hashes decide.
+    /// No matching version was found, so the caller falls back to comparing the hashes of whole documents.
     Inconclusive,
 }
 
 /// Searches `versions`, newest first, for the parts of `file`.
-pub(super) fn history(versions: &[Arc<Version>], file: &str) -> History {
+pub(super) fn find_file_in_history(versions: &[Arc<Version>], file: &str) -> HistoryMatch {
     let is_divided = versions.first().is_some_and(|current| has_named_parts(&current.content));
     let Some(file) = is_divided.then(|| Entries::parse(file).ok()).flatten() else {
-        return History::Inconclusive;
+        return HistoryMatch::Inconclusive;
     };
     let parts: Vec<&str> = file.parts().into_keys().chain([DEFAULT_PART]).collect();
     let own_of =
@@ -43,18 +43,18 @@ pub(super) fn history(versions: &[Arc<Version>], file: &str) -> History {
     let (wanted, mut is_first) = (own_of(&file), true);
     for (index, version) in versions.iter().enumerate() {
         let Ok(had) = Entries::parse(&version.content).map(|entries| own_of(&entries)) else {
-            return History::Inconclusive;
+            return HistoryMatch::Inconclusive;
         };
         if had == wanted {
-            return if index == 0 { History::Current } else { History::Was(version.version) };
+            return if index == 0 { HistoryMatch::Current } else { HistoryMatch::Was(version.version) };
         }
         is_first &= had.iter().all(|part| *part == json!({}));
     }
-    if is_first { History::First } else { History::Inconclusive }
+    if is_first { HistoryMatch::First } else { HistoryMatch::Inconclusive }
 }
 
 /// Returns the document that results from applying a valid `file` to `current`.
-pub(super) fn document(current: &Arc<str>, file: Arc<str>) -> Result<Arc<str>, Vec<Problem>> {
+pub(super) fn merge_file_into_document(current: &Arc<str>, file: Arc<str>) -> Result<Arc<str>, Vec<Problem>> {
     if !has_named_parts(current) {
         return Ok(file);
     }

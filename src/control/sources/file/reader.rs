@@ -14,18 +14,18 @@ use crate::{
 
 /// Waits until the file's metadata differs from `seen` and has stopped changing, and returns the new
 /// metadata.
-pub(super) async fn changed(path: &Path, seen: Option<Stamp>) -> Option<Stamp> {
+pub(super) async fn wait_for_file_change(path: &Path, seen: Option<Stamp>) -> Option<Stamp> {
     let mut changing = Changing::default();
     loop {
         tokio::time::sleep(LOOK).await;
-        let now = stamp(path).await;
+        let now = read_file_metadata(path).await;
         if changing.is_done(&[seen], &[now]) {
             return now;
         }
     }
 }
 
-pub(super) async fn stamp(path: &Path) -> Option<Stamp> {
+pub(super) async fn read_file_metadata(path: &Path) -> Option<Stamp> {
     let file = path.to_owned();
     tokio::task::spawn_blocking(move || named_file::stamp(&file)).await.unwrap_or_default()
 }

@@ -29,7 +29,7 @@ impl ReloadState {
     pub(super) async fn save(&self, file: &Path) {
         let text = serde_json::to_vec(self).expect("strings and numbers always serialize");
         let path = file.to_owned();
-        let written = tokio::task::spawn_blocking(move || replace(&path, &text)).await;
+        let written = tokio::task::spawn_blocking(move || write_atomically(&path, &text)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
             warn!(file = %file.display(), %error, "cannot save the reload state of the gateway file");
         }
@@ -37,7 +37,7 @@ impl ReloadState {
 }
 
 /// Replaces a file atomically, so that a crash leaves either the old or the new content.
-fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
     file.write_all(content)?;

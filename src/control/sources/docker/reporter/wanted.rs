@@ -15,15 +15,15 @@ use crate::{
     control::sources::docker::{
         address::NodeLocation,
         container::Container,
-        labels::{self, Labels, Reading},
+        labels::{self, Labels, ParsedLabels},
         names, records,
         status::Notice,
     },
 };
 
 /// Maximum size of the routing labels of one container.
-const BYTES_MAX: usize = 32 << 10;
-const TOO_LARGE: &str = "the container is left out: its labels have more than 32 KiB";
+const LABEL_BYTES_MAX: usize = 32 << 10;
+const LABELS_TOO_LARGE_MESSAGE: &str = "the container is left out: its labels have more than 32 KiB";
 
 #[derive(Debug)]
 pub(super) struct DesiredState<'a> {
@@ -111,8 +111,8 @@ impl<'a> DesiredState<'a> {
         let (mut notices, mut instances, mut digest) = (Vec::new(), Vec::new(), None);
         if let Some(reading) = labels::read(&container, self.config) {
             let (own, bytes) = records::digest(&reading.labels);
-            if bytes > BYTES_MAX {
-                notices.push(Notice::new(&container.name, TOO_LARGE));
+            if bytes > LABEL_BYTES_MAX {
+                notices.push(Notice::new(&container.name, LABELS_TOO_LARGE_MESSAGE));
             } else {
                 instances = self.instances(&container, &reading, &mut notices);
                 let withheld =
@@ -153,15 +153,15 @@ impl<'a> DesiredState<'a> {
     fn instances(
         &self,
         container: &Container,
-        reading: &Reading,
+        reading: &ParsedLabels,
         notices: &mut Vec<Notice>,
     ) -> Vec<DesiredInstance> {
-        let start = names::instances_of_container(&self.engine_id, &container.id);
+        let start = names::container_instance_id_prefix(&self.engine_id, &container.id);
         let desired = |service: &str, address: String, reached_by: &str| {
             let metadata = [
                 ("container", container.name.as_str()),
-                (names::ENGINE, self.engine_id.as_str()),
-                (names::REACHED_BY, reached_by),
+                (names::ENGINE_METADATA_KEY, self.engine_id.as_str()),
+                (names::ADDRESS_KIND_METADATA_KEY, reached_by),
             ];
             let registration = Registration {
                 id: format!("{start}{service}").into(),
@@ -177,11 +177,13 @@ impl<'a> DesiredState<'a> {
             };
             DesiredInstance {
                 registration,
-                is_checked: reached_by == names::LOGIN && !container.shares_loopback(),
+                is_checked: reached_by == names::ADDRESS_KIND_FORWARD_AUTH && !container.shares_loopback(),
             }
         };
-        let logins =
-            reading.logins.iter().map(|(name, address)| desired(name, address.clone(), names::LOGIN));
+        let logins = reading
+            .logins
+            .iter()
+            .map(|(name, address)| desired(name, address.clone(), names::ADDRESS_KIND_FORWARD_AUTH));
         let mut instances: Vec<DesiredInstance> = logins.collect();
         for (service, port) in &reading.ports {
             let mut report = |text: &str| notices.push(Notice::new(&container.name, text));
@@ -191,13 +193,18 @@ impl<'a> DesiredState<'a> {
                 );
                 continue;
             };
-            let Some(reached) = self.location.reach(container, port, reading.network.as_deref()) else {
+            let Some(reached) = self.location.reachable_address(container, port, reading.network.as_deref())
+            else {
                 report("the container has no address: add it to a network, or publish its port");
                 continue;
             };
             reached.warning.into_iter().for_each(report);
             if container.is_healthy {
-                let reached_by = if reached.is_published { names::PUBLISHED } else { names::NETWORK };
+                let reached_by = if reached.is_published {
+                    names::ADDRESS_KIND_PUBLISHED
+                } else {
+                    names::ADDRESS_KIND_NETWORK
+                };
                 instances.push(desired(service, reached.address.to_string(), reached_by));
             }
         }
@@ -222,7 +229,7 @@ impl<'a> DesiredState<'a> {
     }
 
     /// Adds a notice that explains why these labels are not stored.
-    pub(super) fn refuse(&mut self, digest: &str, why: &str) {
+    pub(super) fn report_rejected_labels(&mut self, digest: &str, why: &str) {
         if let Some((_, container)) = self.labels(digest) {
             self.notices.insert(digest.to_owned(), vec![Notice::new(container, why)]);
         }
@@ -247,7 +254,7 @@ impl<'a> DesiredState<'a> {
 
     /// Returns each desired instance of a container and whether it may be registered, or `None` if that is
     /// undecided.
-    fn with_admission<'b>(
+    fn instances_with_eligibility<'b>(
         &'b self,
         running: &'b RunningContainer,
     ) -> impl Iterator<Item = (&'b DesiredInstance, Option<bool>)> {
@@ -260,16 +267,20 @@ impl<'a> DesiredState<'a> {
 
     pub(super) fn pending_instances(&self) -> impl Iterator<Item = &DesiredInstance> {
         let running = self.pending.containers.iter().filter_map(|id| self.containers.get(id));
-        let instances = running.flat_map(|running| self.with_admission(running));
+        let instances = running.flat_map(|running| self.instances_with_eligibility(running));
         instances.filter(|(_, is_admitted)| *is_admitted == Some(true)).map(|(desired, _)| desired)
     }
 
     /// Returns the containers with a missing instance, and the registered instances that are not desired.
-    pub(super) fn compare(&self, mut registered: BTreeSet<Arc<str>>) -> (Vec<String>, BTreeSet<Arc<str>>) {
+    pub(super) fn diff_against_registered(
+        &self,
+        mut registered: BTreeSet<Arc<str>>,
+    ) -> (Vec<String>, BTreeSet<Arc<str>>) {
         let mut lacking = Vec::new();
         for (id, running) in &self.containers {
-            for (desired, is_admitted) in
-                self.with_admission(running).filter(|(_, is_admitted)| *is_admitted != Some(false))
+            for (desired, is_admitted) in self
+                .instances_with_eligibility(running)
+                .filter(|(_, is_admitted)| *is_admitted != Some(false))
             {
                 if !registered.remove(&desired.registration.id) && is_admitted.is_some() {
                     lacking.push(id.clone());
