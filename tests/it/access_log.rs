@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::{
-    auth::{BCRYPT, ask, basic, sha256},
+    auth::{BCRYPT_HASH, basic_auth_header, get_with_headers, sha256},
     harness::{TestCluster, eventually as wait_for, free_address, get, gogate, has_metric, run},
-    jwt::{SECRET, bearer, hs256, in_seconds},
+    jwt::{SECRET, bearer_header, hs256_token, unix_time_after},
     upstream::{Gateway, Peer, Upstream, document, eventually, service, yaml},
 };
 
@@ -30,7 +30,7 @@ impl LoggingGateway {
     fn start(document: &gogate::config::document::Document) -> LoggingGateway {
         let folder = tempfile::tempdir().unwrap();
         let target = AccessTarget::File(folder.path().join("access.log"));
-        let (gateway, log) = Gateway::start_logging(&target, document);
+        let (gateway, log) = Gateway::start_with_access_log(&target, document);
         LoggingGateway { gateway, log, folder }
     }
 
@@ -108,25 +108,26 @@ routes:
 policies:
   token: {{ jwt: {{ algorithms: [HS256], secret: '{SECRET}' }} }}
   key: {{ api_key: {{ keys: [{{ name: shop, sha256: {} }}] }} }}
-  password: {{ basic_auth: {{ users: {{ bob: '{BCRYPT}' }} }} }}",
+  password: {{ basic_auth: {{ users: {{ bob: '{BCRYPT_HASH}' }} }} }}",
         upstream.address,
         sha256("k-shop")
     ));
     let logged = LoggingGateway::start(&document);
     let mut client = logged.gateway.client();
     let forged = "eve\" status=200\n2026-01-01T00:00:00.000Z 10.0.0.1";
-    let token = |subject: &str| bearer(&hs256(&json!({ "sub": subject, "exp": in_seconds(60) })));
+    let token =
+        |subject: &str| bearer_header(&hs256_token(&json!({ "sub": subject, "exp": unix_time_after(60) })));
     let cases = [
         ("/token", token("ada"), 200, json!("ada")),
         ("/token", token(forged), 200, json!(forged)),
         ("/token", token("ada").replace("Bearer ", "Bearer x"), 401, Value::Null),
         ("/key", "X-API-Key: k-shop\r\n".to_owned(), 200, json!("shop")),
-        ("/password", basic("bob", "secret"), 200, json!("bob")),
-        ("/password", basic("bob", "wrong"), 401, Value::Null),
-        ("/open", basic("bob", "secret"), 200, Value::Null),
+        ("/password", basic_auth_header("bob", "secret"), 200, json!("bob")),
+        ("/password", basic_auth_header("bob", "wrong"), 401, Value::Null),
+        ("/open", basic_auth_header("bob", "secret"), 200, Value::Null),
     ];
     for (path, field, status, _) in &cases {
-        assert_eq!(ask(&mut client, path, field).status(), *status, "{path} {field}");
+        assert_eq!(get_with_headers(&mut client, path, field).status(), *status, "{path} {field}");
     }
     let lines = logged.lines();
     let users: Vec<&Value> = lines.iter().map(|line| &line["user"]).collect();
@@ -316,7 +317,7 @@ fn client_address_from_a_trusted_proxy_is_logged() {
 fn dropped_lines_metric_exists_only_if_logging_is_enabled() {
     let upstream = Upstream::echo();
     let target = AccessTarget::File("/dev/full".into());
-    let (gateway, _log) = Gateway::start_logging(&target, &document(&[upstream.address]));
+    let (gateway, _log) = Gateway::start_with_access_log(&target, &document(&[upstream.address]));
     assert!(has_metric(&gateway.metrics(), "gogate_access_log_dropped_total 0"));
     assert_eq!(gateway.client().get("/").status(), 200);
     gateway.await_metric("gogate_access_log_dropped_total 1");

@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, pki_types::ServerName
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
-    acme_server::{AcmeServer, DAY, Misissuance},
+    acme_server::{AcmeServer, Misissuance, SECONDS_PER_DAY},
     harness::{
         Program, TestCluster, TestService, call, eventually, free_address, get, gogate, has_metric, json, run,
     },
@@ -25,7 +25,7 @@ const HOST: &str = "shop.example.com";
 
 /// A cluster with a plaintext listener `web` and a TLS listener `secure`, and a CA that validates challenges
 /// at every node.
-struct Site {
+struct AcmeFixture {
     cluster: TestCluster,
     secure: Vec<SocketAddr>,
     ca: AcmeServer,
@@ -38,12 +38,13 @@ struct ServedCertificate {
     der: Vec<u8>,
 }
 
-impl Site {
+impl AcmeFixture {
     fn start(nodes: usize) -> Self {
         Self::start_with(nodes, |_| String::new())
     }
 
-    /// Starts the site, appending the lines that `more` returns to each node's file.
+    /// Starts a cluster and a mock CA, appending the lines that `more` returns to each node's configuration
+    /// file.
     fn start_with(nodes: usize, more: impl Fn(usize) -> String) -> Self {
         let mut cluster = TestCluster::prepare(nodes);
         let secure: Vec<SocketAddr> = (0..nodes).map(|_| free_address()).collect();
@@ -100,11 +101,11 @@ impl Site {
         eventually(TIMEOUT, path, enough);
     }
 
-    fn served(&self, node: usize) -> ServedCertificate {
-        served(self.secure[node], HOST, None).unwrap()
+    fn served_certificate(&self, node: usize) -> ServedCertificate {
+        served_certificate(self.secure[node], HOST, None).unwrap()
     }
 
-    fn renew(&self, node: usize) -> (u16, Value) {
+    fn request_renewal(&self, node: usize) -> (u16, Value) {
         let path = format!("/v1/certificates/{HOST}/renew?timeout=25s");
         json(self.cluster.admin(node), "POST", &path, "")
     }
@@ -124,7 +125,11 @@ impl Site {
 }
 
 /// Returns the certificate served for `host`, verifying it against the PEM CA certificate `root` if given.
-fn served(address: SocketAddr, host: &str, root: Option<&str>) -> Result<ServedCertificate, String> {
+fn served_certificate(
+    address: SocketAddr,
+    host: &str,
+    root: Option<&str>,
+) -> Result<ServedCertificate, String> {
     let config: Arc<ClientConfig> = for_service(root.is_some(), root, None, &[]).unwrap();
     let mut session = ClientConnection::new(config, ServerName::try_from(host.to_owned()).unwrap()).unwrap();
     let mut tcp = TcpStream::connect(address).map_err(|error| error.to_string())?;
@@ -134,25 +139,25 @@ fn served(address: SocketAddr, host: &str, root: Option<&str>) -> Result<ServedC
     Ok(ServedCertificate { issuer: X509Certificate::from_der(&der).unwrap().1.issuer().to_string(), der })
 }
 
-fn text(value: &Value) -> &str {
+fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 #[test]
 fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
-    let mut site = Site::start(3);
+    let mut site = AcmeFixture::start(3);
     site.ca.state().is_down = true;
     site.apply(", email: ops@example.com", "");
-    assert!(site.served(1).issuer.contains("self-signed until the CA has issued"));
+    assert!(site.served_certificate(1).issuer.contains("self-signed until the CA has issued"));
     let failing = site.await_state("failing");
     assert!(
-        text(&failing["error"]).contains("the CA cannot be used") && failing["next_attempt"].is_string(),
+        json_str(&failing["error"]).contains("the CA cannot be used") && failing["next_attempt"].is_string(),
         "{failing}"
     );
     // Poll, because a node of a new cluster first reports that it is waiting for the secrets key.
     eventually(TIMEOUT, "n1 says what it shows", || {
         let problem = site.await_state("failing")["nodes"]["n1"]["problem"].take();
-        text(&problem).contains("self-signed").then_some(()).ok_or_else(|| problem.to_string())
+        json_str(&problem).contains("self-signed").then_some(()).ok_or_else(|| problem.to_string())
     });
     assert_eq!(failing["not_after"], Value::Null);
 
@@ -163,9 +168,9 @@ fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
         (&json!(HOST), &json!([HOST]), &json!("acme"))
     );
     assert_eq!((&active["error"], &active["directory"]), (&Value::Null, &json!(site.ca.directory())));
-    let first = site.served(0);
+    let first = site.served_certificate(0);
     assert_eq!(first.issuer, site.ca.name());
-    assert_eq!([site.served(1), site.served(2)], [first.clone(), first.clone()]);
+    assert_eq!([site.served_certificate(1), site.served_certificate(2)], [first.clone(), first.clone()]);
     assert_eq!(site.ca.state().accounts[0]["contact"], json!(["mailto:ops@example.com"]));
     let metrics = get(site.cluster.admin(2), "/metrics").unwrap().text();
     assert!(has_metric(&metrics, &format!("gogate_acme_failures{{certificate=\"{HOST}\"}} 0")), "{metrics}");
@@ -173,18 +178,19 @@ fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
     // A node that restarts without a quorum serves the stored certificate from its first handshake.
     (0..3).for_each(|node| site.cluster.kill(node));
     site.cluster.start_node(1);
-    assert_eq!(eventually(TIMEOUT, "it listens", || served(site.secure[1], HOST, None)), first);
+    assert_eq!(eventually(TIMEOUT, "it listens", || served_certificate(site.secure[1], HOST, None)), first);
     assert_eq!(site.ca.request_count("/finalize"), 1);
 }
 
 #[test]
 fn new_leader_resumes_an_order_at_every_step() {
-    let mut site = Site::start(3);
+    let mut site = AcmeFixture::start(3);
     let steps = ["/order", "/challenge", "/finalize", "/certificate"];
     site.ca.state().stalls = Some(steps[0]);
     site.apply("", "");
     site.await_requests(steps[0], 1);
-    // The counts can exceed 1 on a busy machine, if an election happened before a response was stored.
+    // The CA may have received several account or order requests already, because a new leader repeats a
+    // request whose response the previous leader had not stored.
     let placed = ["/new-account", "/new-order"].map(|path| site.ca.request_count(path));
     for (index, step) in steps.into_iter().enumerate() {
         site.await_requests(step, 1);
@@ -202,7 +208,7 @@ fn new_leader_resumes_an_order_at_every_step() {
         ["/new-account", "/new-order", "/challenge", "/finalize"].map(|path| site.ca.request_count(path)),
         [placed[0], placed[1], 1, 1]
     );
-    assert!((0..3).all(|node| site.served(node).issuer == site.ca.name()));
+    assert!((0..3).all(|node| site.served_certificate(node).issuer == site.ca.name()));
 }
 
 #[test]
@@ -211,7 +217,8 @@ fn validation_is_requested_only_when_every_live_node_can_answer() {
     let keys = tempfile::tempdir().unwrap();
     let file = |node: usize| keys.path().join(node.to_string());
     (0..3).for_each(|node| std::fs::write(file(node), node.to_string().repeat(64)).unwrap());
-    let site = Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
+    let site =
+        AcmeFixture::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
     site.apply("", "");
     let has_key = eventually(TIMEOUT, "the leader names the nodes that it waits for", || {
         let reports_waiting = |node: &usize| {
@@ -236,7 +243,7 @@ fn leader_that_cannot_decrypt_certificates_transfers_leadership() {
     let file = |node: usize| keys.path().join(node.to_string());
     (0..3).for_each(|node| std::fs::write(file(node), "a".repeat(64)).unwrap());
     let mut site =
-        Site::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
+        AcmeFixture::start_with(3, |node| format!("secrets: {{ key_file: '{}' }}\n", file(node).display()));
     site.apply_tls("acme: { directory: internal }", "", "");
     site.await_state("active");
     site.cluster.kill(2);
@@ -258,14 +265,14 @@ fn leader_that_cannot_decrypt_certificates_transfers_leadership() {
     });
     eventually(TIMEOUT, "the others know why", || {
         let listed = get(site.cluster.admin(0), "/v1/certificates").unwrap().json();
-        let problem = text(&listed[0]["nodes"]["n3"]["problem"]).to_owned();
+        let problem = json_str(&listed[0]["nodes"]["n3"]["problem"]).to_owned();
         if problem.contains("secrets.") { Ok(()) } else { Err(problem) }
     });
 }
 
 #[test]
 fn certificate_with_extra_names_is_accepted() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     site.ca.state().has_ari = true;
     site.ca.state().misissuance = Some(Misissuance::MoreDomains);
     site.apply("", "");
@@ -275,7 +282,7 @@ fn certificate_with_extra_names_is_accepted() {
 
 #[test]
 fn plaintext_requests_redirect_unless_a_route_names_the_listener() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     let routes = format!(
         ", {{ name: plain, listeners: [web], match: {{ host: {HOST}, path: /plain }}, respond: {{ body: plain }} }}\
          , {{ name: only, listeners: [secure], match: {{ host: only.example.com }}, respond: {{}} }}\
@@ -303,7 +310,7 @@ fn plaintext_requests_redirect_unless_a_route_names_the_listener() {
 
 #[test]
 fn internal_ca_certificates_verify_and_renew_waits_for_all_nodes() {
-    let site = Site::start(3);
+    let site = AcmeFixture::start(3);
     assert_eq!(get(site.cluster.admin(0), "/v1/internal-ca").unwrap().status, 404);
     let declared =
         "certificates: { all: { acme: { domains: ['*.example.com', example.com], directory: internal } } }";
@@ -312,24 +319,27 @@ fn internal_ca_certificates_verify_and_renew_waits_for_all_nodes() {
     let (_, listed, _) = site.cluster.cli(Some(1), &["certificate", "list"]);
     assert_eq!(listed.lines().count(), 2, "the host needs no certificate of its own: {listed}");
     let (_, root, _) = site.cluster.cli(Some(2), &["certificate", "root"]);
-    let mut before = served(site.secure[0], HOST, Some(&root)).unwrap();
+    let mut before = served_certificate(site.secure[0], HOST, Some(&root)).unwrap();
     for node in 0..3 {
         let (code, out, error) = site.cluster.cli(Some(node), &["certificate", "renew", "all"]);
         assert!(code == Some(0) && out.contains("active"), "{out}{error}");
-        let now: Vec<ServedCertificate> =
-            site.secure.iter().map(|at| served(*at, "example.com", Some(&root)).unwrap()).collect();
+        let now: Vec<ServedCertificate> = site
+            .secure
+            .iter()
+            .map(|at| served_certificate(*at, "example.com", Some(&root)).unwrap())
+            .collect();
         assert!(now[0] != before && now.iter().all(|one| *one == now[0]));
         before = now[0].clone();
     }
-    assert_eq!(site.renew(0).0, 404);
+    assert_eq!(site.request_renewal(0).0, 404);
 }
 
 #[test]
 fn misissued_certificate_never_replaces_a_valid_one() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     site.apply("", "");
     site.await_state("active");
-    let good = site.served(0);
+    let good = site.served_certificate(0);
     for (misissuance, reason) in [
         (Misissuance::OtherKey, "does not belong"),
         (Misissuance::OtherDomain, "it is not for shop.example.com"),
@@ -337,18 +347,18 @@ fn misissued_certificate_never_replaces_a_valid_one() {
         (Misissuance::NoCertificate, "is not used"),
     ] {
         site.ca.state().misissuance = Some(misissuance);
-        let (status, refusal) = site.renew(0);
-        assert!(status == 409 && text(&refusal["detail"]).contains(reason), "{misissuance:?}: {refusal}");
-        assert_eq!(site.served(0), good);
+        let (status, refusal) = site.request_renewal(0);
+        assert!(status == 409 && json_str(&refusal["detail"]).contains(reason), "{misissuance:?}: {refusal}");
+        assert_eq!(site.served_certificate(0), good);
     }
     site.ca.state().misissuance = None;
-    let (status, renewed) = site.renew(0);
+    let (status, renewed) = site.request_renewal(0);
     assert_eq!(
         (status, &renewed["state"], &renewed["error"]),
         (200, &json!("active"), &Value::Null),
         "{renewed}"
     );
-    assert_ne!(site.served(0), good);
+    assert_ne!(site.served_certificate(0), good);
 }
 
 #[test]
@@ -362,13 +372,13 @@ fn failed_challenge_ends_an_order_that_the_ca_leaves_pending() {
 }
 
 fn assert_failed_challenge_is_explained(leaves_pending: bool) {
-    let (site, other) = (Site::start(1), TestService::start("other"));
+    let (site, other) = (AcmeFixture::start(1), TestService::start("other"));
     site.ca.state().checks_at = vec![other.address];
     site.ca.state().leaves_pending = leaves_pending;
     site.apply("", "");
     let error = site.await_state("failing")["error"].clone();
-    assert!(text(&error).contains("the CA says \"it is unauthorized\""), "{error}");
-    assert!(text(&error).contains("port 80 of shop.example.com leads to another machine"), "{error}");
+    assert!(json_str(&error).contains("the CA says \"it is unauthorized\""), "{error}");
+    assert!(json_str(&error).contains("port 80 of shop.example.com leads to another machine"), "{error}");
     let (_, explanation, _) = site.cluster.cli(None, &["certificate", "get", HOST]);
     assert!(explanation.contains("leads to another machine"), "{explanation}");
     site.ca.state().checks_at = vec![site.cluster.web(0)];
@@ -382,10 +392,10 @@ fn assert_failed_challenge_is_explained(leaves_pending: bool) {
 
 #[test]
 fn non_acme_server_is_reported_and_a_changed_directory_is_tried_immediately() {
-    let (site, other) = (Site::start(1), TestService::start("other"));
+    let (site, other) = (AcmeFixture::start(1), TestService::start("other"));
     site.apply_tls(&format!("acme: {{ directory: 'http://{}/' }}", other.address), "", "");
     let failing = site.await_state("failing");
-    assert!(text(&failing["error"]).contains("its response is not one of ACME"), "{failing}");
+    assert!(json_str(&failing["error"]).contains("its response is not one of ACME"), "{failing}");
     site.ca.state().refuses = Some((429, "rateLimited", i64::MAX));
     site.apply("", "");
     site.await_requests("/new-order", 1);
@@ -396,26 +406,28 @@ fn non_acme_server_is_reported_and_a_changed_directory_is_tried_immediately() {
 
 #[test]
 fn orders_back_off_if_the_ca_revokes_every_certificate() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     site.ca.state().has_ari = true;
     site.ca.state().revoked = usize::MAX;
     site.apply("", "");
     site.await_requests("/certificate", 2);
-    // ARI is polled every 5 s, while the third order has a backoff of 30 s.
+    // Wait for two more polls of ACME Renewal Information (ARI), which are 5 s apart. The third order must
+    // not start meanwhile, because its backoff is 30 s.
     site.await_requests("/ari", site.ca.request_count("/ari") + 2);
     assert_eq!(site.ca.state().orders.len(), 2);
 }
 
 #[test]
 fn ca_rate_limit_is_respected_across_a_restart() {
-    let mut site = Site::start(1);
+    let mut site = AcmeFixture::start(1);
     site.ca.state().refuses = Some((429, "rateLimited", 3 * 3600));
     site.apply("", "");
     let limited = site.await_state("failing");
-    assert!(text(&limited["error"]).contains("it is rateLimited"), "{limited}");
+    assert!(json_str(&limited["error"]).contains("it is rateLimited"), "{limited}");
     let placed = site.ca.request_count("/new-order");
     site.restart(0);
-    // Once a second host has its certificate, the leader has also considered retrying the first host.
+    // Let a second host obtain a certificate. By then the leader has had the chance to retry the first host's
+    // rate-limited order, which it must not do.
     site.ca.state().refuses = None;
     site.apply("", ", { name: z, match: { host: z.example.com }, respond: {} }");
     site.await_requests("/certificate", 1);
@@ -425,29 +437,31 @@ fn ca_rate_limit_is_respected_across_a_restart() {
 
 #[test]
 fn fallback_ca_issues_and_only_it_receives_the_external_account() {
-    let (site, second) = (Site::start(1), AcmeServer::start());
-    site.ca.state().refuses = Some((429, "rateLimited", DAY));
+    let (site, second) = (AcmeFixture::start(1), AcmeServer::start());
+    site.ca.state().refuses = Some((429, "rateLimited", SECONDS_PER_DAY));
     second.state().requires_external_account = true;
     site.apply(
         &format!(", fallback: '{}', account: {{ key_id: k1, hmac: c2VjcmV0 }}", second.directory()),
         "",
     );
     assert_eq!(site.await_state("active")["directory"], second.directory());
-    assert_eq!(site.served(0).issuer, second.name());
+    assert_eq!(site.served_certificate(0).issuer, second.name());
     assert!(site.ca.state().accounts[0]["externalAccountBinding"].is_null());
     assert!(!get(site.cluster.admin(0), "/v1/config").unwrap().text().contains("c2VjcmV0"));
 }
 
 #[test]
 fn ari_triggers_a_renewal_that_names_the_replaced_certificate() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     site.ca.state().has_ari = true;
     site.apply("", "");
     site.await_requests("/ari", 1);
-    let first = site.served(0);
+    let first = site.served_certificate(0);
     assert_eq!((first.issuer.clone(), site.ca.state().orders.len()), (site.ca.name(), 1));
     site.ca.state().revoked = 1;
-    eventually(TIMEOUT, "it is renewed", || (site.served(0) != first).then_some(()).ok_or_else(String::new));
+    eventually(TIMEOUT, "it is renewed", || {
+        (site.served_certificate(0) != first).then_some(()).ok_or_else(String::new)
+    });
     let state = site.ca.state();
     let advised = state.requests.iter().find_map(|path| path.strip_prefix("/ari/"));
     assert_eq!((state.orders[0].replaces.as_str(), state.orders[1].replaces.as_str()), (None, advised));
@@ -455,7 +469,7 @@ fn ari_triggers_a_renewal_that_names_the_replaced_certificate() {
 
 #[test]
 fn renewal_without_ari_uses_age_and_recreates_a_lost_account() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     site.ca.state().lifetime = Some(12);
     site.apply("", "");
     site.await_requests("/certificate", 1);
@@ -468,11 +482,12 @@ fn renewal_without_ari_uses_age_and_recreates_a_lost_account() {
 
 #[test]
 fn clock_skew_of_months_does_not_cause_repeated_orders() {
-    let site = Site::start(1);
-    site.ca.state().ahead = -80 * DAY;
+    let site = AcmeFixture::start(1);
+    site.ca.state().ahead = -80 * SECONDS_PER_DAY;
     site.apply("", "");
     site.await_state("active");
-    // Delay a second host's order, so that it starts after the pause that follows every issuance.
+    // Make the CA reject a second host's first order. The retry then comes after the gateway's pause between
+    // issuances, so a needless reorder for the first host would be visible by then.
     site.ca.state().refuses = Some((400, "malformed", 0));
     site.apply("", ", { name: z, match: { host: z.example.com }, respond: {} }");
     site.await_requests("/new-order", 2);
@@ -484,7 +499,7 @@ fn clock_skew_of_months_does_not_cause_repeated_orders() {
 
 #[test]
 fn changed_domains_or_ca_trigger_an_order_but_a_restored_host_does_not() {
-    let site = Site::start(1);
+    let site = AcmeFixture::start(1);
     let declare = |domains: &str, directory: &str| {
         let declared = format!(
             "certificates: {{ a: {{ acme: {{ domains: [{domains}], directory: '{directory}' }} }} }}"
@@ -493,26 +508,31 @@ fn changed_domains_or_ca_trigger_an_order_but_a_restored_host_does_not() {
     };
     declare(HOST, &site.ca.directory());
     site.await_state("active");
-    let first = site.served(0);
+    let first = site.served_certificate(0);
     site.apply_tls("acme: { directory: internal }", "", "");
     declare(HOST, &site.ca.directory());
-    assert_eq!(site.served(0), first);
+    assert_eq!(site.served_certificate(0), first);
 
     site.ca.state().stalls = Some("/finalize");
     declare(&format!("{HOST}, www.example.com"), &site.ca.directory());
     site.await_requests("/finalize", 2);
-    assert_eq!((site.await_state("pending")["error"].clone(), site.served(0)), (Value::Null, first));
-    assert!(served(site.secure[0], "www.example.com", None).unwrap().issuer.contains("self-signed"));
+    assert_eq!(
+        (site.await_state("pending")["error"].clone(), site.served_certificate(0)),
+        (Value::Null, first)
+    );
+    assert!(
+        served_certificate(site.secure[0], "www.example.com", None).unwrap().issuer.contains("self-signed")
+    );
     site.ca.state().stalls = None;
     site.await_state("active");
-    assert_eq!(served(site.secure[0], "www.example.com", None).unwrap().issuer, site.ca.name());
+    assert_eq!(served_certificate(site.secure[0], "www.example.com", None).unwrap().issuer, site.ca.name());
     assert_eq!(site.ca.state().orders.len(), 2);
 
     declare(&format!("{HOST}, www.example.com"), "internal");
     let is_internal = |served: ServedCertificate| {
         if served.issuer.contains("internal CA") { Ok(()) } else { Err(served.issuer) }
     };
-    eventually(TIMEOUT, "the other CA has issued", || is_internal(site.served(0)));
+    eventually(TIMEOUT, "the other CA has issued", || is_internal(site.served_certificate(0)));
 }
 
 #[test]
@@ -542,7 +562,7 @@ fn proxy_command_reuses_its_certificate_after_a_restart_with_other_flags() {
             backends.contains(&service.address.to_string()).then_some(()).ok_or(backends)
         });
         eventually(TIMEOUT, "it shows the CA's certificate", || {
-            served(https, HOST, None)
+            served_certificate(https, HOST, None)
                 .and_then(|served| (served.issuer == ca.name()).then_some(()).ok_or(served.issuer))
         });
         assert_eq!(call(http, "GET", "/", &[("Host", HOST)], "").unwrap().status, 308);

@@ -21,17 +21,17 @@ use x509_parser::{certification_request::X509CertificationRequest, prelude::From
 
 use crate::harness::call;
 
-pub const DAY: i64 = 24 * 3600;
+pub const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// A mock CA that stops when it is dropped.
 pub struct AcmeServer {
     address: SocketAddr,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<CaState>>,
 }
 
 /// The mock CA's configured behaviour and its record of requests.
 #[derive(Default)]
-pub struct State {
+pub struct CaState {
     /// The addresses at which http-01 challenges are validated. All of them must answer.
     pub checks_at: Vec<SocketAddr>,
     /// Whether to close connections without responding.
@@ -51,11 +51,13 @@ pub struct State {
     pub has_ari: bool,
     /// Whether to offer dns-01 instead of http-01.
     pub offers_dns: bool,
-    /// ARI advises immediate renewal for the first `revoked` certificates.
+    /// The number of certificates, counted from the first issued, for which ACME Renewal Information (ARI)
+    /// advises immediate renewal.
     pub revoked: usize,
     /// The payloads of the accepted new-account requests.
     pub accounts: Vec<Value>,
-    /// The first `forgotten` accounts are rejected with `accountDoesNotExist`.
+    /// The number of ACME accounts, counted from the first created, that the CA rejects with
+    /// `accountDoesNotExist`.
     pub forgotten: usize,
     pub orders: Vec<Order>,
     /// The paths of all requests.
@@ -81,14 +83,14 @@ pub struct Order {
     chain: Option<String>,
 }
 
-struct Reply(u16, Vec<(&'static str, String)>, String);
+struct HttpResponse(u16, Vec<(&'static str, String)>, String);
 
 struct CsrPublicKey(Vec<u8>);
 
 impl AcmeServer {
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<State>>::default());
+        let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<CaState>>::default());
         let mut root = CertificateParams::default();
         root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         root.distinguished_name.push(rcgen::DnType::CommonName, address.to_string());
@@ -112,7 +114,7 @@ impl AcmeServer {
         format!("CN={}", self.address)
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, CaState> {
         self.state.lock().unwrap()
     }
 
@@ -132,7 +134,7 @@ impl Drop for AcmeServer {
 }
 
 /// Serves one request on `stream`.
-fn serve(mut stream: &TcpStream, state: &Mutex<State>, root: &CertifiedIssuer<'_, KeyPair>) -> Option<()> {
+fn serve(mut stream: &TcpStream, state: &Mutex<CaState>, root: &CertifiedIssuer<'_, KeyPair>) -> Option<()> {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> =
         reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
@@ -148,10 +150,10 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>, root: &CertifiedIssuer<'_
     locked.requests.push(path.to_owned());
     let signed: Value = serde_json::from_slice(&body).unwrap_or_default();
     let [header, payload]: [Value; 2] = ["protected", "payload"]
-        .map(|part| serde_json::from_slice(&decoded(&signed[part])).unwrap_or_default());
+        .map(|part| serde_json::from_slice(&decode_base64url(&signed[part])).unwrap_or_default());
     let base = format!("http://{}", stream.local_addr().ok()?);
-    let Reply(status, headers, body) = locked.reply(&base, path, &header, &payload, root);
-    let date = httpdate::fmt_http_date(locked.time(0).into());
+    let HttpResponse(status, headers, body) = locked.reply(&base, path, &header, &payload, root);
+    let date = httpdate::fmt_http_date(locked.ca_time_after(0).into());
     drop(locked);
     while state.lock().unwrap().stalls.is_some_and(|stalled| path.starts_with(stalled)) {
         thread::sleep(Duration::from_millis(10));
@@ -162,16 +164,16 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>, root: &CertifiedIssuer<'_
     stream.write_all(format!("HTTP/1.1 {status} \r\n{fields}\r\n{headers}\r\n{body}").as_bytes()).ok()
 }
 
-fn decoded(text: &Value) -> Vec<u8> {
+fn decode_base64url(text: &Value) -> Vec<u8> {
     BASE64_URL_SAFE_NO_PAD.decode(text.as_str().unwrap_or_default()).unwrap()
 }
 
-fn problem(status: u16, kind: &str) -> Value {
+fn problem_document(status: u16, kind: &str) -> Value {
     json!({ "type": format!("urn:ietf:params:acme:error:{kind}"), "detail": format!("it is {kind}"), "status": status })
 }
 
-impl State {
-    fn time(&self, seconds: i64) -> OffsetDateTime {
+impl CaState {
+    fn ca_time_after(&self, seconds: i64) -> OffsetDateTime {
         OffsetDateTime::now_utc() + time::Duration::seconds(self.ahead + seconds)
     }
 
@@ -182,9 +184,10 @@ impl State {
         header: &Value,
         payload: &Value,
         root: &CertifiedIssuer<'_, KeyPair>,
-    ) -> Reply {
-        let ok = |body: Value| Reply(200, Vec::new(), body.to_string());
-        let refusal = |status, kind| Reply(status, Vec::new(), problem(status, kind).to_string());
+    ) -> HttpResponse {
+        let ok = |body: Value| HttpResponse(200, Vec::new(), body.to_string());
+        let refusal =
+            |status, kind| HttpResponse(status, Vec::new(), problem_document(status, kind).to_string());
         let account = header["kid"].as_str().and_then(|url| url.rsplit('/').next()?.parse::<usize>().ok());
         if account.is_some_and(|account| account < self.forgotten) {
             return refusal(400, "accountDoesNotExist");
@@ -198,7 +201,7 @@ impl State {
                 "newOrder": format!("{base}/new-order"), "renewalInfo": self.has_ari.then(|| format!("{base}/ari")),
                 "meta": { "externalAccountRequired": self.requires_external_account },
             })),
-            "nonce" => Reply(200, Vec::new(), String::new()),
+            "nonce" => HttpResponse(200, Vec::new(), String::new()),
             "new-account"
                 if self.requires_external_account && payload["externalAccountBinding"].is_null() =>
             {
@@ -206,58 +209,68 @@ impl State {
             }
             "new-account" => {
                 self.accounts.push(payload.clone());
-                Reply(
+                HttpResponse(
                     201,
                     vec![("location", format!("{base}/account/{}", self.accounts.len() - 1))],
                     "{}".into(),
                 )
             }
             "new-order" => self.new_order(base, payload),
-            "order" => ok(self.order(base, order)),
+            "order" => ok(self.order_json(base, order)),
             "authorization" => {
                 let (challenge, name) =
-                    (self.challenge(base, order, domain), &self.orders[order].domains[domain]);
+                    (self.challenge_json(base, order, domain), &self.orders[order].domains[domain]);
                 let identifier = json!({ "type": "dns", "value": name });
                 ok(
                     json!({ "identifier": identifier, "status": challenge["status"], "challenges": [challenge] }),
                 )
             }
             "challenge" => {
-                self.check(order, domain);
-                ok(self.challenge(base, order, domain))
+                self.validate_challenge(order, domain);
+                ok(self.challenge_json(base, order, domain))
             }
             "finalize" => {
-                self.orders[order].chain = Some(self.issue(order, &decoded(&payload["csr"]), root));
-                ok(self.order(base, order))
+                self.orders[order].chain =
+                    Some(self.issue_certificate(order, &decode_base64url(&payload["csr"]), root));
+                ok(self.order_json(base, order))
             }
-            "certificate" => Reply(200, Vec::new(), self.orders[order].chain.clone().unwrap()),
+            "certificate" => HttpResponse(200, Vec::new(), self.orders[order].chain.clone().unwrap()),
             "ari" => {
-                let serial = decoded(&parts[1].rsplit('.').next().into());
-                let start = if usize::from(serial[1]) < self.revoked { -2 * DAY } else { 70 * DAY };
-                let [start, end] = [start, start + DAY].map(|at| self.time(at).format(&Rfc3339).unwrap());
+                let serial = decode_base64url(&parts[1].rsplit('.').next().into());
+                let start = if usize::from(serial[1]) < self.revoked {
+                    -2 * SECONDS_PER_DAY
+                } else {
+                    70 * SECONDS_PER_DAY
+                };
+                let [start, end] = [start, start + SECONDS_PER_DAY]
+                    .map(|at| self.ca_time_after(at).format(&Rfc3339).unwrap());
                 let advice = json!({ "suggestedWindow": { "start": start, "end": end } });
-                Reply(200, vec![("retry-after", "1".into())], advice.to_string())
+                HttpResponse(200, vec![("retry-after", "1".into())], advice.to_string())
             }
             _ => refusal(404, "malformed"),
         }
     }
 
-    fn new_order(&mut self, base: &str, payload: &Value) -> Reply {
+    fn new_order(&mut self, base: &str, payload: &Value) -> HttpResponse {
         if let Some((status, kind, seconds)) = self.refuses {
-            return Reply(
+            return HttpResponse(
                 status,
                 vec![("retry-after", seconds.to_string())],
-                problem(status, kind).to_string(),
+                problem_document(status, kind).to_string(),
             );
         }
         let identifiers = payload["identifiers"].as_array().unwrap().iter();
         let domains: Vec<String> = identifiers.map(|one| one["value"].as_str().unwrap().to_owned()).collect();
         let (number, checked) = (self.orders.len(), vec![None; domains.len()]);
         self.orders.push(Order { domains, replaces: payload["replaces"].clone(), checked, chain: None });
-        Reply(201, vec![("location", format!("{base}/order/{number}"))], self.order(base, number).to_string())
+        HttpResponse(
+            201,
+            vec![("location", format!("{base}/order/{number}"))],
+            self.order_json(base, number).to_string(),
+        )
     }
 
-    fn order(&self, base: &str, number: usize) -> Value {
+    fn order_json(&self, base: &str, number: usize) -> Value {
         let Order { domains, replaces, checked, chain } = &self.orders[number];
         let status = match chain {
             Some(_) => "valid",
@@ -279,7 +292,7 @@ impl State {
         })
     }
 
-    fn challenge(&self, base: &str, order: usize, domain: usize) -> Value {
+    fn challenge_json(&self, base: &str, order: usize, domain: usize) -> Value {
         let checked = &self.orders[order].checked[domain];
         let status =
             checked.as_ref().map_or("pending", |error| if error.is_null() { "valid" } else { "invalid" });
@@ -288,19 +301,22 @@ impl State {
         json!({ "type": kind, "url": url, "token": token, "status": status, "error": checked })
     }
 
-    fn check(&mut self, order: usize, domain: usize) {
+    fn validate_challenge(&mut self, order: usize, domain: usize) {
         let (token, host) = (format!("token-{order}-{domain}"), &self.orders[order].domains[domain]);
         let answers = |address: &SocketAddr| {
             let response =
                 call(*address, "GET", &format!("/.well-known/acme-challenge/{token}"), &[("Host", host)], "");
             response.is_ok_and(|response| response.text().starts_with(&format!("{token}.")))
         };
-        let error =
-            if self.checks_at.iter().all(answers) { Value::Null } else { problem(403, "unauthorized") };
+        let error = if self.checks_at.iter().all(answers) {
+            Value::Null
+        } else {
+            problem_document(403, "unauthorized")
+        };
         self.orders[order].checked[domain] = Some(error);
     }
 
-    fn issue(&self, order: usize, request: &[u8], root: &CertifiedIssuer<'_, KeyPair>) -> String {
+    fn issue_certificate(&self, order: usize, request: &[u8], root: &CertifiedIssuer<'_, KeyPair>) -> String {
         let (_, request) = X509CertificationRequest::from_der(request).unwrap();
         let mut key =
             CsrPublicKey(request.certification_request_info.subject_pki.subject_public_key.data.to_vec());
@@ -311,13 +327,15 @@ impl State {
             }
             Some(Misissuance::OtherDomain) => domains = vec!["other.example".into()],
             Some(Misissuance::MoreDomains) => domains.push("other.example".into()),
-            Some(Misissuance::Expired) => start = -100 * DAY,
+            Some(Misissuance::Expired) => start = -100 * SECONDS_PER_DAY,
             Some(Misissuance::NoCertificate) => return "<html>".into(),
             None => {}
         }
         let mut params = CertificateParams::new(domains).unwrap();
-        (params.not_before, params.not_after) =
-            (self.time(start), self.time(start + self.lifetime.unwrap_or(90 * DAY)));
+        (params.not_before, params.not_after) = (
+            self.ca_time_after(start),
+            self.ca_time_after(start + self.lifetime.unwrap_or(90 * SECONDS_PER_DAY)),
+        );
         params.serial_number = Some(vec![1, u8::try_from(order).unwrap()].into());
         params.use_authority_key_identifier_extension = true;
         params.signed_by(&key, root).unwrap().pem() + &root.pem()

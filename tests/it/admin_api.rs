@@ -9,7 +9,7 @@ use std::{
 use crate::{
     harness::{Connection, TestCluster, TestService, call, eventually, get, has_metric, json},
     http2::Client,
-    metrics::is_as_documented,
+    metrics::assert_metrics_match_docs,
 };
 
 #[test]
@@ -135,7 +135,7 @@ fn stats_reports_traffic_in_total_and_by_service_and_endpoint() {
         }],
     });
     assert_eq!(stats, expected, "{stats:#}");
-    is_as_documented(&get(admin, "/metrics").unwrap().text());
+    assert_metrics_match_docs(&get(admin, "/metrics").unwrap().text());
 }
 
 #[test]
@@ -269,7 +269,8 @@ fn dns_rebinding_requests_are_rejected() {
         assert_eq!(status, 403, "{response}");
         assert!(response.contains("`evil.example`") && response.contains("`admin.hosts`"), "{response}");
     }
-    // A foreign page can also call the IP address directly, because browsers send no preflight for a GET.
+    // A web page of another origin can also call the admin API by IP address, because browsers send no CORS
+    // preflight for a GET.
     let (status, response) =
         by("GET", "/v1/services", &admin.to_string(), "origin: https://evil.example\r\n");
     assert!(status == 403 && response.contains("`admin.hosts`"), "{response}");

@@ -14,28 +14,28 @@ use serde_json::json;
 
 use crate::{
     harness::{TestCluster, free_address},
-    jwt::{SECRET, bearer, good_claims, hs256, in_seconds},
+    jwt::{SECRET, bearer_header, good_claims, hs256_token, unix_time_after},
     upstream::{Gateway, Message, Peer, Upstream, eventually, yaml},
 };
 
-/// A low-cost bcrypt hash of the password `secret`. `ARGON2` hashes the same password.
-pub const BCRYPT: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
-const ARGON2: &str =
+/// A low-cost bcrypt hash of the password `secret`. `ARGON2_HASH` hashes the same password.
+pub const BCRYPT_HASH: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
+const ARGON2_HASH: &str =
     "$argon2id$v=19$m=1024,t=2,p=1$c2FsdHNhbHRzYWx0$RGrC2kghhmdFPTu+VWYImMCAKqufCVt9PjEVxccoErs";
 
 /// Starts an echo server behind a gateway whose only route has `policy`.
-pub fn gateway(policy: &str) -> (Gateway, Upstream) {
-    gateway_with(policy, "")
+pub fn gateway_with_policy(policy: &str) -> (Gateway, Upstream) {
+    gateway_with_services(policy, "")
 }
 
-/// Like [`gateway`], with additional services in the document.
-pub fn gateway_with(policy: &str, services: &str) -> (Gateway, Upstream) {
+/// Like [`gateway_with_policy`], with additional services in the document.
+pub fn gateway_with_services(policy: &str, services: &str) -> (Gateway, Upstream) {
     let upstream = Upstream::echo();
-    let gateway = Gateway::start(&yaml(&document(policy, services, upstream.address)));
+    let gateway = Gateway::start(&yaml(&document_with_policy(policy, services, upstream.address)));
     (gateway, upstream)
 }
 
-pub fn document(policy: &str, services: &str, echo: SocketAddr) -> String {
+pub fn document_with_policy(policy: &str, services: &str, echo: SocketAddr) -> String {
     format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ api: {{ endpoints: [{{ address: '{echo}' }}] }}, {services} }}
@@ -46,17 +46,17 @@ policies: {{ p: {{ {policy} }} }}
 }
 
 /// Sends a GET with the extra header `lines`, each terminated by CRLF, and returns the response.
-pub fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
+pub fn get_with_headers(client: &mut Peer, path: &str, lines: &str) -> Message {
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
     client.response()
 }
 
-pub fn basic(user: &str, password: &str) -> String {
+pub fn basic_auth_header(user: &str, password: &str) -> String {
     format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{user}:{password}")))
 }
 
 /// Replaces a file atomically.
-pub fn replace(path: &Path, text: &str) {
+pub fn replace_file(path: &Path, text: &str) {
     fs::write(path.with_extension("new"), text).unwrap();
     fs::rename(path.with_extension("new"), path).unwrap();
 }
@@ -69,7 +69,7 @@ pub fn sha256(key: &str) -> String {
 
 #[test]
 fn api_key_authenticates_its_consumer_and_is_not_forwarded() {
-    let (gateway, _upstream) = gateway(&format!(
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "api_key: {{ query: key, keys: [{{ name: shop, sha256: {} }}, {{ name: bank, sha256: {} }}] }}",
         sha256("k-shop"),
         sha256("k bank+%")
@@ -83,7 +83,7 @@ fn api_key_authenticates_its_consumer_and_is_not_forwarded() {
         ("/?a=1&%6bey=k-shop&b", "", "shop"),
         ("/?a=1&b", "x-api-key: k bank+%\r\n", "bank"),
     ] {
-        let response = ask(&mut client, path, &format!("{spoofed}{lines}"));
+        let response = get_with_headers(&mut client, path, &format!("{spoofed}{lines}"));
         let seen = response.text();
         assert_eq!(response.status(), 200, "{path} {lines}");
         assert!(seen.starts_with("GET /?a=1&b HTTP/1.1\n"), "{seen}");
@@ -98,14 +98,15 @@ fn api_key_authenticates_its_consumer_and_is_not_forwarded() {
         ("/", "X-API-Key: k-shop\r\nX-API-Key: k-shop\r\n"),
         ("/?key=k-shop", "X-API-Key: k-shop\r\n"),
         ("/?key=k-shop&key=k-shop", ""),
-        // Duplicate keys are rejected, because the endpoint would read the copy that is not stripped.
+        // A request with two API keys is rejected, because the gateway would strip one key and the endpoint
+        // would read the other.
         ("/?key=k-shop&%6bey=other", ""),
         ("/?%6Bey=k-shop&ke%79=k-shop", ""),
         ("/?k%65y=k-shop", "X-API-Key: k-shop\r\n"),
         ("/?key=", ""),
         ("/", "Authorization: ApiKey k-shop\r\n"),
     ] {
-        let response = ask(&mut client, path, lines);
+        let response = get_with_headers(&mut client, path, lines);
         assert_eq!(
             (response.status(), response.field("www-authenticate")),
             (401, Some("ApiKey realm=\"gogate\"")),
@@ -119,19 +120,19 @@ fn api_key_authenticates_its_consumer_and_is_not_forwarded() {
 fn api_keys_file_is_reloaded() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys");
-    replace(&file, &format!("# ours\nshop:{}\n", sha256("one")));
-    let (gateway, _upstream) = gateway(&format!(
+    replace_file(&file, &format!("# ours\nshop:{}\n", sha256("one")));
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "api_key: {{ header: X-Key, forward_name: X-Who, forward_credential: true, keys_file: '{}' }}",
         file.display()
     ));
     let mut client = gateway.client();
-    let seen = ask(&mut client, "/", "X-Key: one\r\n").text();
+    let seen = get_with_headers(&mut client, "/", "X-Key: one\r\n").text();
     assert!(seen.contains("x-key: one\n") && seen.contains("x-who: shop\n"), "{seen}");
-    replace(&file, &format!("shop:{}\n", sha256("two")));
+    replace_file(&file, &format!("shop:{}\n", sha256("two")));
     eventually("the other key", || {
         match (
-            ask(&mut client, "/", "X-Key: two\r\n").status(),
-            ask(&mut client, "/", "X-Key: one\r\n").status(),
+            get_with_headers(&mut client, "/", "X-Key: two\r\n").status(),
+            get_with_headers(&mut client, "/", "X-Key: one\r\n").status(),
         ) {
             (200, 401) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -143,27 +144,32 @@ fn api_keys_file_is_reloaded() {
 fn invalid_api_keys_file_keeps_the_previous_keys() {
     let (cluster, upstream) = (TestCluster::start(1), Upstream::echo());
     let file = cluster.dir.path().join("api-keys");
-    replace(&file, &format!("shop:{}\n", sha256("one")));
+    replace_file(&file, &format!("shop:{}\n", sha256("one")));
     let policy = format!("api_key: {{ keys_file: '{}' }}", file.display());
-    cluster.apply(0, &document(&policy, "", upstream.address));
+    cluster.apply(0, &document_with_policy(&policy, "", upstream.address));
 
-    replace(&file, "two");
+    replace_file(&file, "two");
     // The warning shows that the node has read the invalid content.
     cluster.await_log(0, &["WARN", &file.display().to_string()], 1);
     let mut client = Peer::connect(cluster.web(0));
-    assert_eq!(ask(&mut client, "/", "X-API-Key: one\r\n").status(), 200);
-    assert_eq!(ask(&mut client, "/", "X-API-Key: two\r\n").status(), 401);
+    assert_eq!(get_with_headers(&mut client, "/", "X-API-Key: one\r\n").status(), 200);
+    assert_eq!(get_with_headers(&mut client, "/", "X-API-Key: two\r\n").status(), 401);
 }
 
 // === basic_auth ===
 
 #[test]
 fn password_authenticates_its_user_and_is_not_forwarded() {
-    let (gateway, _upstream) =
-        gateway(&format!("basic_auth: {{ users: {{ ada: '{BCRYPT}', grace: '{ARGON2}' }}, realm: shop }}"));
+    let (gateway, _upstream) = gateway_with_policy(&format!(
+        "basic_auth: {{ users: {{ ada: '{BCRYPT_HASH}', grace: '{ARGON2_HASH}' }}, realm: shop }}"
+    ));
     let mut client = gateway.client();
     for user in ["ada", "grace", "ada"] {
-        let response = ask(&mut client, "/", &format!("X-User: root\r\n{}", basic(user, "secret")));
+        let response = get_with_headers(
+            &mut client,
+            "/",
+            &format!("X-User: root\r\n{}", basic_auth_header(user, "secret")),
+        );
         let seen = response.text();
         assert_eq!(response.status(), 200, "{user}");
         assert!(seen.contains(&format!("x-user: {user}\n")) && !seen.contains("root"), "{seen}");
@@ -171,16 +177,16 @@ fn password_authenticates_its_user_and_is_not_forwarded() {
     }
     for lines in [
         String::new(),
-        basic("ada", "Secret"),
-        basic("ada", ""),
-        basic("eve", "secret"),
-        basic("", "secret"),
-        basic("ADA", "secret"),
+        basic_auth_header("ada", "Secret"),
+        basic_auth_header("ada", ""),
+        basic_auth_header("eve", "secret"),
+        basic_auth_header("", "secret"),
+        basic_auth_header("ADA", "secret"),
         "Authorization: Basic !!!\r\n".to_owned(),
         format!("Authorization: Basic {}\r\n", STANDARD.encode("ada")),
         format!("Authorization: Bearer {}\r\n", STANDARD.encode("ada:secret")),
     ] {
-        let response = ask(&mut client, "/", &lines);
+        let response = get_with_headers(&mut client, "/", &lines);
         let challenge = "Basic realm=\"shop\", charset=\"UTF-8\"";
         assert_eq!(
             (response.status(), response.field("www-authenticate")),
@@ -194,20 +200,20 @@ fn password_authenticates_its_user_and_is_not_forwarded() {
 fn users_file_is_reloaded() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("users");
-    replace(&file, &format!("ada:{BCRYPT}\n"));
-    let (gateway, _upstream) = gateway(&format!(
+    replace_file(&file, &format!("ada:{BCRYPT_HASH}\n"));
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "basic_auth: {{ users_file: '{}', forward_user: X-Who, forward_credential: true }}",
         file.display()
     ));
     let mut client = gateway.client();
-    let seen = ask(&mut client, "/", &basic("ada", "secret")).text();
+    let seen = get_with_headers(&mut client, "/", &basic_auth_header("ada", "secret")).text();
     assert!(seen.contains("x-who: ada\n") && seen.contains("authorization: Basic"), "{seen}");
-    replace(&file, &format!("grace:{ARGON2}\n"));
+    replace_file(&file, &format!("grace:{ARGON2_HASH}\n"));
     // The cached verification of ada's password must be dropped when she is removed.
     eventually("the other user", || {
         match (
-            ask(&mut client, "/", &basic("grace", "secret")).status(),
-            ask(&mut client, "/", &basic("ada", "secret")).status(),
+            get_with_headers(&mut client, "/", &basic_auth_header("grace", "secret")).status(),
+            get_with_headers(&mut client, "/", &basic_auth_header("ada", "secret")).status(),
         ) {
             (200, 401) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -219,19 +225,21 @@ fn users_file_is_reloaded() {
 fn password_hashing_does_not_block_other_requests() {
     let slow = "$2b$12$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
     let upstream = Upstream::echo();
-    let text = document(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"), "", upstream.address)
-        .replace("routes: [", "routes: [{ name: open, match: { path: /open }, service: api }, ");
+    let text =
+        document_with_policy(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"), "", upstream.address)
+            .replace("routes: [", "routes: [{ name: open, match: { path: /open }, service: api }, ");
     let gateway = Gateway::start_with(1, Duration::ZERO, &yaml(&text));
     let answered: Vec<_> = (0..4)
         .map(|number| {
             let mut client = gateway.client();
-            let credentials = basic("ada", &number.to_string());
+            let credentials = basic_auth_header("ada", &number.to_string());
             client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{credentials}\r\n"));
             std::thread::spawn(move || (client.response().status(), Instant::now()))
         })
         .collect();
-    // The single worker receives this request after the four that need hashing.
-    assert_eq!(ask(&mut gateway.client(), "/open", "").status(), 200);
+    // This request needs no password, and must be served while the only worker has four password checks
+    // pending.
+    assert_eq!(get_with_headers(&mut gateway.client(), "/open", "").status(), 200);
     let open = Instant::now();
     let answered: Vec<_> = answered.into_iter().map(|thread| thread.join().unwrap()).collect();
     assert!(answered.iter().all(|(status, _)| *status == 401), "{answered:?}");
@@ -240,10 +248,14 @@ fn password_hashing_does_not_block_other_requests() {
 
 #[test]
 fn concurrent_requests_with_the_same_password_all_succeed() {
-    let (gateway, _upstream) = gateway(&format!("basic_auth: {{ users: {{ jürgen: '{BCRYPT}' }} }}"));
+    let (gateway, _upstream) =
+        gateway_with_policy(&format!("basic_auth: {{ users: {{ jürgen: '{BCRYPT_HASH}' }} }}"));
     let mut clients: Vec<_> = (0..100).map(|_| gateway.client()).collect();
     for client in &mut clients {
-        client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n", basic("jürgen", "secret")));
+        client.send(&format!(
+            "GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n",
+            basic_auth_header("jürgen", "secret")
+        ));
     }
     for client in &mut clients {
         let response = client.response();
@@ -254,13 +266,13 @@ fn concurrent_requests_with_the_same_password_all_succeed() {
 #[test]
 fn requests_are_shed_when_the_hashing_queue_is_full() {
     let slow = "$2b$12$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
-    let (gateway, _upstream) = gateway(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"));
+    let (gateway, _upstream) = gateway_with_policy(&format!("basic_auth: {{ users: {{ ada: '{slow}' }} }}"));
     let threads = std::thread::available_parallelism().unwrap().get().div_ceil(2);
     let mut clients: Vec<_> = (0..2 + 17 * threads).map(|_| gateway.client()).collect();
     for (number, client) in clients.iter_mut().enumerate() {
         client.send(&format!(
             "GET / HTTP/1.1\r\nHost: gate.example\r\n{}\r\n",
-            basic("ada", &number.to_string())
+            basic_auth_header("ada", &number.to_string())
         ));
     }
     // Requests beyond the queue limit are rejected immediately. The queued requests are cancelled when their
@@ -270,27 +282,27 @@ fn requests_are_shed_when_the_hashing_queue_is_full() {
 
 #[test]
 fn password_flood_from_one_network_does_not_starve_other_clients() {
-    let users: Vec<_> = (0..10).map(|number| format!("u{number}: '{BCRYPT}'")).collect();
+    let users: Vec<_> = (0..10).map(|number| format!("u{number}: '{BCRYPT_HASH}'")).collect();
     let upstream = Upstream::echo();
     let policy = format!("basic_auth: {{ users: {{ {} }} }}", users.join(", "));
-    let text = document(&policy, "", upstream.address) + "trusted_proxies: [127.0.0.1]\n";
+    let text = document_with_policy(&policy, "", upstream.address) + "trusted_proxies: [127.0.0.1]\n";
     let gateway = Gateway::start(&yaml(&text));
     let from = |address: &str, user: &str, password: &str| {
-        format!("X-Forwarded-For: {address}\r\n{}", basic(user, password))
+        format!("X-Forwarded-For: {address}\r\n{}", basic_auth_header(user, password))
     };
-    // Run twice as many clients as the hashing queue and threads can hold, until the gateway stops.
+    // Flood the gateway with twice as many clients as the password-hashing queue and threads can hold.
     let threads = std::thread::available_parallelism().unwrap().get().div_ceil(2);
     for number in 0..2 * 17 * threads {
         let mut client = gateway.client();
         let lines = from(&format!("2001:db8::{number:x}"), "u0", &format!("wrong{number}"));
-        std::thread::spawn(move || while ask(&mut client, "/", &lines).status() != 0 {});
+        std::thread::spawn(move || while get_with_headers(&mut client, "/", &lines).status() != 0 {});
     }
     gateway.await_metric("gogate_rejections_total{reason=\"auth_overload\"}");
     let mut client = gateway.client();
     for number in 0..10 {
         // Use a new user each time, so that no worker has the password cached.
         let lines = from(&format!("2001:db8:0:1{number}::1"), &format!("u{number}"), "secret");
-        assert_eq!(ask(&mut client, "/", &lines).status(), 200, "{number}");
+        assert_eq!(get_with_headers(&mut client, "/", &lines).status(), 200, "{number}");
     }
 }
 
@@ -308,7 +320,7 @@ pub fn auth_service(responses: impl Fn(&Message) -> String + Send + Sync + 'stat
 
 fn gateway_with_forward_auth(guard: &Upstream, keys: &str) -> (Gateway, Upstream) {
     let service = format!("guard: {{ endpoints: [{{ address: '{}' }}] }}", guard.address);
-    gateway_with(&format!("forward_auth: {{ service: guard, {keys} }}"), &service)
+    gateway_with_services(&format!("forward_auth: {{ service: guard, {keys} }}"), &service)
 }
 
 #[test]
@@ -355,7 +367,7 @@ fn forward_auth_allows_a_request_and_adds_identity_headers() {
     }
     assert_eq!(auth_request.fields.iter().filter(|(name, _)| name == "x-forwarded-method").count(), 1);
     // The next auth request reuses the connection.
-    assert_eq!(ask(&mut client, "/", "").status(), 200);
+    assert_eq!(get_with_headers(&mut client, "/", "").status(), 200);
     assert_eq!(guard.connections.load(Ordering::SeqCst), 1);
 }
 
@@ -367,7 +379,9 @@ fn forward_auth_sends_only_the_configured_headers() {
     });
     let (gateway, _upstream) =
         gateway_with_forward_auth(&guard, "request_headers: [Authorization], response_headers: [X-Seen]");
-    let text = ask(&mut gateway.client(), "/", "Authorization: x\r\nCookie: s=1\r\nAccept: a/b\r\n").text();
+    let text =
+        get_with_headers(&mut gateway.client(), "/", "Authorization: x\r\nCookie: s=1\r\nAccept: a/b\r\n")
+            .text();
     let seen = text.lines().find(|line| line.starts_with("x-seen: ")).unwrap();
     for expected in ["authorization", "host", "x-forwarded-for", "x-forwarded-uri", "x-request-id"] {
         assert!(seen.contains(expected), "{seen}");
@@ -397,23 +411,23 @@ fn forward_auth_denial_is_relayed_to_the_client() {
     });
     let (gateway, upstream) = gateway_with_forward_auth(&guard, "");
     let mut client = gateway.client();
-    let response = ask(&mut client, "/login", "");
+    let response = get_with_headers(&mut client, "/login", "");
     assert_eq!((response.status(), response.field("location")), (302, Some("https://login.example/")));
     assert_eq!(response.fields.iter().filter(|(name, _)| name == "set-cookie").count(), 2);
-    let response = ask(&mut client, "/401", "");
+    let response = get_with_headers(&mut client, "/401", "");
     assert_eq!((response.status(), response.text().as_str()), (401, "who?"));
     assert_eq!(
         (response.field("www-authenticate"), response.field("x-hop")),
         (Some("Digest realm=\"x\""), None)
     );
-    let response = ask(&mut client, "/500", "");
+    let response = get_with_headers(&mut client, "/500", "");
     assert_eq!((response.status(), response.text().as_str()), (500, "broken"));
-    let response = ask(&mut client, "/403", "");
+    let response = get_with_headers(&mut client, "/403", "");
     assert_eq!((response.status(), response.body.len()), (403, 70 << 10));
     client.send("HEAD /401 HTTP/1.1\r\nHost: gate.example\r\n\r\n");
     let response = client.response_to_head();
     assert_eq!((response.status(), response.field("content-length")), (401, Some("4")));
-    assert_eq!(ask(&mut client, "/500", "").status(), 500);
+    assert_eq!(get_with_headers(&mut client, "/500", "").status(), 500);
     assert_eq!(upstream.connections.load(Ordering::SeqCst), 0, "nothing reached the endpoint");
     gateway.await_metric("gogate_rejections_total{reason=\"auth_denied\"} 6");
 }
@@ -425,7 +439,7 @@ fn forward_auth_does_not_wait_for_the_body_of_an_approval() {
     let (gateway, _upstream) = gateway_with_forward_auth(&guard, "timeout: 1h");
     let mut client = gateway.client();
     for _ in 0..3 {
-        assert_eq!(ask(&mut client, "/", "").status(), 200);
+        assert_eq!(get_with_headers(&mut client, "/", "").status(), 200);
     }
 }
 
@@ -437,8 +451,12 @@ fn forward_auth_omits_conditional_and_range_headers() {
         format!("HTTP/1.1 {}\r\n\r\n", if is_conditional { "304 Not Modified" } else { "204 No Content" })
     });
     let (gateway, _upstream) = gateway_with_forward_auth(&guard, "");
-    let seen =
-        ask(&mut gateway.client(), "/", "If-Match: *\r\nIf-None-Match: *\r\nRange: bytes=0-1\r\n").text();
+    let seen = get_with_headers(
+        &mut gateway.client(),
+        "/",
+        "If-Match: *\r\nIf-None-Match: *\r\nRange: bytes=0-1\r\n",
+    )
+    .text();
     assert!(seen.contains("if-none-match: *") && seen.contains("range: bytes=0-1"), "{seen}");
 }
 
@@ -454,15 +472,16 @@ fn forward_auth_fails_closed_if_the_service_is_unavailable() {
     let nonsense = Upstream::replying("yes, let them in\r\n\r\n");
     for address in [gone, silent.address, half.address, nonsense.address] {
         let service = format!("guard: {{ endpoints: [{{ address: '{address}' }}] }}");
-        let (gateway, upstream) = gateway_with("forward_auth: { service: guard, timeout: 200ms }", &service);
+        let (gateway, upstream) =
+            gateway_with_services("forward_auth: { service: guard, timeout: 200ms }", &service);
         let mut client = gateway.client();
-        let response = ask(&mut client, "/", "");
+        let response = get_with_headers(&mut client, "/", "");
         assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{response:?}");
         assert_eq!(upstream.connections.load(Ordering::SeqCst), 0, "nothing reached the endpoint");
         gateway.await_metric("gogate_rejections_total{reason=\"auth_unavailable\"} 1");
     }
-    let (gateway, _upstream) = gateway_with("forward_auth: { service: guard }", "guard: {}");
-    assert_eq!(ask(&mut gateway.client(), "/", "").status(), 503);
+    let (gateway, _upstream) = gateway_with_services("forward_auth: { service: guard }", "guard: {}");
+    assert_eq!(get_with_headers(&mut gateway.client(), "/", "").status(), 503);
 }
 
 #[test]
@@ -473,7 +492,7 @@ fn combined_authentication_policies_must_all_pass() {
             .replace("204 Yes\r\nContent-Length: 0\r\n", "204 Yes\r\n")
     });
     let service = format!("guard: {{ endpoints: [{{ address: '{}' }}] }}", guard.address);
-    let (gateway, _upstream) = gateway_with(
+    let (gateway, _upstream) = gateway_with_services(
         &format!(
             "forward_auth: {{ service: guard }}, api_key: {{ keys: [{{ name: shop, sha256: {} }}] }},
              jwt: {{ algorithms: [HS256], secret: '{SECRET}', forward_claims: {{ sub: X-User }} }},
@@ -483,12 +502,12 @@ fn combined_authentication_policies_must_all_pass() {
         &service,
     );
     let mut client = gateway.client();
-    let token = bearer(&hs256(&good_claims()));
-    assert_eq!(ask(&mut client, "/", "X-API-Key: k-shop\r\n").status(), 401);
-    assert_eq!(ask(&mut client, "/", &token).status(), 401);
-    let other = bearer(&hs256(&json!({ "sub": "eve", "exp": in_seconds(60) })));
-    assert_eq!(ask(&mut client, "/", &format!("{other}X-API-Key: k-shop\r\n")).status(), 403);
-    let response = ask(&mut client, "/", &format!("{token}X-API-Key: k-shop\r\n"));
+    let token = bearer_header(&hs256_token(&good_claims()));
+    assert_eq!(get_with_headers(&mut client, "/", "X-API-Key: k-shop\r\n").status(), 401);
+    assert_eq!(get_with_headers(&mut client, "/", &token).status(), 401);
+    let other = bearer_header(&hs256_token(&json!({ "sub": "eve", "exp": unix_time_after(60) })));
+    assert_eq!(get_with_headers(&mut client, "/", &format!("{other}X-API-Key: k-shop\r\n")).status(), 403);
+    let response = get_with_headers(&mut client, "/", &format!("{token}X-API-Key: k-shop\r\n"));
     assert_eq!(response.status(), 200);
     // Header edits run after authentication, so they can remove a forwarded claim.
     assert!(
@@ -521,7 +540,7 @@ routes:
         upstream.address,
         sha256("k-shop")
     ));
-    let (gateway, log) = Gateway::start_logging(&AccessTarget::File(file.clone()), &document);
+    let (gateway, log) = Gateway::start_with_access_log(&AccessTarget::File(file.clone()), &document);
     for (path, lines, status) in [
         ("/open", "", 200),
         ("/open", "X-API-Key: k-shop\r\n", 401),
@@ -534,7 +553,7 @@ routes:
         ("/nowhere", "", 404),
         ("/other", "", 204),
     ] {
-        let response = ask(&mut gateway.client(), &format!("{path}?a=1&key=k-shop"), lines);
+        let response = get_with_headers(&mut gateway.client(), &format!("{path}?a=1&key=k-shop"), lines);
         assert_eq!(response.status(), status, "{path} {lines}");
     }
     let mut client = gateway.client();

@@ -9,7 +9,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\n\
     routes: [{ name: hi, match: { path: /hi }, respond: { status: 200, body: hi } }]\n";
 
-fn text(path: &std::path::Path) -> &str {
+fn path_str(path: &std::path::Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -21,7 +21,7 @@ fn backup_can_be_restored_into_another_cluster() {
         old.register(0, &format!("i{at}"), "api", "127.0.0.1:1".parse().unwrap());
     }
     let file = old.dir.path().join("backup");
-    let (code, out, error) = old.cli(None, &["cluster", "backup", text(&file), "-o", "json"]);
+    let (code, out, error) = old.cli(None, &["cluster", "backup", path_str(&file), "-o", "json"]);
     assert_eq!(code, Some(0), "{error}");
     let about: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((&about["instances"], &about["version"]), (&20.into(), &1.into()));
@@ -33,10 +33,10 @@ fn backup_can_be_restored_into_another_cluster() {
     damaged[middle] ^= 1;
     let broken = old.dir.path().join("broken");
     std::fs::write(&broken, damaged).unwrap();
-    let (code, _, error) = new.cli(None, &["cluster", "restore", text(&broken)]);
+    let (code, _, error) = new.cli(None, &["cluster", "restore", path_str(&broken)]);
     assert_eq!(code, Some(1));
     assert!(error.contains("checksum"), "{error}");
-    let (code, _, error) = new.cli(Some(1), &["cluster", "restore", text(&file)]);
+    let (code, _, error) = new.cli(Some(1), &["cluster", "restore", path_str(&file)]);
     assert_eq!(code, Some(0), "{error}");
     for node in 0..3 {
         eventually(TIMEOUT, "it serves what was restored", || match get(new.web(node), "/hi") {
@@ -46,10 +46,10 @@ fn backup_can_be_restored_into_another_cluster() {
         assert_eq!(new.instances(node).unwrap().len(), 20);
     }
     // Restoring into a non-empty cluster requires `--force`.
-    let (code, _, error) = new.cli(Some(2), &["cluster", "restore", text(&file)]);
+    let (code, _, error) = new.cli(Some(2), &["cluster", "restore", path_str(&file)]);
     assert_eq!(code, Some(1));
     assert!(error.contains("20 instances"), "{error}");
-    let (code, _, error) = new.cli(Some(2), &["cluster", "restore", text(&file), "--force"]);
+    let (code, _, error) = new.cli(Some(2), &["cluster", "restore", path_str(&file), "--force"]);
     assert_eq!(code, Some(0), "{error}");
     assert_eq!(new.status(0).unwrap()["nodes"].as_array().unwrap().len(), 3);
     let next = new.apply(0, &DOCUMENT.replace("/hi", "/ho"));
@@ -65,12 +65,12 @@ fn a_restore_names_the_node_that_lacks_a_file_of_the_document() {
         0,
         &format!(
             "{DOCUMENT}policies: {{ pages: {{ error_pages: {{ '503': {{ file: {} }} }} }} }}",
-            text(&page)
+            path_str(&page)
         ),
     );
-    assert_eq!(old.cli(None, &["cluster", "backup", text(&file)]).0, Some(0));
+    assert_eq!(old.cli(None, &["cluster", "backup", path_str(&file)]).0, Some(0));
     std::fs::remove_file(&page).unwrap();
-    let (code, _, error) = TestCluster::start(1).cli(None, &["cluster", "restore", text(&file)]);
+    let (code, _, error) = TestCluster::start(1).cli(None, &["cluster", "restore", path_str(&file)]);
     assert_eq!(code, Some(0), "{error}");
     assert!(error.contains("n1: failed: policy pages") && error.contains("sorry.html"), "{error}");
 }
@@ -79,10 +79,10 @@ fn a_restore_names_the_node_that_lacks_a_file_of_the_document() {
 fn restoring_a_backup_twice_does_not_reuse_indexes() {
     let old = TestCluster::start(1);
     let file = old.dir.path().join("backup");
-    assert_eq!(old.cli(None, &["cluster", "backup", text(&file)]).0, Some(0));
+    assert_eq!(old.cli(None, &["cluster", "backup", path_str(&file)]).0, Some(0));
     let [first, second] = [(); 2].map(|()| {
         let new = TestCluster::start(1);
-        assert_eq!(new.cli(None, &["cluster", "restore", text(&file)]).0, Some(0));
+        assert_eq!(new.cli(None, &["cluster", "restore", path_str(&file)]).0, Some(0));
         new.register(0, "i", "api", "127.0.0.1:1".parse().unwrap())["index"].as_u64().unwrap()
     });
     assert!(first < second && second < 1 << 53, "exact in JavaScript, too: {first}, {second}");
@@ -123,8 +123,9 @@ fn recovery_from_one_data_directory_requires_confirmation() {
     cluster.register(0, "i", "api", "127.0.0.1:1".parse().unwrap());
     cluster.register(2, "j", "api", "127.0.0.1:1".parse().unwrap());
     let folder = cluster.data_dir(2);
-    let recover =
-        |more: &[&str]| run(gogate().args(["cluster", "recover", "--data-dir", text(&folder)]).args(more));
+    let recover = |more: &[&str]| {
+        run(gogate().args(["cluster", "recover", "--data-dir", path_str(&folder)]).args(more))
+    };
     let (code, _, error) = recover(&["--confirm", "test"]);
     assert_eq!(code, Some(1));
     assert!(error.contains("another gogate is using this folder"), "{error}");

@@ -49,7 +49,7 @@ fn start_error_names_an_unwritable_data_directory() {
 }
 
 #[test]
-fn a_data_folder_of_another_cluster_is_refused() {
+fn data_directory_of_another_cluster_is_rejected() {
     let mut cluster = TestCluster::start(1);
     cluster.stop(0);
     let file = cluster.file(0).display().to_string();

@@ -18,7 +18,10 @@ fn named_upstream(name: &'static str) -> Upstream {
 }
 
 /// Returns a document with one service that has the settings in `keys` and the given weighted endpoints.
-fn document(keys: &str, endpoints: &[(&Upstream, u32)]) -> gogate::config::document::Document {
+fn weighted_service_document(
+    keys: &str,
+    endpoints: &[(&Upstream, u32)],
+) -> gogate::config::document::Document {
     let endpoints: Vec<String> = endpoints
         .iter()
         .map(|(upstream, weight)| format!("{{ address: '{}', weight: {weight} }}", upstream.address))
@@ -31,7 +34,7 @@ routes: [{{ name: all, service: service }}]",
     ))
 }
 
-fn names(client: &mut Peer, requests: usize) -> String {
+fn responder_names(client: &mut Peer, requests: usize) -> String {
     (0..requests).map(|_| client.get("/").text()).collect()
 }
 
@@ -39,11 +42,18 @@ fn names(client: &mut Peer, requests: usize) -> String {
 fn weighted_round_robin_order_matches_nginx() {
     let [a, b, c] = ["a", "b", "c"].map(named_upstream);
     let endpoints = [(&a, 5), (&b, 1), (&c, 1)];
-    let gateway =
-        Gateway::start_with(1, Duration::ZERO, &document("balance: weighted_round_robin", &endpoints));
-    assert_eq!(names(&mut gateway.client(), 14), "aabacaaaabacaa");
-    let gateway = Gateway::start_with(1, Duration::ZERO, &document("balance: round_robin", &endpoints));
-    assert_eq!(names(&mut gateway.client(), 7), "abcabca", "round_robin does not look at weights");
+    let gateway = Gateway::start_with(
+        1,
+        Duration::ZERO,
+        &weighted_service_document("balance: weighted_round_robin", &endpoints),
+    );
+    assert_eq!(responder_names(&mut gateway.client(), 14), "aabacaaaabacaa");
+    let gateway = Gateway::start_with(
+        1,
+        Duration::ZERO,
+        &weighted_service_document("balance: round_robin", &endpoints),
+    );
+    assert_eq!(responder_names(&mut gateway.client(), 7), "abcabca", "round_robin does not look at weights");
 }
 
 #[test]
@@ -62,7 +72,7 @@ fn least_connections_picks_the_lowest_load_per_weight() {
         })
     };
     let (a, b) = (holding("a"), holding("b"));
-    let document = document("balance: least_connections", &[(&a, 2), (&b, 1)]);
+    let document = weighted_service_document("balance: least_connections", &[(&a, 2), (&b, 1)]);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document);
     let mut held = Vec::new();
     let mut hold = || {
@@ -101,8 +111,11 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
             }
         })
     });
-    let gateway =
-        Gateway::start_with(1, Duration::ZERO, &document("balance: peak_ewma", &[(&slow, 1), (&fast, 1)]));
+    let gateway = Gateway::start_with(
+        1,
+        Duration::ZERO,
+        &weighted_service_document("balance: peak_ewma", &[(&slow, 1), (&fast, 1)]),
+    );
     let closed = held.lock().unwrap();
     let mut first = gateway.client();
     loop {
@@ -113,17 +126,17 @@ fn the_slow_endpoint_gets_no_requests_with_peak_ewma() {
         first.response();
     }
     let mut client = gateway.client();
-    assert_eq!(names(&mut client, 200), "fast".repeat(200), "the other one has not responded yet");
+    assert_eq!(responder_names(&mut client, 200), "fast".repeat(200), "the other one has not responded yet");
     drop(closed);
     assert_eq!(first.response().text(), "slow");
-    assert_eq!(names(&mut client, 20), "fast".repeat(20), "it took as long as 200 requests");
+    assert_eq!(responder_names(&mut client, 20), "fast".repeat(20), "it took as long as 200 requests");
 }
 
 #[test]
 fn random_follows_the_weights() {
     let [a, b] = ["a", "b"].map(named_upstream);
-    let gateway = Gateway::start(&document("balance: random", &[(&a, 9), (&b, 1)]));
-    let responses = names(&mut gateway.client(), 1000);
+    let gateway = Gateway::start(&weighted_service_document("balance: random", &[(&a, 9), (&b, 1)]));
+    let responses = responder_names(&mut gateway.client(), 1000);
     let b = responses.matches('b').count();
     assert!((50..150).contains(&b), "{b} of 1000 with a tenth of the weight");
 }
@@ -143,7 +156,7 @@ fn consistent_hash_picks_the_same_endpoint_on_every_worker_and_node() {
         ("path", |key| format!("/{key}?q=1 HTTP/1.1\r\nHost: a")),
     ] {
         let keys = format!("balance: consistent_hash, hash_on: '{hash_on}'");
-        let [one, other] = [(), ()].map(|()| Gateway::start(&document(&keys, &endpoints)));
+        let [one, other] = [(), ()].map(|()| Gateway::start(&weighted_service_document(&keys, &endpoints)));
         let mut owners = BTreeMap::new();
         for key in 0..100 {
             let owner = send(&one, &request(key));
@@ -154,13 +167,16 @@ fn consistent_hash_picks_the_same_endpoint_on_every_worker_and_node() {
         let all: BTreeSet<_> = owners.values().collect();
         assert_eq!(all.len(), 5, "{hash_on}: {owners:?}");
         // Removing an endpoint remaps only the keys that it owned.
-        one.publish(&document(&keys, &endpoints[..4]));
+        one.publish(&weighted_service_document(&keys, &endpoints[..4]));
         for (key, owner) in &owners {
             let now = send(&one, &request(*key));
             assert!(now != "e" && (now == *owner || owner == "e"), "{hash_on} {key}: {owner} {now}");
         }
     }
-    let gateway = Gateway::start(&document("balance: consistent_hash, hash_on: client_ip", &endpoints));
+    let gateway = Gateway::start(&weighted_service_document(
+        "balance: consistent_hash, hash_on: client_ip",
+        &endpoints,
+    ));
     let first = gateway.client().get("/").text();
     assert!((0..20).all(|_| gateway.client().get("/").text() == first));
 }
@@ -171,8 +187,8 @@ fn consistent_hash_falls_back_to_round_robin_without_a_key() {
     let endpoints: Vec<_> = upstreams.iter().map(|upstream| (upstream, 1)).collect();
     for hash_on in ["header:X-User", "cookie:sid"] {
         let keys = format!("balance: consistent_hash, hash_on: '{hash_on}'");
-        let gateway = Gateway::start_with(1, Duration::ZERO, &document(&keys, &endpoints));
-        assert_eq!(names(&mut gateway.client(), 6), "abcabc", "{hash_on}");
+        let gateway = Gateway::start_with(1, Duration::ZERO, &weighted_service_document(&keys, &endpoints));
+        assert_eq!(responder_names(&mut gateway.client(), 6), "abcabc", "{hash_on}");
     }
 }
 
@@ -190,7 +206,7 @@ fn reload_preserves_in_flight_counts() {
     };
     let (a, b, c) = (holding("a"), holding("b"), holding("c"));
     let keys = "balance: least_connections";
-    let gateway = Gateway::start_with(1, Duration::ZERO, &document(keys, &[(&a, 1)]));
+    let gateway = Gateway::start_with(1, Duration::ZERO, &weighted_service_document(keys, &[(&a, 1)]));
     let mut held = Vec::new();
     let mut hold = || {
         let mut client = gateway.client();
@@ -199,13 +215,13 @@ fn reload_preserves_in_flight_counts() {
         arrivals.recv_timeout(TIMEOUT).unwrap()
     };
     assert_eq!([hold(), hold()], ["a", "a"]);
-    gateway.publish(&document(keys, &[(&a, 1), (&b, 1)]));
+    gateway.publish(&weighted_service_document(keys, &[(&a, 1), (&b, 1)]));
     assert_eq!([hold(), hold()], ["b", "b"], "a still has its two");
-    gateway.publish(&document(keys, &[(&c, 1), (&a, 1), (&b, 1)]));
+    gateway.publish(&weighted_service_document(keys, &[(&c, 1), (&a, 1), (&b, 1)]));
     assert_eq!([hold(), hold()], ["c", "c"]);
-    gateway.publish(&document("balance: round_robin", &[(&c, 1), (&a, 1), (&b, 1)]));
-    gateway.publish(&document(keys, &[(&b, 1), (&c, 1)]));
-    // Cancel two requests to the removed endpoint `a` and one to `b`, whose count must drop.
+    gateway.publish(&weighted_service_document("balance: round_robin", &[(&c, 1), (&a, 1), (&b, 1)]));
+    gateway.publish(&weighted_service_document(keys, &[(&b, 1), (&c, 1)]));
+    // Cancel two requests to the removed endpoint `a` and one to `b`. The in-flight count of `b` must drop.
     held.drain(0..3);
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 3");
     let mut client = gateway.client();

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    auth::{ask, gateway},
+    auth::{gateway_with_policy, get_with_headers},
     upstream::{Gateway, Message, Upstream, yaml},
 };
 
@@ -18,14 +18,14 @@ fn send(gateway: &Gateway, start: &str, lines: &str) -> Message {
     client.response()
 }
 
-fn preflight(origin: &str, fields: &str) -> String {
+fn preflight_headers(origin: &str, fields: &str) -> String {
     format!(
         "Origin: {origin}\r\nAccess-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: {fields}\r\n"
     )
 }
 
-/// Starts an API whose versions 2 and 3 each allow one origin, while version 1 allows none. Adds `more`
-/// filler routes.
+/// Starts a gateway with one route per API version, plus `more` unrelated routes. Versions 2 and 3 each allow
+/// one CORS origin, and version 1 allows none.
 fn versioned_api(more: usize) -> (Gateway, Upstream) {
     let echo = Upstream::echo();
     let route = |number| {
@@ -55,16 +55,19 @@ fn preflight_matches_a_route_by_header_names() {
     for more in [0, 20] {
         let (gateway, _echo) = versioned_api(more);
         for origin in ["https://a.example", "https://b.example"] {
-            let response = send(&gateway, "OPTIONS /", &preflight(origin, "x-other, X-Version"));
+            let response = send(&gateway, "OPTIONS /", &preflight_headers(origin, "x-other, X-Version"));
             assert_eq!(
                 (response.status(), response.field("access-control-allow-origin")),
                 (204, Some(origin))
             );
-            // A cached preflight would also cover a PUT without `X-Version`, which is routed to version 1.
+            // The browser must not cache this CORS preflight, otherwise it would also allow a PUT without
+            // `X-Version`, which matches another route.
             assert_eq!(response.field("access-control-max-age"), Some("0"));
         }
-        for lines in [preflight("https://a.example", "x-other"), preflight("https://c.example", "x-version")]
-        {
+        for lines in [
+            preflight_headers("https://a.example", "x-other"),
+            preflight_headers("https://c.example", "x-version"),
+        ] {
             let response = send(&gateway, "OPTIONS /", &lines);
             assert!(
                 response.text().starts_with("OPTIONS / "),
@@ -100,15 +103,16 @@ fn preflight_for_one_route_does_not_authorize_another() {
 
 #[test]
 fn cors_wildcards_also_work_with_credentials() {
-    let (gateway, _echo) = gateway(
+    let (gateway, _echo) = gateway_with_policy(
         "cors: { allowed_origins: ['https://a.example'], credentials: true,
                  allowed_headers: ['*'], allowed_methods: ['*'], exposed_headers: ['*'] }",
     );
-    let response = send(&gateway, "OPTIONS /", &preflight("https://a.example", "authorization,x-own"));
+    let response =
+        send(&gateway, "OPTIONS /", &preflight_headers("https://a.example", "authorization,x-own"));
     let allowed =
         ["methods", "headers", "origin"].map(|what| response.field(&format!("access-control-allow-{what}")));
     assert_eq!(allowed, ["PUT", "authorization,x-own", "https://a.example"].map(Some));
-    let response = send(&gateway, "OPTIONS /", &preflight("https://b.example", "x-own"));
+    let response = send(&gateway, "OPTIONS /", &preflight_headers("https://b.example", "x-own"));
     assert!(!response.fields.iter().any(|(name, _)| name.starts_with("access-control-")), "{response:?}");
     let response = send(&gateway, "GET /", "Origin: https://a.example\r\n");
     assert!(response.field("access-control-expose-headers").unwrap().contains("via"), "{response:?}");
@@ -141,7 +145,7 @@ routes: [{{ name: shop, service: shop }}, {{ name: cart, match: {{ path: /cart }
         let mut shops = BTreeSet::new();
         for turn in 0..8 {
             let (path, served) = if turn % 2 == 0 { ("/", &mut shops) } else { ("/cart", &mut carts) };
-            let response = ask(&mut client, path, &format!("Cookie: {cookie}\r\n"));
+            let response = get_with_headers(&mut client, path, &format!("Cookie: {cookie}\r\n"));
             served.insert(response.text());
             if let Some(set) = response.field("set-cookie") {
                 cookie = set.split(';').next().unwrap().to_owned();
@@ -153,13 +157,16 @@ routes: [{{ name: shop, service: shop }}, {{ name: cart, match: {{ path: /cart }
 
 #[test]
 fn client_that_uploads_before_reading_receives_the_413() {
-    const CHUNKS: usize = 12;
-    let (gateway, _echo) = gateway("body_limit: 1KiB");
+    const UPLOAD_CHUNKS: usize = 12;
+    let (gateway, _echo) = gateway_with_policy("body_limit: 1KiB");
     let mut client = gateway.client();
-    client
-        .send(&format!("POST / HTTP/1.1\r\nHost: gate.example\r\nContent-Length: {}\r\n\r\n", CHUNKS << 16));
-    for _ in 0..CHUNKS {
-        // Simulate a slow link, so that the upload takes longer than draining the bytes already in flight.
+    client.send(&format!(
+        "POST / HTTP/1.1\r\nHost: gate.example\r\nContent-Length: {}\r\n\r\n",
+        UPLOAD_CHUNKS << 16
+    ));
+    for _ in 0..UPLOAD_CHUNKS {
+        // Simulate a slow link, so that the client is still uploading long after the gateway has sent the
+        // 413.
         std::thread::sleep(Duration::from_millis(200));
         client.0.get_mut().write_all(&vec![0; 1 << 16]).unwrap();
     }
@@ -168,13 +175,13 @@ fn client_that_uploads_before_reading_receives_the_413() {
 
 #[test]
 fn http2_tolerates_a_burst_of_cancellations_but_not_a_flood() {
-    const HEADERS: u8 = 1;
-    let (gateway, _echo) = gateway("body_limit: 1KiB");
+    const HEADERS_FRAME_TYPE: u8 = 1;
+    let (gateway, _echo) = gateway_with_policy("body_limit: 1KiB");
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
         [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags][..], &stream.to_be_bytes()[..], payload]
             .concat()
     };
-    let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x84\x01\x01x");
+    let get = |stream| frame(HEADERS_FRAME_TYPE, 5, stream, b"\x82\x86\x84\x01\x01x");
     let send = |cancelled: u32| {
         let mut bytes = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, b"")].concat();
         for stream in (1..2 * cancelled).step_by(2) {
@@ -187,7 +194,7 @@ fn http2_tolerates_a_burst_of_cancellations_but_not_a_flood() {
         client
     };
     let (mut client, mut head) = (send(100), [0_u8; 9]);
-    while head[3] != HEADERS || head[5..] != 201_u32.to_be_bytes() {
+    while head[3] != HEADERS_FRAME_TYPE || head[5..] != 201_u32.to_be_bytes() {
         client.0.read_exact(&mut head).unwrap();
         client.0.read_exact(&mut vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))]).unwrap();
     }
@@ -208,7 +215,7 @@ routes:
         failing.address
     )));
     for path in ["/", "/own", "/to"] {
-        let response = ask(&mut gateway.client(), path, "X-Request-ID: |a;b~1\r\n");
+        let response = get_with_headers(&mut gateway.client(), path, "X-Request-ID: |a;b~1\r\n");
         assert_eq!(response.field("x-request-id"), Some("|a;b~1"), "{path}");
     }
 }

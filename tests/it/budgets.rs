@@ -1,4 +1,4 @@
-//! Tests cluster-wide rate limits (promise P9), which each node enforces locally.
+//! Tests cluster-wide rate limits (budgets), which each node enforces locally.
 
 use std::{
     io::{Read, Write},
@@ -8,10 +8,10 @@ use std::{
 
 use crate::harness::{Connection, TestCluster, TestService, call, eventually, get, has_metric, json};
 
-/// Timeout for leases to be rebalanced or to expire on a busy machine.
+/// Timeout for the nodes' rate limit leases to be rebalanced or to expire on a busy machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn document(budget: &str) -> String {
+fn document_with_budget(budget: &str) -> String {
     format!(
         "listeners: {{ web: {{ address: \"127.0.0.1:8080\" }} }}
 budgets: {{ all: {budget} }}
@@ -21,7 +21,7 @@ routes: [{{ name: hello, match: {{ path: / }}, respond: {{ status: 200, body: he
 }
 
 /// Sends `count` sequential requests to a node and returns how many were admitted.
-fn admitted(cluster: &TestCluster, node: usize, count: usize) -> usize {
+fn count_admitted(cluster: &TestCluster, node: usize, count: usize) -> usize {
     let mut connection = Connection::open(cluster.web(node)).unwrap();
     let ask = |_: &usize| match connection.call("GET", "/", &[], "").unwrap().status {
         200 => true,
@@ -31,13 +31,16 @@ fn admitted(cluster: &TestCluster, node: usize, count: usize) -> usize {
     (0..count).filter(ask).count()
 }
 
-/// Runs `spend` on fresh small budgets until exactly `burst` requests are admitted. Retries are needed on a
-/// busy machine, because if the budget's owner takes 0.1 s to respond, the next node admits its own burst.
-fn admits_one_burst(cluster: &TestCluster, burst: usize, spend: impl Fn(&str) -> usize) {
+/// Asserts that the cluster admits exactly `burst` of the requests that `spend` sends under a small rate
+/// limit.
+///
+/// One node counts the requests for the whole cluster. If that node takes 0.1 s to respond on a busy machine,
+/// another node admits a second burst, so the check is retried with a new limit.
+fn assert_admits_one_burst(cluster: &TestCluster, burst: usize, spend: impl Fn(&str) -> usize) {
     let mut minutes = 24 * 60;
     eventually(SETTLE_TIMEOUT, "one node counts for all", || {
         minutes -= 1;
-        let document = document(&format!("{{ rate: {burst}, per: {minutes}m }}"));
+        let document = document_with_budget(&format!("{{ rate: {burst}, per: {minutes}m }}"));
         cluster.apply(0, &document);
         let admitted = spend(&document);
         if admitted == burst { Ok(()) } else { Err(format!("{admitted} of {burst}")) }
@@ -47,16 +50,16 @@ fn admits_one_burst(cluster: &TestCluster, burst: usize, spend: impl Fn(&str) ->
 #[test]
 fn burst_is_shared_by_the_cluster_from_the_first_request() {
     let cluster = TestCluster::start(3);
-    admits_one_burst(&cluster, 60, |document| {
-        let first = admitted_by_all(&cluster, 70);
+    assert_admits_one_burst(&cluster, 60, |document| {
+        let first = count_admitted_by_all_nodes(&cluster, 70);
         // An unrelated configuration change does not refill the budget.
         cluster.apply(1, &document.replace("hello }", "hi }"));
-        first + admitted_by_all(&cluster, 5)
+        first + count_admitted_by_all_nodes(&cluster, 5)
     });
 }
 
-fn admitted_by_all(cluster: &TestCluster, count: usize) -> usize {
-    (0..3).map(|node| admitted(cluster, node, count)).sum()
+fn count_admitted_by_all_nodes(cluster: &TestCluster, count: usize) -> usize {
+    (0..3).map(|node| count_admitted(cluster, node, count)).sum()
 }
 
 #[test]
@@ -64,7 +67,7 @@ fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
     // The rate is low enough for the test client to reach on a busy machine.
     const RATE: usize = 100;
     let cluster = TestCluster::start(3);
-    cluster.apply(0, &document(&format!("{{ rate: {RATE}, burst: 20 }}")));
+    cluster.apply(0, &document_with_budget(&format!("{{ rate: {RATE}, burst: 20 }}")));
     let began = Instant::now();
     let mut sum = 0;
     for node in [2, 0] {
@@ -90,7 +93,7 @@ fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
 }
 
 #[test]
-fn a_partitioned_node_applies_on_partition_and_reports_it() {
+fn partitioned_node_follows_its_on_partition_setting_and_reports_it() {
     let mut cluster = TestCluster::start(3);
     let budgets = "{ rate: 1000 }\n  open: { rate: 1000, on_partition: allow }\n  shut: { rate: 1000, on_partition: deny }";
     let text = format!(
@@ -146,7 +149,7 @@ routes:
 #[test]
 fn unenforced_limit_counts_excess_requests_without_rejecting_them() {
     let cluster = TestCluster::start(1);
-    cluster.apply(0, &document("{ rate: 3, per: 24h, enforce: false }"));
+    cluster.apply(0, &document_with_budget("{ rate: 3, per: 24h, enforce: false }"));
     let mut connection = Connection::open(cluster.web(0)).unwrap();
     for _ in 0..5 {
         let response = connection.call("GET", "/", &[], "").unwrap();
@@ -163,14 +166,15 @@ fn unenforced_limit_counts_excess_requests_without_rejecting_them() {
 #[test]
 fn per_client_budget_is_shared_by_all_nodes() {
     let cluster = TestCluster::start(3);
-    cluster.apply(0, &document("{ rate: 30, per: 24h, key: 'header:X-Client' }"));
+    cluster.apply(0, &document_with_budget("{ rate: 30, per: 24h, key: 'header:X-Client' }"));
     let ask = |node: usize, client: &str| {
         let response = call(cluster.web(node), "GET", "/", &[("x-client", client)], "").unwrap();
         response.status == 200
     };
     let spent = (0..40).filter(|_| ask(0, "a")).count();
     assert_eq!(spent, 30, "a node alone gives all of it");
-    // Until they learn of the usage, the other nodes may admit up to one burst each.
+    // Each other node may admit one more burst before it learns that this client has exhausted its rate
+    // limit.
     let mut more = 0;
     eventually(SETTLE_TIMEOUT, "the others know", || {
         let admitted = [1, 2].into_iter().filter(|node| ask(*node, "a")).count();
@@ -248,7 +252,8 @@ routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]
         (in_flight >= least).then_some(()).ok_or(format!("{in_flight} of {MAX_IN_FLIGHT}"))
     };
     eventually(SETTLE_TIMEOUT, "the nodes share the slots", || admits(&[0, 1, 2], MAX_IN_FLIGHT * 3 / 4));
-    // One node can get all slots except the minimum reserved for the other nodes.
+    // A single busy node can use the whole in-flight limit, except for the minimum reserved for the other
+    // nodes.
     eventually(SETTLE_TIMEOUT, "the slots are free again, and go where they are needed", || {
         admits(&[2], MAX_IN_FLIGHT - 5)
     });
@@ -257,18 +262,21 @@ routes: [{{ name: slow, match: {{ path: / }}, service: slow, policies: [few] }}]
 #[test]
 fn small_budget_is_fully_usable_from_any_node() {
     let mut cluster = TestCluster::start(3);
-    admits_one_burst(&cluster, 5, |_| admitted(&cluster, 1, 3) + admitted_by_all(&cluster, 4));
-    // If the killed node owned the budget, another node takes over, possibly with a new burst.
+    assert_admits_one_burst(&cluster, 5, |_| {
+        count_admitted(&cluster, 1, 3) + count_admitted_by_all_nodes(&cluster, 4)
+    });
+    // If the killed node was counting requests for this rate limit, another node takes over and may admit a
+    // new burst.
     let leader = cluster.leader();
     cluster.kill(leader);
     let left: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     let began = Instant::now();
-    let more: usize = left.iter().map(|node| admitted(&cluster, *node, 8)).sum();
+    let more: usize = left.iter().map(|node| count_admitted(&cluster, *node, 8)).sum();
     let counting_nodes = if began.elapsed() < Duration::from_millis(100) { 1 } else { 2 };
     assert!(more <= 5 * counting_nodes, "{more}");
-    // Without a quorum, the last node admits nothing once its lease has expired.
+    // Without a quorum, the last node rejects all requests once its rate limit lease has expired.
     cluster.kill(left[0]);
-    eventually(SETTLE_TIMEOUT, "its lease is over", || match admitted(&cluster, left[1], 1) {
+    eventually(SETTLE_TIMEOUT, "its lease is over", || match count_admitted(&cluster, left[1], 1) {
         0 => Ok(()),
         _ => Err("it admits".into()),
     });

@@ -6,7 +6,7 @@ use gogate::config::document::Document;
 use crate::upstream::{Gateway, Message, Upstream, yaml};
 
 /// Returns a document with protected routes and an unprotected catch-all route to an echo endpoint.
-fn document(upstream: &Upstream, guard: &Upstream) -> Document {
+fn document_with_protected_routes(upstream: &Upstream, guard: &Upstream) -> Document {
     yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services:
@@ -32,12 +32,12 @@ trusted_proxies: [127.0.0.0/8]",
 
 /// Sends one request through a new gateway and returns the response. Each of the header `lines` ends with
 /// CRLF.
-fn ask(start: &str, host: &str, lines: &str) -> Message {
+fn send_to_new_gateway(start: &str, host: &str, lines: &str) -> Message {
     let (upstream, guard) = (
         Upstream::echo(),
         Upstream::replying("HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n"),
     );
-    let gateway = Gateway::start(&document(&upstream, &guard));
+    let gateway = Gateway::start(&document_with_protected_routes(&upstream, &guard));
     let mut client = gateway.client();
     client.send(&format!("{start} HTTP/1.1\r\nHost: {host}\r\n{lines}\r\n"));
     client.response()
@@ -56,36 +56,36 @@ fn disguised_dot_segments_are_rejected() {
         "/x/%25252e./admin",
         "/x/a%252f..%252f..%252fadmin",
     ] {
-        assert_eq!(ask(&format!("GET {path}"), "a", "").status(), 400, "{path}");
+        assert_eq!(send_to_new_gateway(&format!("GET {path}"), "a", "").status(), 400, "{path}");
     }
     for path in ["/x;v=1/..a;b", "/100%25/%252e%252e%252e"] {
-        assert_eq!(ask(&format!("GET {path}"), "a", "").status(), 200, "{path}");
+        assert_eq!(send_to_new_gateway(&format!("GET {path}"), "a", "").status(), 200, "{path}");
     }
 }
 
 /// Servlet containers read `/admin;x` as `/admin`.
 #[test]
 fn path_parameter_does_not_bypass_a_protected_route() {
-    assert_eq!(ask("GET /admin;x", "a", "").status(), 400);
-    let seen = ask("GET /open;x", "a", "");
+    assert_eq!(send_to_new_gateway("GET /admin;x", "a", "").status(), 400);
+    let seen = send_to_new_gateway("GET /open;x", "a", "");
     assert_eq!((seen.status(), seen.text().lines().next()), (200, Some("GET /open;x HTTP/1.1")));
-    assert_eq!(ask("GET /admin/;x", "a", "").status(), 403);
-    assert_eq!(ask("GET /admin/x;y", "a", "").status(), 403);
+    assert_eq!(send_to_new_gateway("GET /admin/;x", "a", "").status(), 403);
+    assert_eq!(send_to_new_gateway("GET /admin/x;y", "a", "").status(), 403);
 }
 
 #[test]
 fn trailing_dot_in_host_matches_the_same_route() {
-    assert_eq!(ask("GET /", "private.example.", "").status(), 403);
-    assert_eq!(ask("GET /", "Private.Example.:80", "").status(), 403);
-    assert_eq!(ask("GET http://private.example./", "private.example.", "").status(), 403);
+    assert_eq!(send_to_new_gateway("GET /", "private.example.", "").status(), 403);
+    assert_eq!(send_to_new_gateway("GET /", "Private.Example.:80", "").status(), 403);
+    assert_eq!(send_to_new_gateway("GET http://private.example./", "private.example.", "").status(), 403);
 }
 
 #[test]
 fn preflight_is_recognized_even_if_connection_lists_origin() {
     let fields = "Origin: https://a.example\r\nAccess-Control-Request-Method: DELETE\r\n";
-    assert_eq!(ask("OPTIONS /cors", "a", fields).status(), 204);
+    assert_eq!(send_to_new_gateway("OPTIONS /cors", "a", fields).status(), 204);
     let named_away = format!("{fields}Connection: Origin\r\n");
-    let response = ask("OPTIONS /cors", "a", &named_away);
+    let response = send_to_new_gateway("OPTIONS /cors", "a", &named_away);
     assert_eq!(response.status(), 204, "the route takes no OPTIONS: {response:?}");
 }
 
@@ -93,7 +93,7 @@ fn preflight_is_recognized_even_if_connection_lists_origin() {
 fn underscore_aliases_of_policy_headers_are_removed() {
     let fields =
         "X_Tenant: evil\r\nX_Debug: evil\r\nX_Id: evil\r\nX_Forwarded_Prefix: evil\r\nX_Other: 1\r\n";
-    let seen = ask("GET /fields", "a", fields).text();
+    let seen = send_to_new_gateway("GET /fields", "a", fields).text();
     assert!(
         !seen.contains("evil") && seen.contains("x-tenant: good") && seen.contains("x_other: 1"),
         "{seen}"
@@ -104,25 +104,25 @@ fn underscore_aliases_of_policy_headers_are_removed() {
 fn trailers_cannot_override_policy_headers() {
     let trailers = "Transfer-Encoding: chunked\r\nTrailer: x-tenant, x-sum, x_real_ip\r\n\r\n3\r\nabc\r\n0\r\n\
                     x-tenant: evil\r\nx-sum: 7\r\nx_real_ip: 10.0.0.1\r\n";
-    let seen = ask("POST /fields", "a", trailers).text();
+    let seen = send_to_new_gateway("POST /fields", "a", trailers).text();
     assert!(seen.contains("abc") && !seen.contains("evil"), "{seen}");
-    let seen = ask("POST /rest", "a", trailers).text();
+    let seen = send_to_new_gateway("POST /rest", "a", trailers).text();
     assert!(seen.contains("x-sum: 7") && !seen.contains("10.0.0.1"), "{seen}");
 }
 
 #[test]
 fn tab_before_bearer_token_does_not_bypass_verification() {
-    assert_eq!(ask("GET /token", "a", "Authorization: Bearer\tabc\r\n").status(), 401);
-    assert_eq!(ask("GET /token", "a", "Authorization: Digest a=1,\tb=2\r\n").status(), 200);
+    assert_eq!(send_to_new_gateway("GET /token", "a", "Authorization: Bearer\tabc\r\n").status(), 401);
+    assert_eq!(send_to_new_gateway("GET /token", "a", "Authorization: Digest a=1,\tb=2\r\n").status(), 200);
 }
 
 #[test]
 fn interim_response_from_forward_auth_is_not_an_approval() {
-    assert_eq!(ask("GET /ask", "a", "").status(), 503);
+    assert_eq!(send_to_new_gateway("GET /ask", "a", "").status(), 503);
 }
 
 #[test]
 fn client_cannot_spoof_real_ip_through_x_forwarded_for() {
-    let seen = ask("GET /", "a", "X-Forwarded-For: 10.0.0.1, 192.0.2.7\r\n").text();
+    let seen = send_to_new_gateway("GET /", "a", "X-Forwarded-For: 10.0.0.1, 192.0.2.7\r\n").text();
     assert!(seen.contains("x-real-ip: 192.0.2.7"), "{seen}");
 }

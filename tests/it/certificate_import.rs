@@ -24,7 +24,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts one node with the peer secret `secret`, appending `more` to its node file.
-fn start(secret: &str, more: &str) -> TestCluster {
+fn start_single_node(secret: &str, more: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(1);
     let file = cluster.dir.path().join("secret");
     fs::write(&file, secret).unwrap();
@@ -37,7 +37,7 @@ fn start(secret: &str, more: &str) -> TestCluster {
 }
 
 /// Returns a document that orders certificates for `hosts` from an unreachable CA.
-fn document(hosts: &[&str]) -> String {
+fn acme_document(hosts: &[&str]) -> String {
     let acme = json!({ "directory": format!("http://{}/", free_address()) });
     let routes = hosts.iter().map(|host| json!({ "name": host, "match": { "host": host }, "respond": {} }));
     let listeners = json!({ "web": { "address": "127.0.0.1:443", "tls": { "acme": acme } } });
@@ -67,13 +67,13 @@ fn link_files(folder: &Path, files: [(&str, &str); 2]) {
     }
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 #[test]
 fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
-    let (cluster, folder) = (start("secret", ""), tempfile::tempdir().unwrap());
+    let (cluster, folder) = (start_single_node("secret", ""), tempfile::tempdir().unwrap());
     let (folder, ca) = (folder.path(), Authority::new(folder.path(), "ca"));
     let [traefik, certbot, caddy] =
         [("t", "t.example.com"), ("b", "*.b.example.com"), ("c", "c.example.com")]
@@ -94,7 +94,7 @@ fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
     );
     let of_caddy = [("c.example.com.crt", &*caddy.0), ("c.example.com.key", &*caddy.1)];
     link_files(&folder.join("caddy/certificates/ca/c.example.com"), of_caddy);
-    let import = |name: &str| cluster.cli(None, &["certificate", "import", text(&folder.join(name))]);
+    let import = |name: &str| cluster.cli(None, &["certificate", "import", path_str(&folder.join(name))]);
 
     let (code, out, error) = import("acme.json");
     assert!(code == Some(0) && out.contains("t.example.com"), "{out}{error}");
@@ -104,7 +104,7 @@ fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
         "{error}"
     );
     assert_eq!(import("letsencrypt").0, Some(0));
-    cluster.apply(0, &document(&["t.example.com", "a.b.example.com", "c.example.com"]));
+    cluster.apply(0, &acme_document(&["t.example.com", "a.b.example.com", "c.example.com"]));
     await_served_certificate(cluster.web(0), "t.example.com", &traefik.0);
     await_served_certificate(cluster.web(0), "a.b.example.com", &certbot.0);
     eventually(TIMEOUT, "the order for the third host fails", || {
@@ -130,7 +130,7 @@ fn traefik_certbot_and_caddy_certificates_are_served_after_import() {
 
 #[test]
 fn unusable_certificates_are_skipped_without_failing_the_import() {
-    let (cluster, folder) = (start("secret", ""), tempfile::tempdir().unwrap());
+    let (cluster, folder) = (start_single_node("secret", ""), tempfile::tempdir().unwrap());
     let (folder, ca) = (folder.path(), Authority::new(folder.path(), "ca"));
     let (gone, large, good) =
         ("/no/such/file".to_owned(), ca.issue("l", "l.test", false), ca.issue("g", "g.test", false));
@@ -139,7 +139,7 @@ fn unusable_certificates_are_skipped_without_failing_the_import() {
     for (name, (cert, key)) in [("a", (gone.clone(), gone)), ("b", large), ("c", staging), ("d", good)] {
         link_files(&folder.join("live").join(name), [("fullchain.pem", &cert), ("privkey.pem", &key)]);
     }
-    let (code, out, error) = cluster.cli(None, &["certificate", "import", text(&folder.join("live"))]);
+    let (code, out, error) = cluster.cli(None, &["certificate", "import", path_str(&folder.join("live"))]);
     assert!(code == Some(0) && out.contains("g.test") && !out.contains("s.test"), "{out}{error}");
     let causes = ["is missing", "more than 16 KiB", "staging"];
     assert!(causes.iter().all(|cause| error.contains(cause)), "{error}");
@@ -147,29 +147,32 @@ fn unusable_certificates_are_skipped_without_failing_the_import() {
 
 #[test]
 fn private_keys_are_stored_encrypted_and_restore_needs_the_secret_or_an_opt_out() {
-    let (old, folder) = (start("old", "log: { level: debug }\n"), tempfile::tempdir().unwrap());
+    let (old, folder) = (start_single_node("old", "log: { level: debug }\n"), tempfile::tempdir().unwrap());
     let (cert_file, key_file) = Authority::new(folder.path(), "ca").issue("shop", "shop.example.com", false);
     let [cert, key] = [&cert_file, &key_file].map(|file| fs::read_to_string(file).unwrap());
     let (status, imported) =
         json(old.admin(0), "POST", "/v1/certificates", &json!({ "cert": cert, "key": key }).to_string());
     assert_eq!(status, 200, "{imported}");
-    old.apply(0, &document(&["shop.example.com"]));
+    old.apply(0, &acme_document(&["shop.example.com"]));
     await_served_certificate(old.web(0), "shop.example.com", &cert_file);
     let backup = old.dir.path().join("backup");
     assert_eq!(old.cli(None, &["cluster", "snapshot"]).0, Some(0));
-    assert!(old.cli(None, &["cluster", "backup", text(&backup)]).2.contains("Keep a copy of"));
+    assert!(old.cli(None, &["cluster", "backup", path_str(&backup)]).2.contains("Keep a copy of"));
 
-    let unrelated = start("new", "");
-    let (code, _, error) = unrelated.cli(None, &["cluster", "restore", text(&backup)]);
+    let unrelated = start_single_node("new", "");
+    let (code, _, error) = unrelated.cli(None, &["cluster", "restore", path_str(&backup)]);
     assert!(code == Some(1) && error.contains("secrets.old_key_file"), "{error}");
     assert_eq!(get(unrelated.admin(0), "/v1/config").unwrap().status, 404, "nothing was changed");
-    assert_eq!(unrelated.cli(None, &["cluster", "restore", text(&backup), "--without-secrets"]).0, Some(0));
+    assert_eq!(
+        unrelated.cli(None, &["cluster", "restore", path_str(&backup), "--without-secrets"]).0,
+        Some(0)
+    );
 
-    let new = start(
+    let new = start_single_node(
         "new",
         &format!("secrets: {{ old_key_file: '{}' }}\n", old.dir.path().join("secret").display()),
     );
-    let (code, _, error) = new.cli(None, &["cluster", "restore", text(&backup)]);
+    let (code, _, error) = new.cli(None, &["cluster", "restore", path_str(&backup)]);
     assert_eq!(code, Some(0), "{error}");
     await_served_certificate(new.web(0), "shop.example.com", &cert_file);
 

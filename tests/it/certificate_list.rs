@@ -9,7 +9,7 @@ use crate::harness::{TestCluster, eventually, get, gogate};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes `shop.pem` and `shop.key`, valid until the first day of `year`.
-fn issue(folder: &Path, year: i32) {
+fn write_certificate(folder: &Path, year: i32) {
     let mut params = rcgen::CertificateParams::new(vec!["shop.example".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
     let key = rcgen::KeyPair::generate().unwrap();
@@ -18,13 +18,13 @@ fn issue(folder: &Path, year: i32) {
 }
 
 /// Starts three nodes that each load a different file for the certificate `shop`.
-fn start() -> TestCluster {
+fn start_cluster() -> TestCluster {
     let mut cluster = TestCluster::prepare(3);
     for node in 0..3 {
         let folder = cluster.dir.path().join(format!("files-{node}"));
         std::fs::create_dir(&folder).unwrap();
-        issue(&folder, 2090 - i32::try_from(node).unwrap());
-        start_in_its_folder(&mut cluster, node);
+        write_certificate(&folder, 2090 - i32::try_from(node).unwrap());
+        start_in_own_directory(&mut cluster, node);
     }
     cluster.wait_until_ready();
     cluster.apply(0, "certificates: { shop: { cert_file: shop.pem, key_file: shop.key } }");
@@ -32,13 +32,13 @@ fn start() -> TestCluster {
 }
 
 /// Starts a node in its own working directory, against which the document's relative paths resolve.
-fn start_in_its_folder(cluster: &mut TestCluster, node: usize) {
+fn start_in_own_directory(cluster: &mut TestCluster, node: usize) {
     let mut command = gogate();
     command.current_dir(cluster.dir.path().join(format!("files-{node}")));
-    cluster.start_by(node, command);
+    cluster.start_node_with_command(node, command);
 }
 
-fn shop(cluster: &TestCluster) -> Value {
+fn first_certificate_status(cluster: &TestCluster) -> Value {
     let response = get(cluster.admin(0), "/v1/certificates").unwrap();
     assert!(response.status == 200 && !response.text().contains("PRIVATE KEY"), "{}", response.text());
     response.json()[0].clone()
@@ -47,7 +47,7 @@ fn shop(cluster: &TestCluster) -> Value {
 /// Waits until `node` reports a certificate problem that contains `text`, and returns the node's entry.
 fn await_problem(cluster: &TestCluster, node: &str, text: &str) -> Value {
     eventually(TIMEOUT, &format!("{node} says `{text}`"), || {
-        let node = shop(cluster)["nodes"][node].clone();
+        let node = first_certificate_status(cluster)["nodes"][node].clone();
         let is_said = node["problem"].as_str().is_some_and(|problem| problem.contains(text));
         if is_said { Ok(node) } else { Err(node.to_string()) }
     })
@@ -55,7 +55,7 @@ fn await_problem(cluster: &TestCluster, node: &str, text: &str) -> Value {
 
 #[test]
 fn each_node_reports_the_status_of_its_own_certificate_file() {
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     let day = |year: u32| json!(format!("{year}-01-01T00:00:00Z"));
     let expected = json!({
         "name": "shop",
@@ -72,7 +72,7 @@ fn each_node_reports_the_status_of_its_own_certificate_file() {
             "n3": { "not_after": day(2088) },
         },
     });
-    eventually(TIMEOUT, "all nodes report in time", || match shop(&cluster) {
+    eventually(TIMEOUT, "all nodes report in time", || match first_certificate_status(&cluster) {
         shown if shown == expected => Ok(()),
         shown => Err(shown.to_string()),
     });
@@ -88,13 +88,13 @@ fn each_node_reports_the_status_of_its_own_certificate_file() {
     let (code, table, _) = cluster.cli(Some(0), &["certificate", "get", "shop"]);
     assert!(code == Some(0) && table.contains("2090-01-01") && table.contains("does not respond"), "{table}");
     let (_, text, _) = cluster.cli(Some(0), &["certificate", "get", "shop", "-o", "json"]);
-    assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), shop(&cluster));
+    assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), first_certificate_status(&cluster));
     let (code, _, stderr) = cluster.cli(Some(0), &["certificate", "get", "shp"]);
     assert!(code == Some(1) && stderr.contains("`shp`") && stderr.contains("certificate list"), "{stderr}");
 
     // After a restart there is no previous certificate to fall back on.
     cluster.kill(1);
-    start_in_its_folder(&mut cluster, 1);
+    start_in_own_directory(&mut cluster, 1);
     assert_eq!(await_problem(&cluster, "n2", "version 1: certificate shop")["not_after"], Value::Null);
 }
 
@@ -103,12 +103,12 @@ fn an_expired_certificate_that_replaces_a_good_one_is_reported() {
     let mut cluster = TestCluster::prepare(1);
     let folder = cluster.dir.path().join("files-0");
     std::fs::create_dir(&folder).unwrap();
-    issue(&folder, 2090);
-    start_in_its_folder(&mut cluster, 0);
+    write_certificate(&folder, 2090);
+    start_in_own_directory(&mut cluster, 0);
     cluster.wait_until_ready();
     let document = "certificates: { shop: { cert_file: shop.pem, key_file: shop.key } }\n";
     cluster.apply(0, document);
-    issue(&folder, 2020);
+    write_certificate(&folder, 2020);
     await_problem(&cluster, "n1", "has expired");
     eventually(TIMEOUT, "the log says so", || {
         let log = cluster.log(0);

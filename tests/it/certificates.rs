@@ -66,7 +66,7 @@ impl Authority {
 }
 
 /// Adds keys to a section of a node file.
-fn add_keys(cluster: &TestCluster, node: usize, section: &str, keys: &str) {
+fn add_node_settings(cluster: &TestCluster, node: usize, section: &str, keys: &str) {
     let content = std::fs::read_to_string(cluster.file(node)).unwrap();
     let start = content.find(&format!("{section}: ")).unwrap();
     let end = start + content[start..].find(" }\n").unwrap();
@@ -74,10 +74,10 @@ fn add_keys(cluster: &TestCluster, node: usize, section: &str, keys: &str) {
 }
 
 /// Configures a peer secret, which is required when the admin API uses credentials.
-fn give_secret(cluster: &TestCluster) {
+fn configure_peer_secret(cluster: &TestCluster) {
     let secret = cluster.dir.path().join("peer-secret");
     std::fs::write(&secret, "between-us\n").unwrap();
-    add_keys(cluster, 0, "peer", &format!("secret_file: \"{}\"", secret.display()));
+    add_node_settings(cluster, 0, "peer", &format!("secret_file: \"{}\"", secret.display()));
 }
 
 #[test]
@@ -96,8 +96,8 @@ fn admin_api_requires_tls_and_authenticates_client_certificates() {
         format!("{entries}  - {{ name: scraper, certificate: scraper.test, role: read }}\n"),
     )
     .unwrap();
-    add_keys(&cluster, 0, "admin", &format!("tokens_file: \"{}\", {tls}", tokens.display()));
-    give_secret(&cluster);
+    add_node_settings(&cluster, 0, "admin", &format!("tokens_file: \"{}\", {tls}", tokens.display()));
+    configure_peer_secret(&cluster);
     cluster.start_node(0);
 
     let admin = format!("https://{}", cluster.admin(0));
@@ -115,7 +115,8 @@ fn admin_api_requires_tls_and_authenticates_client_certificates() {
     assert_eq!(at(&ca, &shown, &["service", "list"]).0, Some(0));
     let (code, _, stderr) = at(&ca, &shown, &["service", "deregister", "x"]);
     assert!(code == Some(1) && stderr.contains("`scraper` has the role read"), "{stderr}");
-    // A certificate that no entry names, one of another CA, and one that has expired.
+    // The admin API rejects a client certificate that is not listed in the tokens file, comes from another
+    // CA, or has expired.
     let refused = |(cert, key): (String, String), expected_text: &str| {
         let (code, _, stderr) = at(&ca, &["--cert", &cert, "--key", &key], &["service", "list"]);
         assert!(code == Some(1) && stderr.contains(expected_text), "{stderr}");
@@ -154,8 +155,8 @@ fn client_ca_without_tokens_file_grants_admin_to_all_its_certificates() {
     let (cert, key) = authority.issue("server", "127.0.0.1", false);
     let ca = authority.file();
     let tls = format!("tls: {{ cert: \"{cert}\", key: \"{key}\", client_ca: \"{ca}\" }}");
-    add_keys(&cluster, 0, "admin", &tls);
-    give_secret(&cluster);
+    add_node_settings(&cluster, 0, "admin", &tls);
+    configure_peer_secret(&cluster);
     cluster.start_node(0);
     let admin = format!("https://{}", cluster.admin(0));
     let (cert, key) = authority.issue("me", "me.test", false);
@@ -173,8 +174,13 @@ fn client_ca_without_tokens_file_grants_admin_to_all_its_certificates() {
 }
 
 /// Configures `peer.tls` for a node.
-fn give_peer_tls(cluster: &TestCluster, node: usize, (cert, key): &(String, String), ca: &str) {
-    add_keys(cluster, node, "peer", &format!("tls: {{ cert: \"{cert}\", key: \"{key}\", ca: \"{ca}\" }}"));
+fn configure_peer_tls(cluster: &TestCluster, node: usize, (cert, key): &(String, String), ca: &str) {
+    add_node_settings(
+        cluster,
+        node,
+        "peer",
+        &format!("tls: {{ cert: \"{cert}\", key: \"{key}\", ca: \"{ca}\" }}"),
+    );
 }
 
 #[test]
@@ -183,7 +189,7 @@ fn peers_authenticate_by_certificate_and_reload_it_without_a_restart() {
     let authority = Authority::new(cluster.dir.path(), "ca");
     for node in 0..3 {
         let files = authority.issue(&format!("peer-{node}"), "127.0.0.1", false);
-        give_peer_tls(&cluster, node, &files, &authority.file());
+        configure_peer_tls(&cluster, node, &files, &authority.file());
         cluster.start_node(node);
     }
     cluster.wait_until_ready();
@@ -227,24 +233,24 @@ fn peer_with_invalid_or_missing_certificate_is_rejected() {
         let folder = cluster.dir.path().to_owned();
         let (authority, other) = (Authority::new(&folder, "ca"), Authority::new(&folder, "other-ca"));
         let good = authority.issue("good", "127.0.0.1", false);
-        give_peer_tls(&cluster, 0, &good, &authority.file());
+        configure_peer_tls(&cluster, 0, &good, &authority.file());
         let (secret, another) = (folder.join("secret"), folder.join("another"));
         std::fs::write(&secret, "the-secret\n").unwrap();
         std::fs::write(&another, "another-one\n").unwrap();
         match wrong {
             "another CA" => {
                 let forged = other.issue("forged", "127.0.0.1", false);
-                give_peer_tls(&cluster, 1, &forged, &authority.file());
+                configure_peer_tls(&cluster, 1, &forged, &authority.file());
             }
             "expired" => {
                 let old = authority.issue("old", "127.0.0.1", true);
-                give_peer_tls(&cluster, 1, &old, &authority.file());
+                configure_peer_tls(&cluster, 1, &old, &authority.file());
             }
             "no TLS" => {}
             _ => {
-                give_peer_tls(&cluster, 1, &good, &authority.file());
-                add_keys(&cluster, 0, "peer", &format!("secret_file: \"{}\"", secret.display()));
-                add_keys(&cluster, 1, "peer", &format!("secret_file: \"{}\"", another.display()));
+                configure_peer_tls(&cluster, 1, &good, &authority.file());
+                add_node_settings(&cluster, 0, "peer", &format!("secret_file: \"{}\"", secret.display()));
+                add_node_settings(&cluster, 1, "peer", &format!("secret_file: \"{}\"", another.display()));
             }
         }
         cluster.start_node(0);
@@ -279,7 +285,7 @@ fn peer_secret_can_be_rotated_without_interruption() {
     let files: Vec<PathBuf> = (0..3).map(|node| cluster.dir.path().join(format!("secret-{node}"))).collect();
     for (node, file) in files.iter().enumerate() {
         std::fs::write(file, "old\n").unwrap();
-        add_keys(&cluster, node, "peer", &format!("secret_file: \"{}\"", file.display()));
+        add_node_settings(&cluster, node, "peer", &format!("secret_file: \"{}\"", file.display()));
         cluster.start_node(node);
     }
     cluster.wait_until_ready();
@@ -327,13 +333,13 @@ fn a_certificate_for_another_host_is_refused_at_the_start_and_by_peers() {
     let authority = Authority::new(cluster.dir.path(), "ca");
     let good = authority.issue("good", "127.0.0.1", false);
     let elsewhere = authority.issue("elsewhere", "n2.test", false);
-    give_peer_tls(&cluster, 0, &good, &authority.file());
-    give_peer_tls(&cluster, 1, &elsewhere, &authority.file());
+    configure_peer_tls(&cluster, 0, &good, &authority.file());
+    configure_peer_tls(&cluster, 1, &elsewhere, &authority.file());
     let (code, _, stderr) = run(gogate().args(["serve", "--config"]).arg(cluster.file(1)));
     assert_eq!(code, Some(1));
     assert!(stderr.contains("peer.tls") && stderr.contains("not for `127.0.0.1`"), "{stderr}");
     // The node advertises the name in its certificate, but its peer connects to it by IP address.
-    add_keys(&cluster, 1, "peer", "advertise: \"n2.test:7170\"");
+    add_node_settings(&cluster, 1, "peer", "advertise: \"n2.test:7170\"");
     cluster.start_node(0);
     cluster.start_node(1);
     eventually(TIMEOUT, "the name mismatch is logged", || {

@@ -12,13 +12,13 @@ use rustix::process::Signal;
 use crate::harness::{Program, TestCluster, TestService, eventually, free_address, get, gogate, json, run};
 
 /// Runs `gogate` against `admin` and returns its exit code, stdout and stderr.
-fn run_at(admin: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
+fn run_cli_against(admin: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
     run(gogate().args(["--admin", admin]).args(arguments))
 }
 
 /// Sends SIGHUP and SIGUSR1, which log rotation may send to every `gogate` process. A later SIGTERM cannot
 /// overtake them, because pending signals are delivered in numeric order.
-fn rotate_logs(program: &Program) {
+fn send_log_rotation_signals(program: &Program) {
     program.signal(Signal::HUP);
     program.signal(Signal::USR1);
 }
@@ -26,11 +26,11 @@ fn rotate_logs(program: &Program) {
 #[test]
 fn exit_codes_distinguish_failure_usage_error_and_unknown_outcome() {
     let nobody = format!("http://{}", free_address());
-    let (code, _, stderr) = run_at(&nobody, &["cluster", "status"]);
+    let (code, _, stderr) = run_cli_against(&nobody, &["cluster", "status"]);
     assert_eq!(code, Some(1));
     assert!(stderr.contains(&nobody) && stderr.contains("gogate dev"), "{stderr}");
-    assert_eq!(run_at(&nobody, &["cluster", "stats"]).0, Some(2));
-    assert_eq!(run_at("nonsense", &["cluster", "status"]).0, Some(2));
+    assert_eq!(run_cli_against(&nobody, &["cluster", "stats"]).0, Some(2));
+    assert_eq!(run_cli_against("nonsense", &["cluster", "status"]).0, Some(2));
     assert_eq!(run(gogate().arg("version")).0, Some(0));
     assert!(run(gogate().args(["completions", "bash"])).1.contains("transfer-leader"));
     assert!(run(gogate().arg("--help")).1.contains("\n  ready "), "containers call it");
@@ -43,7 +43,7 @@ fn exit_codes_distinguish_failure_usage_error_and_unknown_outcome() {
             let _ = std::io::Read::read(&mut stream, &mut [0; 1024]);
         }));
     });
-    let (code, _, stderr) = run_at(&address, &["service", "deregister", "a"]);
+    let (code, _, stderr) = run_cli_against(&address, &["service", "deregister", "a"]);
     assert_eq!(code, Some(3), "{stderr}");
 }
 
@@ -51,7 +51,7 @@ fn exit_codes_distinguish_failure_usage_error_and_unknown_outcome() {
 fn cli_fails_over_to_the_next_node() {
     let cluster = TestCluster::start(1);
     let admin = format!("http://{},http://{}", free_address(), cluster.admin(0));
-    let (code, response, stderr) = run_at(&admin, &["cluster", "status"]);
+    let (code, response, stderr) = run_cli_against(&admin, &["cluster", "status"]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(response.contains("n1") && response.contains("leader"), "{response}");
     assert!(!response.contains('\x1b'), "no colour unless on a terminal");
@@ -62,7 +62,7 @@ fn cli_manages_services_and_documents() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     let admin = cluster.admins();
     let ok = |arguments: &[&str]| {
-        let (code, response, stderr) = run_at(&admin, arguments);
+        let (code, response, stderr) = run_cli_against(&admin, arguments);
         assert_eq!(code, Some(0), "{arguments:?}: {stderr}");
         response
     };
@@ -99,11 +99,11 @@ fn cli_manages_services_and_documents() {
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo");
 
     std::fs::write(&file, "routes: [{ name: e, servce: echo }]\n").unwrap();
-    let (code, _, stderr) = run_at(&admin, &["config", "apply", &file_name]);
+    let (code, _, stderr) = run_cli_against(&admin, &["config", "apply", &file_name]);
     assert_eq!(code, Some(1));
     assert!(stderr.contains("servce") && stderr.contains("service"), "{stderr}");
-    assert_eq!(run_at(&admin, &["check", &file_name]).0, Some(1));
-    assert_eq!(run_at(&admin, &["config", "rollback", "7"]).0, Some(1));
+    assert_eq!(run_cli_against(&admin, &["check", &file_name]).0, Some(1));
+    assert_eq!(run_cli_against(&admin, &["config", "rollback", "7"]).0, Some(1));
     assert!(ok(&["config", "log"]).contains("VERSION"));
     assert!(ok(&["config", "status", "-o", "yaml"]).contains("\"state\": \"active\""));
     ok(&["service", "deregister", "e 1"]);
@@ -122,11 +122,11 @@ fn cli_manages_services_and_documents() {
         ids if ids.contains("held") => Ok(()),
         ids => Err(format!("{ids:?}")),
     });
-    rotate_logs(&keeper);
+    send_log_rotation_signals(&keeper);
     assert!(keeper.terminate().success());
     assert!(!cluster.instances(0).unwrap().contains("held"), "--keep deregisters on exit");
-    assert_eq!(run_at(&admin, &["service", "get", "e 1"]).0, Some(1));
-    assert_eq!(run_at(&admin, &["ready"]).0, Some(0));
+    assert_eq!(run_cli_against(&admin, &["service", "get", "e 1"]).0, Some(1));
+    assert_eq!(run_cli_against(&admin, &["ready"]).0, Some(0));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn dev_cluster_starts_serves_and_stops() {
     let (status, output) = json(admins[0], "PUT", "/v1/config?timeout=20s", &next);
     assert_eq!(status, 200, "a new port is one for all nodes: {output}");
     assert_eq!(get(shared, "/").unwrap().status, 204);
-    rotate_logs(&dev);
+    send_log_rotation_signals(&dev);
     let (code, _, second) = run(gogate().args(["dev", "--dir"]).arg(dir.path()));
     assert_eq!(code, Some(1));
     assert!(second.contains("another `gogate dev` runs there"), "{second}");
@@ -223,7 +223,8 @@ fn a_document_is_read_from_the_standard_input() {
 
 #[test]
 fn schema_printed_offline_matches_the_served_schema() {
-    let (code, printed, stderr) = run_at(&format!("http://{}", free_address()), &["config", "schema"]);
+    let (code, printed, stderr) =
+        run_cli_against(&format!("http://{}", free_address()), &["config", "schema"]);
     assert_eq!(code, Some(0), "{stderr}");
     let schema: serde_json::Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(schema["$schema"], "https://json-schema.org/draft/2020-12/schema");
@@ -239,14 +240,14 @@ fn a_document_is_compared_and_edited_by_command() {
     let admin = cluster.admins();
     cluster.apply(0, "routes: [{ name: a, match: { path: /a }, respond: { status: 200 } }]\n");
     cluster.apply(0, "routes: [{ name: b, match: { path: /b }, respond: { status: 200 } }]\n");
-    let (code, output, stderr) = run_at(&admin, &["config", "diff"]);
+    let (code, output, stderr) = run_cli_against(&admin, &["config", "diff"]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(output.contains("--- version 1") && output.contains("\n+routes: [{ name: b"), "{output}");
     let file = dir.path().join("next.yaml");
     std::fs::write(&file, "routes: []\n").unwrap();
-    let (_, output, stderr) = run_at(&admin, &["config", "diff", file.to_str().unwrap()]);
+    let (_, output, stderr) = run_cli_against(&admin, &["config", "diff", file.to_str().unwrap()]);
     assert!(output.contains("--- current version") && output.ends_with("+routes: []\n"), "{output}{stderr}");
-    assert_eq!(run_at(&admin, &["config", "diff", "1", "9"]).0, Some(1), "there is no version 9");
+    assert_eq!(run_cli_against(&admin, &["config", "diff", "1", "9"]).0, Some(1), "there is no version 9");
 
     let edit = |editor: &str| {
         run(gogate().args(["--admin", &admin, "config", "edit"]).env("EDITOR", editor).env_remove("VISUAL"))
@@ -272,12 +273,13 @@ fn config_apply_reports_removed_routes_and_services() {
     let file = cluster.dir.path().join("gateway.yaml");
     let apply = |document: &str| {
         std::fs::write(&file, document).unwrap();
-        let (code, output, stderr) = run_at(&admin, &["config", "apply", &file.display().to_string()]);
+        let (code, output, stderr) =
+            run_cli_against(&admin, &["config", "apply", &file.display().to_string()]);
         assert_eq!(code, Some(0), "{stderr}");
         (output, stderr)
     };
     let register = ["service", "register", "--name", "shop", "--address", "127.0.0.1:1", "--ttl", "0s"];
-    assert_eq!(run_at(&admin, &register).0, Some(0));
+    assert_eq!(run_cli_against(&admin, &register).0, Some(0));
     let (_, stderr) = apply(
         "services: { shop: {} }\nroutes:\n- { name: a, service: shop }\n- { name: b, match: { path: /b }, respond: {} }\n",
     );
@@ -290,16 +292,16 @@ fn config_apply_reports_removed_routes_and_services() {
         stderr.contains("`store` has no instance; 1 is registered as `shop`, which is not in this document"),
         "{stderr}"
     );
-    // A similar name is not suggested if the document already defines that service.
+    // The CLI prints no spelling suggestion for a service name that the document defines.
     let (_, stderr) = apply("services: { shop: {}, shops: {} }\nroutes: [{ name: a, service: shops }]\n");
     assert!(
         stderr.contains("`shops` has no endpoint and no instance yet") && !stderr.contains("`shop`"),
         "{stderr}"
     );
 
-    let (code, output, stderr) = run_at(&admin, &["config", "rollback"]);
+    let (code, output, stderr) = run_cli_against(&admin, &["config", "rollback"]);
     assert_eq!(code, Some(2));
     assert!(output.contains("VERSION") && stderr.contains("gogate config rollback N"), "{output}{stderr}");
-    let (_, _, stderr) = run_at(&admin, &["apply", "gateway.yaml"]);
+    let (_, _, stderr) = run_cli_against(&admin, &["apply", "gateway.yaml"]);
     assert!(stderr.contains("'config apply'"), "{stderr}");
 }

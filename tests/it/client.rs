@@ -25,18 +25,18 @@ fn client(cluster: &TestCluster) -> Client {
     Client::new(cluster.admins().split(','), None).unwrap()
 }
 
-fn wait_for(cluster: &TestCluster, node: usize, id: &str, there: bool) {
+fn await_instance_presence(cluster: &TestCluster, node: usize, id: &str, there: bool) {
     eventually(TIMEOUT, &format!("{id} is {}there", if there { "" } else { "not " }), || {
         let ids = cluster.instances(node)?;
         if ids.contains(id) == there { Ok(()) } else { Err(format!("{ids:?}")) }
     });
 }
 
-/// Returns once an instance that registers now and sends no heartbeat has expired.
+/// Waits for one instance TTL, by registering an instance without heartbeats and waiting until it expires.
 fn wait_one_ttl(cluster: &TestCluster, node: usize) {
     let body = r#"{"id":"silent","name":"other","address":"h:1","ttl":"3s"}"#;
-    cluster.register_as(node, body);
-    wait_for(cluster, node, "silent", false);
+    cluster.register_from_json(node, body);
+    await_instance_presence(cluster, node, "silent", false);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,13 +48,13 @@ async fn registration_survives_node_loss_and_ends_when_dropped() {
     let id = registration.instance().id.clone();
     assert!(registration.instance().epoch > 0);
     wait_one_ttl(&cluster, 1);
-    wait_for(&cluster, 1, &id, true);
+    await_instance_presence(&cluster, 1, &id, true);
 
     // Kill each node in turn, because any of them may be receiving the heartbeats.
     for (node, other) in [(0, 1), (1, 2), (2, 0)] {
         cluster.kill(node);
         wait_one_ttl(&cluster, other);
-        wait_for(&cluster, other, &id, true);
+        await_instance_presence(&cluster, other, &id, true);
         cluster.start_node(node);
         cluster.wait_until_ready();
     }
@@ -62,16 +62,16 @@ async fn registration_survives_node_loss_and_ends_when_dropped() {
     // After the instance is deleted, the client registers it again with a new epoch.
     let path = format!("/v1/services/{id}");
     cluster.write_once(1, "DELETE", &path, "", &[204]);
-    wait_for(&cluster, 1, &id, true);
+    await_instance_presence(&cluster, 1, &id, true);
     let (_, again) = json(cluster.admin(1), "GET", &path, "");
     assert!(again["epoch"].as_u64().unwrap() > registration.instance().epoch);
 
     registration.close().await.unwrap();
     assert!(!cluster.instances(1).unwrap().contains(&id), "closed is gone");
     let registration = client.register(instance).await.unwrap();
-    wait_for(&cluster, 1, &id, true);
+    await_instance_presence(&cluster, 1, &id, true);
     drop(registration);
-    wait_for(&cluster, 1, &id, false);
+    await_instance_presence(&cluster, 1, &id, false);
 }
 
 /// Returns the registered address of instance `id`.
@@ -124,7 +124,8 @@ fn calls_without_an_epoch_apply_to_the_current_registration() {
         (String::new(), format!(r#"{{"epoch":{second}}}"#), 200),
         (format!("?epoch={first}"), String::new(), 409),
         (String::new(), format!(r#"{{"epoch":{first}}}"#), 409),
-        // A future epoch can occur after a restore. The 404 makes the client register again.
+        // After a restore from backup, a client may hold a newer registration epoch than the cluster. The 404
+        // makes the client register again.
         ("?epoch=1000".to_owned(), String::new(), 404),
         ("?epoch=x".to_owned(), String::new(), 400),
         (String::new(), r#"{"epoch":"x"}"#.to_owned(), 400),
@@ -192,13 +193,13 @@ async fn registration_reports_rejected_heartbeats_and_recovery() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_at_another_node_without_losing_events() {
-    const CHANGES: usize = 60;
+    const CHANGE_COUNT: usize = 60;
     let mut cluster = TestCluster::start(3);
     let mut watch = client(&cluster).watch(Some("api")).await.unwrap();
     let first = watch.next().await.unwrap();
     assert!(matches!(first, Event::Snapshot { ref instances, .. } if instances.is_empty()), "{first:?}");
     let mut expected = Vec::new();
-    for number in 0..CHANGES {
+    for number in 0..CHANGE_COUNT {
         // Take each node down once, so that the watched node is among them. Two are killed and one stops
         // gracefully.
         let away = number / 20;
@@ -237,7 +238,7 @@ async fn errors_distinguish_unreachable_from_refused() {
 }
 
 /// Starts a mock node that responds to every request with `status` and closes the connection.
-async fn node_that_answers(status: u16) -> String {
+async fn mock_node_with_status(status: u16) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -266,7 +267,7 @@ async fn unknown_outcome_is_retried_at_the_next_node_only_if_repeatable() {
     ] {
         let mut addresses = Vec::new();
         for status in &nodes {
-            addresses.push(node_that_answers(*status).await);
+            addresses.push(mock_node_with_status(*status).await);
         }
         let reply = Client::new(addresses, None).unwrap().send(call).await.unwrap();
         assert_eq!(reply.status, status, "{nodes:?}");

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::harness::{Program, gogate, run};
 
 /// Mocks the admin API of three nodes, where n3 is unreachable and n2 reports an unhealthy endpoint.
-fn admin_api() -> String {
+fn start_mock_admin_api() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -25,7 +25,7 @@ fn admin_api() -> String {
                 "/v1/backends?service=apy" => {
                     (404, json!({ "detail": "there is no service `apy`" }).to_string())
                 }
-                target => (200, response(target)),
+                target => (200, mock_response(target)),
             };
             let head =
                 format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\nconnection: close\r\n\r\n", body.len());
@@ -35,7 +35,7 @@ fn admin_api() -> String {
     address
 }
 
-fn response(target: &str) -> String {
+fn mock_response(target: &str) -> String {
     let healthy =
         json!({ "health": "healthy", "breaker": null, "ejected": false, "last_error": null, "since": null });
     let unhealthy = json!({ "health": "unhealthy", "breaker": "open", "ejected": false, "last_error": "connection refused", "since": "2026-12-20T22:00:00Z" });
@@ -58,7 +58,7 @@ fn response(target: &str) -> String {
 
 #[test]
 fn backends_lists_unhealthy_endpoints_first() {
-    let admin = admin_api();
+    let admin = start_mock_admin_api();
     let backends = |arguments: &[&str]| run(gogate().args(["--admin", &admin, "backends"]).args(arguments));
     let (code, stdout, stderr) = backends(&[]);
     assert_eq!(code, Some(0), "{stderr}");
@@ -89,7 +89,7 @@ fn backends_lists_unhealthy_endpoints_first() {
 
 #[test]
 fn top_requires_a_terminal() {
-    let (code, stdout, stderr) = run(gogate().args(["--admin", &admin_api(), "top"]));
+    let (code, stdout, stderr) = run(gogate().args(["--admin", &start_mock_admin_api(), "top"]));
     assert_eq!((code, stdout.as_str()), (Some(2), ""));
     assert!(stderr.contains("gogate backends") && stderr.contains("/v1/stats"), "{stderr}");
 }
@@ -106,7 +106,7 @@ fn top_restores_the_terminal_on_sigterm() {
             .env("SHELL", "/bin/sh")
             .env("TERM", "xterm")
             .env("PROGRAM", env!("CARGO_BIN_EXE_gogate"))
-            .env("GOGATE_ADMIN", admin_api())
+            .env("GOGATE_ADMIN", start_mock_admin_api())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped()),
     );

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use crate::harness::{TestCluster, TestService, call, eventually, free_address, get, has_metric, json};
 
 /// A document that sends `path` to an endpoint.
-fn document(path: &str, endpoint: std::net::SocketAddr) -> String {
+fn document_with_route(path: &str, endpoint: std::net::SocketAddr) -> String {
     format!(
         "services:\n  echo:\n    endpoints: [{{ address: \"{endpoint}\" }}]\n\
          listeners: {{ web: {{ address: \"127.0.0.1:8080\" }} }}\n\
@@ -21,7 +21,7 @@ fn a_document_is_served_compared_and_rolled_back() {
     let (admin, web) = (cluster.admin(0), cluster.web(0));
     assert_eq!(json(admin, "GET", "/v1/config", "").0, 404, "there is none yet");
 
-    let one = document("/one", service.address);
+    let one = document_with_route("/one", service.address);
     let response = cluster.apply(0, &one);
     assert_eq!((&response["version"], &response["nodes"]["n1"]), (&1.into(), &"active".into()), "{response}");
     assert_eq!(get(web, "/one").unwrap().text(), "echo");
@@ -29,7 +29,7 @@ fn a_document_is_served_compared_and_rolled_back() {
     assert_eq!((read.text(), read.header("etag")), (one, Some("\"1\"")));
     assert_eq!(read.header("x-gogate-version"), Some("1"));
 
-    let two = document("/two", service.address);
+    let two = document_with_route("/two", service.address);
     let stale = call(admin, "PUT", "/v1/config", &[("if-match", "\"7\"")], &two).unwrap();
     assert_eq!((stale.status, &stale.json()["current"]), (412, &1.into()));
     let dry = call(admin, "PUT", "/v1/config?dry_run", &[], &two).unwrap();
@@ -55,7 +55,7 @@ fn a_document_is_served_compared_and_rolled_back() {
 #[test]
 fn invalid_document_changes_nothing_and_all_problems_are_listed() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
-    cluster.apply(0, &document("/", service.address));
+    cluster.apply(0, &document_with_route("/", service.address));
     for (bad, paths) in [
         ("", vec![""]),
         ("lisseners: {}\nroutes: [{ name: a, service: b }]\n", vec!["lisseners", "routes[0].service"]),
@@ -90,7 +90,7 @@ fn with_listener(document: &str, taken: std::net::SocketAddr) -> String {
 #[test]
 fn bind_failure_is_reported_and_the_previous_version_stays_active() {
     let (mut cluster, service) = (TestCluster::start(1), TestService::start("echo"));
-    let good = document("/", service.address);
+    let good = document_with_route("/", service.address);
     cluster.apply(0, &good);
     let taken = TestService::start("taken");
     let (status, problem) = json(cluster.admin(0), "PUT", "/v1/config", &with_listener(&good, taken.address));
@@ -111,7 +111,7 @@ fn bind_failure_is_reported_and_the_previous_version_stays_active() {
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "echo", "a restart finds what ran");
     drop(taken);
     assert_eq!(
-        cluster.apply(0, &document("/other", service.address))["version"],
+        cluster.apply(0, &document_with_route("/other", service.address))["version"],
         3,
         "version numbers are not reused"
     );
@@ -119,7 +119,7 @@ fn bind_failure_is_reported_and_the_previous_version_stays_active() {
 
 /// Starts three nodes that bind the listener `more` to different addresses. The third address is already in
 /// use.
-fn with_a_taken_port() -> (TestCluster, TestService, [std::net::SocketAddr; 3]) {
+fn cluster_with_port_conflict() -> (TestCluster, TestService, [std::net::SocketAddr; 3]) {
     let (mut cluster, taken) = (TestCluster::prepare(3), TestService::start("taken"));
     let addresses = [free_address(), free_address(), taken.address];
     for (node, address) in addresses.iter().enumerate() {
@@ -134,9 +134,9 @@ fn with_a_taken_port() -> (TestCluster, TestService, [std::net::SocketAddr; 3]) 
 
 #[test]
 fn a_document_that_one_node_cannot_run_takes_effect_on_none() {
-    let (cluster, taken, [first, second, _]) = with_a_taken_port();
+    let (cluster, taken, [first, second, _]) = cluster_with_port_conflict();
     let service = TestService::start("echo");
-    let good = document("/", service.address);
+    let good = document_with_route("/", service.address);
     cluster.apply(0, &good);
     let (status, problem) = json(cluster.admin(0), "PUT", "/v1/config", &with_listener(&good, first));
     assert_eq!(status, 409, "{problem}");
@@ -156,9 +156,9 @@ fn a_document_that_one_node_cannot_run_takes_effect_on_none() {
 
 #[test]
 fn dry_run_validates_on_every_node_and_changes_nothing() {
-    let (cluster, taken, [first, second, _]) = with_a_taken_port();
+    let (cluster, taken, [first, second, _]) = cluster_with_port_conflict();
     let service = TestService::start("echo");
-    let good = document("/", service.address);
+    let good = document_with_route("/", service.address);
     cluster.apply(0, &good);
     let bad = with_listener(&good, first);
     let dry_run = |document: &str| json(cluster.admin(0), "PUT", "/v1/config?dry_run&timeout=20s", document);
@@ -188,7 +188,7 @@ fn dry_run_validates_on_every_node_and_changes_nothing() {
 #[test]
 fn waiting_for_an_inactive_version_times_out_with_504() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
-    cluster.apply(0, &document("/", service.address));
+    cluster.apply(0, &document_with_route("/", service.address));
     let (status, response) = json(cluster.admin(0), "GET", "/v1/config/status?wait=99&timeout=200ms", "");
     assert_eq!((status, &response["version"]), (504, &99.into()), "{response}");
     assert_eq!(response["nodes"]["n1"], "pending: still runs version 1");
@@ -199,7 +199,7 @@ fn follower_accepts_a_maximum_size_document_and_rejects_a_larger_one() {
     let cluster = TestCluster::start(2);
     let service = TestService::start("echo");
     let follower = 1 - cluster.leader();
-    let mut largest = document("/", service.address);
+    let mut largest = document_with_route("/", service.address);
     while largest.len() < 8 << 20 {
         let missing = (8 << 20) - largest.len();
         largest.push_str(&format!("#{}\n", "x".repeat(missing.min(1000).saturating_sub(2))));
@@ -220,7 +220,7 @@ fn follower_accepts_a_maximum_size_document_and_rejects_a_larger_one() {
 
 /// Prepares nodes that share a gateway file with `content`. Returns the unstarted cluster and the file's
 /// path.
-fn with_file(nodes: usize, content: &str, settings: &str) -> (TestCluster, PathBuf) {
+fn cluster_with_gateway_file(nodes: usize, content: &str, settings: &str) -> (TestCluster, PathBuf) {
     let cluster = TestCluster::prepare(nodes);
     let file = cluster.dir.path().join("gateway.yaml");
     std::fs::write(&file, content).unwrap();
@@ -243,21 +243,22 @@ fn await_served(cluster: &TestCluster, path: &str) {
 #[test]
 fn gateway_file_is_applied_at_start_and_on_change() {
     let service = TestService::start("echo");
-    let (mut cluster, file) = with_file(1, &document("/first", service.address), "");
+    let (mut cluster, file) =
+        cluster_with_gateway_file(1, &document_with_route("/first", service.address), "");
     cluster.start_node(0);
     cluster.wait_until_ready();
     assert_eq!(get(cluster.web(0), "/first").unwrap().status, 200, "a node that is ready serves its file");
 
     // Rename a new file over the old one, as editors do.
     let new_file = cluster.dir.path().join("gateway.yaml.new");
-    std::fs::write(&new_file, document("/renamed", service.address)).unwrap();
+    std::fs::write(&new_file, document_with_route("/renamed", service.address)).unwrap();
     std::fs::rename(&new_file, &file).unwrap();
     await_served(&cluster, "/renamed");
     std::fs::write(&file, "routes: 7\n").unwrap();
-    std::fs::write(&file, document("/written", service.address)).unwrap();
+    std::fs::write(&file, document_with_route("/written", service.address)).unwrap();
     await_served(&cluster, "/written");
     cluster.stop(0);
-    std::fs::write(&file, document("/meanwhile", service.address)).unwrap();
+    std::fs::write(&file, document_with_route("/meanwhile", service.address)).unwrap();
     cluster.start_node(0);
     await_served(&cluster, "/meanwhile");
 }
@@ -265,11 +266,11 @@ fn gateway_file_is_applied_at_start_and_on_change() {
 #[test]
 fn unchanged_gateway_file_does_not_undo_api_changes() {
     let service = TestService::start("echo");
-    let old = document("/old", service.address);
-    let (mut cluster, file) = with_file(1, &old, "");
+    let old = document_with_route("/old", service.address);
+    let (mut cluster, file) = cluster_with_gateway_file(1, &old, "");
     cluster.start_node(0);
     cluster.wait_until_ready();
-    cluster.apply(0, &document("/new", service.address));
+    cluster.apply(0, &document_with_route("/new", service.address));
     let stays = |cluster: &TestCluster, why: &str, times| {
         cluster.await_log(0, &["the gateway file has not changed", why], times);
         assert_eq!(get(cluster.admin(0), "/v1/config").unwrap().header("etag"), Some("\"2\""));
@@ -292,12 +293,13 @@ fn unchanged_gateway_file_does_not_undo_api_changes() {
 #[test]
 fn restarted_node_does_not_reapply_a_rolled_back_file() {
     let service = TestService::start("echo");
-    let (mut cluster, file) = with_file(3, &document("/first", service.address), "");
+    let (mut cluster, file) =
+        cluster_with_gateway_file(3, &document_with_route("/first", service.address), "");
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.wait_until_ready();
     cluster.stop(2);
     // The running nodes apply the changed file, and the change is then rolled back.
-    std::fs::write(&file, document("/second", service.address)).unwrap();
+    std::fs::write(&file, document_with_route("/second", service.address)).unwrap();
     await_served(&cluster, "/second");
     let (status, back) = json(cluster.admin(0), "POST", "/v1/config/rollback", r#"{"version":1}"#);
     assert_eq!(status, 200, "{back}");
@@ -323,7 +325,7 @@ fn gateway_file_is_rejected_until_a_referenced_file_exists() {
 routes: [{{ name: a, respond: {{}}, policies: [pages] }}]",
         page.display()
     );
-    let (mut cluster, _file) = with_file(1, &text, "");
+    let (mut cluster, _file) = cluster_with_gateway_file(1, &text, "");
     cluster.start_node(0);
     eventually(Duration::from_secs(60), "it names the page", || {
         let (_, table, _) = cluster.cli(None, &["config", "status"]);
@@ -335,16 +337,17 @@ routes: [{{ name: a, respond: {{}}, policies: [pages] }}]",
 }
 
 #[test]
-fn a_file_that_is_not_watched_is_applied_on_hangup_after_it_changed() {
+fn changed_unwatched_gateway_file_is_applied_on_sighup() {
     let service = TestService::start("echo");
-    let (mut cluster, file) = with_file(1, &document("/first", service.address), ", watch: false");
+    let (mut cluster, file) =
+        cluster_with_gateway_file(1, &document_with_route("/first", service.address), ", watch: false");
     cluster.start_node(0);
     cluster.wait_until_ready();
-    std::fs::write(&file, document("/second", service.address)).unwrap();
+    std::fs::write(&file, document_with_route("/second", service.address)).unwrap();
     cluster.signal(0, Signal::HUP);
     await_served(&cluster, "/second");
     cluster.stop(0);
-    std::fs::write(&file, document("/third", service.address)).unwrap();
+    std::fs::write(&file, document_with_route("/third", service.address)).unwrap();
     cluster.start_node(0);
     cluster.await_log(0, &["changed while this node was away"], 1);
     await_served(&cluster, "/second");
@@ -354,7 +357,7 @@ fn a_file_that_is_not_watched_is_applied_on_hangup_after_it_changed() {
 
 #[test]
 fn node_reports_an_invalid_gateway_file_and_is_ready_once_a_document_is_active() {
-    let (mut cluster, file) = with_file(1, "routes: 7\n", "");
+    let (mut cluster, file) = cluster_with_gateway_file(1, "routes: 7\n", "");
     cluster.start_node(0);
     let admin = cluster.admin(0);
     let expected_text = format!("{0} is not valid: `gogate check {0}` says why", file.display());
@@ -384,7 +387,7 @@ fn node_reports_an_invalid_gateway_file_and_is_ready_once_a_document_is_active()
     assert_eq!(get(admin, "/readyz").unwrap().status, 200, "a document runs");
     assert_eq!(refused(), (Some(expected_text), true), "the file is as it was");
     let service = TestService::start("echo");
-    std::fs::write(&file, document("/mended", service.address)).unwrap();
+    std::fs::write(&file, document_with_route("/mended", service.address)).unwrap();
     await_served(&cluster, "/mended");
     eventually(Duration::from_secs(10), "nothing is wrong any more", || match refused() {
         (None, false) => Ok(()),
@@ -395,8 +398,8 @@ fn node_reports_an_invalid_gateway_file_and_is_ready_once_a_document_is_active()
 #[test]
 fn gateway_file_error_clears_once_the_document_can_be_activated() {
     let service = TestService::start("echo");
-    let good = document("/", service.address);
-    let (mut cluster, file) = with_file(1, &good, "");
+    let good = document_with_route("/", service.address);
+    let (mut cluster, file) = cluster_with_gateway_file(1, &good, "");
     cluster.start_node(0);
     cluster.wait_until_ready();
     let comes_to = |refused: bool| {
@@ -424,8 +427,8 @@ fn gateway_file_error_clears_once_the_document_can_be_activated() {
 #[test]
 fn a_node_that_starts_alone_serves_the_version_that_it_served_last() {
     let (mut cluster, service) = (TestCluster::start(3), TestService::start("echo"));
-    cluster.apply(0, &document("/one", service.address));
-    cluster.apply(0, &document("/two", service.address));
+    cluster.apply(0, &document_with_route("/one", service.address));
+    cluster.apply(0, &document_with_route("/two", service.address));
     for node in 0..3 {
         assert_eq!(get(cluster.web(node), "/two").unwrap().status, 200, "n{} serves it", node + 1);
     }
@@ -451,7 +454,8 @@ fn concurrent_applies_get_consecutive_versions() {
             .map(|number| {
                 let (cluster, address) = (&cluster, service.address);
                 scope.spawn(move || {
-                    let response = cluster.apply(number % 3, &document(&format!("/{number}"), address));
+                    let response =
+                        cluster.apply(number % 3, &document_with_route(&format!("/{number}"), address));
                     response["version"].as_u64().unwrap()
                 })
             })
@@ -464,10 +468,10 @@ fn concurrent_applies_get_consecutive_versions() {
 }
 
 #[test]
-fn a_patch_changes_what_it_names_and_nothing_else() {
+fn patch_changes_only_the_specified_keys() {
     let (cluster, service) = (TestCluster::start(3), TestService::start("echo"));
     let admin = cluster.admin(1);
-    cluster.apply(0, &document("/one", service.address));
+    cluster.apply(0, &document_with_route("/one", service.address));
     let patch =
         |body: &str, headers: &[(&str, &str)]| call(admin, "PATCH", "/v1/config", headers, body).unwrap();
     let more = r#"{"services":{"echo":{"balance":"random"}},"routes":[{"name":"r","match":{"path":"/two"},"service":"echo"}]}"#;

@@ -5,17 +5,18 @@ use std::{net::SocketAddr, time::Duration};
 use crate::harness::{Response, TestCluster, call, eventually, get};
 
 /// The `Accept` header that browsers send for a page navigation.
-const BROWSER: (&str, &str) = ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8");
+const BROWSER_ACCEPT_HEADER: (&str, &str) =
+    ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8");
 
-fn open(admin: SocketAddr, path: &str) -> Response {
-    call(admin, "GET", path, &[BROWSER], "").unwrap()
+fn get_as_browser(admin: SocketAddr, path: &str) -> Response {
+    call(admin, "GET", path, &[BROWSER_ACCEPT_HEADER], "").unwrap()
 }
 
 #[test]
 fn root_serves_the_console_to_browsers_and_the_api_index_to_other_clients() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
-    let page = open(admin, "/");
+    let page = get_as_browser(admin, "/");
     assert_eq!((page.status, page.header("content-type")), (200, Some("text/html; charset=utf-8")));
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"), "{policy}");
@@ -57,8 +58,8 @@ fn matching_etag_returns_304() {
 #[test]
 fn console_page_uses_relative_asset_paths() {
     let cluster = TestCluster::start(1);
-    assert!(open(cluster.admin(0), "/").text().contains(r#"src="console/app.js""#));
-    assert!(open(cluster.admin(0), "/console/index.html").text().contains(r#"src="app.js""#));
+    assert!(get_as_browser(cluster.admin(0), "/").text().contains(r#"src="console/app.js""#));
+    assert!(get_as_browser(cluster.admin(0), "/console/index.html").text().contains(r#"src="app.js""#));
 }
 
 #[test]
@@ -77,6 +78,6 @@ fn console_is_served_while_the_node_starts() {
     eventually(Duration::from_secs(15), "the admin address responds", || {
         get(admin, "/livez").map_err(|error| error.to_string())
     });
-    assert_eq!(open(admin, "/").status, 200);
+    assert_eq!(get_as_browser(admin, "/").status, 200);
     assert_eq!(get(admin, "/v1/caller").unwrap().status, 503);
 }

@@ -1,4 +1,4 @@
-//! Consul's HTTP API and DNS. Real clients are run by `.ci/consul`.
+//! Tests the Consul-compatible HTTP API and DNS server. `.ci/consul` tests them with real clients.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -44,7 +44,7 @@ impl Client<'_> {
 
     #[track_caller]
     fn register(self, id: &str, address: SocketAddr, check: &Value) {
-        self.put("service/register", &service(id, address, check));
+        self.put("service/register", &registration_json(id, address, check));
     }
 
     #[track_caller]
@@ -56,7 +56,7 @@ impl Client<'_> {
 
     /// Fetches a JSON list and returns the value at `pointer` in each entry.
     #[track_caller]
-    fn each(self, path: &str, pointer: &str) -> Value {
+    fn get_field_of_each_entry(self, path: &str, pointer: &str) -> Value {
         self.read(path)
             .as_array()
             .unwrap()
@@ -65,17 +65,17 @@ impl Client<'_> {
             .collect()
     }
 
-    /// Waits until the checks of `api` have these statuses.
+    /// Waits until the health checks of the service `api` have these statuses.
     #[track_caller]
-    fn wait_for(self, statuses: &[&str]) {
+    fn await_check_statuses(self, statuses: &[&str]) {
         eventually(TIMEOUT, &format!("the checks are {statuses:?}"), || {
-            let found = self.each("health/checks/api", "/Status");
+            let found = self.get_field_of_each_entry("health/checks/api", "/Status");
             if found == json!(statuses) { Ok(()) } else { Err(found.to_string()) }
         });
     }
 }
 
-fn service(id: &str, address: SocketAddr, check: &Value) -> String {
+fn registration_json(id: &str, address: SocketAddr, check: &Value) -> String {
     let (host, port) = (address.ip().to_string(), address.port());
     let tags = [id, "all"];
     json!({ "ID": id, "Name": "api", "Address": host, "Port": port, "Tags": tags, "Meta": { "of": id }, "Check": check, "Checks": null })
@@ -83,7 +83,7 @@ fn service(id: &str, address: SocketAddr, check: &Value) -> String {
 }
 
 /// Starts the first node with extra keys in its `admin` section and `more` appended to its node file.
-fn start_with(cluster: &mut TestCluster, admin: &str, more: &str) {
+fn start_node_with_settings(cluster: &mut TestCluster, admin: &str, more: &str) {
     let content = std::fs::read_to_string(cluster.file(0)).unwrap();
     std::fs::write(cluster.file(0), content.replace("admin:   {", &format!("admin:   {{ {admin}")) + more)
         .unwrap();
@@ -108,7 +108,7 @@ fn ttl_check_is_critical_initially_and_after_expiry() {
         (Client(cluster.admin(0), &[]), Client(cluster.admin(1), &[]), TestService::start("api"));
     cluster.apply(0, "services: { api: {} }\nroutes: [{ name: api, service: api }]\n");
     first.register("a/1", api.address, &json!({ "TTL": "1h" }));
-    assert_eq!(second.each("health/checks/api", "/Status"), json!(["critical"]));
+    assert_eq!(second.get_field_of_each_entry("health/checks/api", "/Status"), json!(["critical"]));
     assert_eq!(first.read("services/a%2F1")["held_back"]["reason"], "check failed");
     for (verb, status, proxied) in
         [("pass", "passing", "api"), ("fail", "critical", "503"), ("warn", "warning", "api")]
@@ -119,12 +119,12 @@ fn ttl_check_is_critical_initially_and_after_expiry() {
         wait_for_proxy(&cluster, proxied);
     }
     first.put("service/maintenance/a/1?enable=True&reason=upgrade", "");
-    assert_eq!(second.each("health/state/critical", "/Notes"), json!(["upgrade"]));
+    assert_eq!(second.get_field_of_each_entry("health/state/critical", "/Notes"), json!(["upgrade"]));
     wait_for_proxy(&cluster, "503");
     first.put("service/maintenance/a/1?enable=false", "");
 
     first.register("a/1", api.address, &json!({ "TTL": "1s", "Status": "passing" }));
-    second.wait_for(&["critical"]);
+    second.await_check_statuses(&["critical"]);
     assert_eq!(second.call("GET", "/v1/services/a%2F1", "").status, 404);
     assert_eq!(second.read("health/service/api?passing"), json!([]));
     assert_eq!(second.read("catalog/services"), json!({ "api": ["a/1", "all"] }));
@@ -134,7 +134,7 @@ fn ttl_check_is_critical_initially_and_after_expiry() {
         if response.status == 200 { Ok(()) } else { Err(response.text()) }
     });
     first.register("a/1", api.address, &json!({ "TTL": "1s", "DeregisterCriticalServiceAfter": "1s" }));
-    second.wait_for(&[]);
+    second.await_check_statuses(&[]);
     assert_eq!(second.call("PUT", "/v1/agent/check/pass/service:a/1", "").status, 404);
 }
 
@@ -165,9 +165,9 @@ fn redundant_passes_write_no_raft_entries_and_checks_survive_a_restore() {
             (_, _, errors) => Err(errors),
         });
     }
-    assert_eq!(client.each("health/checks/api", "/Status"), json!(["passing", "passing"]));
+    assert_eq!(client.get_field_of_each_entry("health/checks/api", "/Status"), json!(["passing", "passing"]));
     client.put("check/deregister/second", "");
-    assert_eq!(client.each("health/checks/api", "/CheckID"), json!(["service:a"]));
+    assert_eq!(client.get_field_of_each_entry("health/checks/api", "/CheckID"), json!(["service:a"]));
 }
 
 #[test]
@@ -184,10 +184,17 @@ fn reads_select_by_tag_and_filter_and_wait_for_a_change() {
         ("filter=Service.Meta.of+%3D%3D+%22i69%22&stale=", json!(["i69"])),
         ("tag=none", json!([])),
     ] {
-        assert_eq!(client.each(&format!("health/service/api?{query}"), "/Service/ID"), ids, "{query}");
+        assert_eq!(
+            client.get_field_of_each_entry(&format!("health/service/api?{query}"), "/Service/ID"),
+            ids,
+            "{query}"
+        );
     }
-    assert_eq!(client.each("catalog/service/OTHER", "/ServiceAddress"), json!(["127.0.0.1"]));
-    assert_eq!(client.each("catalog/nodes", "/Node"), json!(["n1"]));
+    assert_eq!(
+        client.get_field_of_each_entry("catalog/service/OTHER", "/ServiceAddress"),
+        json!(["127.0.0.1"])
+    );
+    assert_eq!(client.get_field_of_each_entry("catalog/nodes", "/Node"), json!(["n1"]));
     for (method, path, status) in [
         ("GET", "health/service/api?filter=Service.Prot==1", 400),
         ("GET", "health/service/api?dc=dc2", 400),
@@ -253,19 +260,19 @@ fn leader_probes_report_the_status_but_never_the_body() {
     );
     for (status_code, status) in [(200, "passing"), (429, "warning"), (500, "critical")] {
         code.store(status_code, Ordering::SeqCst);
-        client.wait_for(&[status, "passing"]);
+        client.await_check_statuses(&[status, "passing"]);
         assert!(!client.read("health/service/api").to_string().contains("hunter2"));
     }
     code.store(0, Ordering::SeqCst);
-    client.wait_for(&["critical", "critical"]);
+    client.await_check_statuses(&["critical", "critical"]);
 
     // The admin API answers gRPC's health checks.
     let check = |target: String| json!({ "GRPC": target, "Interval": "1s" });
     client.register("a", cluster.admin(0), &check(cluster.admin(0).to_string()));
-    client.wait_for(&["passing"]);
+    client.await_check_statuses(&["passing"]);
     client.register("a", cluster.admin(0), &check(format!("{}/no.Such", cluster.admin(0))));
     eventually(TIMEOUT, "it is asked", || {
-        let output = client.each("health/checks/api", "/Output");
+        let output = client.get_field_of_each_entry("health/checks/api", "/Output");
         if output == json!(["gRPC: not serving"]) { Ok(()) } else { Err(output.to_string()) }
     });
 }
@@ -286,9 +293,13 @@ fn tokens_roles_and_origins_are_enforced_on_both_addresses() {
         content.replace("peer:    {", &format!("peer:    {{ secret_file: \"{}\",", secret.display()));
     std::fs::write(cluster.file(0), with_secret).unwrap();
     let (consul, own) = (free_address(), free_address());
-    start_with(&mut cluster, &format!("consul_listen: \"{consul}\", tokens_file: \"{file}\","), "");
+    start_node_with_settings(
+        &mut cluster,
+        &format!("consul_listen: \"{consul}\", tokens_file: \"{file}\","),
+        "",
+    );
 
-    let body = service("a", own, &json!({ "TTL": "1s" }));
+    let body = registration_json("a", own, &json!({ "TTL": "1s" }));
     Client(consul, &[]).put(&format!("service/register?token={api}"), &body);
     let as_api = [("x-consul-token", api.as_str())];
     // An expired instance is still protected from the tokens of other services.
@@ -329,9 +340,11 @@ fn tokens_roles_and_origins_are_enforced_on_both_addresses() {
         403
     );
     let client = Client(consul, &as_api);
-    assert_eq!(client.each("health/checks/api", "/Status"), json!(["critical"]));
+    assert_eq!(client.get_field_of_each_entry("health/checks/api", "/Status"), json!(["critical"]));
     let elsewhere = json!({ "HTTP": format!("http://{}/", free_address()), "Interval": "1s" });
-    for (body, status) in [(service("b", own, &elsewhere), 400), (service("b", consul, &Value::Null), 403)] {
+    for (body, status) in
+        [(registration_json("b", own, &elsewhere), 400), (registration_json("b", consul, &Value::Null), 403)]
+    {
         assert_eq!(client.call("PUT", "/v1/agent/service/register", &body).status, status, "{body}");
     }
     assert_eq!(client.call("GET", "/v1/config", "").status, 404, "only Consul's calls are there");
@@ -358,7 +371,7 @@ fn an_address_beyond_loopback_needs_a_credential() {
 #[test]
 fn dns_returns_only_non_critical_instances() {
     let (mut cluster, dns) = (TestCluster::prepare(1), free_address());
-    start_with(&mut cluster, "", &format!("dns: {{ listen: \"{dns}\" }}\n"));
+    start_node_with_settings(&mut cluster, "", &format!("dns: {{ listen: \"{dns}\" }}\n"));
     let client = Client(cluster.admin(0), &[]);
     let ask = |name: &str, kind: TYPE, is_udp: bool| {
         let mut query = Packet::new_query(7);
@@ -392,7 +405,7 @@ fn dns_returns_only_non_critical_instances() {
     client.register("a", "127.0.0.1:81".parse().unwrap(), &Value::Null);
     client.register("b", "[::1]:82".parse().unwrap(), &Value::Null);
     client.register("c", "127.0.0.3:83".parse().unwrap(), &json!({ "TTL": "1h" }));
-    client.wait_for(&["critical"]);
+    client.await_check_statuses(&["critical"]);
     for (name, kind, code, records) in [
         ("API.service.consul", TYPE::A, RCODE::NoError, &["127.0.0.1"][..]),
         ("api.service.dc1.consul", TYPE::AAAA, RCODE::NoError, &["::1"]),
@@ -408,7 +421,7 @@ fn dns_returns_only_non_critical_instances() {
     for port in 100..130 {
         client.register(&format!("i{port}"), (Ipv4Addr::LOCALHOST, port).into(), &Value::Null);
     }
-    client.wait_for(&["critical"]);
+    client.await_check_statuses(&["critical"]);
     assert!(ask("_api._tcp.service.consul", TYPE::SRV, true).1, "they do not fit a datagram");
     assert_eq!(ask("_api._tcp.service.consul", TYPE::SRV, false).2.len(), 2 * 32);
 }

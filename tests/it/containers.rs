@@ -12,7 +12,7 @@ use crate::harness::{TestCluster, eventually, get, gogate, run};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Replaces text in the node file of a stopped node.
-fn edit(cluster: &TestCluster, node: usize, old: &str, new: &str) {
+fn edit_node_file(cluster: &TestCluster, node: usize, old: &str, new: &str) {
     let file = std::fs::read_to_string(cluster.file(node)).unwrap();
     assert!(file.contains(old), "{file}");
     std::fs::write(cluster.file(node), file.replace(old, new)).unwrap();
@@ -24,7 +24,7 @@ fn unnamed_node_uses_the_name_stored_in_its_data_directory() {
     cluster.register(0, "a", "api", "127.0.0.1:9".parse().unwrap());
     cluster.stop(0);
     // Remove the configured name. The host name is not n1, so the stored name must be used.
-    edit(&cluster, 0, "name: n1, ", "");
+    edit_node_file(&cluster, 0, "name: n1, ", "");
     cluster.start_node(0);
     cluster.wait_until_ready();
     assert_eq!(cluster.instances(0).unwrap(), ["a".to_owned()].into());
@@ -36,11 +36,12 @@ fn exposed_port_reports_a_missing_gateway_document() {
     let web = cluster.web(0);
     let mut exposed = gogate();
     exposed.env("GOGATE_GATEWAY_EXPOSE", "web");
-    cluster.start_by(0, exposed);
+    cluster.start_node_with_command(0, exposed);
     cluster.wait_until_ready();
     let response = eventually(TIMEOUT, "it responds", || get(web, "/").map_err(|error| error.to_string()));
     assert!(response.status == 404 && response.text().contains("no gateway document"), "{}", response.text());
-    // The first document takes over the placeholder's port under a different listener name.
+    // Until a gateway document exists, a temporary listener holds the exposed port. The first document must
+    // be able to bind that port under any listener name.
     cluster.apply(0, &format!("listeners: {{ all: {{ address: '0.0.0.0:{}' }} }}", web.port()));
     let none = get(web, "/").unwrap();
     assert!(none.status == 404 && none.text().contains("no route"), "{}", none.text());
@@ -58,14 +59,24 @@ fn ready_command_finds_the_node_through_environment_variables() {
 #[test]
 fn learner_on_a_wildcard_address_advertises_its_actual_address() {
     let mut cluster = TestCluster::start(1);
-    let learner = cluster.prepare_temporary();
+    let learner = cluster.prepare_temporary_learner();
     let peer = cluster.peer(learner).to_owned();
-    edit(&cluster, learner, &peer, &peer.replace("127.0.0.1", "0.0.0.0"));
+    edit_node_file(&cluster, learner, &peer, &peer.replace("127.0.0.1", "0.0.0.0"));
     let secret = cluster.dir.path().join("secret");
     std::fs::write(&secret, "between-us\n").unwrap();
-    edit(&cluster, learner, "peer:    { ", &format!("peer:    {{ secret_file: \"{}\", ", secret.display()));
+    edit_node_file(
+        &cluster,
+        learner,
+        "peer:    { ",
+        &format!("peer:    {{ secret_file: \"{}\", ", secret.display()),
+    );
     cluster.stop(0);
-    edit(&cluster, 0, "peer:    { ", &format!("peer:    {{ secret_file: \"{}\", ", secret.display()));
+    edit_node_file(
+        &cluster,
+        0,
+        "peer:    { ",
+        &format!("peer:    {{ secret_file: \"{}\", ", secret.display()),
+    );
     cluster.start_node(0);
     cluster.start_node(learner);
     cluster.wait_until_ready();

@@ -18,7 +18,7 @@ use gogate::{
 
 use crate::{
     harness::has_metric,
-    metrics::is_as_documented,
+    metrics::assert_metrics_match_docs,
     upstream::{Gateway, Peer, Upstream, eventually, yaml},
 };
 
@@ -69,7 +69,7 @@ impl Instance {
         self.state.fails.store(fails, Ordering::SeqCst);
     }
 
-    fn requests(&self) -> usize {
+    fn request_count(&self) -> usize {
         self.state.requests.load(Ordering::SeqCst)
     }
 
@@ -78,7 +78,7 @@ impl Instance {
         Endpoint { epoch, ..Endpoint::new(self.upstream.address.to_string()) }
     }
 
-    fn series(&self, code: u16) -> String {
+    fn request_counter_series(&self, code: u16) -> String {
         let address = self.upstream.address;
         format!("gogate_endpoint_requests_total{{service=\"api\",endpoint=\"{address}\",code=\"{code}\"}}")
     }
@@ -92,7 +92,7 @@ fn await_count(what: &str, count: &AtomicUsize, expected: usize) {
     });
 }
 
-fn document(keys: &str) -> Document {
+fn document_with_settings(keys: &str) -> Document {
     yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ api: {{ {keys} }} }}
@@ -100,8 +100,8 @@ routes: [{{ name: all, service: api }}]"
     ))
 }
 
-fn one_worker(keys: &str) -> Gateway {
-    Gateway::start_with(1, Duration::ZERO, &document(keys))
+fn single_worker_gateway(keys: &str) -> Gateway {
+    Gateway::start_with(1, Duration::ZERO, &document_with_settings(keys))
 }
 
 fn register(gateway: &Gateway, endpoints: &[Endpoint]) {
@@ -109,7 +109,7 @@ fn register(gateway: &Gateway, endpoints: &[Endpoint]) {
     gateway.runtime.block_on(gateway.proxy.publish_endpoints(change));
 }
 
-fn failures(client: &mut Peer, requests: usize) -> usize {
+fn count_failed_requests(client: &mut Peer, requests: usize) -> usize {
     (0..requests).filter(|_| client.get("/").status() != 200).count()
 }
 
@@ -125,7 +125,7 @@ fn open_stream(gateway: &Gateway, path: &str) -> Peer {
 
 #[test]
 fn idle_connections_to_a_removed_instance_close_while_others_are_in_use() {
-    let (gateway, stable) = (one_worker("pool: { idle_timeout: 1h }"), Instance::start("stable"));
+    let (gateway, stable) = (single_worker_gateway("pool: { idle_timeout: 1h }"), Instance::start("stable"));
     let (mut client, mut streams) = (gateway.client(), Vec::new());
     for leaves_with_its_service in [false, true, false] {
         let old = Instance::start("old");
@@ -137,10 +137,10 @@ fn idle_connections_to_a_removed_instance_close_while_others_are_in_use() {
         register(&gateway, &[old.endpoint(1), stable.endpoint(1)]);
         // Round robin sends one of the two streams to the stable instance.
         let opened = [open_stream(&gateway, "/ws"), open_stream(&gateway, "/events")];
-        assert_eq!(failures(&mut client, 2), 0);
+        assert_eq!(count_failed_requests(&mut client, 2), 0);
         if leaves_with_its_service {
             gateway.publish(&yaml("listeners: { web: { address: '127.0.0.1:0' } }"));
-            gateway.publish(&document("pool: { idle_timeout: 1h }"));
+            gateway.publish(&document_with_settings("pool: { idle_timeout: 1h }"));
         }
         register(&gateway, &[stable.endpoint(1)]);
         await_count("the request and a stream are left", &old.state.connections, 2);
@@ -153,20 +153,21 @@ fn idle_connections_to_a_removed_instance_close_while_others_are_in_use() {
 
 #[test]
 fn http2_client_may_cancel_any_number_of_slow_requests() {
-    const CALLS: usize = 90;
+    const REQUEST_COUNT: usize = 90;
     let hanging = Instance::start("hanging");
     let hold = hanging.state.hold.lock().unwrap();
-    let gateway = one_worker("");
+    let gateway = single_worker_gateway("");
     register(&gateway, &[hanging.endpoint(1)]);
     let mut client = crate::http2::Client::connect(gateway.address());
     let get = |path: &str| http::Request::get(format!("http://a{path}"));
     for round in 1..=3 {
-        let calls: Vec<_> = (0..CALLS).map(|_| client.send(get("/held"), "")).collect();
-        await_count("the calls have arrived", &hanging.state.requests, round * CALLS);
-        // The requests must age so that cancelling them is not a rapid reset. Sleeping longer is harmless.
+        let calls: Vec<_> = (0..REQUEST_COUNT).map(|_| client.send(get("/held"), "")).collect();
+        await_count("the calls have arrived", &hanging.state.requests, round * REQUEST_COUNT);
+        // Wait before cancelling the requests, so that the gateway does not treat the cancellations as an
+        // HTTP/2 rapid reset attack. Sleeping longer is harmless.
         std::thread::sleep(Duration::from_millis(600));
         drop(calls);
-        gateway.await_metric(&format!("code=\"499\"}} {}", round * CALLS));
+        gateway.await_metric(&format!("code=\"499\"}} {}", round * REQUEST_COUNT));
     }
     let call = client.send(get("/"), "");
     assert_eq!(client.read(call).unwrap().1, "hanging");
@@ -194,8 +195,8 @@ fn late_frames_do_not_close_an_upstream_http2_connection() {
             };
         }
     });
-    let gateway = one_worker(&format!("protocol: h2c, endpoints: ['{}']", late.address));
-    assert_eq!(failures(&mut gateway.client(), 1100), 0);
+    let gateway = single_worker_gateway(&format!("protocol: h2c, endpoints: ['{}']", late.address));
+    assert_eq!(count_failed_requests(&mut gateway.client(), 1100), 0);
     assert_eq!(late.connections.load(Ordering::SeqCst), 1);
 }
 
@@ -204,15 +205,18 @@ fn late_frames_do_not_close_an_upstream_http2_connection() {
 #[test]
 fn breaker_computes_the_failure_share_across_all_workers() {
     let instance = Instance::start("a");
-    let gateway =
-        Gateway::start_with(4, Duration::ZERO, &document("circuit_breaker: { share: 50%, window: 1h }"));
+    let gateway = Gateway::start_with(
+        4,
+        Duration::ZERO,
+        &document_with_settings("circuit_breaker: { share: 50%, window: 1h }"),
+    );
     register(&gateway, &[instance.endpoint(1)]);
-    assert_eq!(failures(&mut gateway.client(), 30), 0);
+    assert_eq!(count_failed_requests(&mut gateway.client(), 30), 0);
     for _ in 0..30 {
         assert_eq!(gateway.client().get("/bad").text(), "a");
     }
     assert_eq!(gateway.client().get("/").status(), 503, "half of the requests have failed");
-    assert_eq!(instance.requests(), 60);
+    assert_eq!(instance.request_count(), 60);
 }
 
 #[test]
@@ -221,19 +225,20 @@ fn flapping_endpoint_stays_ejected_but_each_new_registration_gets_a_trial() {
         "outlier: { consecutive_errors: 3, eject_for: 1h }",
         "circuit_breaker: { failures: 3, window: 1h, open_for: 1h }",
     ] {
-        let (gateway, good, bad) = (one_worker(keys), Instance::start("good"), Instance::start("bad"));
+        let (gateway, good, bad) =
+            (single_worker_gateway(keys), Instance::start("good"), Instance::start("bad"));
         let mut client = gateway.client();
         bad.set_failing(true);
         for _ in 0..10 {
             register(&gateway, &[good.endpoint(1), bad.endpoint(2)]);
-            failures(&mut client, 2);
+            count_failed_requests(&mut client, 2);
             register(&gateway, &[good.endpoint(1)]);
         }
-        assert_eq!(bad.requests(), 3, "{keys}");
+        assert_eq!(bad.request_count(), 3, "{keys}");
         register(&gateway, &[good.endpoint(1), bad.endpoint(2)]);
         for epoch in 3..6 {
             register(&gateway, &[good.endpoint(1), bad.endpoint(epoch)]);
-            assert_eq!(failures(&mut client, 10), 1, "{keys}: the same process registers again");
+            assert_eq!(count_failed_requests(&mut client, 10), 1, "{keys}: the same process registers again");
         }
         bad.set_failing(false);
         assert!(gateway.proxy.table().note_registration("api", &bad.endpoint(6).address, 6, false));
@@ -244,8 +249,9 @@ fn flapping_endpoint_stays_ejected_but_each_new_registration_gets_a_trial() {
 
 #[test]
 fn new_registration_at_an_unhealthy_address_is_probed_immediately() {
-    let gateway =
-        one_worker("health_check: { interval: 1h, timeout: 1h, unhealthy_after: 1, healthy_after: 5 }");
+    let gateway = single_worker_gateway(
+        "health_check: { interval: 1h, timeout: 1h, unhealthy_after: 1, healthy_after: 5 }",
+    );
     let instance = Instance::start("a");
     let health =
         format!("gogate_backend_health{{service=\"api\",endpoint=\"{}\"}}", instance.upstream.address);
@@ -266,12 +272,12 @@ fn max_ejected_percent_is_reapplied_after_endpoint_or_document_changes() {
         format!("outlier: {{ consecutive_errors: 2, eject_for: 1h, max_ejected_percent: {percent} }}")
     };
     let (gateway, first, second) =
-        (one_worker(&outlier(50)), Instance::start("first"), Instance::start("second"));
+        (single_worker_gateway(&outlier(50)), Instance::start("first"), Instance::start("second"));
     let (mut client, both) = (gateway.client(), [first.endpoint(1), second.endpoint(2)]);
     let mut eject_first = || {
         register(&gateway, &both);
         first.set_failing(true);
-        assert_eq!(failures(&mut client, 10), 2);
+        assert_eq!(count_failed_requests(&mut client, 10), 2);
         first.set_failing(false);
     };
     for _ in 0..3 {
@@ -282,11 +288,12 @@ fn max_ejected_percent_is_reapplied_after_endpoint_or_document_changes() {
     eject_first();
     let registered = BTreeMap::from([("api".to_owned(), both.to_vec())]);
     let table =
-        RoutingTable::compile(2, &document(&outlier(0)), &registered, &gateway.proxy.table()).unwrap();
-    assert_eq!(failures(&mut client, 2), 0);
-    let before = first.requests();
+        RoutingTable::compile(2, &document_with_settings(&outlier(0)), &registered, &gateway.proxy.table())
+            .unwrap();
+    assert_eq!(count_failed_requests(&mut client, 2), 0);
+    let before = first.request_count();
     gateway.runtime.block_on(gateway.proxy.publish(table)).unwrap();
-    assert_eq!((failures(&mut client, 2), first.requests()), (0, before + 1));
+    assert_eq!((count_failed_requests(&mut client, 2), first.request_count()), (0, before + 1));
 }
 
 // === metrics ===
@@ -316,8 +323,8 @@ budgets: {{ b: {{ rate: 1000, burst: 1000, scope: node }} }}",
             format!(
                 "gogate_requests_total{{route=\"all\",service=\"api\",method=\"GET\",code=\"200\"}} {round}"
             ),
-            format!("{} {round}", instance.series(200)),
-            format!("{} {}", instance.series(503), 2 * round),
+            format!("{} {round}", instance.request_counter_series(200)),
+            format!("{} {}", instance.request_counter_series(503), 2 * round),
             format!("gogate_retries_total{{service=\"api\",reason=\"503\"}} {round}"),
             format!("gogate_rate_limit_decisions_total{{budget=\"b\",decision=\"allowed\"}} {}", 2 * round),
         ] {
@@ -334,7 +341,7 @@ budgets: {{ b: {{ rate: 1000, burst: 1000, scope: node }} }}",
 
 #[test]
 fn routed_service_has_an_availability_gauge_even_without_endpoints() {
-    let (mut document, instance) = (document(""), Instance::start("a"));
+    let (mut document, instance) = (document_with_settings(""), Instance::start("a"));
     document.services.insert("unused".to_owned(), document.services["api"].clone());
     let gateway = Gateway::start(&document);
     for endpoints in [&[][..], &[instance.endpoint(1)], &[]] {
@@ -348,7 +355,7 @@ fn routed_service_has_an_availability_gauge_even_without_endpoints() {
 
 #[test]
 fn stream_duration_is_recorded_separately_from_request_duration() {
-    let (gateway, instance) = (one_worker(""), Instance::start("a"));
+    let (gateway, instance) = (single_worker_gateway(""), Instance::start("a"));
     register(&gateway, &[instance.endpoint(1)]);
     let streams = [open_stream(&gateway, "/ws"), open_stream(&gateway, "/events")];
     let requests = |metrics: &str| -> Vec<String> {
@@ -359,10 +366,10 @@ fn stream_duration_is_recorded_separately_from_request_duration() {
         has_metric(&open, "gogate_request_duration_seconds_count{route=\"all\",service=\"api\"} 2"),
         "{open}"
     );
-    assert!(has_metric(&open, &format!("{} 1", instance.series(101))), "{open}");
+    assert!(has_metric(&open, &format!("{} 1", instance.request_counter_series(101))), "{open}");
     drop(streams);
     gateway.await_metric("gogate_stream_duration_seconds_count{route=\"all\",service=\"api\"} 2");
     let closed = gateway.metrics();
     assert_eq!(requests(&closed), requests(&open));
-    is_as_documented(&closed);
+    assert_metrics_match_docs(&closed);
 }

@@ -66,7 +66,7 @@ impl NameServer {
         self.records.lock().unwrap().get_or_insert_default().insert((name, kind.into()), data);
     }
 
-    fn addresses(&self, name: &'static str, last: &[u8]) {
+    fn set_loopback_a_records(&self, name: &'static str, last: &[u8]) {
         let address = |last: &u8| match IpAddr::from([127, 0, 0, *last]) {
             IpAddr::V4(ip) => RData::A(ip.into()),
             IpAddr::V6(_) => unreachable!(),
@@ -80,14 +80,17 @@ impl NameServer {
 }
 
 /// Starts one node that uses `dns`, and three services on the same port of 127.0.0.2 to 127.0.0.4.
-fn start(dns: &NameServer, document: impl Fn(u16) -> String) -> (TestCluster, [TestService; 3], u16) {
+fn start_node_and_services(
+    dns: &NameServer,
+    document: impl Fn(u16) -> String,
+) -> (TestCluster, [TestService; 3], u16) {
     let port = free_address().port();
     let service = |last, name| TestService::start_at(SocketAddr::from(([127, 0, 0, last], port)), name);
     let services = [service(2, "two"), service(3, "three"), service(4, "four")];
     let mut cluster = TestCluster::prepare(1);
     let mut command = gogate();
     command.env("GOGATE_DNS_SERVERS", dns.address.to_string());
-    cluster.start_by(0, command);
+    cluster.start_node_with_command(0, command);
     cluster.wait_until_ready();
     cluster.apply(0, &document(port));
     (cluster, services, port)
@@ -102,7 +105,7 @@ fn document(service: &str) -> String {
 }
 
 /// Sends six requests, which must succeed, and returns the names of the services that responded.
-fn responders(cluster: &TestCluster) -> BTreeSet<String> {
+fn responding_services(cluster: &TestCluster) -> BTreeSet<String> {
     let ask = |_| {
         let response = get(cluster.web(0), "/").unwrap();
         assert_eq!(response.status, 200, "{}", response.text());
@@ -114,7 +117,7 @@ fn responders(cluster: &TestCluster) -> BTreeSet<String> {
 fn await_responders(cluster: &TestCluster, expected: &[&str]) {
     let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
     eventually(TIMEOUT, &format!("{expected:?} respond"), || {
-        let now = responders(cluster);
+        let now = responding_services(cluster);
         if now == expected { Ok(()) } else { Err(format!("{now:?}")) }
     });
 }
@@ -122,17 +125,21 @@ fn await_responders(cluster: &TestCluster, expected: &[&str]) {
 #[test]
 fn endpoints_follow_dns_changes_and_survive_a_dns_outage() {
     let dns = NameServer::start();
-    dns.addresses("api.internal", &[2, 3]);
+    dns.set_loopback_a_records("api.internal", &[2, 3]);
     let (cluster, _services, port) =
-        start(&dns, |port| document(&format!("endpoints: ['api.internal:{port}']")));
-    assert_eq!(responders(&cluster).len(), 2, "a document has its addresses from the first request on");
-    dns.addresses("api.internal", &[3, 4]);
+        start_node_and_services(&dns, |port| document(&format!("endpoints: ['api.internal:{port}']")));
+    assert_eq!(
+        responding_services(&cluster).len(),
+        2,
+        "a document has its addresses from the first request on"
+    );
+    dns.set_loopback_a_records("api.internal", &[3, 4]);
     await_responders(&cluster, &["three", "four"]);
 
     dns.stop_responding();
     await_lookup_failures(&cluster, 1);
-    assert_eq!(responders(&cluster).len(), 2);
-    dns.addresses("api.internal", &[2]);
+    assert_eq!(responding_services(&cluster).len(), 2);
+    dns.set_loopback_a_records("api.internal", &[2]);
     await_responders(&cluster, &["two"]);
 
     let backends = get(cluster.admin(0), "/v1/backends").unwrap().json();
@@ -158,20 +165,20 @@ fn await_lookup_failures(cluster: &TestCluster, times: u64) {
 #[test]
 fn servfail_for_a_records_does_not_switch_to_aaaa_records() {
     let dns = NameServer::start();
-    dns.addresses("api.internal", &[2]);
+    dns.set_loopback_a_records("api.internal", &[2]);
     dns.set_records("api.internal", TYPE::AAAA, vec![RData::AAAA(Ipv6Addr::LOCALHOST.into())]);
     let (cluster, _services, _) =
-        start(&dns, |port| document(&format!("endpoints: ['api.internal:{port}']")));
+        start_node_and_services(&dns, |port| document(&format!("endpoints: ['api.internal:{port}']")));
     dns.set_records("api.internal", TYPE::A, vec![]);
     await_lookup_failures(&cluster, 2);
-    assert_eq!(responders(&cluster), ["two".to_owned()].into());
+    assert_eq!(responding_services(&cluster), ["two".to_owned()].into());
 }
 
 #[test]
 fn instance_host_name_resolves_to_at_most_eight_endpoints() {
     let dns = NameServer::start();
-    dns.addresses("many.internal", &[2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
-    let (cluster, _services, port) = start(&dns, |_| document("allow_loopback: true"));
+    dns.set_loopback_a_records("many.internal", &[2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
+    let (cluster, _services, port) = start_node_and_services(&dns, |_| document("allow_loopback: true"));
     let instance = format!(r#"{{"name": "api", "address": "many.internal:{port}", "ttl": "1m"}}"#);
     assert_eq!(json(cluster.admin(0), "POST", "/v1/services", &instance).0, 201);
     eventually(TIMEOUT, "its addresses are used", || {
@@ -186,8 +193,8 @@ fn instance_host_name_resolves_to_at_most_eight_endpoints() {
 #[test]
 fn srv_records_set_port_and_priority() {
     let dns = NameServer::start();
-    dns.addresses("two.internal", &[2]);
-    dns.addresses("three.internal", &[3]);
+    dns.set_loopback_a_records("two.internal", &[2]);
+    dns.set_loopback_a_records("three.internal", &[3]);
     let set_records = |port| {
         let target =
             |priority, name| RData::SRV(SRV { priority, weight: 1, port, target: Name::new_unchecked(name) });
@@ -195,7 +202,7 @@ fn srv_records_set_port_and_priority() {
             vec![target(10, "gone.internal."), target(10, "two.internal."), target(20, "three.internal.")];
         dns.set_records("_http._tcp.api.internal", TYPE::SRV, records);
     };
-    let (cluster, [two, _three, _four], _) = start(&dns, |port| {
+    let (cluster, [two, _three, _four], _) = start_node_and_services(&dns, |port| {
         set_records(port);
         document(
             "discover: { srv: _http._tcp.api.internal }, health_check: { type: tcp, interval: 50ms, unhealthy_after: 1 }",
@@ -214,9 +221,9 @@ fn srv_records_set_port_and_priority() {
 #[test]
 fn failed_srv_targets_do_not_affect_others_and_are_retried_before_the_ttl() {
     let dns = NameServer::start();
-    dns.addresses("first.slow.internal", &[2]);
+    dns.set_loopback_a_records("first.slow.internal", &[2]);
     dns.set_records("second.slow.internal", TYPE::A, Vec::new());
-    let (cluster, _services, _) = start(&dns, |port| {
+    let (cluster, _services, _) = start_node_and_services(&dns, |port| {
         let target =
             |name| RData::SRV(SRV { priority: 0, weight: 1, port, target: Name::new_unchecked(name) });
         let records = ["first.slow.internal.", "second.slow.internal.", "silent.internal."].map(target);
@@ -228,16 +235,16 @@ fn failed_srv_targets_do_not_affect_others_and_are_retried_before_the_ttl() {
         other => Err(format!("{other:?}")),
     });
     await_responders(&cluster, &["two"]);
-    dns.addresses("second.slow.internal", &[3]);
+    dns.set_loopback_a_records("second.slow.internal", &[3]);
     await_responders(&cluster, &["two", "three"]);
 }
 
 #[test]
 fn swapped_container_addresses_are_detected_before_the_ttl() {
     let dns = NameServer::start();
-    dns.addresses("shop.slow.internal", &[2]);
-    dns.addresses("blog.slow.internal", &[3]);
-    let (cluster, _services, _) = start(&dns, |port| {
+    dns.set_loopback_a_records("shop.slow.internal", &[2]);
+    dns.set_loopback_a_records("blog.slow.internal", &[3]);
+    let (cluster, _services, _) = start_node_and_services(&dns, |port| {
         let service = |name| format!("{name}: {{ endpoints: ['{name}.slow.internal:{port}'] }}");
         let route = |name| format!("{{ name: {name}, match: {{ path_prefix: /{name} }}, service: {name} }}");
         let [services, routes] = [["shop", "blog"].map(service), ["shop", "blog"].map(route)];
@@ -252,16 +259,17 @@ fn swapped_container_addresses_are_detected_before_the_ttl() {
         });
     };
     respond(["two", "three"]);
-    dns.addresses("shop.slow.internal", &[3]);
-    dns.addresses("blog.slow.internal", &[2]);
+    dns.set_loopback_a_records("shop.slow.internal", &[3]);
+    dns.set_loopback_a_records("blog.slow.internal", &[2]);
     respond(["three", "two"]);
 }
 
 #[test]
 fn service_discovers_endpoints_by_dns_name() {
     let dns = NameServer::start();
-    dns.addresses("api.internal", &[4]);
-    let (cluster, _services, _) =
-        start(&dns, |port| document(&format!("discover: {{ dns: api.internal, port: {port} }}")));
+    dns.set_loopback_a_records("api.internal", &[4]);
+    let (cluster, _services, _) = start_node_and_services(&dns, |port| {
+        document(&format!("discover: {{ dns: api.internal, port: {port} }}"))
+    });
     await_responders(&cluster, &["four"]);
 }

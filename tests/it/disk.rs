@@ -1,5 +1,5 @@
-//! Tests disk failures. The node leaves consensus but keeps proxying (promise P1), and loses no data (promise
-//! P2).
+//! Tests disk failures. The affected node stops taking part in Raft, but keeps proxying and loses no
+//! acknowledged write.
 
 use std::{
     collections::BTreeSet,
@@ -28,12 +28,17 @@ fn readyz_contains(cluster: &TestCluster, node: usize, what: &str) -> Result<(),
 
 /// Fills and then frees the disk of `victim`. Checks that the node keeps proxying, reports the failure, and
 /// recovers all writes that `writer` acknowledged.
-fn fill_and_empty(cluster: &TestCluster, service: &TestService, victim: usize, writer: usize) {
+fn assert_recovers_from_full_disk(
+    cluster: &TestCluster,
+    service: &TestService,
+    victim: usize,
+    writer: usize,
+) {
     let name = |what: &str| format!("{what}-{victim}");
     cluster.register(writer, &name("before"), "api", service.address);
     let heartbeats =
         format!(r#"{{"id":"{}","name":"beats","address":"h:1","ttl":"{}s"}}"#, name("beats"), TTL.as_secs());
-    cluster.register_as(victim, &heartbeats);
+    cluster.register_from_json(victim, &heartbeats);
     // The leader acknowledged the write. A consistent read ensures that the victim has applied it too.
     assert!(cluster.instances(victim).unwrap().contains(&name("beats")));
     cluster.fill_disk(victim, true);
@@ -96,7 +101,7 @@ fn node_with_a_full_disk_keeps_serving_and_recovers_automatically() {
     let leader = cluster.leader();
     // Fail the leader's disk last, because that changes the leader.
     for victim in [(leader + 1) % 3, leader] {
-        fill_and_empty(&cluster, &service, victim, (victim + 1) % 3);
+        assert_recovers_from_full_disk(&cluster, &service, victim, (victim + 1) % 3);
     }
     // Restart all nodes to check that the recovered state was persisted.
     let before = cluster.instances(0).unwrap();
@@ -110,7 +115,7 @@ fn node_with_a_full_disk_keeps_serving_and_recovers_automatically() {
 fn single_node_survives_a_full_disk() {
     let (mut cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, DOCUMENT);
-    fill_and_empty(&cluster, &service, 0, 0);
+    assert_recovers_from_full_disk(&cluster, &service, 0, 0);
     let before = cluster.instances(0).unwrap();
     cluster.kill(0);
     cluster.start_node(0);
@@ -150,7 +155,7 @@ fn node_with_a_corrupt_store_stays_live_serves_no_data_and_reports_the_remedy() 
         cluster.register(0, &format!("i{number}"), "api", "127.0.0.1:9".parse().unwrap());
     }
     cluster.kill(0);
-    damage(&cluster.data_dir(0));
+    corrupt_largest_file(&cluster.data_dir(0));
     cluster.start_node(0);
     eventually(DETECTION_TIMEOUT, "it says what to do", || {
         readyz_contains(&cluster, 0, "move it away and restart")
@@ -162,7 +167,7 @@ fn node_with_a_corrupt_store_stays_live_serves_no_data_and_reports_the_remedy() 
 }
 
 /// Corrupts the largest file below `folder`.
-fn damage(folder: &std::path::Path) {
+fn corrupt_largest_file(folder: &std::path::Path) {
     let mut folders = vec![folder.to_owned()];
     let mut largest = (0, folder.to_owned());
     while let Some(folder) = folders.pop() {

@@ -12,13 +12,13 @@ use crate::harness::{
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// ada's password is `secret`.
+/// An htpasswd entry for the user `ada` with the password `secret`.
 const ADA_CREDENTIALS: &str = "ada:$2a$04$N585hVgUJhWwuMAkRGrUlOLye8j3Wv1Jd.x5D0qtXARG5xXaez7MS";
-const SHOP: &str = "traefik.http.routers.shop.rule=Host(`shop.test`)\n\
+const SHOP_LABELS: &str = "traefik.http.routers.shop.rule=Host(`shop.test`)\n\
                     traefik.http.services.shop.loadbalancer.passhostheader=true";
 
 /// Starts one node per engine, each with `document` as its gateway file.
-fn start(engines: &[&TestEngine], document: &str) -> TestCluster {
+fn start_cluster(engines: &[&TestEngine], document: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(engines.len());
     let file = cluster.dir.path().join("gateway.yaml");
     fs::write(&file, format!("forwarded: false\n{document}")).unwrap();
@@ -36,7 +36,7 @@ fn start(engines: &[&TestEngine], document: &str) -> TestCluster {
 }
 
 /// Requests `url` and returns the name of the responding service, or the status code if it is not 200.
-fn response(web: SocketAddr, url: &str) -> String {
+fn responder_or_status(web: SocketAddr, url: &str) -> String {
     let (host, path) = url.split_at(url.find('/').unwrap());
     match call(web, "GET", path, &[("Host", host)], "") {
         Ok(response) if response.status == 200 => response.text(),
@@ -45,29 +45,33 @@ fn response(web: SocketAddr, url: &str) -> String {
     }
 }
 
-/// Waits until several requests in a row get this response, so that no other endpoint is left.
+/// Waits until several consecutive requests to `url` get the `expected` response, which shows that no stale
+/// endpoint still receives traffic.
 #[track_caller]
 fn expect_response(cluster: &TestCluster, node: usize, url: &str, expected: &str) {
     eventually(TIMEOUT, &format!("{url} gets {expected}"), || {
-        (0..4).map(|_| response(cluster.web(node), url)).find(|found| found != expected).map_or(Ok(()), Err)
+        (0..4)
+            .map(|_| responder_or_status(cluster.web(node), url))
+            .find(|found| found != expected)
+            .map_or(Ok(()), Err)
     });
 }
 
-fn read(cluster: &TestCluster, node: usize, path: &str) -> Value {
+fn get_admin_json(cluster: &TestCluster, node: usize, path: &str) -> Value {
     eventually(TIMEOUT, path, || match get(cluster.admin(node), path) {
         Ok(response) if response.status == 200 => Ok(response.json()),
         other => Err(format!("{other:?}")),
     })
 }
 
-fn version(cluster: &TestCluster) -> Value {
-    read(cluster, 0, "/v1/config/status")["version"].clone()
+fn config_version(cluster: &TestCluster) -> Value {
+    get_admin_json(cluster, 0, "/v1/config/status")["version"].clone()
 }
 
 #[track_caller]
 fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
     eventually(TIMEOUT, &format!("a notice of {container:?} has {text:?}"), || {
-        let notices = read(cluster, 0, "/v1/config/status")["containers"].clone();
+        let notices = get_admin_json(cluster, 0, "/v1/config/status")["containers"].clone();
         let is_it =
             |one: &Value| one["container"] == container && one["problem"].as_str().unwrap().contains(text);
         if notices.as_array().is_some_and(|all| all.iter().any(is_it)) {
@@ -89,7 +93,7 @@ fn expect_instances(cluster: &TestCluster, node: usize, count: usize) {
 #[test]
 fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
     let (engine, shop, api) = (TestEngine::start(""), TestService::start("shop"), TestService::start("api"));
-    engine.run(container("shop", shop.address, SHOP));
+    engine.run(container("shop", shop.address, SHOP_LABELS));
     engine.run(container("My_Blog", shop.address, ""));
     engine.run(container("hidden", shop.address, "traefik.enable=false\ngogate.host=hidden.test"));
     let mut own = container(
@@ -99,7 +103,7 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
     );
     own["Config"]["Image"] = "example.org/gogate:1".into();
     engine.run(own);
-    let cluster = start(&[&engine], "policies: { office: { ip_allow: [192.0.2.0/24] } }");
+    let cluster = start_cluster(&[&engine], "policies: { office: { ip_allow: [192.0.2.0/24] } }");
     engine.run(container("api", api.address, "gogate.host=shop.test\ngogate.path=/api"));
     engine.run(container("office", api.address, "gogate.host=office.test\ngogate.policies=office"));
     let labels = "traefik.http.routers.a.rule=HostRegexp(`{name:.+}.admin.test`)\ntraefik.http.routers.a.middlewares=auth@docker";
@@ -122,8 +126,8 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
     ] {
         expect_response(&cluster, 0, url, expected);
     }
-    let shown =
-        read(&cluster, 0, "/v1/services").to_string() + &get(cluster.admin(0), "/v1/config").unwrap().text();
+    let shown = get_admin_json(&cluster, 0, "/v1/services").to_string()
+        + &get(cluster.admin(0), "/v1/config").unwrap().text();
     assert!(!shown.contains("$2a$") && !shown.contains("gateway"), "{shown}");
 }
 
@@ -136,7 +140,7 @@ fn a_noop_router_responds_with_418_after_authentication() {
          traefik.http.routers.b.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.run(container("shop", shop.address, &labels));
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     expect_response(&cluster, 0, "a.test/", "418");
     expect_response(&cluster, 0, "b.test/", "401");
 }
@@ -151,7 +155,7 @@ fn a_middleware_does_not_replace_a_document_policy_with_the_same_name() {
     );
     engine.run(container("shop", shop.address, &labels));
     let policies = "policies: { office: { ip_allow: [192.0.2.0/24] }, everyone: { ip_allow: [0.0.0.0/0] } }";
-    let cluster = start(&[&engine], policies);
+    let cluster = start_cluster(&[&engine], policies);
     expect_response(&cluster, 0, "a.test/", "403");
     expect_response(&cluster, 0, "b.test/", "401");
 }
@@ -160,7 +164,7 @@ fn a_middleware_does_not_replace_a_document_policy_with_the_same_name() {
 fn a_host_wildcard_matches_one_dns_label_as_in_traefik() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
     engine.run(container("shop", shop.address, "traefik.http.routers.shop.rule=Host(`*.shop.test`)"));
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     expect_response(&cluster, 0, "a.shop.test/", "shop");
     expect_response(&cluster, 0, "b.a.shop.test/", "404");
 }
@@ -168,10 +172,10 @@ fn a_host_wildcard_matches_one_dns_label_as_in_traefik() {
 #[test]
 fn a_router_to_the_gateways_own_container_gets_a_notice() {
     let (engine, shop) = (TestEngine::start(""), TestService::start("shop"));
-    let mut own = container("gateway", shop.address, SHOP);
+    let mut own = container("gateway", shop.address, SHOP_LABELS);
     own["Config"]["Image"] = "example.org/gogate:1".into();
     engine.run(own);
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     expect_notice(&cluster, "gateway", "gogate's own container");
     expect_response(&cluster, 0, "shop.test/", "503");
 }
@@ -179,12 +183,12 @@ fn a_router_to_the_gateways_own_container_gets_a_notice() {
 #[test]
 fn container_health_and_stop_signals_update_endpoints_without_a_new_config_version() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
-    engine.run(container("old", old.address, SHOP));
-    let cluster = start(&[&engine], "routes: [{ name: rest, respond: { body: rest } }]");
+    engine.run(container("old", old.address, SHOP_LABELS));
+    let cluster = start_cluster(&[&engine], "routes: [{ name: rest, respond: { body: rest } }]");
     expect_response(&cluster, 0, "shop.test/", "old");
-    let before = version(&cluster);
+    let before = config_version(&cluster);
 
-    let mut starting = container("new", new.address, SHOP);
+    let mut starting = container("new", new.address, SHOP_LABELS);
     starting["State"]["Health"] = json!({ "Status": "starting" });
     engine.run(starting);
     engine.signal("old", "1");
@@ -200,9 +204,9 @@ fn container_health_and_stop_signals_update_endpoints_without_a_new_config_versi
     engine.remove("old");
     engine.remove("new");
     expect_response(&cluster, 0, "shop.test/", "503");
-    engine.run(container("new", new.address, SHOP));
+    engine.run(container("new", new.address, SHOP_LABELS));
     expect_response(&cluster, 0, "shop.test/", "new");
-    assert_eq!(version(&cluster), before);
+    assert_eq!(config_version(&cluster), before);
 
     engine.remove("new");
     expect_response(&cluster, 0, "shop.test/", "503");
@@ -222,11 +226,11 @@ fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
         shop.address
     );
     let login = format!(
-        "{SHOP}\ntraefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
+        "{SHOP_LABELS}\ntraefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.run(container("shop", shop.address, &login));
     engine.run(container("blog", shop.address, "traefik.http.routers.blog.rule=Host(`blog.test`)"));
-    let cluster = start(&[&engine], &document);
+    let cluster = start_cluster(&[&engine], &document);
     expect_response(&cluster, 0, "shop.test/", "401");
     expect_response(&cluster, 0, "blog.test/", "shop");
     let users = cluster.dir.path().join("users");
@@ -299,7 +303,7 @@ fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
     cases.iter().for_each(|(_, _, url, expected, _)| expect_response(&cluster, 0, url, expected));
     expect_response(&cluster, 0, "own.test/", "bad");
     expect_response(&cluster, 0, "open.test/", "shop");
-    assert_eq!(read(&cluster, 0, "/v1/services?name=bank"), json!([]));
+    assert_eq!(get_admin_json(&cluster, 0, "/v1/services?name=bank"), json!([]));
     let (_, stdout, _) = cluster.cli(None, &["config", "status"]);
     assert!(stdout.contains("midlewares"), "{stdout}");
     cluster.await_log(0, &["midlewares"], 1);
@@ -308,7 +312,7 @@ fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
 #[test]
 fn forward_auth_of_an_isolated_container_cannot_reach_the_nodes_loopback() {
     let (engine, service) = (TestEngine::start("a"), TestService::start("yes"));
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     let labels = |name: &str| {
         format!(
             "traefik.http.routers.{name}.rule=Host(`{name}.test`)\n\
@@ -334,16 +338,16 @@ fn forward_auth_of_an_isolated_container_cannot_reach_the_nodes_loopback() {
 #[test]
 fn a_replacement_container_that_adds_authentication_gets_no_unauthenticated_request() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
-    engine.run(container("old", old.address, SHOP));
-    let cluster = start(&[&engine], "");
+    engine.run(container("old", old.address, SHOP_LABELS));
+    let cluster = start_cluster(&[&engine], "");
     expect_response(&cluster, 0, "shop.test/", "old");
     let login = format!(
         "traefik.http.routers.shop.middlewares=auth\ntraefik.http.middlewares.auth.basicauth.users={ADA_CREDENTIALS}"
     );
     engine.remove("old");
-    engine.run(container("new", new.address, &format!("{SHOP}\n{login}")));
+    engine.run(container("new", new.address, &format!("{SHOP_LABELS}\n{login}")));
     eventually(TIMEOUT, "the route requires authentication", || {
-        match response(cluster.web(0), "shop.test/") {
+        match responder_or_status(cluster.web(0), "shop.test/") {
             found if found == "401" => Ok(()),
             found if found == "new" => panic!("the new container was reached without authentication"),
             found => Err(found),
@@ -359,10 +363,11 @@ fn a_replacement_container_that_adds_authentication_gets_no_unauthenticated_requ
 #[test]
 fn a_new_version_of_a_compose_service_replaces_its_routers() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
-    let labels =
-        |more: &str| format!("{SHOP}\ncom.docker.compose.project=p\ncom.docker.compose.service=s\n{more}");
+    let labels = |more: &str| {
+        format!("{SHOP_LABELS}\ncom.docker.compose.project=p\ncom.docker.compose.service=s\n{more}")
+    };
     engine.run(container("old", old.address, &labels("traefik.http.routers.open.rule=Host(`open.test`)")));
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     expect_response(&cluster, 0, "open.test/", "old");
     engine.run(container("new", new.address, &labels("traefik.http.routers.shop.rule=Host(`new.test`)")));
     expect_instances(&cluster, 0, 2);
@@ -370,27 +375,30 @@ fn a_new_version_of_a_compose_service_replaces_its_routers() {
     expect_response(&cluster, 0, "new.test/", "new");
     expect_response(&cluster, 0, "shop.test/", "404");
     eventually(TIMEOUT, "the old router does not lead to the new container", || {
-        Some(response(cluster.web(0), "open.test/")).filter(|found| found == "new").map_or(Ok(()), Err)
+        Some(responder_or_status(cluster.web(0), "open.test/"))
+            .filter(|found| found == "new")
+            .map_or(Ok(()), Err)
     });
 }
 
 #[test]
 fn routes_survive_an_engine_outage_and_resync_afterwards() {
     let (engine, old, new) = (TestEngine::start("a"), TestService::start("old"), TestService::start("new"));
-    engine.run(container("old", old.address, SHOP));
-    let cluster = start(&[&engine], "");
+    engine.run(container("old", old.address, SHOP_LABELS));
+    let cluster = start_cluster(&[&engine], "");
     expect_response(&cluster, 0, "shop.test/", "old");
-    let before = version(&cluster);
+    let before = config_version(&cluster);
     engine.set_down(true);
     engine.remove("old");
-    engine.run(container("new", new.address, SHOP));
+    engine.run(container("new", new.address, SHOP_LABELS));
     expect_notice(&cluster, "", "cannot be read");
-    assert_eq!(response(cluster.web(0), "shop.test/"), "old");
+    assert_eq!(responder_or_status(cluster.web(0), "shop.test/"), "old");
     engine.set_down(false);
     expect_response(&cluster, 0, "shop.test/", "new");
-    assert_eq!(version(&cluster), before);
+    assert_eq!(config_version(&cluster), before);
 
-    // Discovery restores an instance or the `docker` part after an operator deletes it.
+    // Docker discovery recreates its instances and its part of the gateway document if an operator deletes
+    // them.
     let id = eventually(TIMEOUT, "the instance is listed", || cluster.instances(0)).pop_first().unwrap();
     for path in [format!("/v1/services/{id}"), "/v1/config/parts/docker".to_owned()] {
         eventually(TIMEOUT, "the DELETE request succeeds", || {
@@ -405,13 +413,13 @@ fn routes_survive_an_engine_outage_and_resync_afterwards() {
 }
 
 #[test]
-fn one_change_inspects_one_container() {
+fn container_event_inspects_only_that_container() {
     let (engine, service) = (TestEngine::start("a"), TestService::start("service"));
     let labelled = |number: usize| {
         container(&format!("c{number}"), service.address, &format!("gogate.host=c{number}.test"))
     };
     (0..50).for_each(|number| engine.run(labelled(number)));
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     expect_instances(&cluster, 0, 50);
     let before = engine.inspections();
     engine.run(labelled(50));
@@ -420,17 +428,17 @@ fn one_change_inspects_one_container() {
 }
 
 #[test]
-fn a_listener_for_tcp_reaches_the_service_that_its_notice_names() {
+fn tcp_listener_can_use_the_service_named_in_a_discovery_notice() {
     let (engine, service, address) = (TestEngine::start("a"), TestService::start("stream"), free_address());
     engine.run(container("db", service.address, "traefik.tcp.routers.db.rule=HostSNI(`*`)"));
-    let cluster = start(&[&engine], "");
+    let cluster = start_cluster(&[&engine], "");
     expect_notice(&cluster, "db", "db.docker-tcp");
     let document = format!(
         "listeners: {{ db: {{ address: '{address}', protocol: tcp, service: db.docker-tcp }} }}\nservices: {{ db.docker-tcp: {{}} }}"
     );
     fs::write(cluster.dir.path().join("gateway.yaml"), document).unwrap();
     eventually(TIMEOUT, "the TCP listener reaches the container", || {
-        Some(response(address, "any/")).filter(|found| found != "stream").map_or(Ok(()), Err)
+        Some(responder_or_status(address, "any/")).filter(|found| found != "stream").map_or(Ok(()), Err)
     });
 }
 
@@ -438,23 +446,23 @@ fn a_listener_for_tcp_reaches_the_service_that_its_notice_names() {
 fn a_published_port_stays_routed_after_its_node_dies_until_it_refuses_connections() {
     let (near, far) = (TestEngine::start("near"), TestEngine::start("far"));
     let (first, second) = (TestService::start("first"), TestService::start("second"));
-    near.run(container("shop", first.address, SHOP));
-    let mut published = container("shop", second.address, SHOP);
+    near.run(container("shop", first.address, SHOP_LABELS));
+    let mut published = container("shop", second.address, SHOP_LABELS);
     let binding = json!([{ "HostIp": "0.0.0.0", "HostPort": second.address.port().to_string() }]);
     published["NetworkSettings"] = json!({ "Ports": { "80/tcp": binding } });
     far.run(published);
-    let mut cluster = start(&[&near, &near, &far], "");
+    let mut cluster = start_cluster(&[&near, &near, &far], "");
     expect_instances(&cluster, 0, 2);
     near.remove("shop");
     (0..3).for_each(|node| expect_response(&cluster, node, "shop.test/", "second"));
-    let before = version(&cluster);
+    let before = config_version(&cluster);
 
     // A new leader must build the same routes.
     cluster.cli(None, &["cluster", "transfer-leader"]);
     cluster.kill(2);
     near.run(container("other", first.address, "gogate.host=other.test"));
     expect_response(&cluster, 1, "other.test/", "first");
-    assert_ne!(version(&cluster), before);
+    assert_ne!(config_version(&cluster), before);
     expect_response(&cluster, 0, "shop.test/", "second");
     drop(second);
     expect_instances(&cluster, 0, 1);

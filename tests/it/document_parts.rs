@@ -4,7 +4,7 @@
 use std::{fs, net::TcpListener, time::Duration};
 
 use crate::{
-    auth::BCRYPT,
+    auth::BCRYPT_HASH,
     harness::{TestCluster, eventually, free_address, get, has_metric},
 };
 
@@ -24,7 +24,7 @@ fn missing_users_file_fails_closed_without_affecting_other_routes() {
     fs::write(&page, "<p>sorry</p>").unwrap();
     // Apply an earlier version with an unprotected route, which the node must never fall back to.
     cluster.apply(0, "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: admin, match: { path: /admin }, respond: { body: open } }]\n");
-    fs::write(&users, format!("a:{BCRYPT}\n")).unwrap();
+    fs::write(&users, format!("a:{BCRYPT_HASH}\n")).unwrap();
     let document = format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n\
          policies:\n  login: {{ basic_auth: {{ users_file: {} }} }}\n  pages: {{ compress: {{}}, error_pages: {{ '404': {{ file: {} }} }} }}\n\

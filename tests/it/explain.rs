@@ -26,7 +26,7 @@ const ROUTES: &str = r#"
 
 const HOSTS: [&str; 6] = ["one.example", "ONE.example.", "a.b.example", "old.example", "example", "[::1]"];
 
-const TARGETS: [&str; 17] = [
+const REQUEST_TARGETS: [&str; 17] = [
     "/x",
     "/x/",
     "/v1",
@@ -46,7 +46,7 @@ const TARGETS: [&str; 17] = [
     "/x%00",
 ];
 
-const HEADS: [(&str, &[(&str, &str)]); 5] = [
+const METHODS_AND_HEADERS: [(&str, &[(&str, &str)]); 5] = [
     ("GET", &[]),
     ("GET", &[("x-beta", "hunter2")]),
     ("POST", &[("content-length", "0")]),
@@ -54,13 +54,14 @@ const HEADS: [(&str, &[(&str, &str)]); 5] = [
     ("OPTIONS", &[("origin", "https://app.example"), ("access-control-request-method", "PUT")]),
 ];
 
-/// Returns the `listeners` section with `side`, and `web`, whose address the node file overrides.
-fn listeners(side: SocketAddr) -> String {
+/// Returns a `listeners` section with two listeners, `side` and `web`. The node file overrides the address of
+/// `web`.
+fn listeners_yaml(side: SocketAddr) -> String {
     format!("listeners: {{ web: {{ address: '127.0.0.1:80' }}, side: {{ address: '{side}' }} }}\n")
 }
 
 /// Calls `/v1/explain` for a request and returns the status and the explanation.
-fn explained(cluster: &TestCluster, method: &str, url: &str, headers: &[(&str, &str)]) -> (u16, Value) {
+fn explain_request(cluster: &TestCluster, method: &str, url: &str, headers: &[(&str, &str)]) -> (u16, Value) {
     let headers: String = headers
         .iter()
         .map(|(name, value)| format!("&header={}", encode(&format!("{name}: {value}"))))
@@ -70,7 +71,7 @@ fn explained(cluster: &TestCluster, method: &str, url: &str, headers: &[(&str, &
 }
 
 /// Sends the request, asserts that the response matches its explanation, and returns the explanation.
-fn compare(
+fn assert_response_matches_explanation(
     cluster: &TestCluster,
     listener: (&str, SocketAddr),
     (method, headers): (&str, &[(&str, &str)]),
@@ -78,7 +79,8 @@ fn compare(
 ) -> Value {
     let authority = format!("{host}:{}", listener.1.port());
     let request = format!("{method} {authority}{target} {headers:?}");
-    let (status, explanation) = explained(cluster, method, &format!("http://{authority}{target}"), headers);
+    let (status, explanation) =
+        explain_request(cluster, method, &format!("http://{authority}{target}"), headers);
     assert_eq!(status, 200, "{request}: {explanation}");
     assert!(!explanation.to_string().contains("hunter2"), "{explanation}");
 
@@ -123,15 +125,16 @@ fn explanation_matches_actual_proxy_behaviour() {
         "{}services: {{ api: {{ endpoints: ['{api}'] }} }}
 policies: {{ cut: {{ strip_prefix: /v1 }}, pages: {{ cors: {{ allowed_origins: ['https://app.example'] }} }} }}
 routes:{ROUTES}",
-        listeners(side)
+        listeners_yaml(side)
     );
     cluster.apply(0, &document);
     let (mut routes, mut responses) = (BTreeSet::new(), BTreeSet::new());
     for listener in [("web", cluster.web(0)), ("side", side)] {
-        for head in HEADS {
+        for head in METHODS_AND_HEADERS {
             for host in HOSTS {
-                for target in TARGETS {
-                    let explanation = compare(&cluster, listener, head, (host, target));
+                for target in REQUEST_TARGETS {
+                    let explanation =
+                        assert_response_matches_explanation(&cluster, listener, head, (host, target));
                     routes.extend(explanation["route"].as_str().map(str::to_owned));
                     responses.extend(explanation["response"]["status"].as_u64());
                 }
@@ -150,7 +153,7 @@ fn documented_example_requests_match_the_documented_routes() {
     let (document, table) =
         section.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```\n")).unwrap();
     let cluster = TestCluster::start(1);
-    cluster.apply(0, &format!("{}{document}", listeners(free_address())));
+    cluster.apply(0, &format!("{}{document}", listeners_yaml(free_address())));
 
     let row = Regex::new(r"(?m)^\| `(\w+) (\S+)` \| `(\S+)` \|").unwrap();
     let rows: Vec<[&str; 3]> = row.captures_iter(table).map(|row| row.extract().1).collect();
@@ -158,7 +161,7 @@ fn documented_example_requests_match_the_documented_routes() {
     for [method, url, route] in rows {
         let (host, path) = url.split_once('/').unwrap();
         let url = format!("http://{host}:{}/{path}", cluster.web(0).port());
-        let (_, explanation) = explained(&cluster, method, &url, &[]);
+        let (_, explanation) = explain_request(&cluster, method, &url, &[]);
         assert_eq!(explanation["route"], route, "{method} {url}: {explanation}");
     }
 }
@@ -173,7 +176,7 @@ policies:
   { inside: { any_of: [a, b] }, a: { ip_allow: ['::1'] }, b: { ip_allow: [127.0.0.1] }, small: { body_limit: 1 }, large: { body_limit: 2 } }
 routes: [{ name: a, respond: {}, policies: [large], without: [small] }]",
     );
-    let (_, explanation) = explained(&cluster, "GET", &format!("http://{}/", cluster.web(0)), &[]);
+    let (_, explanation) = explain_request(&cluster, "GET", &format!("http://{}/", cluster.web(0)), &[]);
     let steps = json!([
         { "policy": "inside", "kind": "any_of", "from": "listener", "members": ["a", "b"] },
         { "policy": "large", "kind": "body_limit", "from": "route" },
@@ -196,16 +199,19 @@ routes:
 - {{ name: api, match: {{ path_prefix: /v1 }}, policies: [fair, pages], split: [{{ service: api, weight: 19 }}, {{ service: canary, weight: 1 }}] }}
 - {{ name: all, service: api }}
 - {{ name: old, match: {{ path: /v2 }}, service: api }}",
-        listeners(side)
+        listeners_yaml(side)
     );
     cluster.apply(0, &document);
     cluster.apply(
         0,
-        &format!("{}services: {{ new: {{}} }}\nroutes: [{{ name: new, service: new }}]", listeners(side)),
+        &format!(
+            "{}services: {{ new: {{}} }}\nroutes: [{{ name: new, service: new }}]",
+            listeners_yaml(side)
+        ),
     );
     let url = format!("http://any.example:{}/v1/x", cluster.web(0).port());
 
-    let (_, explanation) = explained(&cluster, "GET", &url, &[]);
+    let (_, explanation) = explain_request(&cluster, "GET", &url, &[]);
     assert_eq!(
         (&explanation["route"], &explanation["service"], &explanation["version"]),
         (&json!("new"), &json!("new"), &json!(2))
@@ -269,7 +275,7 @@ fn explain_selects_a_listener_by_port_or_scheme() {
     });
     cluster.apply(0, &document.to_string());
     let explanation = |url: &str, headers: &[(&str, &str)]| {
-        let (status, explanation) = explained(&cluster, "GET", url, headers);
+        let (status, explanation) = explain_request(&cluster, "GET", url, headers);
         assert!(!explanation.to_string().contains("PRIVATE KEY"), "{explanation}");
         let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
         let code = explanation["response"]["status"].as_u64().unwrap_or(u64::from(status));
@@ -310,7 +316,7 @@ fn invalid_explain_query_gets_a_clear_error() {
     let side = free_address();
     cluster.apply(
         0,
-        &format!("{}services: {{ s: {{}} }}\nroutes: [{{ name: all, service: s }}]", listeners(side)),
+        &format!("{}services: {{ s: {{}} }}\nroutes: [{{ name: all, service: s }}]", listeners_yaml(side)),
     );
     for (query, status, expected) in [
         ("", 400, "`url` is missing"),

@@ -28,12 +28,12 @@ async fn client(cluster: &TestCluster, node: usize) -> RegistryClient<Channel> {
     RegistryClient::connect(format!("http://{}", cluster.admin(node))).await.unwrap()
 }
 
-fn instance(id: &str, name: &str) -> RegisterRequest {
+fn register_request(id: &str, name: &str) -> RegisterRequest {
     let (id, name, address) = (id.to_owned(), name.to_owned(), "10.0.0.1:9000".to_owned());
     RegisterRequest { id, name, address, ..RegisterRequest::default() }
 }
 
-async fn next(watch: &mut Streaming<v1::WatchEvent>) -> (u64, Event) {
+async fn next_watch_event(watch: &mut Streaming<v1::WatchEvent>) -> (u64, Event) {
     let event = tokio::time::timeout(TIMEOUT, watch.message()).await.expect("it goes on").unwrap();
     let event = event.expect("the stream goes on");
     (event.index, event.event.unwrap())
@@ -49,7 +49,7 @@ async fn registry_rpcs_behave_like_their_http_endpoints() {
         weight: Some(3),
         metadata: HashMap::from([("zone".to_owned(), "x".to_owned())]),
         tags: vec!["blue".to_owned()],
-        ..instance("a/1", "api")
+        ..register_request("a/1", "api")
     };
     let reply = client.register(request.clone()).await.unwrap().into_inner();
     let registered = reply.instance.unwrap();
@@ -91,14 +91,14 @@ async fn registry_rpcs_behave_like_their_http_endpoints() {
     assert!(client.deregister(gone.clone()).await.unwrap().into_inner().index > listed.index);
     let unknown = client.deregister(gone).await.unwrap_err();
     assert_eq!((unknown.code(), unknown.message().contains("a/1")), (Code::NotFound, true));
-    let wrong = RegisterRequest { weight: Some(0), ..instance("", "a b") };
+    let wrong = RegisterRequest { weight: Some(0), ..register_request("", "a b") };
     let wrong = client.register(wrong).await.unwrap_err();
     assert_eq!(wrong.code(), Code::InvalidArgument);
     assert!(wrong.message().contains("weight") && wrong.message().contains("a b"), "{}", wrong.message());
     // gRPC metadata acts as request headers, so an idempotency key deduplicates the write.
-    let mut keyed = Request::new(instance("", "once"));
+    let mut keyed = Request::new(register_request("", "once"));
     keyed.metadata_mut().insert("idempotency-key", "k".parse().unwrap());
-    let (mut again, metadata) = (Request::new(instance("", "once")), keyed.metadata().clone());
+    let (mut again, metadata) = (Request::new(register_request("", "once")), keyed.metadata().clone());
     *again.metadata_mut() = metadata;
     let first = client.register(keyed).await.unwrap().into_inner();
     assert_eq!(client.register(again).await.unwrap().into_inner().instance, first.instance);
@@ -116,7 +116,9 @@ async fn grpc_watch_matches_server_sent_events_and_ends_on_shutdown() {
     let mut api = client.watch(resumed).await.unwrap().into_inner();
     let mut events = Events::open(cluster.admin(1), &format!("/v1/watch?since={first}"));
 
-    let (index, Event::Snapshot(snapshot)) = next(&mut all).await else { panic!("it begins with one") };
+    let (index, Event::Snapshot(snapshot)) = next_watch_event(&mut all).await else {
+        panic!("it begins with one")
+    };
     assert_eq!((index, snapshot.instances.len(), snapshot.more), (first, 1, false));
     assert_eq!(snapshot.config_version, Some(0));
     cluster.register(0, "o", "other", free_address());
@@ -125,7 +127,7 @@ async fn grpc_watch_matches_server_sent_events_and_ends_on_shutdown() {
     assert_eq!(json(cluster.admin(2), "DELETE", "/v1/services/b", "").0, 204);
     let mut expected = Vec::new();
     for _ in 0..4 {
-        let (index, event) = next(&mut all).await;
+        let (index, event) = next_watch_event(&mut all).await;
         let (name, id) = match event {
             Event::Registered(now) => ("registered", now.id),
             Event::Updated(now) => ("updated", now.id),
@@ -140,7 +142,7 @@ async fn grpc_watch_matches_server_sent_events_and_ends_on_shutdown() {
         );
     }
     for index in &expected[1..] {
-        assert_eq!(next(&mut api).await.0, *index);
+        assert_eq!(next_watch_event(&mut api).await.0, *index);
     }
     cluster.stop(1);
     let ended = loop {
@@ -160,13 +162,15 @@ async fn large_snapshot_is_split_into_several_messages() {
     let metadata: HashMap<_, _> = (0..60).map(|number| (format!("k{number}"), "x".repeat(250))).collect();
     for number in 0..200 {
         let request =
-            RegisterRequest { metadata: metadata.clone(), ..instance(&format!("i{number}"), "api") };
+            RegisterRequest { metadata: metadata.clone(), ..register_request(&format!("i{number}"), "api") };
         client.register(request).await.unwrap();
     }
     let mut watch = client.watch(WatchRequest::default()).await.unwrap().into_inner();
     let (mut instances, mut messages) = (0, 0);
     loop {
-        let (_, Event::Snapshot(part)) = next(&mut watch).await else { panic!("the snapshot is not over") };
+        let (_, Event::Snapshot(part)) = next_watch_event(&mut watch).await else {
+            panic!("the snapshot is not over")
+        };
         instances += part.instances.len();
         messages += 1;
         if !part.more {
@@ -179,7 +183,7 @@ async fn large_snapshot_is_split_into_several_messages() {
 
 const DOCUMENT: &str = r#"{ "services": { "echo": {} } }"#;
 
-fn document(content: &str) -> v1::ApplyConfigRequest {
+fn apply_config_request(content: &str) -> v1::ApplyConfigRequest {
     v1::ApplyConfigRequest { content: content.to_owned(), ..v1::ApplyConfigRequest::default() }
 }
 
@@ -190,10 +194,10 @@ async fn a_document_is_applied_compared_and_rolled_back() {
     let current = v1::GetConfigRequest::default();
     assert_eq!(config.get(current).await.unwrap_err().code(), Code::NotFound);
 
-    let tried = v1::ApplyConfigRequest { dry_run: true, ..document(DOCUMENT) };
+    let tried = v1::ApplyConfigRequest { dry_run: true, ..apply_config_request(DOCUMENT) };
     let tried = config.apply(tried).await.unwrap().into_inner();
     assert_eq!((tried.version, tried.changed, tried.dry_run), (0, true, true));
-    let first = v1::ApplyConfigRequest { if_version: Some(0), ..document(DOCUMENT) };
+    let first = v1::ApplyConfigRequest { if_version: Some(0), ..apply_config_request(DOCUMENT) };
     let applied = config.apply(first.clone()).await.unwrap().into_inner();
     assert_eq!((applied.version, applied.changed, applied.dry_run), (1, true, false));
     assert_eq!(applied.nodes, HashMap::from([("n1".to_owned(), "active".to_owned())]));
@@ -225,12 +229,12 @@ async fn applying_a_redacted_document_preserves_its_secrets() {
     let cluster = TestCluster::start(1);
     let mut config = ConfigClient::connect(format!("http://{}", cluster.admin(0))).await.unwrap();
     let content = "policies: { a: { request_headers: { set: { X-Sign-Key: hunter22 } } } }\n";
-    config.apply(document(content)).await.unwrap();
+    config.apply(apply_config_request(content)).await.unwrap();
     let read = config.get(v1::GetConfigRequest::default()).await.unwrap().into_inner().content;
     assert!(read.contains("***") && !read.contains("hunter22"), "{read}");
-    let same = config.apply(document(&read)).await.unwrap().into_inner();
+    let same = config.apply(apply_config_request(&read)).await.unwrap().into_inner();
     assert_eq!((same.version, same.changed), (1, false));
-    config.apply(document(&format!("services: {{}}\n{read}"))).await.unwrap();
+    config.apply(apply_config_request(&format!("services: {{}}\n{read}"))).await.unwrap();
     let whole = v1::GetConfigRequest { secrets: true, ..v1::GetConfigRequest::default() };
     let whole = config.get(whole).await.unwrap().into_inner();
     assert_eq!((whole.content, whole.version), (format!("services: {{}}\n{content}"), 2));
@@ -241,13 +245,13 @@ async fn apply_rpc_handles_large_documents_and_long_error_lists() {
     let cluster = TestCluster::start(1);
     let mut config = ConfigClient::connect(format!("http://{}", cluster.admin(0))).await.unwrap();
     let large = format!("services: {{ echo: {{}} }}\n#{}\n", "x".repeat(3 << 20));
-    let mut request = Request::new(document(&large));
+    let mut request = Request::new(apply_config_request(&large));
     request.set_timeout(Duration::from_secs(60));
     config.apply(request).await.unwrap();
     let read = config.get(v1::GetConfigRequest::default()).await.unwrap().into_inner();
     assert!(read.content == large);
     let wrong: String = (0..500).map(|number| format!("unknown{number}: 1\n")).collect();
-    let wrong = config.apply(document(&wrong)).await.unwrap_err();
+    let wrong = config.apply(apply_config_request(&wrong)).await.unwrap_err();
     assert_eq!(wrong.code(), Code::InvalidArgument);
     assert!(wrong.message().contains("unknown0") && wrong.message().ends_with("and more"), "{wrong}");
 }
@@ -266,7 +270,7 @@ async fn membership_rpcs_are_safe_to_repeat() {
     let written = client.snapshot(v1::ClusterSnapshotRequest {}).await.unwrap().into_inner();
     assert_eq!(written.nodes.len(), 3);
 
-    let fourth = cluster.prepare_waiting("voter");
+    let fourth = cluster.prepare_joining_node("voter");
     let invitation = v1::AddMemberRequest { address: cluster.peer(fourth).to_owned(), role: String::new() };
     let early = client.add_member(invitation.clone()).await.unwrap_err();
     assert_eq!(early.code(), Code::FailedPrecondition, "{early:?}");
@@ -305,7 +309,7 @@ pub async fn health(admin: SocketAddr, service: &str) -> Result<ServingStatus, C
 }
 
 /// Sends one reflection request and returns its response.
-async fn reflect(
+async fn send_reflection_request(
     admin: SocketAddr,
     token: Option<&str>,
     question: MessageRequest,
@@ -324,9 +328,12 @@ async fn reflect(
     Ok(response.message_response.unwrap())
 }
 
-/// The services that a node lists by reflection.
-pub async fn reflected(admin: SocketAddr, token: Option<&str>) -> Result<Vec<String>, Code> {
-    match reflect(admin, token, MessageRequest::ListServices(String::new())).await? {
+/// Returns the service names that a node lists through gRPC reflection.
+pub async fn list_services_by_reflection(
+    admin: SocketAddr,
+    token: Option<&str>,
+) -> Result<Vec<String>, Code> {
+    match send_reflection_request(admin, token, MessageRequest::ListServices(String::new())).await? {
         MessageResponse::ListServicesResponse(list) => {
             Ok(list.service.into_iter().map(|service| service.name).collect())
         }
@@ -338,14 +345,16 @@ pub async fn reflected(admin: SocketAddr, token: Option<&str>) -> Result<Vec<Str
 async fn reflection_lists_the_admin_services() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
-    let services = reflected(admin, None).await.unwrap();
+    let services = list_services_by_reflection(admin, None).await.unwrap();
     for name in ["gogate.v1.Registry", "gogate.v1.Certificates", "grpc.health.v1.Health"] {
         assert!(services.iter().any(|service| service == name), "{services:?}");
     }
     assert!(!services.iter().any(|service| service == "gogate.v1.Peer"), "nodes have a port of their own");
 
     let question = MessageRequest::FileContainingSymbol("gogate.v1.Registry".to_owned());
-    let MessageResponse::FileDescriptorResponse(files) = reflect(admin, None, question).await.unwrap() else {
+    let MessageResponse::FileDescriptorResponse(files) =
+        send_reflection_request(admin, None, question).await.unwrap()
+    else {
         panic!("a symbol is in a file");
     };
     let file = String::from_utf8_lossy(&files.file_descriptor_proto[0]);
@@ -406,7 +415,7 @@ async fn messages_have_the_limits_of_the_http_api() {
     let mut members = ClusterClient::new(channel(cluster.admin(0)).await);
     let too_large = "#".repeat(gogate::config::TEXT_BYTES_MAX + 1);
     for (error, expected) in [
-        (registry.register(instance("a", "")).await.err(), "missing"),
+        (registry.register(register_request("a", "")).await.err(), "missing"),
         (registry.enable(v1::EnableRequest::default()).await.err(), "empty"),
         (registry.enable(v1::EnableRequest { id: "a".repeat(256) }).await.err(), "255 bytes"),
         (
@@ -415,7 +424,7 @@ async fn messages_have_the_limits_of_the_http_api() {
         ),
         (registry.list(ListRequest { wait_ms: Some(600_001), ..Default::default() }).await.err(), "wait_ms"),
         (registry.list(ListRequest { index: Some(u64::MAX), ..Default::default() }).await.err(), "index"),
-        (config.apply(document(&too_large)).await.err(), "exceeds the maximum"),
+        (config.apply(apply_config_request(&too_large)).await.err(), "exceeds the maximum"),
         (members.add_member(v1::AddMemberRequest::default()).await.err(), "missing"),
         (members.remove_member(v1::RemoveMemberRequest { id: 0 }).await.err(), "id of a node"),
     ] {
@@ -428,7 +437,7 @@ async fn messages_have_the_limits_of_the_http_api() {
 async fn an_idempotency_key_cannot_be_reused_for_another_instance() {
     let cluster = TestCluster::start(1);
     let mut client = client(&cluster, 0).await;
-    client.register(instance("a", "api")).await.unwrap();
+    client.register(register_request("a", "api")).await.unwrap();
     for (id, expected) in [("a", None), ("a", None), ("b", Some(Code::InvalidArgument))] {
         let mut request = Request::new(DeregisterRequest { id: id.into(), epoch: None });
         request.metadata_mut().insert("idempotency-key", "k".parse().unwrap());

@@ -27,7 +27,7 @@ use crate::{
 const MESSAGE: &[u8] = b"\0\0\0\0\x02hi";
 
 /// Starts a gRPC-Web gateway, and a second gateway behind it that exposes the HTTP/1 `endpoint` over HTTP/2.
-fn gateway(endpoint: &Upstream, retries: Option<Retries>) -> (Gateway, Gateway) {
+fn start_grpc_web_gateways(endpoint: &Upstream, retries: Option<Retries>) -> (Gateway, Gateway) {
     let behind = Gateway::start(&document(&[endpoint.address]));
     let mut document = document(&[behind.address()]);
     service(&mut document).protocol = ServiceProtocol::Http2;
@@ -42,7 +42,7 @@ fn gateway(endpoint: &Upstream, retries: Option<Retries>) -> (Gateway, Gateway) 
 }
 
 /// Starts an endpoint that expects [`MESSAGE`] and sends it back with gRPC trailers.
-fn echo() -> Upstream {
+fn grpc_echo_upstream() -> Upstream {
     Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
             assert_eq!(request.field("content-type"), Some("application/grpc+proto"));
@@ -54,7 +54,7 @@ fn echo() -> Upstream {
 }
 
 /// Makes a gRPC-Web call over HTTP/1.1.
-fn call(client: &mut Peer, path: &str, kind: &str, body: &[u8]) -> Message {
+fn grpc_web_call(client: &mut Peer, path: &str, kind: &str, body: &[u8]) -> Message {
     let body = String::from_utf8(body.to_vec()).unwrap();
     let length = body.len();
     client.send(&format!(
@@ -65,15 +65,16 @@ fn call(client: &mut Peer, path: &str, kind: &str, body: &[u8]) -> Message {
 
 #[test]
 fn grpc_web_encodes_trailers_in_the_body() {
-    let endpoint = echo();
-    let (gateway, _behind) = gateway(&endpoint, None);
+    let endpoint = grpc_echo_upstream();
+    let (gateway, _behind) = start_grpc_web_gateways(&endpoint, None);
     let mut client = gateway.client();
     let expected = [MESSAGE, b"\x80\0\0\0\x24grpc-status: 0\r\ngrpc-message: fine\r\n"].concat();
-    let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web+proto", MESSAGE);
+    let response = grpc_web_call(&mut client, "/shop.Cart/Add", "application/grpc-web+proto", MESSAGE);
     assert_eq!(response.field("content-type"), Some("application/grpc-web+proto"));
     assert_eq!(response.body, expected);
     let text = BASE64.encode(MESSAGE);
-    let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web-text+proto", text.as_bytes());
+    let response =
+        grpc_web_call(&mut client, "/shop.Cart/Add", "application/grpc-web-text+proto", text.as_bytes());
     assert_eq!(response.field("content-type"), Some("application/grpc-web-text+proto"));
     // The message and the trailers are base64-encoded and padded separately.
     let pieces = response.text();
@@ -86,14 +87,18 @@ fn grpc_web_encodes_trailers_in_the_body() {
 #[test]
 fn grpc_web_failure_is_reported_in_response_headers() {
     let endpoint = Upstream::start(drop);
-    let (gateway, _behind) = gateway(&endpoint, None);
+    let (gateway, _behind) = start_grpc_web_gateways(&endpoint, None);
     let mut client = gateway.client();
-    let response = call(&mut client, "/shop.Cart/Add", "application/grpc-web", MESSAGE);
+    let response = grpc_web_call(&mut client, "/shop.Cart/Add", "application/grpc-web", MESSAGE);
     assert_eq!((response.status(), response.field("grpc-status")), (200, Some("14")));
     assert_eq!(response.field("content-type"), Some("application/grpc-web"));
     for body in ["no base64!!!", "AAAAAAA"] {
-        let response =
-            call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web-text", body.as_bytes());
+        let response = grpc_web_call(
+            &mut gateway.client(),
+            "/shop.Cart/Add",
+            "application/grpc-web-text",
+            body.as_bytes(),
+        );
         assert_eq!((response.status(), response.field("grpc-status")), (200, Some("3")), "{body}");
     }
 }
@@ -113,8 +118,10 @@ fn call_is_retried_with_its_body_on_a_configured_status() {
     });
     for (grpc, expected, made) in [(1 << 14, "0", 2), (1 << 4, "14", 3)] {
         let on = RetryOn { grpc, ..RetryOn::default() };
-        let (gateway, _behind) = gateway(&endpoint, Some(Retries { on, ..Retries::default() }));
-        let response = call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
+        let (gateway, _behind) =
+            start_grpc_web_gateways(&endpoint, Some(Retries { on, ..Retries::default() }));
+        let response =
+            grpc_web_call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
         assert_eq!(response.field("grpc-status"), Some(expected));
         assert_eq!(calls.load(Ordering::SeqCst), made);
     }
@@ -122,7 +129,7 @@ fn call_is_retried_with_its_body_on_a_configured_status() {
 
 #[test]
 fn call_is_retried_after_a_connect_failure() {
-    let endpoint = echo();
+    let endpoint = grpc_echo_upstream();
     let behind = Gateway::start(&document(&[endpoint.address]));
     let mut document = document(&[free_address(), behind.address()]);
     service(&mut document).protocol = ServiceProtocol::Http2;
@@ -148,8 +155,8 @@ fn missing_grpc_status_is_derived_from_the_http_status_in_metrics() {
             peer.send("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    let (gateway, _behind) = gateway(&endpoint, None);
-    let response = call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
+    let (gateway, _behind) = start_grpc_web_gateways(&endpoint, None);
+    let response = grpc_web_call(&mut gateway.client(), "/shop.Cart/Add", "application/grpc-web", MESSAGE);
     assert_eq!((response.status(), response.field("grpc-status")), (503, None));
     gateway.await_metric(r#"gogate_grpc_calls_total{route="all",service="service",grpc_status="14"} 1"#);
 }
@@ -239,7 +246,7 @@ fn gateway_to_faulty_service(runtime: &Runtime, timeout: Option<Duration>) -> Ga
     Gateway::start(&document)
 }
 
-fn call_within(client: &mut Client, path: &str, timeout: &str) -> (HeaderMap, Option<HeaderMap>) {
+fn call_with_timeout(client: &mut Client, path: &str, timeout: &str) -> (HeaderMap, Option<HeaderMap>) {
     let request = Request::post(format!("http://a{path}")).header("content-type", "application/grpc");
     let response = client.send(request.header("grpc-timeout", timeout), str::from_utf8(MESSAGE).unwrap());
     let (head, _, trailers) = client.read(response).unwrap();
@@ -253,7 +260,7 @@ fn a_call_that_its_service_resets_at_the_deadline_ends_with_deadline_exceeded() 
     let mut client = Client::connect(gateway.address());
     // Repeat, because timer granularity decides whether the service or the gateway sees the deadline first.
     for path in ["/at-once/late", "/begun/late"].repeat(10) {
-        let (head, trailers) = call_within(&mut client, path, "60m");
+        let (head, trailers) = call_with_timeout(&mut client, path, "60m");
         assert_eq!(trailers.unwrap_or(head)["grpc-status"], "4", "{path}");
     }
 }
@@ -262,7 +269,7 @@ fn a_call_that_its_service_resets_at_the_deadline_ends_with_deadline_exceeded() 
 fn forwarded_grpc_timeout_is_the_calls_deadline_not_the_route_timeout() {
     let runtime = Runtime::new().unwrap();
     let gateway = gateway_to_faulty_service(&runtime, Some(Duration::from_secs(60)));
-    let (head, _) = call_within(&mut Client::connect(gateway.address()), "/begun/well", "1H");
+    let (head, _) = call_with_timeout(&mut Client::connect(gateway.address()), "/begun/well", "1H");
     let left = head["left"].to_str().unwrap();
     assert!(left.strip_suffix('m').is_some_and(|ms| ms.parse::<u32>().unwrap() > 3_500_000), "{left}");
 }

@@ -97,7 +97,7 @@ impl SecuredNode {
         token
     }
 
-    /// Waits until the cluster has upgraded to at least format `wanted`, which a new cluster does
+    /// Waits until the cluster's data format version is at least `wanted`. A new cluster upgrades its format
     /// automatically.
     pub fn wait_for_format(&self, wanted: u64) {
         eventually(TIMEOUT, "the cluster writes the format", || {

@@ -58,7 +58,7 @@ impl ProbedEndpoint {
     }
 }
 
-fn document(check: &str, endpoints: &[&str]) -> gogate::config::document::Document {
+fn document_with_health_check(check: &str, endpoints: &[&str]) -> gogate::config::document::Document {
     let endpoints: Vec<_> = endpoints.iter().map(|address| format!("{{ address: '{address}' }}")).collect();
     yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -80,7 +80,7 @@ fn unhealthy_endpoint_gets_no_requests_until_it_recovers() {
     let [one, other] = [failing.upstream.address.to_string(), healthy.address.to_string()];
     let check =
         "path: /healthz, interval: 10ms, unhealthy_after: 2, healthy_after: 2, expect: [200-299, 404]";
-    let gateway = Gateway::start(&document(check, &[&one, &other]));
+    let gateway = Gateway::start(&document_with_health_check(check, &[&one, &other]));
     // The echo endpoint always stays healthy, because it returns 200 for every path.
     failing.await_probes(3);
     await_health(&gateway, &one, 1);
@@ -102,9 +102,9 @@ fn endpoint_has_one_prober_regardless_of_workers_and_reloads() {
     let address = probed.upstream.address.to_string();
     let check = "type: http, path: /healthz, interval: 60ms";
     let started = Instant::now();
-    let gateway = Gateway::start_with(4, Duration::ZERO, &document(check, &[&address]));
+    let gateway = Gateway::start_with(4, Duration::ZERO, &document_with_health_check(check, &[&address]));
     eventually("eight probes", || {
-        gateway.publish(&document(check, &[&address]));
+        gateway.publish(&document_with_health_check(check, &[&address]));
         let seen = probed.count();
         if seen >= 8 { Ok(()) } else { Err(seen.to_string()) }
     });
@@ -116,13 +116,13 @@ fn endpoint_has_one_prober_regardless_of_workers_and_reloads() {
 }
 
 #[test]
-fn an_endpoint_that_is_gone_is_not_probed() {
+fn removed_endpoint_is_not_probed() {
     let (gone, stays) = (ProbedEndpoint::start(), ProbedEndpoint::start());
     let [one, other] = [gone.upstream.address.to_string(), stays.upstream.address.to_string()];
     let check = "path: /healthz, interval: 10ms";
-    let gateway = Gateway::start(&document(check, &[&one, &other]));
+    let gateway = Gateway::start(&document_with_health_check(check, &[&one, &other]));
     gone.await_probes(2);
-    gateway.publish(&document(check, &[&other]));
+    gateway.publish(&document_with_health_check(check, &[&other]));
     stays.await_probes(stays.count() + 3);
     let seen = gone.count();
     stays.await_probes(stays.count() + 20);
@@ -140,11 +140,14 @@ fn a_hanging_endpoint_has_one_probe_at_a_time_and_is_unhealthy() {
         now.fetch_sub(1, Ordering::SeqCst);
     });
     let address = hanging.address.to_string();
-    let gateway =
-        Gateway::start(&document("interval: 10ms, timeout: 100ms, unhealthy_after: 3", &[&address]));
+    let gateway = Gateway::start(&document_with_health_check(
+        "interval: 10ms, timeout: 100ms, unhealthy_after: 3",
+        &[&address],
+    ));
     await_health(&gateway, &address, 0);
     assert!(hanging.connections.load(Ordering::SeqCst) >= 3);
-    // Allow two, because the endpoint may accept the next probe before it sees the previous one close.
+    // Allow two concurrent probes, because the endpoint may accept the next probe before it sees the previous
+    // one close.
     assert!(most.load(Ordering::SeqCst) <= 2, "{most:?}");
 }
 
@@ -159,7 +162,8 @@ fn without_a_healthy_endpoint_requests_get_503() {
         redirect.address.to_string(),
         free_address().to_string(),
     ] {
-        let gateway = Gateway::start(&document("interval: 10ms, unhealthy_after: 1", &[&address]));
+        let gateway =
+            Gateway::start(&document_with_health_check("interval: 10ms, unhealthy_after: 1", &[&address]));
         await_health(&gateway, &address, 0);
         let response = gateway.client().get("/");
         assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{address}");
@@ -194,9 +198,15 @@ fn an_endpoint_that_joins_gets_no_request_before_its_first_good_probe() {
         })
     });
     let [old, new] = [old, new].map(|upstream| upstream.address.to_string());
-    let gateway = Gateway::start(&document("path: /, interval: 20ms, unhealthy_after: 1000", &[&*old]));
+    let gateway = Gateway::start(&document_with_health_check(
+        "path: /, interval: 20ms, unhealthy_after: 1000",
+        &[&*old],
+    ));
     await_health(&gateway, &old, 1);
-    gateway.publish(&document("path: /, interval: 20ms, unhealthy_after: 1000", &[&*old, &*new]));
+    gateway.publish(&document_with_health_check(
+        "path: /, interval: 20ms, unhealthy_after: 1000",
+        &[&*old, &*new],
+    ));
     let mut client = gateway.client();
     for _ in 0..50 {
         assert_eq!(client.get("/").text(), "old");
@@ -237,11 +247,11 @@ routes: [{{ name: other, match: {{ host: x.example }}, service: other }}, {route
             }
         });
     };
-    const SHOP: &str = "{ name: shop, match: { host: Shop.example }, service: service }";
-    const BLOG: &str = "{ name: blog, match: { host: blog.example }, service: service }";
-    expect("", SHOP, ("shop.example", ""));
-    expect("", &format!("{SHOP}, {BLOG}"), (&address, ""));
-    expect(", host: a.example, headers: { X-Probe: '1' }", SHOP, ("a.example", "1"));
+    const SHOP_ROUTE: &str = "{ name: shop, match: { host: Shop.example }, service: service }";
+    const BLOG_ROUTE: &str = "{ name: blog, match: { host: blog.example }, service: service }";
+    expect("", SHOP_ROUTE, ("shop.example", ""));
+    expect("", &format!("{SHOP_ROUTE}, {BLOG_ROUTE}"), (&address, ""));
+    expect(", host: a.example, headers: { X-Probe: '1' }", SHOP_ROUTE, ("a.example", "1"));
 }
 
 #[test]
@@ -249,7 +259,10 @@ fn tcp_check_connects_without_sending_data() {
     let (closed, probes) = std::sync::mpsc::channel();
     let silent = Upstream::start(move |mut peer| _ = closed.send(peer.is_closed()));
     let [up, down] = [silent.address.to_string(), free_address().to_string()];
-    let gateway = Gateway::start(&document("type: tcp, interval: 10ms, unhealthy_after: 2", &[&down, &up]));
+    let gateway = Gateway::start(&document_with_health_check(
+        "type: tcp, interval: 10ms, unhealthy_after: 2",
+        &[&down, &up],
+    ));
     await_health(&gateway, &down, 0);
     await_health(&gateway, &up, 1);
     let probed = silent.connections.load(Ordering::SeqCst);
@@ -289,7 +302,7 @@ fn grpc_check_queries_the_configured_service() {
     let address = grpc_health_server(&runtime);
     for (service, expected) in [("shop.Cart", 1), ("shop.Gone", 0)] {
         let check = format!("type: grpc, grpc_service: {service}, interval: 10ms, unhealthy_after: 1");
-        let mut document = document("type: tcp", &[&address]);
+        let mut document = document_with_health_check("type: tcp", &[&address]);
         let with_check =
             yaml(&format!("services: {{ s: {{ protocol: h2c, health_check: {{ {check} }} }} }}"));
         let checked = document.services.get_mut("service").unwrap();

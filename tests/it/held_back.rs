@@ -1,4 +1,4 @@
-//! Instances that stay registered and get no new requests.
+//! Tests disabled instances, which stay registered but receive no new requests.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::harness::{TestCluster, TestService, eventually, get, json};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until every node responds with `expected`, which is a service name or a status code.
-fn wait_for(cluster: &TestCluster, expected: &str) {
+fn await_response_on_all_nodes(cluster: &TestCluster, expected: &str) {
     for node in 0..2 {
         eventually(TIMEOUT, &format!("node {node} responds with {expected}"), || {
             let response = get(cluster.web(node), "/").map_err(|error| error.to_string())?;
@@ -28,14 +28,15 @@ fn disabled_instance_stays_disabled_across_registrations_until_enabled() {
         output
     };
     cluster.register(0, "api-1", "api", first.address);
-    wait_for(&cluster, "first");
+    await_response_on_all_nodes(&cluster, "first");
 
-    // Retry, because a new cluster briefly uses the oldest format, which does not support disabling.
+    // Retry, because a new cluster briefly uses the oldest data format version, which does not support
+    // disabling instances.
     eventually(TIMEOUT, "it is disabled", || match cluster.cli(None, &["service", "disable", "api-1"]) {
         (Some(0), ..) => Ok(()),
         (_, _, errors) => Err(errors),
     });
-    wait_for(&cluster, "503");
+    await_response_on_all_nodes(&cluster, "503");
     assert!(command(&["service", "list"]).contains("disabled"));
     let (_, seen) = json(cluster.admin(1), "GET", "/v1/services/api-1", "");
     assert_eq!(seen["held_back"], serde_json::json!({ "reason": "disabled", "until": null }));
@@ -43,16 +44,16 @@ fn disabled_instance_stays_disabled_across_registrations_until_enabled() {
     assert_eq!(json(cluster.admin(0), "DELETE", "/v1/services/api-1", "").0, 204);
     cluster.register(0, "api-1", "api", second.address);
     cluster.register(0, "api-2", "api", first.address);
-    wait_for(&cluster, "first");
+    await_response_on_all_nodes(&cluster, "first");
 
     command(&["service", "enable", "api-1"]);
     command(&["service", "enable", "api-1"]);
     command(&["service", "disable", "api-2", "--for", "1h"]);
-    wait_for(&cluster, "second");
+    await_response_on_all_nodes(&cluster, "second");
     // Disabling an instance again replaces the previous expiry time.
     command(&["service", "disable", "api-2", "--for", "1s"]);
     command(&["service", "deregister", "api-1"]);
-    wait_for(&cluster, "first");
+    await_response_on_all_nodes(&cluster, "first");
     let (_, seen) = json(cluster.admin(1), "GET", "/v1/services/api-2", "");
     assert_eq!(seen["held_back"], serde_json::Value::Null, "its time is over");
 

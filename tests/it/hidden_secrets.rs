@@ -5,7 +5,7 @@ use crate::{
     harness::{TestCluster, call, gogate, run},
 };
 
-const SECRETS: &str = "\
+const DOCUMENT_WITH_SECRETS: &str = "\
 # what runs
 services: { api: {} }
 policies:
@@ -16,19 +16,19 @@ policies:
 routes: [{ name: a, match: { path_prefix: /a }, service: api, policies: [login, onward] }]
 ";
 
-/// Fragments of [`SECRETS`] that must be redacted.
-const HIDDEN: [&str; 4] = ["jwt-hunter2", "2bb80d53", "CCCCCCCCCCCC", "b253YXJk"];
+/// Fragments of [`DOCUMENT_WITH_SECRETS`] that must be redacted.
+const SECRET_FRAGMENTS: [&str; 4] = ["jwt-hunter2", "2bb80d53", "CCCCCCCCCCCC", "b253YXJk"];
 
 #[test]
 fn secrets_are_shown_only_to_admins_on_request() {
     let node = SecuredNode::start();
-    let (code, response) = node.json("write", "PUT", "/v1/config", SECRETS);
+    let (code, response) = node.json("write", "PUT", "/v1/config", DOCUMENT_WITH_SECRETS);
     assert_eq!(code, 200, "{response}");
     for name in ["read", "write", "admin"] {
         let (code, shown) = node.json(name, "GET", "/v1/config", "");
         let shown = shown.as_str().unwrap();
         assert_eq!(code, 200);
-        assert_eq!(HIDDEN.iter().find(|secret| shown.contains(**secret)), None, "{shown}");
+        assert_eq!(SECRET_FRAGMENTS.iter().find(|secret| shown.contains(**secret)), None, "{shown}");
         assert!(shown.starts_with("# what runs\n") && shown.contains("secret: \"***\" } }   # for all"));
         let (code, response) = node.json("write", "PUT", "/v1/config", shown);
         assert_eq!(
@@ -37,12 +37,16 @@ fn secrets_are_shown_only_to_admins_on_request() {
             "{response}"
         );
         let (_, diff) = node.json(name, "GET", "/v1/config/diff", "");
-        assert_eq!(HIDDEN.iter().find(|secret| diff.to_string().contains(**secret)), None, "{diff}");
+        assert_eq!(
+            SECRET_FRAGMENTS.iter().find(|secret| diff.to_string().contains(**secret)),
+            None,
+            "{diff}"
+        );
     }
     for name in ["read", "write"] {
         assert_eq!(node.json(name, "GET", "/v1/config?secrets=true", "").0, 403);
     }
-    assert_eq!(node.json("admin", "GET", "/v1/config?secrets=true", "").1, SECRETS);
+    assert_eq!(node.json("admin", "GET", "/v1/config?secrets=true", "").1, DOCUMENT_WITH_SECRETS);
     let patch = r#"{"policies":{"tidy":{"body_limit":"1MiB"}}}"#;
     assert_eq!(node.json("write", "PATCH", "/v1/config", patch).0, 200, "secrets stay in a patched document");
     let (_, whole) = node.json("admin", "GET", "/v1/config?secrets=true", "");
@@ -61,8 +65,8 @@ fn secrets_are_shown_only_to_admins_on_request() {
     assert!(code == Some(1) && stderr.contains("--token"), "{stderr}");
 }
 
-/// Each value with `hunter2` is a secret.
-const INJECTED: &str = "\
+/// A gateway document in which every value that contains `hunter2` is a secret and must be redacted.
+const DOCUMENT_WITH_URL_AND_HEADER_SECRETS: &str = "\
 services: { api: { health_check: { path: /up?key=probe-hunter2 } } }
 policies:
   ask: { forward_auth: { service: api, path: /ask?key=ask-hunter2 } }
@@ -77,7 +81,7 @@ routes:
 #[test]
 fn writer_can_edit_a_document_with_redacted_values() {
     let node = SecuredNode::start();
-    assert_eq!(node.json("write", "PUT", "/v1/config", INJECTED).0, 200);
+    assert_eq!(node.json("write", "PUT", "/v1/config", DOCUMENT_WITH_URL_AND_HEADER_SECRETS).0, 200);
     let (_, shown) = node.json("read", "GET", "/v1/config", "");
     let shown = shown.as_str().unwrap();
     assert!(!shown.contains("hunter2") && shown.contains("X-Zone: no-store"), "{shown}");
@@ -95,7 +99,7 @@ fn writer_can_edit_a_document_with_redacted_values() {
     };
     let (code, stdout, stderr) = edit("sed -i s/no-store/no-cache/");
     assert!(code == Some(0) && stdout.contains("version 2 runs"), "{stdout}{stderr}");
-    let edited = INJECTED.replace("no-store", "no-cache");
+    let edited = DOCUMENT_WITH_URL_AND_HEADER_SECRETS.replace("no-store", "no-cache");
     assert_eq!(whole(), edited);
 
     let moved = shown.replace("X-Sign-Key", "X-Other-Key");
@@ -118,22 +122,26 @@ fn writer_can_edit_a_document_with_redacted_values() {
 #[test]
 fn secrets_are_redacted_by_default_even_without_tokens() {
     let cluster = TestCluster::start(1);
-    cluster.apply(0, SECRETS);
+    cluster.apply(0, DOCUMENT_WITH_SECRETS);
     let shown = |path: &str| call(cluster.admin(0), "GET", path, &[], "").unwrap();
     assert!(!shown("/v1/config").text().contains("jwt-hunter2"));
-    assert_eq!(shown("/v1/config?secrets=true").text(), SECRETS);
+    assert_eq!(shown("/v1/config?secrets=true").text(), DOCUMENT_WITH_SECRETS);
     assert_eq!(shown("/v1/config").header("etag"), Some("\"1\""));
 }
 
 #[test]
 fn secrets_never_appear_in_the_trace_log() {
     let node = SecuredNode::start_with(|content| format!("{content}log: {{ level: \"trace\" }}\n"));
-    assert_eq!(node.json("write", "PUT", "/v1/config", SECRETS).0, 200);
+    assert_eq!(node.json("write", "PUT", "/v1/config", DOCUMENT_WITH_SECRETS).0, 200);
     // Submit a document with one error next to a secret and another inside a secret.
-    let wrong = SECRETS.replace("HS256", "RS256").replace("2bb80d53", "zz");
+    let wrong = DOCUMENT_WITH_SECRETS.replace("HS256", "RS256").replace("2bb80d53", "zz");
     let (code, problem) = node.json("write", "PUT", "/v1/config", &wrong);
     assert_eq!(code, 422);
-    assert_eq!(HIDDEN.iter().find(|secret| problem.to_string().contains(**secret)), None, "{problem}");
+    assert_eq!(
+        SECRET_FRAGMENTS.iter().find(|secret| problem.to_string().contains(**secret)),
+        None,
+        "{problem}"
+    );
     let misplaced = "policies: { login: { jwt: jwt-hunter2 } }";
     assert_eq!(node.json("write", "PUT", "/v1/config", misplaced).0, 422);
     node.with("token-hunter2");
@@ -147,7 +155,7 @@ fn secrets_never_appear_in_the_trace_log() {
     let file = std::fs::read_to_string(node.tokens_file()).unwrap();
     let hashes = file.split('"').filter(|word| word.len() == 64);
     let others = ["peer-hunter2", "token-hunter2", "query-hunter2"];
-    for secret in HIDDEN.into_iter().chain(others).chain(tokens).chain(hashes) {
+    for secret in SECRET_FRAGMENTS.into_iter().chain(others).chain(tokens).chain(hashes) {
         assert!(!log.contains(secret), "`{secret}` is in the log:\n{log}");
     }
 }
@@ -155,7 +163,7 @@ fn secrets_never_appear_in_the_trace_log() {
 #[test]
 fn version_hash_covers_the_text_visible_to_the_caller() {
     let node = SecuredNode::start();
-    assert_eq!(node.json("admin", "PUT", "/v1/config", SECRETS).0, 200);
+    assert_eq!(node.json("admin", "PUT", "/v1/config", DOCUMENT_WITH_SECRETS).0, 200);
     for (role, path) in
         [("read", "/v1/config"), ("write", "/v1/config"), ("admin", "/v1/config?secrets=true")]
     {

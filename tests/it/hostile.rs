@@ -20,9 +20,9 @@ use crate::upstream::{Gateway, Peer, Upstream, document};
 /// A row of `hostile.json`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Case {
+struct RequestCase {
     name: String,
-    /// Where the rule comes from: an RFC and its section.
+    /// The RFC and section that require the expected behaviour.
     #[serde(rename = "rule")]
     _rule: String,
     /// The bytes to send: a Latin-1 string, or a list of such strings and `[text, repetitions]` pairs.
@@ -82,26 +82,25 @@ enum ParseOutcome {
     Bad(String),
 }
 
-// === the tables ===
+// === test cases from the JSON files ===
 
-fn bytes(send: &Value) -> Vec<u8> {
+fn bytes_to_send(send: &Value) -> Vec<u8> {
     match send {
         Value::String(text) => text.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect(),
         Value::Array(pieces) => pieces
             .iter()
             .flat_map(|piece| match piece {
-                Value::Array(repeated) => {
-                    bytes(&repeated[0]).repeat(usize::try_from(repeated[1].as_u64().unwrap()).unwrap())
-                }
-                piece => bytes(piece),
+                Value::Array(repeated) => bytes_to_send(&repeated[0])
+                    .repeat(usize::try_from(repeated[1].as_u64().unwrap()).unwrap()),
+                piece => bytes_to_send(piece),
             })
             .collect(),
         other => panic!("neither text nor a list: {other}"),
     }
 }
 
-impl Case {
-    fn statuses(&self) -> Vec<u16> {
+impl RequestCase {
+    fn expected_statuses(&self) -> Vec<u16> {
         match &self.expect {
             Value::Number(status) => vec![u16::try_from(status.as_u64().unwrap()).unwrap()],
             Value::Array(statuses) => {
@@ -113,8 +112,8 @@ impl Case {
 
     /// Asserts that the endpoint received the requests that this case expects.
     #[track_caller]
-    fn check(&self, seen: &[ParseOutcome]) {
-        let forwarded = self.statuses().iter().filter(|status| **status == 200).count();
+    fn assert_received_requests(&self, seen: &[ParseOutcome]) {
+        let forwarded = self.expected_statuses().iter().filter(|status| **status == 200).count();
         assert_eq!(seen.len(), self.requests.unwrap_or(forwarded), "{}: {seen:#?}", self.name);
         for one in seen {
             let ParseOutcome::Request(request) = one else { panic!("{}: {one:?}", self.name) };
@@ -141,9 +140,9 @@ impl Case {
 
 /// Parses the first request in `bytes` and returns it with its length, or `None` if it is incomplete. Any
 /// leniency that the RFCs permit is treated as an error.
-fn parse(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
+fn parse_request_strictly(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
     let mut at = 0;
-    let Some(start) = line(bytes, &mut at)? else { return Ok(None) };
+    let Some(start) = parse_line(bytes, &mut at)? else { return Ok(None) };
     let parts: Vec<&str> = start.split(' ').collect();
     let [method, target, "HTTP/1.1"] = parts[..] else { return Err(format!("request line {start:?}")) };
     let plain = target.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#' && byte != b'\\');
@@ -151,7 +150,7 @@ fn parse(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
     if !is_token(method) || !plain || !form {
         return Err(format!("request line {start:?}"));
     }
-    let Some(mut fields) = fields(bytes, &mut at)? else { return Ok(None) };
+    let Some(mut fields) = parse_headers(bytes, &mut at)? else { return Ok(None) };
     let all = |name: &str| -> Vec<String> {
         fields.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
     };
@@ -171,13 +170,13 @@ fn parse(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
             at += number;
         }
         ([], [coding]) if coding == "chunked" => loop {
-            let Some(size) = line(bytes, &mut at)? else { return Ok(None) };
+            let Some(size) = parse_line(bytes, &mut at)? else { return Ok(None) };
             if size.is_empty() || size.len() > 8 || !size.bytes().all(|byte| byte.is_ascii_hexdigit()) {
                 return Err(format!("chunk size {size:?}"));
             }
             let size = usize::from_str_radix(&size, 16).map_err(|error| error.to_string())?;
             if size == 0 {
-                let Some(trailers) = self::fields(bytes, &mut at)? else { return Ok(None) };
+                let Some(trailers) = self::parse_headers(bytes, &mut at)? else { return Ok(None) };
                 fields.extend(trailers);
                 break;
             }
@@ -192,7 +191,7 @@ fn parse(bytes: &[u8]) -> Result<Option<(Request, usize)>, String> {
 }
 
 /// Reads the next CRLF-terminated line as Latin-1, rejecting control characters other than tab.
-fn line(bytes: &[u8], at: &mut usize) -> Result<Option<String>, String> {
+fn parse_line(bytes: &[u8], at: &mut usize) -> Result<Option<String>, String> {
     let rest = &bytes[*at..];
     let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
     let Some(text) = rest[..end].strip_suffix(b"\r") else { return Err("a bare LF".to_owned()) };
@@ -204,10 +203,10 @@ fn line(bytes: &[u8], at: &mut usize) -> Result<Option<String>, String> {
 }
 
 /// Parses header lines up to the blank line.
-fn fields(bytes: &[u8], at: &mut usize) -> Result<Option<Vec<(String, String)>>, String> {
+fn parse_headers(bytes: &[u8], at: &mut usize) -> Result<Option<Vec<(String, String)>>, String> {
     let mut fields = Vec::new();
     loop {
-        let Some(line) = line(bytes, at)? else { return Ok(None) };
+        let Some(line) = parse_line(bytes, at)? else { return Ok(None) };
         if line.is_empty() {
             return Ok(Some(fields));
         }
@@ -231,7 +230,7 @@ fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<ParseOutcome>>>) {
     let upstream = Upstream::start(move |mut peer| {
         let (mut held, mut piece) = (Vec::new(), [0; 4096]);
         loop {
-            match parse(&held) {
+            match parse_request_strictly(&held) {
                 Ok(Some((request, length))) => {
                     held.drain(..length);
                     log.lock().unwrap().push(ParseOutcome::Request(request));
@@ -255,7 +254,7 @@ fn strict_endpoint() -> (Upstream, Arc<Mutex<Vec<ParseOutcome>>>) {
 }
 
 /// Returns the status of the next response, skipping `100 Continue`.
-fn status_of(client: &mut Peer) -> u16 {
+fn read_final_status(client: &mut Peer) -> u16 {
     loop {
         let status = client.response().status();
         if status != 100 {
@@ -266,15 +265,22 @@ fn status_of(client: &mut Peer) -> u16 {
 
 #[test]
 fn ambiguous_requests_are_never_forwarded() {
-    let cases: Vec<Case> = serde_json::from_str(include_str!("hostile.json")).unwrap();
+    let cases: Vec<RequestCase> = serde_json::from_str(include_str!("hostile.json")).unwrap();
     assert!(cases.len() >= 120, "{} cases", cases.len());
     let (upstream, seen) = strict_endpoint();
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
     for case in &cases {
         let mut client = gateway.client();
-        client.0.get_mut().write_all(&bytes(&case.send)).unwrap();
-        let statuses: Vec<u16> = case.statuses().iter().map(|_| status_of(&mut client)).collect();
-        assert_eq!(statuses, case.statuses(), "{}; the endpoint saw {:?}", case.name, seen.lock().unwrap());
+        client.0.get_mut().write_all(&bytes_to_send(&case.send)).unwrap();
+        let statuses: Vec<u16> =
+            case.expected_statuses().iter().map(|_| read_final_status(&mut client)).collect();
+        assert_eq!(
+            statuses,
+            case.expected_statuses(),
+            "{}; the endpoint saw {:?}",
+            case.name,
+            seen.lock().unwrap()
+        );
         let refused = statuses.last() != Some(&200);
         if refused || case.closes {
             assert!(client.is_closed(), "{}", case.name);
@@ -285,7 +291,7 @@ fn ambiguous_requests_are_never_forwarded() {
             let next = |seen: &ParseOutcome| matches!(seen, ParseOutcome::Request(request) if request.start == "GET /next HTTP/1.1");
             assert!(last.as_ref().is_some_and(next), "{}: {last:?}", case.name);
         }
-        case.check(&std::mem::take(&mut *seen.lock().unwrap()));
+        case.assert_received_requests(&std::mem::take(&mut *seen.lock().unwrap()));
     }
 }
 
@@ -293,23 +299,23 @@ fn ambiguous_requests_are_never_forwarded() {
 /// a partial request, but never a complete one.
 #[test]
 fn ambiguous_requests_sent_byte_by_byte_are_never_forwarded() {
-    let cases: Vec<Case> = serde_json::from_str(include_str!("hostile.json")).unwrap();
+    let cases: Vec<RequestCase> = serde_json::from_str(include_str!("hostile.json")).unwrap();
     let (upstream, seen) = strict_endpoint();
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
     for case in &cases {
-        let bytes = bytes(&case.send);
+        let bytes = bytes_to_send(&case.send);
         if bytes.len() > 400 {
             continue;
         }
         let mut client = gateway.client();
         // Ignore write errors, because the gateway may reject the request before its last byte.
         let _ = bytes.chunks(1).try_for_each(|byte| client.0.get_mut().write_all(byte));
-        for expected in case.statuses() {
-            let status = status_of(&mut client);
+        for expected in case.expected_statuses() {
+            let status = read_final_status(&mut client);
             assert_eq!(status >= 400, expected >= 400, "{}: {status}", case.name);
         }
-        if case.statuses().last() == Some(&200) {
-            case.check(&std::mem::take(&mut *seen.lock().unwrap()));
+        if case.expected_statuses().last() == Some(&200) {
+            case.assert_received_requests(&std::mem::take(&mut *seen.lock().unwrap()));
         } else {
             assert!(client.is_closed(), "{}", case.name);
             let seen = std::mem::take(&mut *seen.lock().unwrap());
@@ -322,10 +328,10 @@ fn ambiguous_requests_sent_byte_by_byte_are_never_forwarded() {
 
 #[test]
 fn ambiguous_responses_are_never_forwarded() {
-    const GOOD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
+    const VALID_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
     let cases: Vec<ResponseCase> = serde_json::from_str(include_str!("hostile_answers.json")).unwrap();
     assert!(cases.len() >= 30, "{} cases", cases.len());
-    let script = Arc::new(Mutex::new((GOOD.to_vec(), false)));
+    let script = Arc::new(Mutex::new((VALID_RESPONSE.to_vec(), false)));
     let read = Arc::clone(&script);
     let upstream = Upstream::start(move |mut peer| {
         while peer.request().is_some() {
@@ -338,7 +344,7 @@ fn ambiguous_responses_are_never_forwarded() {
     });
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
     for case in &cases {
-        *script.lock().unwrap() = (bytes(&case.send), case.closes);
+        *script.lock().unwrap() = (bytes_to_send(&case.send), case.closes);
         let mut client = gateway.client();
         let method = if case.head { "HEAD" } else { "GET" };
         client.send(&format!("{method} / HTTP/1.1\r\nHost: a\r\n\r\n"));
@@ -370,7 +376,7 @@ fn ambiguous_responses_are_never_forwarded() {
         drop(client);
 
         let before = upstream.connections.load(Ordering::SeqCst);
-        *script.lock().unwrap() = (GOOD.to_vec(), false);
+        *script.lock().unwrap() = (VALID_RESPONSE.to_vec(), false);
         let next = gateway.client().get("/");
         assert_eq!((next.status(), next.text().as_str()), (200, "good"), "after {}", case.name);
         let opened = upstream.connections.load(Ordering::SeqCst) - before;

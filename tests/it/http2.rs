@@ -75,7 +75,7 @@ impl Client {
         })
     }
 
-    fn ask(&mut self, request: http::request::Builder, body: &str) -> (StatusCode, String) {
+    fn send_and_read(&mut self, request: http::request::Builder, body: &str) -> (StatusCode, String) {
         let response = self.send(request, body);
         let (head, text, _) = self.read(response).unwrap();
         (head.status(), text)
@@ -83,7 +83,7 @@ impl Client {
 }
 
 /// Starts an endpoint that delays responses to `path` while the returned mutex is locked.
-fn held_upstream(path: &'static str) -> (Upstream, Arc<Mutex<()>>) {
+fn pausable_upstream(path: &'static str) -> (Upstream, Arc<Mutex<()>>) {
     let held = Arc::new(Mutex::new(()));
     let lock = Arc::clone(&held);
     let upstream = Upstream::start(move |mut peer| {
@@ -97,7 +97,7 @@ fn held_upstream(path: &'static str) -> (Upstream, Arc<Mutex<()>>) {
     (upstream, held)
 }
 
-fn get(path: &str) -> http::request::Builder {
+fn get_request(path: &str) -> http::request::Builder {
     Request::get(format!("http://a.example{path}"))
 }
 
@@ -106,9 +106,11 @@ fn http2_request_is_translated_to_http1() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
-    let request =
-        get("/a/../b?c").header("cookie", "a=1").header("cookie", "b=2").header("x_forwarded_for", "1.2.3.4");
-    let (status, seen) = client.ask(request, "");
+    let request = get_request("/a/../b?c")
+        .header("cookie", "a=1")
+        .header("cookie", "b=2")
+        .header("x_forwarded_for", "1.2.3.4");
+    let (status, seen) = client.send_and_read(request, "");
     assert_eq!(status, 200);
     assert!(seen.starts_with("GET /b?c HTTP/1.1\n"), "{seen}");
     for expected in
@@ -117,20 +119,20 @@ fn http2_request_is_translated_to_http1() {
         assert!(seen.contains(expected), "{seen}");
     }
     assert!(!seen.contains("1.2.3.4"), "{seen}");
-    let (status, seen) = client.ask(Request::post("http://a.example/"), "hello");
+    let (status, seen) = client.send_and_read(Request::post("http://a.example/"), "hello");
     assert!(status == 200 && seen.ends_with("\nhello"), "{seen}");
     gateway.await_metric(r#"gogate_requests_total{route="all",service="service",method="GET",code="200"} 1"#);
 }
 
 #[test]
-fn a_slow_stream_holds_up_no_other() {
-    let (upstream, held) = held_upstream("/slow");
+fn slow_stream_does_not_block_other_streams() {
+    let (upstream, held) = pausable_upstream("/slow");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
     let closed = held.lock().unwrap();
-    let slow = client.send(get("/slow"), "");
+    let slow = client.send(get_request("/slow"), "");
     for _ in 0..20 {
-        assert_eq!(client.ask(get("/"), "").0, 200);
+        assert_eq!(client.send_and_read(get_request("/"), "").0, 200);
     }
     drop(closed);
     assert_eq!(client.read(slow).unwrap().0.status(), 200);
@@ -143,7 +145,7 @@ fn request_bodies_are_forwarded_completely() {
     let mut client = Client::connect(gateway.address());
     let body = "0123456789abcdef".repeat(2_000);
     for _ in 0..10 {
-        let (status, seen) = client.ask(Request::post("http://a.example/"), &body);
+        let (status, seen) = client.send_and_read(Request::post("http://a.example/"), &body);
         assert!(status == 200 && seen.ends_with(&body));
     }
 }
@@ -163,7 +165,7 @@ fn repeated_and_large_headers_pass_in_both_directions() {
     let mut client = Client::connect(gateway.address());
     for length in (0..100).map(|number| number % 30 * 20).chain([2_000, 4_096, 16_384, 30_000, 20]) {
         let other: String = ('!'..='~').cycle().skip(length).take(length).collect();
-        let response = client.send(get("/").header("x-same", "same").header("x-other", &other), "");
+        let response = client.send(get_request("/").header("x-same", "same").header("x-other", &other), "");
         let head = client.read(response).unwrap().0;
         assert_eq!(["x-same", "x-other", "link"].map(|name| &head.headers()[name]), ["same", &other, &other]);
     }
@@ -208,21 +210,21 @@ fn invalid_http2_requests_are_rejected_without_closing_the_connection() {
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
     for request in [
-        get("/").header("host", "b.example"),
-        get("/").header("authorization", "a").header("authorization", "b"),
+        get_request("/").header("host", "b.example"),
+        get_request("/").header("authorization", "a").header("authorization", "b"),
         Request::get("http://a:b@c/"),
     ] {
-        assert_eq!(client.ask(request, "").0, 400);
+        assert_eq!(client.send_and_read(request, "").0, 400);
     }
     for (request, expected) in [
         (Request::builder().method("TRACE").uri("http://a.example/"), 501),
-        (get("/").header("expect", "x"), 417),
-        (get(&format!("/{}", "a".repeat(9000))), 414),
-        (get("/%00"), 400),
+        (get_request("/").header("expect", "x"), 417),
+        (get_request(&format!("/{}", "a".repeat(9000))), 414),
+        (get_request("/%00"), 400),
     ] {
-        assert_eq!(client.ask(request, "").0.as_u16(), expected);
+        assert_eq!(client.send_and_read(request, "").0.as_u16(), expected);
     }
-    assert_eq!(client.ask(get("/"), "").0, 200, "the connection goes on");
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 200, "the connection goes on");
 }
 
 #[test]
@@ -232,20 +234,20 @@ fn many_refused_requests_do_not_close_the_connection() {
     let mut client = Client::connect(gateway.address());
     for _ in 0..10 {
         let responses: Vec<_> =
-            (0..100).map(|_| client.send(get("/").header("host", "b.example"), "")).collect();
+            (0..100).map(|_| client.send(get_request("/").header("host", "b.example"), "")).collect();
         for response in responses {
             assert_eq!(client.read(response).unwrap().0.status(), 400);
         }
     }
-    assert_eq!(client.ask(get("/"), "").0, 200);
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 200);
 }
 
 #[test]
-fn a_response_that_breaks_off_is_reset() {
+fn truncated_response_resets_the_stream() {
     let upstream = Upstream::replying("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
-    let response = client.send(get("/"), "");
+    let response = client.send(get_request("/"), "");
     assert_eq!(client.read(response).err(), Some(Reason::INTERNAL_ERROR));
 }
 
@@ -260,7 +262,7 @@ fn rapid_reset_client_gets_enhance_your_calm() {
         for _ in 0..10_000 {
             let sent = poll_fn(|cx| client.requests.poll_ready(cx))
                 .await
-                .and_then(|()| client.requests.send_request(get("/").body(()).unwrap(), true));
+                .and_then(|()| client.requests.send_request(get_request("/").body(()).unwrap(), true));
             match sent {
                 Ok((response, _)) => {
                     // Give the request time to be sent before resetting it. If it was not sent, the loop just
@@ -291,15 +293,15 @@ fn client_that_cancels_timed_out_requests_keeps_its_connection() {
     let gateway = Gateway::start(&document);
     let mut client = Client::connect(gateway.address());
     for round in 1..=4 {
-        let slow: Vec<_> = (0..STREAMS).map(|_| client.send(get("/slow"), "")).collect();
-        assert_eq!(client.ask(get("/"), "").0, 204, "all of them have arrived");
+        let slow: Vec<_> = (0..STREAMS).map(|_| client.send(get_request("/slow"), "")).collect();
+        assert_eq!(client.send_and_read(get_request("/"), "").0, 204, "all of them have arrived");
         // Simulate the client's timeout elapsing.
         std::thread::sleep(Duration::from_millis(200));
-        assert_eq!(client.ask(get("/"), "").0, 204);
+        assert_eq!(client.send_and_read(get_request("/"), "").0, 204);
         drop(slow);
         gateway.await_metric(&format!("code=\"499\"}} {}", round * STREAMS));
     }
-    assert_eq!(client.ask(get("/"), "").0, 204);
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 204);
 }
 
 #[test]
@@ -327,10 +329,10 @@ fn cancelled_upload_is_counted_as_499() {
 }
 
 #[test]
-fn a_new_document_and_a_drain_lose_no_stream() {
+fn reload_and_drain_lose_no_stream() {
     const CLIENTS: usize = 10;
     const STREAMS: usize = 100;
-    let (upstream, held) = held_upstream("/");
+    let (upstream, held) = pausable_upstream("/");
     let mut document = document(&[upstream.address]);
     let service = service(&mut document);
     service.pool.max_connections = CLIENTS * STREAMS;
@@ -341,7 +343,7 @@ fn a_new_document_and_a_drain_lose_no_stream() {
     let closed = held.lock().unwrap();
     let mut in_flight = Vec::new();
     for client in &mut clients {
-        in_flight.push((0..STREAMS).map(|_| client.send(get("/"), "")).collect::<Vec<_>>());
+        in_flight.push((0..STREAMS).map(|_| client.send(get_request("/"), "")).collect::<Vec<_>>());
     }
     eventually("all are at the endpoint", || match upstream.connections.load(Ordering::SeqCst) {
         all if all == CLIENTS * STREAMS => Ok(()),
@@ -364,10 +366,13 @@ fn a_new_document_and_a_drain_lose_no_stream() {
 fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads() {
     // The body exceeds the client's receive buffer, so the remainder waits in the gateway's 128 KiB send
     // buffer.
-    const LENGTH: usize = 200_000;
+    const BODY_BYTES: usize = 200_000;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
-        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n{}", "x".repeat(LENGTH)));
+        peer.send(&format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n{}",
+            "x".repeat(BODY_BYTES)
+        ));
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut tcp = gateway.client().0.into_inner();
@@ -390,19 +395,19 @@ fn the_last_response_of_a_connection_reaches_a_client_that_writes_while_it_reads
     {
         received += read;
     }
-    assert!(received > LENGTH, "{received}");
+    assert!(received > BODY_BYTES, "{received}");
 }
 
 #[test]
 fn request_above_the_stream_limit_waits_and_is_counted() {
-    let (upstream, held) = held_upstream("/slow");
+    let (upstream, held) = pausable_upstream("/slow");
     let mut document = document(&[upstream.address]);
     document.limits = yaml("limits: { streams: 3 }").limits;
     let gateway = Gateway::start(&document);
     let mut client = Client::connect(gateway.address());
-    assert_eq!(client.ask(get("/"), "").0, 200, "by now it knows the limit");
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 200, "by now it knows the limit");
     let closed = held.lock().unwrap();
-    let in_flight: Vec<_> = (0..4).map(|_| client.send(get("/slow"), "")).collect();
+    let in_flight: Vec<_> = (0..4).map(|_| client.send(get_request("/slow"), "")).collect();
     gateway.await_metric(r#"gogate_http2_streams_full_total{listener="web"} 1"#);
     gateway.await_metric(r#"gogate_http2_streams_active{listener="web"} 3"#);
     drop(closed);
@@ -413,13 +418,13 @@ fn request_above_the_stream_limit_waits_and_is_counted() {
 
 #[test]
 fn connection_age_limit_lets_in_flight_requests_finish() {
-    let (upstream, held) = held_upstream("/slow");
+    let (upstream, held) = pausable_upstream("/slow");
     let mut document = document(&[upstream.address]);
     document.limits = yaml("limits: { connection_age: 2s }").limits;
     let gateway = Gateway::start(&document);
     let (mut http1, mut client) = (gateway.client(), Client::connect(gateway.address()));
     let closed = held.lock().unwrap();
-    let slow = client.send(get("/slow"), "");
+    let slow = client.send(get_request("/slow"), "");
     eventually("it takes no more requests", || {
         let mut requests = client.requests.clone();
         match client.runtime.block_on(poll_fn(|cx| requests.poll_ready(cx))) {
@@ -441,7 +446,7 @@ fn connection_age_limit_lets_in_flight_requests_finish() {
 }
 
 /// Starts two gateways connected by HTTP/2. The second one forwards to `endpoint`.
-fn chain(endpoint: SocketAddr) -> (Gateway, Gateway) {
+fn start_chained_gateways(endpoint: SocketAddr) -> (Gateway, Gateway) {
     let behind = Gateway::start(&document(&[endpoint]));
     let mut document = document(&[behind.address()]);
     service(&mut document).protocol = ServiceProtocol::Http2;
@@ -468,7 +473,10 @@ fn a_response_head_above_the_limit_from_an_http2_service_becomes_502() {
     });
     let gateway = Gateway::start(&document);
     let mut client = Client::connect(gateway.address());
-    assert_eq!(["/50", "/100"].map(|path| client.ask(get(path), "").0.as_u16()), [200, 502]);
+    assert_eq!(
+        ["/50", "/100"].map(|path| client.send_and_read(get_request(path), "").0.as_u16()),
+        [200, 502]
+    );
 }
 
 #[test]
@@ -481,7 +489,7 @@ fn many_requests_share_one_connection_to_an_endpoint() {
             peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
         }
     });
-    let (gateway, behind) = chain(upstream.address);
+    let (gateway, behind) = start_chained_gateways(upstream.address);
     let mut client = Client::connect(gateway.address());
     for _ in 0..2 {
         let bodies: Vec<String> = (0..60).map(|number| format!("{number}-").repeat(2000)).collect();
@@ -497,17 +505,17 @@ fn many_requests_share_one_connection_to_an_endpoint() {
 #[test]
 fn draining_http2_endpoint_fails_no_request() {
     let upstream = Upstream::echo();
-    let (gateway, behind) = chain(upstream.address);
+    let (gateway, behind) = start_chained_gateways(upstream.address);
     let next = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
-    assert_eq!(client.ask(get("/"), "").0, 200);
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 200);
     let mut both = document(&[behind.address(), next.address()]);
     service(&mut both).protocol = ServiceProtocol::Http2;
     gateway.publish(&both);
     let proxy = behind.proxy.clone();
     let drained = behind.runtime.spawn(async move { proxy.drain().await });
     for _ in 0..200 {
-        assert_eq!(client.ask(get("/"), "").0, 200);
+        assert_eq!(client.send_and_read(get_request("/"), "").0, 200);
     }
     behind.runtime.block_on(drained).unwrap();
 }
@@ -522,14 +530,14 @@ fn trailers_and_broken_responses_come_through_two_gateways() {
             peer.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: grpc-status\r\n\r\n2\r\nok\r\n0\r\ngrpc-status: 5\r\n\r\n");
         }
     });
-    let (gateway, _behind) = chain(upstream.address);
+    let (gateway, _behind) = start_chained_gateways(upstream.address);
     let mut client = Client::connect(gateway.address());
-    let response = client.send(get("/").header("te", "trailers"), "");
+    let response = client.send(get_request("/").header("te", "trailers"), "");
     let (_, text, trailers) = client.read(response).unwrap();
     assert_eq!((text.as_str(), &trailers.unwrap()["grpc-status"]), ("ok", &"5".parse().unwrap()));
-    let response = client.send(get("/half"), "");
+    let response = client.send(get_request("/half"), "");
     assert!(client.read(response).is_err());
-    assert_eq!(client.ask(get("/"), "").0, 200);
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 200);
 }
 
 #[test]
@@ -546,10 +554,10 @@ fn cancelling_streamed_responses_does_not_close_the_connection() {
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
     for _ in 0..250 {
-        let response = client.send(get("/events"), "");
+        let response = client.send(get_request("/events"), "");
         client.runtime.block_on(response).unwrap();
     }
-    assert_eq!(client.ask(get("/"), "").0, 200);
+    assert_eq!(client.send_and_read(get_request("/"), "").0, 200);
 }
 
 #[test]
@@ -576,7 +584,7 @@ fn continue_is_sent_only_if_the_request_is_routed() {
 }
 
 /// Starts a WebSocket echo endpoint that computes `Sec-WebSocket-Accept` with `accept`.
-fn websocket(accept: fn(&str) -> String) -> Upstream {
+fn websocket_upstream(accept: fn(&str) -> String) -> Upstream {
     Upstream::start(move |mut peer| {
         let Some(request) = peer.request() else { return };
         assert!(request.start.starts_with("GET /chat HTTP/1.1"), "{request:?}");
@@ -607,7 +615,7 @@ fn websocket_accept(key: &str) -> String {
 
 impl Client {
     /// Opens a WebSocket with an extended CONNECT request.
-    fn websocket(&mut self) -> (ResponseFuture, SendStream<Bytes>) {
+    fn open_websocket(&mut self) -> (ResponseFuture, SendStream<Bytes>) {
         eventually("the gateway enables extended CONNECT", || {
             if self.requests.is_extended_connect_protocol_enabled() {
                 Ok(())
@@ -623,12 +631,12 @@ impl Client {
 
 #[test]
 fn websocket_is_tunnelled_over_an_http2_stream() {
-    let upstream = websocket(websocket_accept);
+    let upstream = websocket_upstream(websocket_accept);
     let mut document = document(&[upstream.address]);
     document.routes[0].matches.path = gogate::config::document::PathPattern::Exact("/chat".to_owned());
     let gateway = Gateway::start(&document);
     let mut client = Client::connect(gateway.address());
-    let (response, mut sending) = client.websocket();
+    let (response, mut sending) = client.open_websocket();
     client.runtime.block_on(async {
         let (head, mut body) = response.await.unwrap().into_parts();
         assert_eq!((head.status, head.headers.get("sec-websocket-accept")), (StatusCode::OK, None));
@@ -646,7 +654,7 @@ fn websocket_is_tunnelled_over_an_http2_stream() {
         }
         assert_eq!(String::from_utf8_lossy(&echoed), "hi,hello world");
     });
-    let (response, mut sending) = client.websocket();
+    let (response, mut sending) = client.open_websocket();
     client.runtime.block_on(async {
         let mut body = response.await.unwrap().into_body();
         sending.send_data(Bytes::from("reset"), false).unwrap();
@@ -657,7 +665,7 @@ fn websocket_is_tunnelled_over_an_http2_stream() {
         };
         assert_eq!(reason, Some(Reason::CANCEL), "a TCP reset must reset the stream");
     });
-    let (response, mut sending) = client.websocket();
+    let (response, mut sending) = client.open_websocket();
     client.runtime.block_on(async {
         let mut body = response.await.unwrap().into_body();
         sending.send_data(Bytes::from("leave"), false).unwrap();
@@ -671,10 +679,10 @@ fn websocket_is_tunnelled_over_an_http2_stream() {
 
 #[test]
 fn invalid_upstream_websocket_handshake_becomes_502() {
-    for upstream in [websocket(|_| "x".to_owned()), Upstream::echo()] {
+    for upstream in [websocket_upstream(|_| "x".to_owned()), Upstream::echo()] {
         let gateway = Gateway::start(&document(&[upstream.address]));
         let mut client = Client::connect(gateway.address());
-        let (response, _sending) = client.websocket();
+        let (response, _sending) = client.open_websocket();
         assert_eq!(client.runtime.block_on(response).unwrap().status(), 502);
     }
 }
@@ -687,10 +695,10 @@ fn early_hints_come_before_the_response() {
             peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
         }
     });
-    let (gateway, behind) = chain(upstream.address);
+    let (gateway, behind) = start_chained_gateways(upstream.address);
     for gateway in [&gateway, &behind] {
         let mut client = Client::connect(gateway.address());
-        let mut response = client.send(get("/"), "");
+        let mut response = client.send(get_request("/"), "");
         let hints = client.runtime.block_on(poll_fn(|cx| response.poll_informational(cx))).unwrap().unwrap();
         assert_eq!((hints.status().as_u16(), hints.headers().get("connection")), (103, None));
         assert_eq!(hints.headers()["link"], "</a.css>; rel=preload");
@@ -701,15 +709,15 @@ fn early_hints_come_before_the_response() {
 
 #[test]
 fn a_websocket_counts_as_a_connection() {
-    let upstream = websocket(websocket_accept);
+    let upstream = websocket_upstream(websocket_accept);
     let mut document = document(&[upstream.address]);
     document.listeners.values_mut().for_each(|listener| listener.connections = Some(2));
     let gateway = Gateway::start(&document);
     let mut client = Client::connect(gateway.address());
-    let (first, _first) = client.websocket();
+    let (first, _first) = client.open_websocket();
     let first = client.runtime.block_on(first).unwrap();
     assert_eq!(first.status(), 200);
-    let (second, _second) = client.websocket();
+    let (second, _second) = client.open_websocket();
     assert_eq!(client.runtime.block_on(second).unwrap().status(), 503);
 }
 
@@ -722,6 +730,6 @@ fn plain_200_response_to_a_websocket_request_becomes_502() {
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = Client::connect(gateway.address());
-    let (response, _sending) = client.websocket();
+    let (response, _sending) = client.open_websocket();
     assert_eq!(client.runtime.block_on(response).unwrap().status(), 502);
 }

@@ -21,18 +21,18 @@ fn import(format: Format, text: &str) -> String {
     let files = |_: &str, pattern: &str| match pattern {
         "self" => Ok(vec![source("self", "include self;")]),
         "proxy.conf" => Ok(vec![source("proxy.conf", "\nauth_jwt on;")]),
-        ".env" => Ok(vec![source(".env", ENV)]),
+        ".env" => Ok(vec![source(".env", ENV_FILE)]),
         _ => Err("no such file".to_owned()),
     };
     translate(format, &[source("f", text)], &files).unwrap_or_else(|problem| problem)
 }
 
-const ENV: &str =
+const ENV_FILE: &str =
     "# a\nDOMAIN=example.com # ours\nexport HOST = a.$DOMAIN\nEMPTY=\nTEXT=\"b c\"\nRAW='$DOMAIN'\nLAST=x";
 
 /// Returns the validation problems of an imported document, except for certificates, which the operator
 /// completes. An error message yields no problems.
-fn problems(document: &str) -> Vec<String> {
+fn validation_problems(document: &str) -> Vec<String> {
     if !document.starts_with("# A gateway document") {
         return Vec::new();
     }
@@ -43,25 +43,25 @@ fn problems(document: &str) -> Vec<String> {
 /// Asserts that the translation is valid and contains each `expected` string. A string that starts with `!`
 /// must be absent.
 #[track_caller]
-fn check(format: Format, text: &str, expected: &[&str]) {
+fn assert_translation(format: Format, text: &str, expected: &[&str]) {
     let document = import(format, text);
     for text in expected {
         let (text, is_there) = text.strip_prefix('!').map_or((*text, true), |text| (text, false));
         assert_eq!(document.contains(text), is_there, "{text}\n{document}");
     }
-    let problems = problems(&document);
+    let problems = validation_problems(&document);
     assert!(problems.is_empty(), "{problems:?}\n{document}");
 }
 
-fn nginx(inner: &str) -> String {
+fn nginx_config(inner: &str) -> String {
     format!("server {{ listen 80; {inner} location / {{ proxy_pass http://10.0.0.1:9000; }} }}")
 }
 
-fn caddy(inner: &str) -> String {
+fn caddy_config(inner: &str) -> String {
     format!(":80 {{\n{inner}\nreverse_proxy a:1\n}}")
 }
 
-fn traefik(rest: &str) -> String {
+fn traefik_config(rest: &str) -> String {
     let services = "services: { s: { loadBalancer: { servers: [{ url: 'http://a:1' }] } } }";
     format!("entryPoints: {{ web: {{ address: ':80' }} }}\nhttp: {{ {services}, {rest} }}")
 }
@@ -81,7 +81,11 @@ fn unsupported_access_rules_fail_closed() {
         "include snippets/auth.conf;",
         "include proxy.conf;",
     ] {
-        check(Format::Nginx, &nginx(guard), &["# by hand: ", "respond: { status: 503 }", "!service:"]);
+        assert_translation(
+            Format::Nginx,
+            &nginx_config(guard),
+            &["# by hand: ", "respond: { status: 503 }", "!service:"],
+        );
     }
     for guard in [
         "@out expression x\nrespond @out 503",
@@ -95,7 +99,11 @@ fn unsupported_access_rules_fail_closed() {
         "basic_auth {\nada md5\n}",
         "tls {\nclient_auth {\nmode require\n}\n}",
     ] {
-        check(Format::Caddy, &caddy(guard), &["# by hand: ", "respond: { status: 503 }", "!service:"]);
+        assert_translation(
+            Format::Caddy,
+            &caddy_config(guard),
+            &["# by hand: ", "respond: { status: 503 }", "!service:"],
+        );
     }
     for (middleware, rule) in [
         ("a: { jwt: { secret: x } }", "Host(`a.b`)"),
@@ -110,55 +118,67 @@ fn unsupported_access_rules_fail_closed() {
         let router = format!(
             "middlewares: {{ {middleware} }}, routers: {{ r: {{ rule: '{rule}', service: s, middlewares: [a] }} }}"
         );
-        check(
+        assert_translation(
             Format::Traefik,
-            &traefik(&router),
+            &traefik_config(&router),
             &["# by hand: ", "respond: { status: 503 }", "!service: s"],
         );
     }
 }
 
 #[test]
-fn an_invalid_value_closes_only_its_own_route() {
+fn invalid_value_denies_requests_only_on_its_own_route() {
     let closed = ["# by hand: ", "respond: { status: 503 }", "service: "];
     for inner in [
         "location /a { return 301 other; }",
         "location /a { proxy_pass http://a; add_header 'A B' c; }",
         "location /a { proxy_pass http://a; proxy_read_timeout 99h; }",
     ] {
-        check(Format::Nginx, &nginx(inner), &closed);
+        assert_translation(Format::Nginx, &nginx_config(inner), &closed);
     }
     for inner in ["redir /a {other}", "header /a é b", "rewrite /a /b^c", "uri /a* strip_prefix a"] {
-        check(Format::Caddy, &caddy(inner), &[]);
+        assert_translation(Format::Caddy, &caddy_config(inner), &[]);
     }
     let logins = "middlewares: { a: { basicAuth: { usersFile: /a } }, b: { basicAuth: { usersFile: /b } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a, b] }, q: { rule: 'Host(`b`)', service: s } }";
-    check(Format::Traefik, &traefik(logins), &closed);
+    assert_translation(Format::Traefik, &traefik_config(logins), &closed);
 }
 
 #[test]
 fn invalid_values_are_dropped_if_they_do_not_restrict_access() {
-    check(Format::Caddy, "server\ntls @m \\ $", &["`@m` is not an email address", "acme: {}"]);
-    check(Format::Caddy, &caddy("request_header Connection close"), &["!by hand", "service: a-1"]);
+    assert_translation(Format::Caddy, "server\ntls @m \\ $", &["`@m` is not an email address", "acme: {}"]);
+    assert_translation(
+        Format::Caddy,
+        &caddy_config("request_header Connection close"),
+        &["!by hand", "service: a-1"],
+    );
     let login = "auth_basic 'Shop — \"staff\"'; auth_basic_user_file /a;";
-    check(Format::Nginx, &nginx(login), &["realm: \"Shop  staff\"", "!by hand", "service: "]);
+    assert_translation(
+        Format::Nginx,
+        &nginx_config(login),
+        &["realm: \"Shop  staff\"", "!by hand", "service: "],
+    );
     let inner = "location /a { proxy_pass http://a; if ($request_uri ~ js$) { add_header A b; } }";
-    check(Format::Nginx, &nginx(inner), &["# by hand: ", "!status: 503"]);
+    assert_translation(Format::Nginx, &nginx_config(inner), &["# by hand: ", "!status: 503"]);
 }
 
 #[test]
 fn unsatisfiable_matchers_produce_no_route() {
     for inner in ["location = a { deny all; }", "location a/ { deny all; }", "location ~ ^a { deny all; }"] {
-        check(Format::Nginx, &nginx(inner), &["!403", "service: "]);
+        assert_translation(Format::Nginx, &nginx_config(inner), &["!403", "service: "]);
     }
     for matcher in ["method é", "method", "header é"] {
-        check(Format::Caddy, &caddy(&format!("@m {matcher}\nrespond @m 403")), &["!403", "service: "]);
+        assert_translation(
+            Format::Caddy,
+            &caddy_config(&format!("@m {matcher}\nrespond @m 403")),
+            &["!403", "service: "],
+        );
     }
-    check(Format::Caddy, &caddy("uri strip_prefix a"), &["strip_prefix: /a"]);
+    assert_translation(Format::Caddy, &caddy_config("uri strip_prefix a"), &["strip_prefix: /a"]);
 }
 
 #[test]
-fn a_script_block_closes_only_its_location() {
+fn script_block_denies_requests_only_in_its_location() {
     for block in [
         r#"content_by_lua_block { ngx.say("x") }"#,
         "content_by_lua_block{}",
@@ -175,27 +195,31 @@ fn a_script_block_closes_only_its_location() {
             format!("location = /a {{ {block} proxy_pass http://a; }} location = /b {{ deny all; }}");
         let note = format!("not translated: {}", block.split([' ', '{']).next().unwrap());
         let (closed, denied) = ("path: /a }, respond: { status: 503", "path: /b }, respond: { status: 403");
-        check(Format::Nginx, &nginx(&locations), &[&note, closed, denied, "service: 10.0.0.1-9000"]);
+        assert_translation(
+            Format::Nginx,
+            &nginx_config(&locations),
+            &[&note, closed, denied, "service: 10.0.0.1-9000"],
+        );
     }
 }
 
 #[test]
-fn a_script_outside_a_location_closes_the_routes_that_it_controls() {
-    let tls = |script: &str| nginx(script).replace("listen 80", "listen 443 ssl");
+fn script_outside_a_location_makes_affected_routes_fail_closed() {
+    let tls = |script: &str| nginx_config(script).replace("listen 80", "listen 443 ssl");
     for text in [
-        format!("access_by_lua_block {{ check() }} {}", nginx("")),
-        nginx("server_rewrite_by_lua_block { check() } location /a { return 200 secret; }"),
-        nginx("set $a 0; if ($arg_b != c) { set_by_lua_block $a { check() } } if ($a = 0) { return 404; }"),
+        format!("access_by_lua_block {{ check() }} {}", nginx_config("")),
+        nginx_config("server_rewrite_by_lua_block { check() } location /a { return 200 secret; }"),
+        nginx_config("set $a 0; if ($arg_b != c) { set_by_lua_block $a { check() } } if ($a = 0) { return 404; }"),
         tls("ssl_certificate_by_lua_block { check() }"),
         tls("ssl_client_hello_by_lua_block { check() }"),
         "upstream u { server 0.0.0.1; balancer_by_lua_block { check() } } server { location / { proxy_pass http://u; } }".into(),
     ] {
-        check(Format::Nginx, &text, &["{ check() }", "status: 503", "!service:", "!secret"]);
+        assert_translation(Format::Nginx, &text, &["{ check() }", "status: 503", "!service:", "!secret"]);
     }
 }
 
 #[test]
-fn startup_scripts_and_data_blocks_close_no_route() {
+fn startup_scripts_and_data_blocks_do_not_disable_routes() {
     for block in [
         "init_by_lua_block { require 'a' } init_worker_by_lua_block { a() } log_by_lua_block { b() }",
         "stream { server { preread_by_lua_block { a() } } }",
@@ -205,13 +229,17 @@ fn startup_scripts_and_data_blocks_close_no_route() {
         "types { text/html html\n htm; } charset_map koi8-r utf-8 { C0 D18E ; }",
         "match up { status 200-399; body !~ \"}\"; }",
     ] {
-        check(Format::Nginx, &format!("{block} {}", nginx("")), &["!status: 503", "service: 10.0.0.1-9000"]);
+        assert_translation(
+            Format::Nginx,
+            &format!("{block} {}", nginx_config("")),
+            &["!status: 503", "service: 10.0.0.1-9000"],
+        );
     }
 }
 
 #[test]
 fn import_returns_a_typed_document_with_the_note_of_each_route() {
-    let text = nginx("\nlocation = /a { auth_jwt on; }");
+    let text = nginx_config("\nlocation = /a { auth_jwt on; }");
     let translation =
         gogate::import::import(Format::Nginx, &[source("f", &text)], &|_, _| Ok(Vec::new())).unwrap();
     assert_eq!(translation.document.validate(), config::check::document(&import(Format::Nginx, &text)));
@@ -224,14 +252,14 @@ fn import_returns_a_typed_document_with_the_note_of_each_route() {
 fn a_location_does_not_inherit_try_files() {
     let server =
         "server { try_files $uri @app; location @app { proxy_pass http://a; } location /b { alias /b; } }";
-    check(Format::Nginx, server, &["not translated: location /b", "service: a"]);
+    assert_translation(Format::Nginx, server, &["not translated: location /b", "service: a"]);
 }
 
 #[test]
 fn common_prefix_stripping_rewrites_translate_without_notes() {
     for regex in ["^/a/(.*)$", "^/a(/.*)$", "^/a/?(.*)$"] {
         let inner = format!("location /a/ {{ rewrite {regex} /$1 break; proxy_pass http://a; }}");
-        check(Format::Nginx, &nginx(&inner), &["!by hand", "replace_path"]);
+        assert_translation(Format::Nginx, &nginx_config(&inner), &["!by hand", "replace_path"]);
     }
 }
 
@@ -239,7 +267,7 @@ fn common_prefix_stripping_rewrites_translate_without_notes() {
 fn a_traefik_file_that_includes_itself_is_merged_once() {
     let rest = "middlewares: { a: { addPrefix: { prefix: /a } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
-    let own = source("f", &format!("providers: {{ file: {{ filename: f }} }}\n{}", traefik(rest)));
+    let own = source("f", &format!("providers: {{ file: {{ filename: f }} }}\n{}", traefik_config(rest)));
     let document =
         translate(Format::Traefik, std::slice::from_ref(&own), &|_, _| Ok(vec![own.clone()])).unwrap();
     assert!(document.contains("add_prefix: /a }"), "{document}");
@@ -254,13 +282,17 @@ fn tuning_directives_are_dropped_without_a_note() {
         "include /etc/letsencrypt/options-ssl-nginx.conf;",
         "proxy_redirect off; expires 1y; proxy_set_header Early-Data $ssl_early_data;",
     ] {
-        check(Format::Nginx, &nginx(harmless), &["!by hand", "service: 10.0.0.1-9000"]);
+        assert_translation(Format::Nginx, &nginx_config(harmless), &["!by hand", "service: 10.0.0.1-9000"]);
     }
-    check(Format::Caddy, &caddy("log\ntry_files x"), &["status: 503"]);
-    check(Format::Caddy, &caddy("log {\noutput stdout\n}"), &["!by hand", "service: a-1"]);
-    check(
+    assert_translation(Format::Caddy, &caddy_config("log\ntry_files x"), &["status: 503"]);
+    assert_translation(
+        Format::Caddy,
+        &caddy_config("log {\noutput stdout\n}"),
+        &["!by hand", "service: a-1"],
+    );
+    assert_translation(
         Format::Nginx,
-        &nginx("sub_filter a b;"),
+        &nginx_config("sub_filter a b;"),
         &["# by hand: line 1: not translated: sub_filter a b", "service: "],
     );
 }
@@ -268,15 +300,19 @@ fn tuning_directives_are_dropped_without_a_note() {
 #[test]
 fn client_ip_conditions_become_ip_filters_or_fail_closed() {
     let near = "@near remote_ip 10.0.0.0/8\nhandle @near {\nreverse_proxy b:1\n}\nhandle {\nabort\n}";
-    check(
+    assert_translation(
         Format::Caddy,
-        &caddy(near),
+        &caddy_config(near),
         &["clients: { ip_allow: [10.0.0.0/8] }", "service: b-1", "!service: a-1"],
     );
     let routers = "routers: { r: { rule: 'Host(`a`) && ClientIP(`10.0.0.0/8`)', service: s } }";
-    check(Format::Traefik, &traefik(routers), &["clients: { ip_allow: [10.0.0.0/8] }", "service: s"]);
-    let trusting = nginx("set_real_ip_from 10.0.0.0/8; allow 10.1.1.1; deny all;");
-    check(Format::Nginx, &trusting, &["list the networks in `trusted_proxies`", "!service:"]);
+    assert_translation(
+        Format::Traefik,
+        &traefik_config(routers),
+        &["clients: { ip_allow: [10.0.0.0/8] }", "service: s"],
+    );
+    let trusting = nginx_config("set_real_ip_from 10.0.0.0/8; allow 10.1.1.1; deny all;");
+    assert_translation(Format::Nginx, &trusting, &["list the networks in `trusted_proxies`", "!service:"]);
 }
 
 #[test]
@@ -293,9 +329,9 @@ fn each_alternative_of_a_traefik_rule_becomes_a_route() {
             ["host: a, path_regex: \"/b.*\" }, respond: { status: 404", "host: a }"],
         ),
     ] {
-        check(
+        assert_translation(
             Format::Traefik,
-            &traefik(&format!("routers: {{ r: {{ rule: '{rule}', service: s }} }}")),
+            &traefik_config(&format!("routers: {{ r: {{ rule: '{rule}', service: s }} }}")),
             &expected,
         );
     }
@@ -309,7 +345,11 @@ fn compose_variables_are_expanded_from_the_env_file() {
         ("${LAST:+on}${NONE:+off}$NONE.b", "host: onnone.b"),
     ] {
         let labels = format!("labels: ['traefik.http.routers.a.rule=Host(`{text}`)']");
-        check(Format::Compose, &format!("services: {{ a: {{ image: a, {labels} }} }}"), &[expected, "a:80"]);
+        assert_translation(
+            Format::Compose,
+            &format!("services: {{ a: {{ image: a, {labels} }} }}"),
+            &[expected, "a:80"],
+        );
     }
 }
 
@@ -346,33 +386,49 @@ fn a_router_may_use_the_service_of_another_container() {
     let compose = "services:
   a: { labels: ['traefik.http.routers.r.rule=Host(`a.b`)', traefik.http.routers.r.service=s] }
   b: { labels: [traefik.http.services.s.loadbalancer.server.port=81] }";
-    check(Format::Compose, compose, &["b:81", "service: s", "!it has no router"]);
-    check(Format::Compose, &compose.replace("r.service=s", "r.priority=1"), &["it has no router"]);
+    assert_translation(Format::Compose, compose, &["b:81", "service: s", "!it has no router"]);
+    assert_translation(
+        Format::Compose,
+        &compose.replace("r.service=s", "r.priority=1"),
+        &["it has no router"],
+    );
 }
 
 #[test]
-fn a_router_that_names_none_of_two_services_gets_404() {
+fn router_with_an_ambiguous_service_responds_with_404() {
     let compose = "services:
   a:
     labels: ['traefik.http.routers.r.rule=Host(`a.b`)', traefik.http.services.s.loadbalancer.server.port=81,
              traefik.http.services.t.loadbalancer.server.port=82]";
-    check(Format::Compose, compose, &["has several services", "!service: "]);
+    assert_translation(Format::Compose, compose, &["has several services", "!service: "]);
 }
 
 #[test]
 fn inherited_or_missing_access_settings_fail_closed() {
-    check(Format::Nginx, &format!("auth_request /check; {}", nginx("")), &["auth_request", "!service:"]);
-    check(Format::Nginx, &format!("user a; events {{}} http {{ {} }}", nginx("")), &["!by hand"]);
+    assert_translation(
+        Format::Nginx,
+        &format!("auth_request /check; {}", nginx_config("")),
+        &["auth_request", "!service:"],
+    );
+    assert_translation(
+        Format::Nginx,
+        &format!("user a; events {{}} http {{ {} }}", nginx_config("")),
+        &["!by hand"],
+    );
     let routers =
         "routers: { r: { rule: 'Host(`a`)', entryPoints: [web], service: s, tls: { options: o } } }";
-    check(Format::Traefik, &traefik(routers), &["may have `clientAuth`", "!service: s"]);
+    assert_translation(Format::Traefik, &traefik_config(routers), &["may have `clientAuth`", "!service: s"]);
 }
 
 #[test]
 fn preflight_requests_that_traefik_responds_to_reach_no_service() {
     let rest = "middlewares: { a: { headers: { accessControlMaxAge: 100 } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
-    check(Format::Traefik, &traefik(rest), &["methods: [OPTIONS]", "respond: { status: 200 }", "service: s"]);
+    assert_translation(
+        Format::Traefik,
+        &traefik_config(rest),
+        &["methods: [OPTIONS]", "respond: { status: 200 }", "service: s"],
+    );
 }
 
 #[test]
@@ -387,7 +443,7 @@ fn traefiks_redirects_keep_the_method() {
     ] {
         let router = "routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
         let rest = format!("middlewares: {{ m: {{ {middleware} }} }}, {router}");
-        check(Format::Traefik, &traefik(&rest), &["methods: [GET]", get, others]);
+        assert_translation(Format::Traefik, &traefik_config(&rest), &["methods: [GET]", get, others]);
     }
 }
 
@@ -414,7 +470,7 @@ fn path_specific_redirect_is_translated_or_fails_closed() {
         let rest = format!(
             "middlewares: {{ m: {{ redirectRegex: {{ regex: '{regex}', replacement: '{with}' }} }} }}, {router}"
         );
-        check(Format::Traefik, &traefik(&rest), &expected);
+        assert_translation(Format::Traefik, &traefik_config(&rest), &expected);
     }
 }
 
@@ -422,7 +478,11 @@ fn path_specific_redirect_is_translated_or_fails_closed() {
 fn strip_prefix_regex_becomes_replace_path() {
     let rest = "middlewares: { m: { stripPrefixRegex: { regex: ['/v[0-9]+/'] } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [m] } }";
-    check(Format::Traefik, &traefik(rest), &["replace_path", "^/(?:v[0-9]+/)", "service: s"]);
+    assert_translation(
+        Format::Traefik,
+        &traefik_config(rest),
+        &["replace_path", "^/(?:v[0-9]+/)", "service: s"],
+    );
 }
 
 #[test]
@@ -430,7 +490,7 @@ fn a_router_without_a_service_of_its_own_still_redirects() {
     let rest = "middlewares: { m: { redirectScheme: { scheme: https } } }, routers: { \
         a: { rule: 'Host(`a`)', service: noop@internal, middlewares: [m] }, \
         b: { rule: 'Host(`b`)', service: noop@internal } }";
-    check(Format::Traefik, &traefik(rest), &["https://{host}{uri}", "status: 418"]);
+    assert_translation(Format::Traefik, &traefik_config(rest), &["https://{host}{uri}", "status: 418"]);
 }
 
 #[test]
@@ -438,12 +498,16 @@ fn cors_defaults_are_as_strict_as_in_traefik() {
     let rest = "middlewares: { a: { headers: { accessControlAllowOriginList: ['https://a.b'] } } }, \
         routers: { r: { rule: 'Host(`a`)', service: s, middlewares: [a] } }";
     let expected = ["allowed_methods: [GET, HEAD, POST]", "allowed_headers: [Accept]"];
-    check(Format::Traefik, &traefik(rest), &expected);
+    assert_translation(Format::Traefik, &traefik_config(rest), &expected);
 }
 
 #[test]
 fn header_down_without_arguments_gets_a_note() {
-    check(Format::Caddy, ":80 {\nreverse_proxy a:1 {\nheader_down\n}\n}", &["not translated: header_down"]);
+    assert_translation(
+        Format::Caddy,
+        ":80 {\nreverse_proxy a:1 {\nheader_down\n}\n}",
+        &["not translated: header_down"],
+    );
 }
 
 #[test]
@@ -451,24 +515,36 @@ fn caddys_sizes_and_transports_keep_their_meaning() {
     for (size, expected) in
         [("2KB", "body_limit: 2kB"), ("2MB", "body_limit: 2MB"), ("2MiB", "body_limit: 2MiB")]
     {
-        check(Format::Caddy, &caddy(&format!("request_body {{\nmax_size {size}\n}}")), &[expected]);
+        assert_translation(
+            Format::Caddy,
+            &caddy_config(&format!("request_body {{\nmax_size {size}\n}}")),
+            &[expected],
+        );
     }
-    check(Format::Caddy, ":80 {\nreverse_proxy a:1 {\ntransport http {\ntls\n}\n}\n}", &["tls: {}"]);
+    assert_translation(
+        Format::Caddy,
+        ":80 {\nreverse_proxy a:1 {\ntransport http {\ntls\n}\n}\n}",
+        &["tls: {}"],
+    );
 }
 
 #[test]
 fn caddy_variables_placeholders_and_encoded_hashes_are_resolved() {
     let site = |address: &str, inner: &str| format!("{address} {{\n{inner}\nreverse_proxy a:1\n}}");
-    check(Format::Caddy, &site("http://{$DOMAIN}", ""), &["host: example.com", "!by hand"]);
-    check(Format::Caddy, &site("http://{$NONE:b.c}", ""), &["host: b.c", "!by hand"]);
+    assert_translation(Format::Caddy, &site("http://{$DOMAIN}", ""), &["host: example.com", "!by hand"]);
+    assert_translation(Format::Caddy, &site("http://{$NONE:b.c}", ""), &["host: b.c", "!by hand"]);
     let missing = "by hand: line 1: not translated: http://{$NONE} (it has no value in .env";
-    check(Format::Caddy, &site("http://{$NONE}", ""), &["host: none", missing]);
-    check(Format::Caddy, &site(":80", "@a path {$NONE}\nrespond @a 403"), &["status: 503", "!service:"]);
+    assert_translation(Format::Caddy, &site("http://{$NONE}", ""), &["host: none", missing]);
+    assert_translation(
+        Format::Caddy,
+        &site(":80", "@a path {$NONE}\nrespond @a 403"),
+        &["status: 503", "!service:"],
+    );
     let hash = "JDJiJDA1JHhTREZEbTRmNDB4NzBqSk1nL1N0ZE82dTkyWG11Q0I1Lk1CRjNsU0kwdGxzVFdrVEtGL3FP";
     let login = site(":80", &format!("basicauth {{\nada {hash}\n}}"));
-    check(Format::Caddy, &login, &["ada: \"$2b$05$xSDF", "service: a-1"]);
+    assert_translation(Format::Caddy, &login, &["ada: \"$2b$05$xSDF", "service: a-1"]);
     let host = ":80 {\nreverse_proxy a:1 {\nheader_up Host {upstream_hostport}\n}\n}";
-    check(Format::Caddy, host, &["set: { Host: \"a:1\" }", "!by hand"]);
+    assert_translation(Format::Caddy, host, &["set: { Host: \"a:1\" }", "!by hand"]);
 }
 
 #[test]
@@ -485,13 +561,17 @@ fn syntax_errors_report_file_and_line() {
         (&"a {\n".repeat(40), "f:33: more than 32 levels of blocks"),
         ("include self;", "self: too many files within each other"),
     ] {
-        check(Format::Nginx, text, &[expected]);
+        assert_translation(Format::Nginx, text, &[expected]);
     }
-    check(Format::Caddy, "a {\nb {\n", &["f:2: a block that begins here has no `}`"]);
+    assert_translation(Format::Caddy, "a {\nb {\n", &["f:2: a block that begins here has no `}`"]);
     let heredoc = "respond <<TXT\n\tA: *\n\t B\n\tTXT 201";
-    check(Format::Caddy, &caddy(heredoc), &["respond: { status: 201, body: \"A: *\\n B\" }"]);
+    assert_translation(
+        Format::Caddy,
+        &caddy_config(heredoc),
+        &["respond: { status: 201, body: \"A: *\\n B\" }"],
+    );
     let snippet = "(p) {\nreverse_proxy {args[0]}\n}\na {\nimport p x:1\n}\n";
-    check(
+    assert_translation(
         Format::Caddy,
         &format!("{{\nauto_https off\n}}\n{}", snippet.replace("a {", "http://a {")),
         &["service: x-1"],
@@ -515,9 +595,9 @@ fn certificates_without_acme_are_left_for_the_operator_to_complete() {
 fn the_automatic_https_of_caddy_becomes_acme() {
     let site = |address: &str, tls: &str| format!("{address} {{\n{tls}\nreverse_proxy a:1\n}}\n");
     let plain = ["tls: { acme: {} }", "!certificates:", "gogate certificate import"];
-    check(Format::Caddy, &site("a.b", ""), &plain);
+    assert_translation(Format::Caddy, &site("a.b", ""), &plain);
     let options = "{\nemail o@a.b\nacme_ca https://ca.b/dir\nacme_eab {\nkey_id k\nmac_key c2Vj\n}\n}\n";
-    check(
+    assert_translation(
         Format::Caddy,
         &[options, &site("a.b", ""), &site("c.b", "tls internal")].concat(),
         &[
@@ -529,10 +609,10 @@ fn the_automatic_https_of_caddy_becomes_acme() {
     );
     let by_dns =
         ["wildcard.a.b: { acme: { domains: [\"*.a.b\"], challenge: dns-01 } }", "write `dns`", "!TOKEN"];
-    check(Format::Caddy, &site("*.a.b", "tls {\ndns cloudflare TOKEN\n}"), &by_dns);
+    assert_translation(Format::Caddy, &site("*.a.b", "tls {\ndns cloudflare TOKEN\n}"), &by_dns);
     // The route must name the plaintext listener; otherwise its requests would be redirected to HTTPS.
-    check(Format::Caddy, &site("http://a.b, https://a.b", ""), &["listeners: [web, secure]"]);
-    check(Format::Caddy, &site("https://10.0.0.1", ""), &["!acme"]);
+    assert_translation(Format::Caddy, &site("http://a.b, https://a.b", ""), &["listeners: [web, secure]"]);
+    assert_translation(Format::Caddy, &site("https://10.0.0.1", ""), &["!acme"]);
 }
 
 #[test]
@@ -543,7 +623,7 @@ fn a_resolver_of_traefik_becomes_acme() {
              shop:\n    labels:\n      traefik.http.routers.shop.rule: Host(`a.b`)\n      traefik.http.routers.shop.tls.certresolver: le\n{labels}"
         )
     };
-    check(
+    assert_translation(
         Format::Compose,
         &compose(""),
         &["tls: { acme: { email: \"o@a.b\" } }", "!certificates:", "!by hand"],
@@ -551,18 +631,18 @@ fn a_resolver_of_traefik_becomes_acme() {
     let domains = "      traefik.http.routers.shop.tls.domains[0].main: a.b\n      traefik.http.routers.shop.tls.domains[0].sans: c.b,d.b\n";
     let declared =
         ["tls: { certificates: [a.b] }", "a.b: { acme: { domains: [a.b, c.b, d.b], email: \"o@a.b\" } }"];
-    check(Format::Compose, &compose(domains), &declared);
+    assert_translation(Format::Compose, &compose(domains), &declared);
     let resolver = "{ le: { acme: { caServer: 'https://ca.b/dir', dnsChallenge: { provider: ovh } } } }";
-    let text = traefik("routers: { r: { rule: 'Host(`a.b`)', service: s } }")
+    let text = traefik_config("routers: { r: { rule: 'Host(`a.b`)', service: s } }")
         .replace("':80'", "':443', http: { tls: { certResolver: le } }");
     let document = import(Format::Traefik, &format!("{text}\ncertificatesResolvers: {resolver}"));
     for text in ["challenge: dns-01", "https://ca.b/dir", "not translated: dnsChallenge"] {
         assert!(document.contains(text), "{text}\n{document}");
     }
-    assert!(problems(&document)[0].contains("`dns` is missing"), "{document}");
+    assert!(validation_problems(&document)[0].contains("`dns` is missing"), "{document}");
 }
 
-fn samples() -> Vec<(Format, String, String)> {
+fn sample_configs() -> Vec<(Format, String, String)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/imports");
     let files =
         fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
@@ -590,7 +670,7 @@ fn every_sample_becomes_a_valid_document_with_and_without_each_line() {
         let text = fs::read_to_string(&file).map_err(|error| error.to_string())?;
         Ok(vec![source(&file.display().to_string(), &text)])
     };
-    for (format, name, text) in samples() {
+    for (format, name, text) in sample_configs() {
         let is_read =
             |line: &usize| !text.lines().nth(line.wrapping_sub(1)).is_some_and(|line| line.starts_with('#'));
         for without in (0..=text.lines().count()).filter(is_read) {
@@ -599,7 +679,7 @@ fn every_sample_becomes_a_valid_document_with_and_without_each_line() {
             let document = translate(format, &[source(&name, &text)], &read);
             assert!(document.is_ok() || without > 0, "{name}: {document:?}");
             let Ok(document) = document else { continue };
-            let problems = problems(&document);
+            let problems = validation_problems(&document);
             assert!(problems.is_empty(), "{name} without line {without}:\n{problems:?}\n{document}");
         }
     }
@@ -622,12 +702,12 @@ fn pathological_inputs_translate_in_bounded_cpu_time() {
         (0..40).map(|number| format!("@{number} header A{number}\nheader @{number} B c\n")).collect();
     let wide: String = (0..300).map(|number| format!("redir /{number} /\n")).collect();
     let files = [
-        (Format::Nginx, nginx(&redirects)),
-        (Format::Nginx, nginx(&format!("set $a0 x; {sets} add_header X-A $a8;"))),
-        (Format::Nginx, nginx(&places)),
-        (Format::Caddy, caddy(&deep)),
-        (Format::Caddy, caddy(&crossed)),
-        (Format::Caddy, caddy(&wide)),
+        (Format::Nginx, nginx_config(&redirects)),
+        (Format::Nginx, nginx_config(&format!("set $a0 x; {sets} add_header X-A $a8;"))),
+        (Format::Nginx, nginx_config(&places)),
+        (Format::Caddy, caddy_config(&deep)),
+        (Format::Caddy, caddy_config(&crossed)),
+        (Format::Caddy, caddy_config(&wide)),
     ];
     for (format, text) in files {
         // Measure the CPU time of this thread, so that concurrent tests do not count.
@@ -639,7 +719,7 @@ fn pathological_inputs_translate_in_bounded_cpu_time() {
 }
 
 /// Keywords and punctuation of all source formats, from which random inputs are assembled.
-const WORDS: &str = "; { } { } ' ` \\ # $ ${ : - [ ] , ( ) ~ = ^~ * / /a/ /a ^/(.*)$ $1 server location http upstream stream \
+const SYNTAX_TOKENS: &str = "; { } { } ' ` \\ # $ ${ : - [ ] , ( ) ~ = ^~ * / /a/ /a ^/(.*)$ $1 server location http upstream stream \
     listen 80 443 ssl [::]:80 server_name a.b *.b proxy_pass http://a https://b/c return 301 rewrite permanent break if limit_req \
     zone=a burst=99999999999999999999 include map default reverse_proxy handle handle_path @m path redir respond import (s) {args[0]} \
     {$A:b} <<T T tls services: labels: http: routers: rule: Host(`a`) PathPrefix(`/`) && || ! image: traefik - traefik.http.routers.a.rule= \
@@ -647,11 +727,11 @@ const WORDS: &str = "; { } { } ' ` \\ # $ ${ : - [ ] , ( ) ~ = ^~ * / /a/ /a ^/(
 
 proptest! {
     #[test]
-    fn no_input_panics(words in vec((select(WORDS.split(' ').collect::<Vec<_>>()), select(vec!["", " ", " ", "\n", "\n  "])), 0..60)) {
+    fn no_input_panics(words in vec((select(SYNTAX_TOKENS.split(' ').collect::<Vec<_>>()), select(vec!["", " ", " ", "\n", "\n  "])), 0..60)) {
         let text: String = words.iter().flat_map(|(word, space)| [*word, *space]).collect();
         for format in [Format::Nginx, Format::Caddy, Format::Traefik, Format::Compose] {
             let document = import(format, &text);
-            let problems = problems(&document);
+            let problems = validation_problems(&document);
             prop_assert!(problems.is_empty(), "{text:?}\n{problems:?}\n{document}");
         }
     }

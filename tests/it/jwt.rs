@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    auth::{ask, basic, document, gateway, replace},
+    auth::{basic_auth_header, document_with_policy, gateway_with_policy, get_with_headers, replace_file},
     certificates::Authority,
     harness::{self, TestCluster},
     upstream::{Gateway, Peer, Upstream, eventually, yaml},
@@ -29,11 +29,11 @@ use crate::{
 
 pub const SECRET: &str = "a secret of thirty-two bytes, ok";
 
-pub fn bearer(token: &str) -> String {
+pub fn bearer_header(token: &str) -> String {
     format!("Authorization: Bearer {token}\r\n")
 }
 
-pub fn in_seconds(seconds: i64) -> i64 {
+pub fn unix_time_after(seconds: i64) -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     i64::try_from(now).unwrap() + seconds
 }
@@ -46,16 +46,16 @@ fn token(header: &Value, claims: &Value, algorithm: Algorithm, key: &EncodingKey
 }
 
 /// Returns a token signed with [`SECRET`].
-pub fn hs256(claims: &Value) -> String {
+pub fn hs256_token(claims: &Value) -> String {
     token(&json!({ "alg": "HS256" }), claims, Algorithm::HS256, &EncodingKey::from_secret(SECRET.as_bytes()))
 }
 
 pub fn good_claims() -> Value {
-    json!({ "sub": "ada", "exp": in_seconds(60) })
+    json!({ "sub": "ada", "exp": unix_time_after(60) })
 }
 
 /// Returns a token signed with the Ed25519 test key.
-fn eddsa(key_id: &str, claims: &Value) -> String {
+fn eddsa_token(key_id: &str, claims: &Value) -> String {
     let key = EncodingKey::from_ed_pem(include_bytes!("../data/ed25519.private.pem")).unwrap();
     token(&json!({ "alg": "EdDSA", "kid": key_id }), claims, Algorithm::EdDSA, &key)
 }
@@ -70,17 +70,17 @@ fn eddsa_jwk(key_id: &str) -> Value {
 
 #[test]
 fn valid_token_passes_and_invalid_tokens_are_rejected_with_a_reason() {
-    let (gateway, _upstream) = gateway(&format!(
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', issuer: me, audience: [shop], realm: shop }}"
     ));
     let mut client = gateway.client();
-    let claims = json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": in_seconds(60) });
-    let good = bearer(&hs256(&claims));
-    let response = ask(&mut client, "/", &good);
+    let claims = json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": unix_time_after(60) });
+    let good = bearer_header(&hs256_token(&claims));
+    let response = get_with_headers(&mut client, "/", &good);
     assert_eq!(response.status(), 200, "{response:?}");
     assert!(response.text().contains(&good.trim_end().replace("Authorization", "authorization")));
 
-    let response = ask(&mut client, "/", "");
+    let response = get_with_headers(&mut client, "/", "");
     assert_eq!(response.status(), 401);
     // A request without a token gets no error code (RFC 6750, section 3.1).
     assert_eq!(response.field("www-authenticate"), Some("Bearer realm=\"shop\""));
@@ -90,7 +90,7 @@ fn valid_token_passes_and_invalid_tokens_are_rejected_with_a_reason() {
     let with = |key: &str, value: Value| {
         let mut claims = claims.clone();
         claims[key] = value;
-        bearer(&hs256(&claims))
+        bearer_header(&hs256_token(&claims))
     };
     let forged = token(
         &json!({ "alg": "HS256" }),
@@ -104,17 +104,17 @@ fn valid_token_passes_and_invalid_tokens_are_rejected_with_a_reason() {
         URL_SAFE_NO_PAD.encode(claims.to_string())
     );
     for (lines, error, why) in [
-        (with("exp", in_seconds(-61).into()), "invalid_token", "the token has expired"),
-        (with("nbf", in_seconds(120).into()), "invalid_token", "the token is not valid yet"),
+        (with("exp", unix_time_after(-61).into()), "invalid_token", "the token has expired"),
+        (with("nbf", unix_time_after(120).into()), "invalid_token", "the token is not valid yet"),
         (with("iss", "you".into()), "invalid_token", "the token is from another issuer"),
         (with("aud", "bank".into()), "invalid_token", "the token is for another audience"),
-        (bearer(&forged), "invalid_token", "the token's signature is wrong"),
-        (bearer(&unsigned), "invalid_token", "the token's algorithm is not accepted here"),
-        (bearer("x"), "invalid_token", "the token is malformed"),
-        (bearer(&"x".repeat(17 << 10)), "invalid_token", "the token is too long"),
+        (bearer_header(&forged), "invalid_token", "the token's signature is wrong"),
+        (bearer_header(&unsigned), "invalid_token", "the token's algorithm is not accepted here"),
+        (bearer_header("x"), "invalid_token", "the token is malformed"),
+        (bearer_header(&"x".repeat(17 << 10)), "invalid_token", "the token is too long"),
         ("Authorization: Bearer\r\n".to_owned(), "invalid_request", "Authorization is malformed"),
     ] {
-        let response = ask(&mut client, "/", &lines);
+        let response = get_with_headers(&mut client, "/", &lines);
         let expected = format!("Bearer realm=\"shop\", error=\"{error}\", error_description=\"{why}\"");
         assert_eq!(
             (response.status(), response.field("www-authenticate")),
@@ -129,10 +129,10 @@ fn valid_token_passes_and_invalid_tokens_are_rejected_with_a_reason() {
 fn clock_skew_and_require_exp_are_configurable() {
     let status = |keys: &str, claims: Value| {
         let (gateway, _upstream) =
-            gateway(&format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', {keys} }}"));
-        ask(&mut gateway.client(), "/", &bearer(&hs256(&claims))).status()
+            gateway_with_policy(&format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', {keys} }}"));
+        get_with_headers(&mut gateway.client(), "/", &bearer_header(&hs256_token(&claims))).status()
     };
-    let late = json!({ "exp": in_seconds(-5) });
+    let late = json!({ "exp": unix_time_after(-5) });
     assert_eq!((status("", late.clone()), status("clock_skew: 1s", late)), (200, 401));
     let lasting = json!({ "sub": "ada" });
     assert_eq!((status("", lasting.clone()), status("require_exp: false", lasting)), (401, 200));
@@ -140,18 +140,20 @@ fn clock_skew_and_require_exp_are_configurable() {
 
 #[test]
 fn forwarded_claim_headers_cannot_be_spoofed() {
-    let (gateway, _upstream) = gateway(&format!(
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', optional: true, skip_paths: [/health, /public/*],
         forward_claims: {{ sub: X-User, roles: X-Roles }}, forward_credential: false }}"
     ));
     let mut client = gateway.client();
     let spoofed = "X-User: root\r\nx_user: root\r\nX-Roles: admin\r\nConnection: X-User\r\n";
-    let claims = json!({ "sub": "ada", "roles": ["a", "b"], "exp": in_seconds(60) });
-    let seen = ask(&mut client, "/", &format!("{spoofed}{}", bearer(&hs256(&claims)))).text();
+    let claims = json!({ "sub": "ada", "roles": ["a", "b"], "exp": unix_time_after(60) });
+    let seen =
+        get_with_headers(&mut client, "/", &format!("{spoofed}{}", bearer_header(&hs256_token(&claims))))
+            .text();
     assert!(seen.contains("x-user: ada\n") && seen.contains("x-roles: [\"a\",\"b\"]\n"), "{seen}");
     assert!(!seen.contains("root") && !seen.contains("admin") && !seen.contains("authorization"), "{seen}");
     for path in ["/", "/health", "/public/x"] {
-        let response = ask(&mut client, path, spoofed);
+        let response = get_with_headers(&mut client, path, spoofed);
         assert_eq!(response.status(), 200, "{path}");
         assert!(
             !response.text().contains("root") && !response.text().contains("admin"),
@@ -161,20 +163,25 @@ fn forwarded_claim_headers_cannot_be_spoofed() {
     }
     // A claim is not forwarded if it contains control characters or would be altered as a header value.
     for name in ["a\r\nX-Roles: admin", "a\u{0}", " ada", "a\u{7f}"] {
-        let response = ask(&mut client, "/", &bearer(&hs256(&json!({ "sub": name, "exp": in_seconds(60) }))));
+        let response = get_with_headers(
+            &mut client,
+            "/",
+            &bearer_header(&hs256_token(&json!({ "sub": name, "exp": unix_time_after(60) }))),
+        );
         assert!(response.status() == 200 && !response.text().contains("x-user"), "{name:?}: {response:?}");
     }
-    // Other claims are trimmed. Only `sub` is dropped, because trimming would change the identity.
-    let padded = bearer(&hs256(&json!({ "roles": " a b ", "exp": in_seconds(60) })));
-    assert!(ask(&mut client, "/", &padded).text().contains("x-roles: a b\n"));
+    // Whitespace around a forwarded claim is trimmed. A padded `sub` claim is dropped instead, because
+    // trimming would change the user's identity.
+    let padded = bearer_header(&hs256_token(&json!({ "roles": " a b ", "exp": unix_time_after(60) })));
+    assert!(get_with_headers(&mut client, "/", &padded).text().contains("x-roles: a b\n"));
     // With `optional`, a missing token is allowed but an invalid token is still rejected.
-    assert_eq!(ask(&mut client, "/", &bearer("x")).status(), 401);
-    assert_eq!(ask(&mut client, "/", &basic("ada", "x")).status(), 200);
+    assert_eq!(get_with_headers(&mut client, "/", &bearer_header("x")).status(), 401);
+    assert_eq!(get_with_headers(&mut client, "/", &basic_auth_header("ada", "x")).status(), 200);
 }
 
 #[test]
-fn only_the_paths_that_were_named_are_skipped() {
-    let (gateway, _upstream) = gateway(&format!(
+fn only_skip_paths_are_exempt_from_verification() {
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', skip_paths: [/health, /public/*] }}"
     ));
     let mut client = gateway.client();
@@ -194,13 +201,13 @@ fn only_the_paths_that_were_named_are_skipped() {
         ("/public/%2e%2e/secret", 401),
         ("//public//..//secret", 401),
     ] {
-        assert_eq!(ask(&mut client, path, "").status(), status, "{path}");
+        assert_eq!(get_with_headers(&mut client, path, "").status(), status, "{path}");
     }
 }
 
 #[test]
 fn other_claims_may_be_required() {
-    let (gateway, _upstream) = gateway(&format!(
+    let (gateway, _upstream) = gateway_with_policy(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', require: {{ client_id: [web, app], token_use: access }} }}"
     ));
     let mut client = gateway.client();
@@ -211,8 +218,12 @@ fn other_claims_may_be_required() {
         (json!({ "client_id": "web" }), 401),
     ] {
         let mut all = claims.clone();
-        all["exp"] = in_seconds(60).into();
-        assert_eq!(ask(&mut client, "/", &bearer(&hs256(&all))).status(), status, "{claims}");
+        all["exp"] = unix_time_after(60).into();
+        assert_eq!(
+            get_with_headers(&mut client, "/", &bearer_header(&hs256_token(&all))).status(),
+            status,
+            "{claims}"
+        );
     }
 }
 
@@ -220,13 +231,15 @@ fn other_claims_may_be_required() {
 fn keys_in_files_are_read_again_when_they_change() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keys.json");
-    replace(&file, &json!({ "keys": [eddsa_jwk("old")] }).to_string());
+    replace_file(&file, &json!({ "keys": [eddsa_jwk("old")] }).to_string());
     let (gateway, _upstream) =
-        gateway(&format!("jwt: {{ algorithms: [EdDSA], jwks_file: '{}' }}", file.display()));
+        gateway_with_policy(&format!("jwt: {{ algorithms: [EdDSA], jwks_file: '{}' }}", file.display()));
     let mut client = gateway.client();
-    let mut status = |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
+    let mut status = |key_id: &str| {
+        get_with_headers(&mut client, "/", &bearer_header(&eddsa_token(key_id, &good_claims()))).status()
+    };
     assert_eq!((status("old"), status("new")), (200, 401));
-    replace(&file, &json!({ "keys": [eddsa_jwk("new")] }).to_string());
+    replace_file(&file, &json!({ "keys": [eddsa_jwk("new")] }).to_string());
     eventually("the new key", || match (status("new"), status("old")) {
         (200, 401) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -248,13 +261,13 @@ fn secret_files_and_public_keys_verify_tokens() {
     for (policy, token) in [
         (
             format!("algorithms: [HS256], secret_file: '{}'", write("secret", &format!("{SECRET}\n"))),
-            hs256(&good_claims()),
+            hs256_token(&good_claims()),
         ),
         (format!("algorithms: [RS256, PS256], public_key_file: '{}'", write("key.pem", pem)), rs256.clone()),
         (format!("algorithms: [RS256], public_key: \"{inline}\""), rs256),
     ] {
-        let (gateway, _upstream) = gateway(&format!("jwt: {{ {policy} }}"));
-        let response = ask(&mut gateway.client(), "/", &bearer(&token));
+        let (gateway, _upstream) = gateway_with_policy(&format!("jwt: {{ {policy} }}"));
+        let response = get_with_headers(&mut gateway.client(), "/", &bearer_header(&token));
         assert_eq!(response.status(), 200, "{policy}: {response:?}");
     }
 }
@@ -262,7 +275,7 @@ fn secret_files_and_public_keys_verify_tokens() {
 #[test]
 fn unusable_key_file_rejects_the_document_with_a_reason() {
     let document = |path: &str| {
-        yaml(&document(
+        yaml(&document_with_policy(
             &format!("jwt: {{ algorithms: [RS256], jwks_file: '{path}' }}"),
             "",
             ([127, 0, 0, 1], 1).into(),
@@ -288,14 +301,14 @@ fn unusable_key_file_rejects_the_document_with_a_reason() {
 }
 
 /// A mock JWKS server with a replaceable response and a fetch counter.
-struct Issuer {
+struct JwksServer {
     response: Arc<Mutex<String>>,
     fetches: Arc<AtomicUsize>,
     upstream: Upstream,
 }
 
-impl Issuer {
-    fn start(response: &str) -> Issuer {
+impl JwksServer {
+    fn start(response: &str) -> JwksServer {
         let response = Arc::new(Mutex::new(response.to_owned()));
         let fetches = Arc::new(AtomicUsize::new(0));
         let (responses, counted) = (Arc::clone(&response), Arc::clone(&fetches));
@@ -306,11 +319,11 @@ impl Issuer {
                 peer.send(&response);
             }
         });
-        Issuer { response, fetches, upstream }
+        JwksServer { response, fetches, upstream }
     }
 
-    fn with_keys(ids: &[&str]) -> Issuer {
-        Issuer::start(&Issuer::keys(ids))
+    fn with_keys(ids: &[&str]) -> JwksServer {
+        JwksServer::start(&JwksServer::keys(ids))
     }
 
     fn keys(ids: &[&str]) -> String {
@@ -325,49 +338,51 @@ impl Issuer {
         *self.response.lock().unwrap() = response.to_owned();
     }
 
-    fn fetches(&self) -> usize {
+    fn fetch_count(&self) -> usize {
         self.fetches.load(Ordering::SeqCst)
     }
 
-    fn policy(&self) -> String {
+    fn jwt_policy_yaml(&self) -> String {
         format!("jwt: {{ algorithms: [EdDSA], jwks_url: 'http://{}/keys' }}", self.upstream.address)
     }
 }
 
 #[test]
 fn jwks_is_cached_and_refetched_for_an_unknown_key_id() {
-    let issuer = Issuer::with_keys(&["one"]);
-    let (gateway, _upstream) = gateway(&issuer.policy());
+    let issuer = JwksServer::with_keys(&["one"]);
+    let (gateway, _upstream) = gateway_with_policy(&issuer.jwt_policy_yaml());
     let mut client = gateway.client();
-    let mut status = |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
-    // The first request waits for the keys.
+    let mut status = |key_id: &str| {
+        get_with_headers(&mut client, "/", &bearer_header(&eddsa_token(key_id, &good_claims()))).status()
+    };
+    // The first request waits until the JWKS has been fetched.
     assert_eq!(status("one"), 200);
     assert_eq!(status("one"), 200);
-    assert_eq!(issuer.fetches(), 1);
+    assert_eq!(issuer.fetch_count(), 1);
     // After a key rotation, the first token with the new key ID triggers a fetch.
-    issuer.set_response(&Issuer::keys(&["one", "two"]));
+    issuer.set_response(&JwksServer::keys(&["one", "two"]));
     assert_eq!(status("two"), 200);
-    assert_eq!((status("one"), issuer.fetches()), (200, 2));
-    // A repeated unknown key ID triggers one fetch in ten seconds, and does not block the fetch for a new
-    // key.
+    assert_eq!((status("one"), issuer.fetch_count()), (200, 2));
+    // Repeating an unknown key ID triggers at most one JWKS fetch in ten seconds, and does not block the
+    // fetch for another key ID.
     let began = Instant::now();
     for _ in 0..20 {
         assert_eq!(status("stale"), 401);
     }
-    issuer.set_response(&Issuer::keys(&["two", "three"]));
+    issuer.set_response(&JwksServer::keys(&["two", "three"]));
     assert_eq!(status("three"), 200);
-    assert!(issuer.fetches() as u64 <= 4 + began.elapsed().as_secs() / 10, "{}", issuer.fetches());
+    assert!(issuer.fetch_count() as u64 <= 4 + began.elapsed().as_secs() / 10, "{}", issuer.fetch_count());
     // Distinct unknown key IDs together trigger at most one fetch per second.
-    let (began, before) = (Instant::now(), issuer.fetches());
+    let (began, before) = (Instant::now(), issuer.fetch_count());
     let mut clients: Vec<_> = (0..20).map(|_| gateway.client()).collect();
     for (number, client) in clients.iter_mut().enumerate() {
-        let token = bearer(&eddsa(&format!("unknown-{number}"), &good_claims()));
+        let token = bearer_header(&eddsa_token(&format!("unknown-{number}"), &good_claims()));
         client.send(&format!("GET / HTTP/1.1\r\nHost: gate.example\r\n{token}\r\n"));
     }
     assert!(clients.iter_mut().all(|client| client.response().status() == 401));
-    assert!((issuer.fetches() - before) as u64 <= 1 + began.elapsed().as_secs());
-    // A reload that does not change the policy keeps the keys.
-    let document = document(&issuer.policy(), "other: {}", _upstream.address);
+    assert!((issuer.fetch_count() - before) as u64 <= 1 + began.elapsed().as_secs());
+    // The cached JWKS survives a reload that does not change the `jwt` policy.
+    let document = document_with_policy(&issuer.jwt_policy_yaml(), "other: {}", _upstream.address);
     issuer.set_response("HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n");
     gateway.publish(&yaml(&document));
     assert_eq!(status("two"), 200);
@@ -375,13 +390,16 @@ fn jwks_is_cached_and_refetched_for_an_unknown_key_id() {
 
 #[test]
 fn token_of_another_issuer_triggers_no_jwks_fetch() {
-    let issuer = Issuer::with_keys(&["one"]);
-    let (gateway, _upstream) = gateway(&issuer.policy().replace("jwt: {", "jwt: { issuer: ours,"));
-    let token = |key_id, issuer| bearer(&eddsa(key_id, &json!({ "iss": issuer, "exp": in_seconds(60) })));
-    assert_eq!(ask(&mut gateway.client(), "/", &token("one", "ours")).status(), 200);
-    let response = ask(&mut gateway.client(), "/", &token("other", "theirs"));
+    let issuer = JwksServer::with_keys(&["one"]);
+    let (gateway, _upstream) =
+        gateway_with_policy(&issuer.jwt_policy_yaml().replace("jwt: {", "jwt: { issuer: ours,"));
+    let token = |key_id, issuer| {
+        bearer_header(&eddsa_token(key_id, &json!({ "iss": issuer, "exp": unix_time_after(60) })))
+    };
+    assert_eq!(get_with_headers(&mut gateway.client(), "/", &token("one", "ours")).status(), 200);
+    let response = get_with_headers(&mut gateway.client(), "/", &token("other", "theirs"));
     assert!(response.status() == 401 && response.text().contains("another issuer"), "{response:?}");
-    assert_eq!(issuer.fetches(), 1);
+    assert_eq!(issuer.fetch_count(), 1);
 }
 
 #[test]
@@ -394,38 +412,39 @@ fn failed_jwks_fetch_retains_the_cached_keys() {
         "HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n",
         "nonsense",
     ] {
-        let issuer = Issuer::with_keys(&["one"]);
-        let (gateway, _upstream) = gateway(&issuer.policy());
+        let issuer = JwksServer::with_keys(&["one"]);
+        let (gateway, _upstream) = gateway_with_policy(&issuer.jwt_policy_yaml());
         let mut client = gateway.client();
-        let mut status =
-            |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
+        let mut status = |key_id: &str| {
+            get_with_headers(&mut client, "/", &bearer_header(&eddsa_token(key_id, &good_claims()))).status()
+        };
         assert_eq!(status("one"), 200);
         issuer.set_response(response);
         let began = Instant::now();
         assert_eq!([status("two"), status("one")], [401, 200], "{response}");
-        // A fetch that has failed is tried again, after half a second at the earliest.
-        let fetches = issuer.fetches() as u128;
+        // A failed JWKS fetch is retried after half a second at the earliest.
+        let fetches = issuer.fetch_count() as u128;
         assert!((2..=2 + began.elapsed().as_millis() / 500).contains(&fetches), "{fetches}: {response}");
     }
 }
 
 #[test]
 fn requests_get_503_until_the_first_jwks_fetch_succeeds() {
-    let issuer = Issuer::start("HTTP/1.1 503 Later\r\nContent-Length: 0\r\n\r\n");
-    let (gateway, _upstream) = gateway(&issuer.policy());
+    let issuer = JwksServer::start("HTTP/1.1 503 Later\r\nContent-Length: 0\r\n\r\n");
+    let (gateway, _upstream) = gateway_with_policy(&issuer.jwt_policy_yaml());
     let mut client = gateway.client();
-    let mut ask = || ask(&mut client, "/", &bearer(&eddsa("one", &good_claims())));
+    let mut ask = || get_with_headers(&mut client, "/", &bearer_header(&eddsa_token("one", &good_claims())));
     let response = ask();
     assert_eq!((response.status(), response.field("retry-after")), (503, Some("1")), "{response:?}");
-    // After the first failed fetch, requests must not wait for a retry. Use the fastest of ten to exclude
-    // machine load.
+    // After a failed JWKS fetch, requests must not wait for the retry. Measure the fastest of ten requests to
+    // exclude machine load.
     let took = |_| {
         let begun = Instant::now();
         assert_eq!(ask().status(), 503);
         begun.elapsed()
     };
     assert!((0..10).map(took).min() < Some(Duration::from_millis(500)));
-    issuer.set_response(&Issuer::keys(&["one"]));
+    issuer.set_response(&JwksServer::keys(&["one"]));
     eventually("keys", || match ask().status() {
         200 => Ok(()),
         other => Err(other.to_string()),
@@ -466,16 +485,17 @@ fn jwks_fetch_verifies_the_server_certificate() {
         (ca.issue("expired", "127.0.0.1", true), &ca, 503),
         (ca.issue("issuer", "127.0.0.1", false), &other, 503),
     ] {
-        let issuer = Issuer::with_keys(&["one"]);
+        let issuer = JwksServer::with_keys(&["one"]);
         let address = tls_proxy(issuer.upstream.address, &certificate);
-        let (gateway, _upstream) = gateway(&format!(
+        let (gateway, _upstream) = gateway_with_policy(&format!(
             "jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys', ca_file: '{}' }}",
             trusted.file()
         ));
-        let response = ask(&mut gateway.client(), "/", &bearer(&eddsa("one", &good_claims())));
+        let response =
+            get_with_headers(&mut gateway.client(), "/", &bearer_header(&eddsa_token("one", &good_claims())));
         assert_eq!(response.status(), status, "{certificate:?}");
         // A server that fails certificate verification receives no request.
-        assert_eq!(issuer.fetches(), usize::from(status == 200), "{certificate:?}");
+        assert_eq!(issuer.fetch_count(), usize::from(status == 200), "{certificate:?}");
     }
 }
 
@@ -483,7 +503,7 @@ fn jwks_fetch_verifies_the_server_certificate() {
 fn cached_keys_survive_a_redirect_to_http_and_a_missing_ca_file() {
     let folder = tempfile::tempdir().unwrap();
     let ca = Authority::new(folder.path(), "ca");
-    let (issuer, plain) = (Issuer::with_keys(&["one"]), Issuer::with_keys(&["one", "two"]));
+    let (issuer, plain) = (JwksServer::with_keys(&["one"]), JwksServer::with_keys(&["one", "two"]));
     let address = tls_proxy(issuer.upstream.address, &ca.issue("issuer", "127.0.0.1", false));
     let policy = format!(
         "jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys', ca_file: '{}' }}",
@@ -491,13 +511,14 @@ fn cached_keys_survive_a_redirect_to_http_and_a_missing_ca_file() {
     );
     for loses_its_ca in [false, true] {
         // Reset the response first, because the gateway fetches the keys when it starts.
-        issuer.set_response(&Issuer::keys(&["one"]));
-        let (gateway, _upstream) = gateway(&policy);
+        issuer.set_response(&JwksServer::keys(&["one"]));
+        let (gateway, _upstream) = gateway_with_policy(&policy);
         let mut client = gateway.client();
-        let mut status =
-            |key_id: &str| ask(&mut client, "/", &bearer(&eddsa(key_id, &good_claims()))).status();
+        let mut status = |key_id: &str| {
+            get_with_headers(&mut client, "/", &bearer_header(&eddsa_token(key_id, &good_claims()))).status()
+        };
         assert_eq!(status("one"), 200);
-        let fetches = issuer.fetches();
+        let fetches = issuer.fetch_count();
         if loses_its_ca {
             fs::remove_file(ca.file()).unwrap();
         }
@@ -507,8 +528,8 @@ fn cached_keys_survive_a_redirect_to_http_and_a_missing_ca_file() {
         ));
         // An unknown key ID triggers another fetch.
         assert_eq!((status("two"), status("one")), (401, 200));
-        assert_eq!(issuer.fetches() > fetches, !loses_its_ca);
-        assert_eq!(plain.fetches(), 0, "a redirect was followed");
+        assert_eq!(issuer.fetch_count() > fetches, !loses_its_ca);
+        assert_eq!(plain.fetch_count(), 0, "a redirect was followed");
     }
 }
 
@@ -516,14 +537,14 @@ fn cached_keys_survive_a_redirect_to_http_and_a_missing_ca_file() {
 fn jwks_fetch_defaults_to_system_cas_and_reports_if_there_are_none() {
     let mut cluster = TestCluster::prepare(1);
     let ca = Authority::new(cluster.dir.path(), "ca");
-    let (issuer, echo) = (Issuer::with_keys(&["one"]), Upstream::echo());
+    let (issuer, echo) = (JwksServer::with_keys(&["one"]), Upstream::echo());
     let address = tls_proxy(issuer.upstream.address, &ca.issue("issuer", "127.0.0.1", false));
     let policy = format!("jwt: {{ algorithms: [EdDSA], jwks_url: 'https://{address}/keys' }}");
-    let document = document(&policy, "", echo.address);
+    let document = document_with_policy(&policy, "", echo.address);
     let start = |cluster: &mut TestCluster, file: &str| {
         let mut gogate = harness::gogate();
         gogate.env("SSL_CERT_FILE", file).env_remove("SSL_CERT_DIR");
-        cluster.start_by(0, gogate);
+        cluster.start_node_with_command(0, gogate);
         cluster.wait_until_ready();
     };
     start(&mut cluster, "/nowhere/ca.pem");
@@ -532,30 +553,31 @@ fn jwks_fetch_defaults_to_system_cas_and_reports_if_there_are_none() {
     cluster.stop(0);
     start(&mut cluster, &ca.file());
     cluster.apply(0, &document);
-    let token = bearer(&eddsa("one", &good_claims()));
-    assert_eq!(ask(&mut Peer::connect(cluster.web(0)), "/", &token).status(), 200);
+    let token = bearer_header(&eddsa_token("one", &good_claims()));
+    assert_eq!(get_with_headers(&mut Peer::connect(cluster.web(0)), "/", &token).status(), 200);
 }
 
 #[test]
 fn skip_paths_does_not_match_ambiguous_paths() {
-    let (gateway, _upstream) =
-        gateway(&format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', skip_paths: [/pub/*] }}"));
+    let (gateway, _upstream) = gateway_with_policy(&format!(
+        "jwt: {{ algorithms: [HS256], secret: '{SECRET}', skip_paths: [/pub/*] }}"
+    ));
     let mut client = gateway.client();
-    let token = bearer(&hs256(&json!({ "exp": in_seconds(60) })));
+    let token = bearer_header(&hs256_token(&json!({ "exp": unix_time_after(60) })));
     for path in ["/pub/..%20/admin", "/pub/.%2509./admin", "/pub/%c0%ae%c0%ae/admin"] {
-        assert_eq!(ask(&mut client, path, "").status(), 401, "{path}");
-        assert_eq!(ask(&mut client, path, &token).status(), 200, "{path}");
+        assert_eq!(get_with_headers(&mut client, path, "").status(), 401, "{path}");
+        assert_eq!(get_with_headers(&mut client, path, &token).status(), 200, "{path}");
     }
     for path in ["/pub/..%3b/admin", "/pub/%252e%252e/admin", "/pub/%25252e./admin"] {
-        assert_eq!(ask(&mut gateway.client(), path, &token).status(), 400, "{path}");
+        assert_eq!(get_with_headers(&mut gateway.client(), path, &token).status(), 400, "{path}");
     }
-    assert_eq!(ask(&mut client, "/pub/100%25.css", "").status(), 200);
+    assert_eq!(get_with_headers(&mut client, "/pub/100%25.css", "").status(), 200);
 }
 
 #[test]
 fn encoded_traversal_cannot_escape_a_skipped_path() {
     let upstream = Upstream::echo();
-    let text = document(
+    let text = document_with_policy(
         &format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', skip_paths: [/public/*] }}"),
         "",
         upstream.address,
@@ -570,6 +592,6 @@ fn encoded_traversal_cannot_escape_a_skipped_path() {
         ("/public/..%5c..%5csecret", 400),
         ("/public/..\\secret", 400),
     ] {
-        assert_eq!(ask(&mut gateway.client(), path, "").status(), status, "{path}");
+        assert_eq!(get_with_headers(&mut gateway.client(), path, "").status(), status, "{path}");
     }
 }

@@ -3,7 +3,7 @@
 use gogate::config::document::Document;
 
 use crate::{
-    auth::{BCRYPT, ask, basic, sha256},
+    auth::{BCRYPT_HASH, basic_auth_header, get_with_headers, sha256},
     upstream::{Gateway, Message, Peer, Upstream, yaml},
 };
 
@@ -15,7 +15,7 @@ fn document(echo: &Upstream) -> Document {
 services: {{ api: {{ endpoints: ['{}'] }} }}
 policies:
   office: {{ ip_allow: [10.0.0.0/8] }}
-  login: {{ basic_auth: {{ users: {{ ada: '{BCRYPT}' }} }} }}
+  login: {{ basic_auth: {{ users: {{ ada: '{BCRYPT_HASH}' }} }} }}
   inside: {{ any_of: [office, login] }}
   first: {{ response_headers: {{ add: {{ X-By: listener }} }} }}
   second: {{ response_headers: {{ add: {{ X-By: route }} }} }}
@@ -29,10 +29,10 @@ routes:
 }
 
 fn get(gateway: &Gateway, listener: &str, path: &str, lines: &str) -> Message {
-    ask(&mut Peer::connect(gateway.proxy.addresses()[listener]), path, lines)
+    get_with_headers(&mut Peer::connect(gateway.proxy.addresses()[listener]), path, lines)
 }
 
-fn statuses(gateway: &Gateway, listener: &str, lines: &str) -> [u16; 4] {
+fn route_statuses(gateway: &Gateway, listener: &str, lines: &str) -> [u16; 4] {
     ["/health", "/own", "/both", "/"].map(|path| get(gateway, listener, path, lines).status())
 }
 
@@ -40,9 +40,9 @@ fn statuses(gateway: &Gateway, listener: &str, lines: &str) -> [u16; 4] {
 fn listener_policies_apply_unless_a_route_opts_out() {
     let echo = Upstream::echo();
     let gateway = Gateway::start(&document(&echo));
-    assert_eq!(statuses(&gateway, "inner", ""), [200, 401, 401, 401]);
-    assert_eq!(statuses(&gateway, "inner", &basic("ada", "secret")), [200; 4]);
-    assert_eq!(statuses(&gateway, "web", ""), [200; 4]);
+    assert_eq!(route_statuses(&gateway, "inner", ""), [200, 401, 401, 401]);
+    assert_eq!(route_statuses(&gateway, "inner", &basic_auth_header("ada", "secret")), [200; 4]);
+    assert_eq!(route_statuses(&gateway, "web", ""), [200; 4]);
     let by = |listener, path| -> Vec<String> {
         let fields = get(&gateway, listener, path, "").fields.into_iter();
         fields.filter(|(name, _)| name == "x-by").map(|(_, value)| value).collect()
@@ -75,7 +75,7 @@ fn listener_policy_changes_apply_to_open_connections() {
     let gateway = Gateway::start(&document);
     let mut clients = ["web", "inner"].map(|listener| Peer::connect(gateway.proxy.addresses()[listener]));
     for expected in [[200, 401], [401, 200], [200, 401]] {
-        assert_eq!(clients.each_mut().map(|client| ask(client, "/", "").status()), expected);
+        assert_eq!(clients.each_mut().map(|client| get_with_headers(client, "/", "").status()), expected);
         let mut lists = document.listeners.values_mut().map(|listener| &mut listener.policies);
         std::mem::swap(lists.next().unwrap(), lists.next().unwrap());
         gateway.publish(&document);
@@ -110,8 +110,8 @@ fn unavailable_listener_policy_fails_closed() {
         let mut document = document(&echo);
         document.policies.remove(missing);
         let gateway = Gateway::start(&document);
-        assert_eq!(statuses(&gateway, "inner", ""), [200, 503, 503, 503], "{missing}");
-        assert_eq!(statuses(&gateway, "web", ""), [200; 4]);
+        assert_eq!(route_statuses(&gateway, "inner", ""), [200, 503, 503, 503], "{missing}");
+        assert_eq!(route_statuses(&gateway, "web", ""), [200; 4]);
         assert!(!get(&gateway, "web", "/", "X-User: boss\r\n").text().contains("boss"));
     }
 }

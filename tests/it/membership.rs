@@ -17,7 +17,7 @@ const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\nser
     routes: [{ name: echo, match: { path_prefix: / }, service: echo }]\n";
 
 /// A cluster that serves `echo` on every node.
-fn serving(nodes: usize) -> (TestCluster, TestService) {
+fn start_echo_cluster(nodes: usize) -> (TestCluster, TestService) {
     let (cluster, service) = (TestCluster::start(nodes), TestService::start("echo"));
     cluster.apply(0, DOCUMENT);
     cluster.register(0, "i", "echo", service.address);
@@ -36,15 +36,17 @@ fn await_serving(cluster: &TestCluster, node: usize) {
 }
 
 /// Returns the entry for node `index` in the cluster status reported by `node`.
-fn member(cluster: &TestCluster, node: usize, index: usize) -> Option<Value> {
+fn member_status(cluster: &TestCluster, node: usize, index: usize) -> Option<Value> {
     let status = cluster.status(node).ok()?;
     let nodes = status["nodes"].as_array()?;
     nodes.iter().find(|entry| entry["peer"] == cluster.peer(index)).cloned()
 }
 
-fn id(cluster: &TestCluster, node: usize, index: usize) -> u64 {
+fn member_id(cluster: &TestCluster, node: usize, index: usize) -> u64 {
     eventually(TIMEOUT, "it is a member", || {
-        member(cluster, node, index).and_then(|node| node["id"].as_u64()).ok_or_else(|| "not yet".to_owned())
+        member_status(cluster, node, index)
+            .and_then(|node| node["id"].as_u64())
+            .ok_or_else(|| "not yet".to_owned())
     })
 }
 
@@ -88,7 +90,7 @@ fn a_planned_stop_of_the_leader_fails_no_write_and_costs_no_election() {
 
 #[test]
 fn drained_node_keeps_running_but_is_not_ready_or_leader() {
-    let (mut cluster, _service) = serving(3);
+    let (mut cluster, _service) = start_echo_cluster(3);
     let leader = cluster.leader();
     let (code, _, error) = cluster.cli(None, &["cluster", "drain"]);
     assert_eq!(code, Some(2), "drain requires a single node: {error}");
@@ -100,7 +102,7 @@ fn drained_node_keeps_running_but_is_not_ready_or_leader() {
     assert!(text.contains("draining") && text.contains("[+] quorum"), "{text}");
     assert!(get(cluster.web(leader), "/").is_err(), "it takes no connection");
     let other = (leader + 1) % 3;
-    eventually(TIMEOUT, "another leads", || match member(&cluster, other, leader) {
+    eventually(TIMEOUT, "another leads", || match member_status(&cluster, other, leader) {
         Some(node) if node["state"] == "follower" && node["draining"] == true => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -113,8 +115,8 @@ fn drained_node_keeps_running_but_is_not_ready_or_leader() {
 
 #[test]
 fn node_is_added_serves_and_reports_its_removal() {
-    let (mut cluster, _service) = serving(3);
-    let fourth = cluster.prepare_waiting("voter");
+    let (mut cluster, _service) = start_echo_cluster(3);
+    let fourth = cluster.prepare_joining_node("voter");
     let (code, _, error) = cluster.cli(None, &["cluster", "add", cluster.peer(fourth)]);
     assert_eq!(code, Some(1));
     assert!(error.contains("start it first"), "{error}");
@@ -144,8 +146,8 @@ fn node_is_added_serves_and_reports_its_removal() {
     });
     let (_, _, error) = cluster.cli(Some(1), &["cluster", "add", &admin]);
     assert!(error.contains("admin port of node") && error.contains(cluster.peer(fourth)), "{error}");
-    let id = id(&cluster, 0, fourth);
-    eventually(TIMEOUT, "it votes", || match member(&cluster, 0, fourth) {
+    let id = member_id(&cluster, 0, fourth);
+    eventually(TIMEOUT, "it votes", || match member_status(&cluster, 0, fourth) {
         Some(node) if node["role"] == "voter" => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -155,7 +157,7 @@ fn node_is_added_serves_and_reports_its_removal() {
     assert_eq!(code, Some(0), "{error}");
     // Poll, because the node that forwarded the call learns of the removal through replication.
     eventually(TIMEOUT, "the member is removed", || {
-        member(&cluster, 0, fourth).map_or(Ok(()), |node| Err(node.to_string()))
+        member_status(&cluster, 0, fourth).map_or(Ok(()), |node| Err(node.to_string()))
     });
     eventually(TIMEOUT, "the node reports its removal", || match readyz_verbose(&cluster, fourth) {
         (503, text) if text.contains("[-] member") => Ok(()),
@@ -181,14 +183,14 @@ fn node_is_added_serves_and_reports_its_removal() {
             (_, _, error) => Err(error),
         }
     });
-    assert_eq!(self::id(&cluster, 0, fourth), id + 1);
+    assert_eq!(self::member_id(&cluster, 0, fourth), id + 1);
 }
 
 #[test]
 fn a_command_about_a_node_takes_its_name_and_lists_the_names_when_it_is_unknown() {
     let cluster = TestCluster::start(2);
     let follower = 1 - cluster.leader();
-    let (id, name) = (id(&cluster, 0, follower), format!("n{}", follower + 1));
+    let (id, name) = (member_id(&cluster, 0, follower), format!("n{}", follower + 1));
     let (code, _, error) = cluster.cli(None, &["cluster", "remove", "n9"]);
     assert_eq!(code, Some(1), "{error}");
     assert!(error.contains("no node is named `n9`"), "{error}");
@@ -204,7 +206,7 @@ fn a_command_about_a_node_takes_its_name_and_lists_the_names_when_it_is_unknown(
     let (code, _, error) = cluster.cli(None, &["cluster", "remove", &name]);
     assert_eq!(code, Some(0), "{error}");
     eventually(TIMEOUT, "the member is removed", || {
-        member(&cluster, 1 - follower, follower).map_or(Ok(()), |node| Err(node.to_string()))
+        member_status(&cluster, 1 - follower, follower).map_or(Ok(()), |node| Err(node.to_string()))
     });
 }
 
@@ -212,7 +214,7 @@ fn a_command_about_a_node_takes_its_name_and_lists_the_names_when_it_is_unknown(
 fn leader_can_be_removed_through_its_own_admin_api() {
     let cluster = TestCluster::start(3);
     let leader = cluster.leader();
-    let id = id(&cluster, leader, leader);
+    let id = member_id(&cluster, leader, leader);
     let mut watch = Events::open(cluster.admin(leader), "/v1/watch");
     let response = call(cluster.admin(leader), "DELETE", &format!("/v1/cluster/members/{id}"), &[], "");
     assert_eq!(response.unwrap().status, 204);
@@ -226,12 +228,12 @@ fn leader_can_be_removed_through_its_own_admin_api() {
     assert!(!out.contains(cluster.peer(leader)), "{out}");
     cluster.register(other, "i", "echo", "127.0.0.1:1".parse().unwrap());
     eventually(TIMEOUT, "the member is removed", || {
-        member(&cluster, other, leader).map_or(Ok(()), |node| Err(node.to_string()))
+        member_status(&cluster, other, leader).map_or(Ok(()), |node| Err(node.to_string()))
     });
 }
 
 /// Registers `id`, trying the nodes in turn as a client with several addresses does.
-fn write(admins: &[SocketAddr], first: usize, id: &str) {
+fn register_with_failover(admins: &[SocketAddr], first: usize, id: &str) {
     let body = format!(r#"{{"id":"{id}","name":"w","address":"127.0.0.1:1","ttl":"0s"}}"#);
     let deadline = Instant::now() + TIMEOUT;
     for at in first.. {
@@ -255,7 +257,7 @@ fn a_rolling_restart_fails_no_write() {
         let writer = scope.spawn(|| {
             let mut count = 0;
             while !done.load(Ordering::SeqCst) {
-                write(&admins, count, &format!("w{count}"));
+                register_with_failover(&admins, count, &format!("w{count}"));
                 count += 1;
             }
             count
@@ -291,7 +293,7 @@ fn invalid_or_unsafe_membership_changes_are_rejected_with_a_reason() {
     assert_eq!(nobody.0, 409, "{}", nobody.1);
 
     let (dead, living) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (dead_id, living_id) = (id(&cluster, leader, dead), id(&cluster, leader, living));
+    let (dead_id, living_id) = (member_id(&cluster, leader, dead), member_id(&cluster, leader, living));
     cluster.kill(dead);
     let path = format!("/v1/cluster/members/{living_id}");
     let (status, response) = json(cluster.admin(leader), "DELETE", &path, "");
@@ -312,7 +314,7 @@ fn invalid_or_unsafe_membership_changes_are_rejected_with_a_reason() {
 fn removal_without_a_quorum_fails_fast_and_status_reports_missing_voters() {
     let mut cluster = TestCluster::start(2);
     let leader = cluster.leader();
-    let dead = id(&cluster, leader, 1 - leader);
+    let dead = member_id(&cluster, leader, 1 - leader);
     cluster.kill(1 - leader);
     let (status, response) =
         json(cluster.admin(leader), "DELETE", &format!("/v1/cluster/members/{dead}?timeout=30s"), "");
@@ -330,9 +332,9 @@ fn removal_without_a_quorum_fails_fast_and_status_reports_missing_voters() {
 }
 
 #[test]
-fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
-    let (mut cluster, _service) = serving(3);
-    let learner = cluster.prepare_waiting("learner");
+fn learner_serves_admin_calls_and_keeps_proxying_without_voters() {
+    let (mut cluster, _service) = start_echo_cluster(3);
+    let learner = cluster.prepare_joining_node("learner");
     cluster.start_node(learner);
     let mismatch = eventually(TIMEOUT, "its role is compared", || {
         match cluster.cli(Some(0), &["cluster", "add", cluster.peer(learner)]) {
@@ -369,17 +371,17 @@ fn a_learner_gateway_serves_takes_calls_and_outlives_the_voters() {
 
 #[test]
 fn a_temporary_learner_leaves_when_it_stops_and_joins_as_a_new_node() {
-    let (mut cluster, _service) = serving(1);
-    let learner = cluster.prepare_temporary();
+    let (mut cluster, _service) = start_echo_cluster(1);
+    let learner = cluster.prepare_temporary_learner();
     let mut last = 0;
     for _ in 0..2 {
         cluster.start_node(learner);
         await_serving(&cluster, learner);
-        let now = id(&cluster, 0, learner);
+        let now = member_id(&cluster, 0, learner);
         assert!(now > last, "{now}, {last}");
         last = now;
         cluster.stop(learner);
-        assert_eq!(member(&cluster, 0, learner), None);
+        assert_eq!(member_status(&cluster, 0, learner), None);
     }
 }
 

@@ -16,13 +16,13 @@ use crate::{
     upstream::{Gateway, Peer, Upstream, yaml},
 };
 
-const PAGE: &str = include_str!("../../docs/metrics.md");
+const METRICS_DOC: &str = include_str!("../../docs/metrics.md");
 
 /// Returns the labels and type of each metric in docs/metrics.md.
-fn rows() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
+fn documented_metrics() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
     let row =
         Regex::new(r"(?m)^\| `(gogate_\w+)(?:\{([\w,]+)\})?` \| (counter|gauge|histogram) \| .").unwrap();
-    let rows = row.captures_iter(PAGE).map(|row| {
+    let rows = row.captures_iter(METRICS_DOC).map(|row| {
         let labels = row.get(2).map_or("", |labels| labels.as_str()).split(',');
         let labels = labels.filter(|label| !label.is_empty()).collect();
         (row.get(1).unwrap().as_str(), (labels, row.get(3).unwrap().as_str()))
@@ -32,8 +32,8 @@ fn rows() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
 
 /// Panics unless the metrics in `scrape` have their documented types and labels.
 #[track_caller]
-pub fn is_as_documented(scrape: &str) {
-    let rows = rows();
+pub fn assert_metrics_match_docs(scrape: &str) {
+    let rows = documented_metrics();
     let metric = Regex::new(r"(?m)^# TYPE (\w+) (\w+)$").unwrap();
     let label = Regex::new(r#"(\w+)="(?:[^"\\]|\\.)*""#).unwrap();
     for [name, kind] in metric.captures_iter(scrape).map(|metric| metric.extract().1) {
@@ -55,7 +55,7 @@ fn documented_metrics_and_reasons_match_the_source() {
     };
     let names = found(r#""(gogate_\w+)""#, include_str!("../../src/telemetry/metrics.rs"));
     assert!(names.len() > 30, "{names:?}");
-    let documented = rows().into_keys().collect();
+    let documented = documented_metrics().into_keys().collect();
     let missing: Vec<_> = names.difference(&documented).collect();
     let gone: Vec<_> = documented.difference(&names).collect();
     assert!(
@@ -64,21 +64,21 @@ fn documented_metrics_and_reasons_match_the_source() {
          src/telemetry/metrics.rs lacks {gone:?}: remove their rows"
     );
     // Example queries may use the `_bucket`, `_sum` and `_count` series of a histogram.
-    for name in found(r"(gogate_\w+)", PAGE) {
+    for name in found(r"(gogate_\w+)", METRICS_DOC) {
         let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
         assert!(names.contains(family.unwrap_or(name)), "there is no {name}");
     }
 
     let mut reasons = found(r#"row\(\s*\d+,\s*"(\w+)""#, include_str!("../../src/proxy/worker/error.rs"));
     assert!(reasons.len() > 30, "{reasons:?}");
-    // Add the reasons for connections that are closed without a response.
+    // Also collect the rejection reason codes of connections that are closed without a response.
     for text in [
         include_str!("../../src/proxy/downstream/permit.rs"),
         include_str!("../../src/proxy/downstream/http2.rs"),
     ] {
         reasons.extend(found(r#"const (?:EVICTED|RESETS|FLOOD): &str = "(\w+)""#, text));
     }
-    assert_eq!(reasons, found(r"(?m)^\| `(\w+)` \| (?:\d{3}|none) \|", PAGE));
+    assert_eq!(reasons, found(r"(?m)^\| `(\w+)` \| (?:\d{3}|none) \|", METRICS_DOC));
 }
 
 #[test]
@@ -162,7 +162,7 @@ budgets: {{ few: {{ rate: 1, per: 1h, scope: node }} }}
     }
 
     let text = gateway.metrics();
-    is_as_documented(&text);
+    assert_metrics_match_docs(&text);
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let name = line.split(['{', ' ']).next().unwrap();
         let family =
@@ -187,8 +187,8 @@ fn health_and_breaker_gauges_follow_failure_and_recovery() {
         }
     });
     let steady = Upstream::echo();
-    // Once tripped, the `open` service's breaker stays open, while that of `half` becomes half-open
-    // immediately.
+    // Once tripped, the circuit breaker of the service named `open` stays open, while that of the service
+    // named `half` becomes half-open immediately.
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services:

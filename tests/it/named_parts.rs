@@ -14,22 +14,23 @@ use crate::{
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const BASE: &str = "\
+const BASE_DOCUMENT: &str = "\
 # the platform's
 listeners: { web: { address: '127.0.0.1:0' } }
 policies: { login: { jwt: { algorithms: [HS256], secret: platform-hunter2-platform-hunter2 } } }
 routes: [{ name: admin, match: { host: admin.test }, respond: {}, policies: [login] }]
 ";
 
-/// Returns a team's part with one service and one route, both tagged with `number`.
-fn team(name: &str, number: usize) -> String {
+/// Returns a team's part of the gateway document, with one service and one route that are both tagged with
+/// `number`.
+fn team_part_yaml(name: &str, number: usize) -> String {
     format!(
         "services: {{ {name}-{number}: {{}} }}\n\
          routes: [{{ name: {name}, match: {{ host: {name}.test }}, respond: {{ body: {name}-{number} }} }}]\n"
     )
 }
 
-fn value(text: &str) -> Value {
+fn yaml_to_json(text: &str) -> Value {
     serde_json::from_str(&merge(text, &json!({})).unwrap()).unwrap()
 }
 
@@ -57,13 +58,13 @@ fn config_call(
 
 /// Applies `text` at `path` and returns the resulting version.
 #[track_caller]
-fn put(admin: SocketAddr, path: &str, text: &str) -> u64 {
+fn put_config(admin: SocketAddr, path: &str, text: &str) -> u64 {
     let response = config_call(admin, "PUT", path, &[], text);
     assert_eq!(response.status, 200, "{}", response.text());
     response.json()["version"].as_u64().unwrap()
 }
 
-fn body_of(cluster: &TestCluster, host: &str) -> String {
+fn response_body_for_host(cluster: &TestCluster, host: &str) -> String {
     call(cluster.web(0), "GET", "/", &[("Host", host)], "").unwrap().text()
 }
 
@@ -74,7 +75,7 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
     let rounds = std::env::var("TEAM_ROUNDS").map_or(8, |rounds| rounds.parse().unwrap());
     let cluster = TestCluster::start(3);
     let admins = [0, 1, 2].map(|node| cluster.admin(node));
-    let first = put(admins[0], "", BASE);
+    let first = put_config(admins[0], "", BASE_DOCUMENT);
     // Returns the round number in a team's part, or 0 if the part does not exist yet.
     let number_of = |document: &Value, name: &str| {
         let routes = document["routes"].as_array().unwrap();
@@ -92,21 +93,23 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
             // The teams use the same node in some rounds and different nodes in others.
             let teams = [("shop", round % 3), ("blog", round / 3 % 3)];
             let apply = |(name, node): (&'static str, usize)| {
-                scope.spawn(move || put(admins[node], &format!("/parts/{name}"), &team(name, round)))
+                scope.spawn(move || {
+                    put_config(admins[node], &format!("/parts/{name}"), &team_part_yaml(name, round))
+                })
             };
             teams.map(apply).map(|team| team.join().unwrap())
         });
         versions.sort_unstable();
         for version in versions {
             let document =
-                value(&config_call(admins[0], "GET", &format!("?version={version}"), &[], "").text());
+                yaml_to_json(&config_call(admins[0], "GET", &format!("?version={version}"), &[], "").text());
             let now = ["shop", "blog"].map(|name| number_of(&document, name));
             let is_next = [[numbers[0] + 1, numbers[1]], [numbers[0], numbers[1] + 1]].contains(&now);
             assert!(is_next && version > last, "version {version} has {now:?} after {numbers:?}");
             assert_eq!(document["routes"][0]["name"], "admin");
             (last, numbers) = (version, now);
         }
-        // The two applies created exactly the two latest versions.
+        // Each team's update created one configuration version, and these are the two latest versions.
         let history = config_call(admins[0], "GET", "/versions", &[], "").json();
         assert_eq!(
             [&history[1]["version"], &history[0]["version"]],
@@ -121,50 +124,59 @@ fn two_teams_apply_their_parts_at_once_and_nothing_is_lost_or_mixed() {
 fn a_part_has_its_own_versions_preconditions_and_rollback() {
     let cluster = TestCluster::start(1);
     let admin = cluster.admin(0);
-    put(admin, "/parts/default", BASE);
+    put_config(admin, "/parts/default", BASE_DOCUMENT);
     assert!(config_call(admin, "GET", "", &[], "").text().starts_with("# the platform's"));
-    let shop_1 = put(admin, "/parts/shop", &team("shop", 1));
-    let blog_1 = put(admin, "/parts/blog", &team("blog", 1));
-    assert_eq!(put(admin, "/parts/shop", &team("shop", 1)), blog_1, "nothing changed");
+    let shop_1 = put_config(admin, "/parts/shop", &team_part_yaml("shop", 1));
+    let blog_1 = put_config(admin, "/parts/blog", &team_part_yaml("blog", 1));
+    assert_eq!(put_config(admin, "/parts/shop", &team_part_yaml("shop", 1)), blog_1, "nothing changed");
     let shop = config_call(admin, "GET", "/parts/shop", &[], "");
-    assert_eq!(value(&shop.text()), value(&team("shop", 1)));
+    assert_eq!(yaml_to_json(&shop.text()), yaml_to_json(&team_part_yaml("shop", 1)));
     let tag = format!("\"{shop_1}\"");
     assert_eq!(shop.header("etag"), Some(&*tag));
 
     let keyed = [("if-match", &*tag), ("idempotency-key", "once")];
-    let shop_2 = config_call(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"].clone();
-    assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed[..1], &team("shop", 3)).status, 412);
+    let shop_2 =
+        config_call(admin, "PUT", "/parts/shop", &keyed, &team_part_yaml("shop", 2)).json()["version"]
+            .clone();
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed[..1], &team_part_yaml("shop", 3)).status, 412);
     assert_eq!(
-        config_call(admin, "PUT", "/parts/shop", &[("if-match", "\"0\"")], &team("shop", 3)).status,
+        config_call(admin, "PUT", "/parts/shop", &[("if-match", "\"0\"")], &team_part_yaml("shop", 3)).status,
         412
     );
-    let shop_3 = put(admin, "/parts/shop", &team("shop", 3));
-    assert_eq!(config_call(admin, "PUT", "/parts/shop", &keyed, &team("shop", 2)).json()["version"], shop_2);
+    let shop_3 = put_config(admin, "/parts/shop", &team_part_yaml("shop", 3));
     assert_eq!(
-        config_call(admin, "PUT", "/parts/shop?dry_run", &[], &team("shop", 4)).json()["changed"],
+        config_call(admin, "PUT", "/parts/shop", &keyed, &team_part_yaml("shop", 2)).json()["version"],
+        shop_2
+    );
+    assert_eq!(
+        config_call(admin, "PUT", "/parts/shop?dry_run", &[], &team_part_yaml("shop", 4)).json()["changed"],
         true
     );
-    assert_eq!(body_of(&cluster, "shop.test"), "shop-3");
+    assert_eq!(response_body_for_host(&cluster, "shop.test"), "shop-3");
 
-    put(admin, "/parts/blog", &team("blog", 2));
+    put_config(admin, "/parts/blog", &team_part_yaml("blog", 2));
     let versions = config_call(admin, "GET", "/versions?part=shop", &[], "").json();
     let versions: Value =
         versions.as_array().unwrap().iter().map(|version| version["version"].clone()).collect();
     assert_eq!(versions, json!([shop_3, shop_2, shop_1]));
     let back = json!({ "version": shop_1, "part": "shop" }).to_string();
     assert_eq!(config_call(admin, "POST", "/rollback", &[], &back).status, 200);
-    assert_eq!(["shop.test", "blog.test"].map(|host| body_of(&cluster, host)), ["shop-1", "blog-2"]);
+    assert_eq!(
+        ["shop.test", "blog.test"].map(|host| response_body_for_host(&cluster, host)),
+        ["shop-1", "blog-2"]
+    );
 
-    let taken = config_call(admin, "PUT", "/parts/other", &[], &team("shop", 9));
+    let taken = config_call(admin, "PUT", "/parts/other", &[], &team_part_yaml("shop", 9));
     assert!(taken.status == 422 && taken.text().contains("belongs to the part `shop`"), "{}", taken.text());
     for (method, path, status) in [("PUT", "shop", 422), ("PUT", "a%20b", 400), ("DELETE", "default", 409)] {
         assert_eq!(config_call(admin, method, &format!("/parts/{path}"), &[], "{}").status, status, "{path}");
     }
 
-    // Applying the whole document, redacted and without `part` keys, must preserve the parts.
+    // Reapplying the whole document, with secrets redacted and without `part` keys, must leave each entry in
+    // its team's part.
     let whole = config_call(admin, "GET", "", &[], "").text();
     let bare: Vec<&str> = whole.lines().filter(|line| !line.contains("part: ")).collect();
-    put(admin, "", &format!("{}\nforwarded: true\n", bare.join("\n")));
+    put_config(admin, "", &format!("{}\nforwarded: true\n", bare.join("\n")));
     let names = || -> Value {
         config_call(admin, "GET", "/parts", &[], "")
             .json()
@@ -192,10 +204,11 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     let mut cluster = TestCluster::prepare(1);
     let [base, shop] =
         ["base.yaml", "shop.yaml"].map(|name| cluster.dir.path().join(name).display().to_string());
-    let with =
-        |body: &str| BASE.replace("respond: {}, policies: [login]", &format!("respond: {{ body: {body} }}"));
+    let with = |body: &str| {
+        BASE_DOCUMENT.replace("respond: {}, policies: [login]", &format!("respond: {{ body: {body} }}"))
+    };
     fs::write(&base, with("first")).unwrap();
-    fs::write(&shop, team("shop", 1)).unwrap();
+    fs::write(&shop, team_part_yaml("shop", 1)).unwrap();
     let node_file = fs::read_to_string(cluster.file(0)).unwrap();
     fs::write(cluster.file(0), format!("{node_file}gateway: {{ file: \"{base}\", watch: false }}\n"))
         .unwrap();
@@ -211,7 +224,7 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     };
     let serves = |expected: [&str; 2]| {
         eventually(TIMEOUT, "both parts are served", || {
-            match ["admin.test", "shop.test"].map(|host| body_of(&cluster, host)) {
+            match ["admin.test", "shop.test"].map(|host| response_body_for_host(&cluster, host)) {
                 bodies if bodies == expected => Ok(()),
                 bodies => Err(format!("{bodies:?}")),
             }
@@ -230,7 +243,7 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
     fs::write(&shop, cli(&["get"]).replace("shop-1", "shop-2")).unwrap();
     cli(&["apply", &shop]);
     serves(["third", "shop-2"]);
-    assert_eq!(value(&cli(&["get", "--part", "shop"])), value(&team("shop", 2)));
+    assert_eq!(yaml_to_json(&cli(&["get", "--part", "shop"])), yaml_to_json(&team_part_yaml("shop", 2)));
     cli(&["rollback", "2", "--part", "shop"]);
     serves(["third", "shop-1"]);
     assert!(cli(&["parts"]).contains("shop"));
@@ -251,13 +264,14 @@ fn the_command_line_and_the_gateway_file_replace_the_default_part_only() {
 #[test]
 fn parts_are_applied_and_read_over_grpc() {
     let cluster = TestCluster::start(1);
-    put(cluster.admin(0), "", BASE);
-    put(cluster.admin(0), "/parts/blog", &team("blog", 1));
+    put_config(cluster.admin(0), "", BASE_DOCUMENT);
+    put_config(cluster.admin(0), "/parts/blog", &team_part_yaml("blog", 1));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let client = runtime.block_on(ConfigClient::connect(format!("http://{}", cluster.admin(0)))).unwrap();
     let part = || "shop".to_owned();
     let version = eventually(TIMEOUT, "it is applied", || {
-        let request = v1::ApplyPartRequest { part: part(), content: team("shop", 1), ..Default::default() };
+        let request =
+            v1::ApplyPartRequest { part: part(), content: team_part_yaml("shop", 1), ..Default::default() };
         runtime.block_on(client.clone().apply_part(request)).map_err(|status| status.to_string())
     });
     let version = version.into_inner().version;
@@ -265,7 +279,10 @@ fn parts_are_applied_and_read_over_grpc() {
         let request = v1::GetPartRequest { part: part(), ..Default::default() };
         runtime.block_on(client.clone().get_part(request)).map_err(|status| status.to_string())
     });
-    assert_eq!((read.get_ref().version, value(&read.get_ref().content)), (version, value(&team("shop", 1))));
+    assert_eq!(
+        (read.get_ref().version, yaml_to_json(&read.get_ref().content)),
+        (version, yaml_to_json(&team_part_yaml("shop", 1)))
+    );
     eventually(TIMEOUT, "it is removed", || {
         let _ = runtime.block_on(
             client.clone().remove_part(v1::RemovePartRequest { part: part(), ..Default::default() }),
@@ -304,19 +321,19 @@ fn part_scoped_token_can_change_only_its_part() {
     cluster.wait_until_ready();
     let admin = cluster.admin(0);
     let [root, shop] = [&root, &shop].map(|token| [("authorization", token.as_str())]);
-    let base = format!("{BASE}services: {{ search: {{ shared: true }}, ledger: {{}} }}\n");
+    let base = format!("{BASE_DOCUMENT}services: {{ search: {{ shared: true }}, ledger: {{}} }}\n");
     assert_eq!(config_call(admin, "PUT", "", &root, &base).status, 200);
     for (service, status) in [("search", 200), ("ledger", 422), ("undeclared", 422)] {
         let text = format!("routes: [{{ name: s, match: {{ host: shop.test }}, service: {service} }}]");
         assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &text).status, status, "{service}");
     }
-    assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &team("shop", 1)).status, 200);
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &team_part_yaml("shop", 1)).status, 200);
     assert_eq!(call(admin, "GET", "/v1/caller", &shop, "").unwrap().json()["part"], "shop");
 
     for (method, path, body) in [
-        ("PUT", "/v1/config", BASE),
+        ("PUT", "/v1/config", BASE_DOCUMENT),
         ("PATCH", "/v1/config", "{}"),
-        ("PUT", "/v1/config/parts/default", BASE),
+        ("PUT", "/v1/config/parts/default", BASE_DOCUMENT),
         ("PUT", "/v1/config/parts/blog?dry_run", "services: { a: {} }"),
         ("DELETE", "/v1/config/parts/blog", ""),
         ("POST", "/v1/config/rollback", r#"{"version":1}"#),
@@ -345,9 +362,10 @@ fn part_scoped_token_can_change_only_its_part() {
         let response = config_call(admin, "PUT", "/parts/shop", &shop, &text);
         assert!(response.status == 422 && response.text().contains(expected), "{}", response.text());
     }
-    // A part's token cannot bypass its limits by rolling back to a version that an admin wrote.
+    // A token limited to one part of the document cannot bypass its restrictions by rolling back to a version
+    // that an admin wrote.
     let old = config_call(admin, "PUT", "/parts/shop", &root, &below).json()["version"].clone();
-    assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &team("shop", 2)).status, 200);
+    assert_eq!(config_call(admin, "PUT", "/parts/shop", &shop, &team_part_yaml("shop", 2)).status, 200);
     let back = json!({ "version": old, "part": "shop" }).to_string();
     assert_eq!(config_call(admin, "POST", "/rollback", &shop, &back).status, 422);
     assert_eq!(get(cluster.web(0), "/").unwrap().status, 404);

@@ -12,7 +12,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts three nodes with a working service `good` and an unreachable service `dead`.
-fn start(service: &TestService) -> TestCluster {
+fn start_cluster(service: &TestService) -> TestCluster {
     let cluster = TestCluster::start(3);
     let document = format!(
         r#"
@@ -37,14 +37,14 @@ fn get_json(cluster: &TestCluster, node: usize, path: &str) -> Value {
 }
 
 /// Returns the array element whose `name` matches, or JSON null.
-fn row<'a>(rows: &'a Value, name: &str) -> &'a Value {
+fn find_by_name<'a>(rows: &'a Value, name: &str) -> &'a Value {
     rows.as_array().unwrap().iter().find(|row| row["name"] == name).unwrap_or(&Value::Null)
 }
 
 #[test]
 fn stats_aggregate_all_nodes_and_list_unreachable_ones() {
     let service = TestService::start("good");
-    let mut cluster = start(&service);
+    let mut cluster = start_cluster(&service);
     get_json(&cluster, 1, "/v1/stats");
     for node in 0..3 {
         for _ in 0..=node {
@@ -54,15 +54,19 @@ fn stats_aggregate_all_nodes_and_list_unreachable_ones() {
     assert_eq!(get(cluster.web(0), "/nothing").unwrap().status, 404);
     let stats = eventually(TIMEOUT, "all requests are counted", || {
         let stats = get_json(&cluster, 1, "/v1/stats");
-        if row(&stats["routes"], "good")["requests"] == 6 { Ok(stats) } else { Err(stats.to_string()) }
+        if find_by_name(&stats["routes"], "good")["requests"] == 6 {
+            Ok(stats)
+        } else {
+            Err(stats.to_string())
+        }
     });
-    let good = row(&stats["routes"], "good");
+    let good = find_by_name(&stats["routes"], "good");
     assert_eq!(good["codes"], json!({ "200": 6 }));
-    assert_eq!(row(&good["services"], "good")["requests"], 6);
+    assert_eq!(find_by_name(&good["services"], "good")["requests"], 6);
     assert!(good["latency_ms"]["p99"].as_f64().unwrap() > 0.0, "{good}");
-    assert_eq!(row(&stats["services"], "good")["endpoints"][0]["requests"], 6);
-    assert_eq!(row(&stats["nodes"], "n3")["requests"], 3);
-    assert_eq!(row(&stats["nodes"], "n1")["rejections"], json!({ "no_route": 1 }));
+    assert_eq!(find_by_name(&stats["services"], "good")["endpoints"][0]["requests"], 6);
+    assert_eq!(find_by_name(&stats["nodes"], "n3")["requests"], 3);
+    assert_eq!(find_by_name(&stats["nodes"], "n1")["rejections"], json!({ "no_route": 1 }));
     assert!(stats["window_ms"].as_u64().unwrap() > 0 && good["rate"].as_f64().unwrap() > 0.0, "{stats}");
     assert_eq!(stats["missing"], json!([]));
 
@@ -76,7 +80,7 @@ fn stats_aggregate_all_nodes_and_list_unreachable_ones() {
 #[test]
 fn a_failed_request_is_found_by_its_id_on_any_node_with_its_reason() {
     let service = TestService::start("good");
-    let cluster = start(&service);
+    let cluster = start_cluster(&service);
     let refused = get(cluster.web(2), "/dead/end?secret=1").unwrap();
     assert_eq!(refused.status / 100, 5);
     let id = refused.header("x-request-id").unwrap().to_owned();
@@ -106,7 +110,7 @@ fn a_failed_request_is_found_by_its_id_on_any_node_with_its_reason() {
 #[test]
 fn backends_reports_unhealthy_endpoints_with_cause_and_time_per_node() {
     let service = TestService::start("good");
-    let cluster = start(&service);
+    let cluster = start_cluster(&service);
     cluster.register(0, "one", "good", free_address());
     let dead = eventually(TIMEOUT, "all nodes report the endpoint as unhealthy", || {
         let backends = get_json(&cluster, 1, "/v1/backends?service=dead");
@@ -180,15 +184,16 @@ fn truncated_backend_list_puts_failing_endpoints_first_and_counts_omissions() {
     let cut = eventually(TIMEOUT, "one node sees z fail, and the others say what they see", || {
         get(cluster.web(1), "/z").unwrap();
         let cut = get_json(&cluster, 0, "/v1/backends?limit=3");
-        let is_there = row(&cut["services"], "z")["failing"] == 1 && cut["missing"] == json!([]);
+        let is_there = find_by_name(&cut["services"], "z")["failing"] == 1 && cut["missing"] == json!([]);
         if is_there { Ok(cut) } else { Err(cut.to_string()) }
     });
     let nodes = &cut["services"][0]["endpoints"][0]["nodes"];
     let breakers = ["n1", "n2", "n3"].map(|node| nodes[node]["breaker"].as_str());
     assert_eq!(breakers, ["closed", "open", "closed"].map(Some), "{cut}");
     assert_eq!((&cut["omitted"], &cut["omitted_failing"]), (&json!(18), &json!(0)));
-    let facts =
-        |name| ["total", "routed", "available"].map(|key| row(&cut["services"], name)[key].to_string());
+    let facts = |name| {
+        ["total", "routed", "available"].map(|key| find_by_name(&cut["services"], name)[key].to_string())
+    };
     assert_eq!(facts("a"), ["20", "false", "true"]);
     assert_eq!(facts("empty"), ["0", "true", "false"]);
     assert_eq!(facts("judge"), ["0", "true", "false"]);
@@ -223,7 +228,7 @@ fn routes_are_listed_before_they_have_had_a_request_and_without_secrets() {
 }
 
 #[test]
-fn history_and_events_are_recorded_without_a_viewer() {
+fn history_and_events_are_recorded_before_any_client_requests_them() {
     let cluster = TestCluster::start(1);
     cluster.apply(0, "routes: [{ name: hello, respond: { status: 200 } }]");
     cluster.register(0, "one", "api", free_address());
@@ -232,7 +237,8 @@ fn history_and_events_are_recorded_without_a_viewer() {
         let history = get_json(&cluster, 0, "/v1/stats/history");
         let has_rate =
             |rates: &Value| rates.as_array().is_some_and(|all| all.iter().any(|rate| *rate != 0.0));
-        let is_there = has_rate(&history["rate"]) && has_rate(&row(&history["routes"], "hello")["rate"]);
+        let is_there =
+            has_rate(&history["rate"]) && has_rate(&find_by_name(&history["routes"], "hello")["rate"]);
         if is_there { Ok(()) } else { Err(history.to_string()) }
     });
     let events = get_json(&cluster, 0, "/v1/events");
@@ -244,7 +250,7 @@ fn history_and_events_are_recorded_without_a_viewer() {
 fn instance_search_is_applied_before_sort_and_limit() {
     let cluster = TestCluster::start(1);
     for (id, ttl) in [("Cart-1", "0s"), ("Cart-2", "2h"), ("Cart-3", "1h"), ("other", "10m")] {
-        cluster.register_as(
+        cluster.register_from_json(
             0,
             &json!({ "id": id, "name": "api", "address": "127.0.0.1:9", "ttl": ttl }).to_string(),
         );
@@ -259,7 +265,7 @@ fn pagination_is_stable_across_registrations() {
     let cluster = TestCluster::start(1);
     let register = |id: &str, name: &str| {
         let instance = json!({ "id": id, "name": name, "address": "127.0.0.1:9", "ttl": "0s" });
-        cluster.register_as(0, &instance.to_string());
+        cluster.register_from_json(0, &instance.to_string());
     };
     let page = |query: &str| {
         let found = get(cluster.admin(0), &format!("/v1/services?{query}")).unwrap();
@@ -302,7 +308,8 @@ fn budget_stats_list_top_rejected_clients_without_revealing_keys() {
         call(cluster.web(0), "GET", path, &[("x-api-key", "hunter2")], "").unwrap();
     }
     let stats = get_json(&cluster, 0, "/v1/stats");
-    let (tried, strict) = (row(&stats["budgets"], "tried"), row(&stats["budgets"], "strict"));
+    let (tried, strict) =
+        (find_by_name(&stats["budgets"], "tried"), find_by_name(&stats["budgets"], "strict"));
     assert_eq!((&tried["tolerated"], &strict["tolerated"]), (&json!(3), &json!(0)));
     assert_eq!(tried["top_keys"], json!([{ "key": format!("sha256:{}", &hash[..6]), "refused": 3 }]));
     assert_eq!(strict["top_keys"], json!([{ "key": "shop", "refused": 3 }]));

@@ -1,4 +1,4 @@
-//! Which credentials a node requires before it opens its admin port and its port for peers.
+//! Tests which credentials a node requires before it opens its admin port and its peer port.
 
 use std::{process::Stdio, time::Duration};
 
@@ -73,7 +73,7 @@ fn admin_tokens_require_peer_credentials() {
 #[test]
 fn node_without_a_cluster_section_can_add_members_if_peer_listen_is_set() {
     let mut cluster = TestCluster::prepare(1);
-    let second = cluster.prepare_waiting("voter");
+    let second = cluster.prepare_joining_node("voter");
     let edit = |node: usize, edit: &dyn Fn(&str) -> String| {
         let content = std::fs::read_to_string(cluster.file(node)).unwrap();
         std::fs::write(cluster.file(node), edit(&content)).unwrap();

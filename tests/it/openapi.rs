@@ -8,11 +8,11 @@ use serde_json::Value;
 use crate::harness::{TestCluster, get, openapi::resolved};
 
 /// Calls `found` for `value` and every value nested in it.
-fn objects(value: &Value, found: &mut impl FnMut(&Value)) {
+fn visit_json_values(value: &Value, found: &mut impl FnMut(&Value)) {
     found(value);
     match value {
-        Value::Object(members) => members.values().for_each(|member| objects(member, found)),
-        Value::Array(items) => items.iter().for_each(|item| objects(item, found)),
+        Value::Object(members) => members.values().for_each(|member| visit_json_values(member, found)),
+        Value::Array(items) => items.iter().for_each(|item| visit_json_values(item, found)),
         _ => {}
     }
 }
@@ -20,7 +20,7 @@ fn objects(value: &Value, found: &mut impl FnMut(&Value)) {
 #[test]
 fn references_resolve_and_operation_ids_are_unique() {
     let mut names = BTreeSet::new();
-    objects(&describe(CALLS, ""), &mut |value| {
+    visit_json_values(&describe(CALLS, ""), &mut |value| {
         resolved(value);
         if let Some(name) = value["operationId"].as_str() {
             assert!(names.insert(name.to_owned()), "{name} is there twice");

@@ -13,12 +13,12 @@ use crate::harness::{gogate, run};
 use crate::upstream::{Gateway, Message, Peer, Upstream, yaml};
 
 /// Starts an echo server behind a gateway whose only route has `policy`. `rest` is appended to the document.
-fn gateway(policy: &str, rest: &str) -> (Gateway, Upstream) {
+fn gateway_with_policy(policy: &str, rest: &str) -> (Gateway, Upstream) {
     let upstream = Upstream::echo();
-    (Gateway::start(&yaml(&document(&upstream, policy, rest))), upstream)
+    (Gateway::start(&yaml(&document_with_policy(&upstream, policy, rest))), upstream)
 }
 
-fn document(upstream: &Upstream, policy: &str, rest: &str) -> String {
+fn document_with_policy(upstream: &Upstream, policy: &str, rest: &str) -> String {
     format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ api: {{ endpoints: [{{ address: '{}' }}] }} }}
@@ -30,7 +30,7 @@ policies: {{ p: {policy} }}
 }
 
 /// Sends a GET with the extra header `lines`, each terminated by CRLF, and returns the response.
-fn ask(client: &mut Peer, path: &str, lines: &str) -> Message {
+fn get_with_headers(client: &mut Peer, path: &str, lines: &str) -> Message {
     client.send(&format!("GET {path} HTTP/1.1\r\nHost: gate.example\r\n{lines}\r\n"));
     client.response()
 }
@@ -41,8 +41,9 @@ fn a_request_in_clear_text_is_redirected_unless_a_trusted_proxy_received_it_by_h
     for (trusted, lines, status) in
         [("127.0.0.1", "", 308), ("127.0.0.1", secure, 200), ("10.0.0.1", secure, 308)]
     {
-        let (gateway, _upstream) = gateway("{ https_only: true }", &format!("trusted_proxies: [{trusted}]"));
-        let response = ask(&mut gateway.client(), "/a%20b?c=d", lines);
+        let (gateway, _upstream) =
+            gateway_with_policy("{ https_only: true }", &format!("trusted_proxies: [{trusted}]"));
+        let response = get_with_headers(&mut gateway.client(), "/a%20b?c=d", lines);
         assert_eq!(response.status(), status, "{trusted} {lines}");
         assert_eq!(response.field("location"), (status == 308).then_some("https://gate.example/a%20b?c=d"));
     }
@@ -50,13 +51,15 @@ fn a_request_in_clear_text_is_redirected_unless_a_trusted_proxy_received_it_by_h
 
 #[test]
 fn ip_allow_and_ip_deny_filter_clients() {
-    let (gateway, _upstream) =
-        gateway("{ ip_allow: [10.0.0.0/8], ip_deny: [10.0.0.13] }", "trusted_proxies: [127.0.0.1]");
+    let (gateway, _upstream) = gateway_with_policy(
+        "{ ip_allow: [10.0.0.0/8], ip_deny: [10.0.0.13] }",
+        "trusted_proxies: [127.0.0.1]",
+    );
     let mut client = gateway.client();
     for (forwarded_for, status) in
         [("10.0.0.1", 200), ("10.0.0.13", 403), ("192.0.2.1", 403), ("10.0.0.1, 192.0.2.1", 403)]
     {
-        let response = ask(&mut client, "/", &format!("X-Forwarded-For: {forwarded_for}\r\n"));
+        let response = get_with_headers(&mut client, "/", &format!("X-Forwarded-For: {forwarded_for}\r\n"));
         assert_eq!(response.status(), status, "{forwarded_for}: {response:?}");
     }
     gateway.await_metric("gogate_rejections_total{reason=\"ip_denied\"} 3");
@@ -66,29 +69,31 @@ fn ip_allow_and_ip_deny_filter_clients() {
 fn a_client_must_be_in_every_allow_list_and_in_no_deny_list() {
     let upstream = Upstream::echo();
     let policies = "{ ip_allow: [10.0.0.0/8] }, q: { ip_allow: [10.0.0.0/16], ip_deny: [10.0.0.7] }";
-    let document = document(&upstream, policies, "trusted_proxies: [127.0.0.1]").replace("[p]", "[p, q]");
+    let document =
+        document_with_policy(&upstream, policies, "trusted_proxies: [127.0.0.1]").replace("[p]", "[p, q]");
     let gateway = Gateway::start(&yaml(&document));
     for (address, status) in [("10.0.0.1", 200), ("10.0.0.7", 403), ("10.1.0.1", 403), ("192.0.2.1", 403)] {
-        let response = ask(&mut gateway.client(), "/", &format!("X-Forwarded-For: {address}\r\n"));
+        let response =
+            get_with_headers(&mut gateway.client(), "/", &format!("X-Forwarded-For: {address}\r\n"));
         assert_eq!(response.status(), status, "{address}");
     }
 }
 
 #[test]
 fn an_untrusted_peer_cannot_choose_its_address() {
-    let (gateway, _upstream) = gateway("{ ip_allow: [10.0.0.0/8] }", "");
-    assert_eq!(ask(&mut gateway.client(), "/", "X-Forwarded-For: 10.0.0.1\r\n").status(), 403);
+    let (gateway, _upstream) = gateway_with_policy("{ ip_allow: [10.0.0.0/8] }", "");
+    assert_eq!(get_with_headers(&mut gateway.client(), "/", "X-Forwarded-For: 10.0.0.1\r\n").status(), 403);
 }
 
 #[test]
 fn header_fields_are_edited_both_ways_and_on_refusals() {
-    let (gateway, _upstream) = gateway(
+    let (gateway, _upstream) = gateway_with_policy(
         "{ request_headers: { set: { X-Set: new, Host: inner, X-Real-IP: none }, add: { X-Add: more }, remove: [X-Gone] },
            response_headers: { set: { X-Frame-Options: DENY }, remove: [via] }, ip_deny: [10.0.0.1] }",
         "trusted_proxies: [127.0.0.1]",
     );
     let mut client = gateway.client();
-    let response = ask(
+    let response = get_with_headers(
         &mut client,
         "/",
         "X-Set: old\r\nX-Set: old2\r\nX-Add: first\r\nX-Gone: 1\r\nConnection: X-Set\r\n",
@@ -100,7 +105,7 @@ fn header_fields_are_edited_both_ways_and_on_refusals() {
     }
     assert!(!seen.contains("x-gone") && !seen.contains("old") && !seen.contains("\nhost: gate"), "{seen}");
     assert_eq!((response.field("x-frame-options"), response.field("via")), (Some("DENY"), None));
-    let refused = ask(&mut client, "/", "X-Forwarded-For: 10.0.0.1\r\n");
+    let refused = get_with_headers(&mut client, "/", "X-Forwarded-For: 10.0.0.1\r\n");
     assert_eq!((refused.status(), refused.field("x-frame-options")), (403, Some("DENY")));
 }
 
@@ -108,8 +113,10 @@ fn header_fields_are_edited_both_ways_and_on_refusals() {
 
 #[test]
 fn exhausted_budget_returns_429_with_retry_after() {
-    let (gateway, upstream) =
-        gateway("{ rate_limit: { budget: b } }", "budgets: { b: { rate: 2, per: 1h, scope: node } }");
+    let (gateway, upstream) = gateway_with_policy(
+        "{ rate_limit: { budget: b } }",
+        "budgets: { b: { rate: 2, per: 1h, scope: node } }",
+    );
     let mut client = gateway.client();
     let first = client.get("/");
     assert_eq!(first.status(), 200);
@@ -128,14 +135,14 @@ fn exhausted_budget_returns_429_with_retry_after() {
     // An unrelated configuration change does not refill the budget.
     let budget = "budgets: { b: { rate: 2, per: 1h, scope: node } }";
     let other = "{ rate_limit: { budget: b }, response_headers: { set: { X-New: '1' } } }";
-    gateway.publish(&yaml(&document(&upstream, other, budget)));
+    gateway.publish(&yaml(&document_with_policy(&upstream, other, budget)));
     let refused = client.get("/");
     assert_eq!((refused.status(), refused.field("x-new")), (429, Some("1")));
 }
 
 #[test]
 fn a_budget_is_exact_over_all_workers_of_a_node() {
-    let (gateway, _upstream) = gateway(
+    let (gateway, _upstream) = gateway_with_policy(
         "{ rate_limit: { budget: b } }",
         "budgets: { b: { rate: 40, per: 1s, burst: 20, scope: node } }",
     );
@@ -155,21 +162,23 @@ fn a_budget_is_exact_over_all_workers_of_a_node() {
 }
 
 #[test]
-fn a_budget_counts_by_its_key() {
-    let (by_address, _upstream) = gateway(
+fn rate_limit_is_counted_per_key() {
+    let (by_address, _upstream) = gateway_with_policy(
         "{ rate_limit: { budget: b } }",
         "trusted_proxies: [127.0.0.1]\nbudgets: { b: { rate: 1, per: 1h, key: client_ip, scope: node } }",
     );
     let mut client = by_address.client();
-    let mut from = |address: &str| ask(&mut client, "/", &format!("X-Forwarded-For: {address}\r\n")).status();
+    let mut from = |address: &str| {
+        get_with_headers(&mut client, "/", &format!("X-Forwarded-For: {address}\r\n")).status()
+    };
     assert_eq!(["192.0.2.1", "192.0.2.2", "192.0.2.1"].map(&mut from), [200, 200, 429]);
     assert_eq!(["2001:db8::1", "2001:db8::2", "2001:db8:1::1"].map(from), [200, 429, 200]);
-    let (by_header, _upstream) = gateway(
+    let (by_header, _upstream) = gateway_with_policy(
         "{ rate_limit: { budget: b } }",
         "budgets: { b: { rate: 1, per: 1h, key: 'header:X-Key', scope: node } }",
     );
     let mut client = by_header.client();
-    let mut with = |key: &str| ask(&mut client, "/", key).status();
+    let mut with = |key: &str| get_with_headers(&mut client, "/", key).status();
     let keys = ["X-Key: a\r\n", "X-Key: b\r\n", "X-Key: a\r\n", "", ""];
     assert_eq!(keys.map(&mut with), [200, 200, 429, 200, 429]);
 }
@@ -188,7 +197,7 @@ fn budget_can_be_keyed_by_a_verified_claim() {
         let signature = sign(message.as_bytes(), &key, Algorithm::HS256).unwrap();
         format!("Authorization: Bearer {message}.{signature}\r\n")
     };
-    let (gateway, _upstream) = gateway(
+    let (gateway, _upstream) = gateway_with_policy(
         &format!(
             "{{ jwt: {{ algorithms: [HS256], secret: '{SECRET}', optional: true }}, rate_limit: {{ budget: b }} }}"
         ),
@@ -196,24 +205,29 @@ fn budget_can_be_keyed_by_a_verified_claim() {
     );
     let mut client = gateway.client();
     let lines = [token("ann"), token("bob"), token("ann"), String::new(), String::new()];
-    let statuses = lines.map(|lines| ask(&mut client, "/", &lines).status());
+    let statuses = lines.map(|lines| get_with_headers(&mut client, "/", &lines).status());
     assert_eq!(statuses, [200, 200, 429, 200, 429]);
     let forged = token("ann").replace("Bearer ", "Bearer x");
-    assert_eq!(ask(&mut client, "/", &forged).status(), 401, "nobody spends what they do not own");
+    assert_eq!(
+        get_with_headers(&mut client, "/", &forged).status(),
+        401,
+        "nobody spends what they do not own"
+    );
 }
 
 #[test]
 fn unauthenticated_requests_do_not_consume_a_header_keyed_budget() {
-    const KEYS: &str = "api_key: { keys: [{ name: ann, sha256: \
+    const API_KEY_POLICY: &str = "api_key: { keys: [{ name: ann, sha256: \
                         ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad }] }";
     const BUDGETS: &str = "budgets: { b: { rate: 1, per: 1h, key: 'header:X-Tenant', scope: node } }";
     // The rate limit runs after authentication even if it is listed first.
-    let (guarded, _upstream) = gateway(&format!("{{ rate_limit: {{ budget: b }}, {KEYS} }}"), BUDGETS);
+    let (guarded, _upstream) =
+        gateway_with_policy(&format!("{{ rate_limit: {{ budget: b }}, {API_KEY_POLICY} }}"), BUDGETS);
     let mut client = guarded.client();
     let mut statuses = |lines: &[&str]| -> Vec<u16> {
         lines
             .iter()
-            .map(|line| ask(&mut client, "/", &format!("X-Tenant: shop\r\n{line}")).status())
+            .map(|line| get_with_headers(&mut client, "/", &format!("X-Tenant: shop\r\n{line}")).status())
             .collect()
     };
     assert_eq!(statuses(&["", "X-API-Key: wrong\r\n", ""]), [401, 401, 401]);
@@ -221,30 +235,32 @@ fn unauthenticated_requests_do_not_consume_a_header_keyed_budget() {
 
     // A request to a path in `skip_paths` cannot consume a tenant's budget either.
     let secret = "secret: 'a secret of thirty-two bytes, ok'";
-    let (skipping, _upstream) = gateway(
+    let (skipping, _upstream) = gateway_with_policy(
         &format!(
             "{{ jwt: {{ algorithms: [HS256], {secret}, skip_paths: [/open] }}, rate_limit: {{ budget: b }} }}"
         ),
         BUDGETS,
     );
     let mut client = skipping.client();
-    let mut open = |tenant: &str| ask(&mut client, "/open", &format!("X-Tenant: {tenant}\r\n")).status();
+    let mut open =
+        |tenant: &str| get_with_headers(&mut client, "/open", &format!("X-Tenant: {tenant}\r\n")).status();
     assert_eq!(["shop", "bank"].map(&mut open), [200, 429], "they count by their address");
 }
 
 #[test]
 fn budget_can_be_keyed_by_a_stripped_credential_or_a_forwarded_name() {
-    const KEYS: &str = "api_key: { keys: [
+    const API_KEY_POLICY: &str = "api_key: { keys: [
         { name: ann, sha256: ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad },
         { name: bob, sha256: cb8379ac2098aa165029e3938a51da0bcecfc008fd6795f401178647f96c5b34 }] }";
     for field in ["X-API-Key", "X-Consumer"] {
-        let (gateway, _upstream) = gateway(
-            &format!("{{ rate_limit: {{ budget: b }}, {KEYS} }}"),
+        let (gateway, _upstream) = gateway_with_policy(
+            &format!("{{ rate_limit: {{ budget: b }}, {API_KEY_POLICY} }}"),
             &format!("budgets: {{ b: {{ rate: 1, per: 1h, key: 'header:{field}', scope: node }} }}"),
         );
         let mut client = gateway.client();
         let mut with = |key: &str| {
-            let response = ask(&mut client, "/", &format!("X-API-Key: {key}\r\nX-Consumer: bob\r\n"));
+            let response =
+                get_with_headers(&mut client, "/", &format!("X-API-Key: {key}\r\nX-Consumer: bob\r\n"));
             assert!(!response.text().contains("x-api-key"), "{response:?}");
             response.status()
         };
@@ -271,13 +287,13 @@ budgets: {{ b: {{ rate: 1, per: 1h, key: route, scope: node }} }}",
 
 // === cors ===
 
-const CORS: &str =
+const CORS_POLICY: &str =
     "{ cors: { allowed_origins: ['https://app.example', 'https://*.shop.example'], credentials: true,
     allowed_methods: [GET, PUT], allowed_headers: [X-Key], exposed_headers: [X-Total], max_age: 1h } }";
 
 #[test]
 fn gateway_answers_preflights_even_if_the_route_excludes_options() {
-    let (gateway, upstream) = gateway(CORS, "");
+    let (gateway, upstream) = gateway_with_policy(CORS_POLICY, "");
     let mut client = gateway.client();
     let mut preflight = |origin: &str| {
         client.send(&format!(
@@ -306,8 +322,10 @@ fn gateway_answers_preflights_even_if_the_route_excludes_options() {
 
 #[test]
 fn pages_of_allowed_origins_can_read_responses_and_refusals() {
-    let (gateway, _upstream) =
-        gateway(&CORS.replacen('{', "{ ip_deny: [10.0.0.1], ", 1), "trusted_proxies: [127.0.0.1]");
+    let (gateway, _upstream) = gateway_with_policy(
+        &CORS_POLICY.replacen('{', "{ ip_deny: [10.0.0.1], ", 1),
+        "trusted_proxies: [127.0.0.1]",
+    );
     let mut client = gateway.client();
     for (lines, status, origin) in [
         ("Origin: https://app.example\r\n", 200, Some("https://app.example")),
@@ -315,7 +333,7 @@ fn pages_of_allowed_origins_can_read_responses_and_refusals() {
         ("Origin: https://evil.example\r\n", 200, None),
         ("", 200, None),
     ] {
-        let response = ask(&mut client, "/", lines);
+        let response = get_with_headers(&mut client, "/", lines);
         assert_eq!(response.status(), status, "{lines}");
         assert_eq!(response.field("access-control-allow-origin"), origin, "{lines}");
         assert_eq!(response.field("access-control-expose-headers"), origin.map(|_| "x-total"));
@@ -326,7 +344,7 @@ fn pages_of_allowed_origins_can_read_responses_and_refusals() {
 
 #[test]
 fn cors_without_lists_allows_the_requested_method_and_headers() {
-    let (gateway, _upstream) = gateway("{ cors: { allowed_origins: ['*'] } }", "");
+    let (gateway, _upstream) = gateway_with_policy("{ cors: { allowed_origins: ['*'] } }", "");
     let mut client = gateway.client();
     client.send(
         "OPTIONS / HTTP/1.1\r\nHost: h\r\nOrigin: https://x\r\nAccess-Control-Request-Method: PUT\r\n\
@@ -338,11 +356,11 @@ fn cors_without_lists_allows_the_requested_method_and_headers() {
     assert_eq!(response.field("access-control-allow-headers"), Some("x-a,x-b"));
 }
 
-// === paths, bodies, ids ===
+// === path rewrites, body limits and request IDs ===
 
 #[test]
-fn the_endpoint_sees_the_rewritten_path_and_what_was_stripped() {
-    let (gateway, _upstream) = gateway(
+fn endpoint_receives_the_rewritten_path_and_the_stripped_prefix() {
+    let (gateway, _upstream) = gateway_with_policy(
         "{ strip_prefix: /v1, add_prefix: /api, replace_path: { regex: '^/old/(.*)$', with: '/v1/$1' } }",
         "",
     );
@@ -353,7 +371,7 @@ fn the_endpoint_sees_the_rewritten_path_and_what_was_stripped() {
         ("/v1", "GET /api/ ", true),
         ("/v10", "GET /api/v10 ", false),
     ] {
-        let response = ask(&mut client, path, "X-Forwarded-Prefix: /mine\r\n").text();
+        let response = get_with_headers(&mut client, path, "X-Forwarded-Prefix: /mine\r\n").text();
         assert!(response.starts_with(seen), "{path}: {response}");
         assert_eq!(response.contains("x-forwarded-prefix: /v1\n"), prefix, "{response}");
         assert!(!response.contains("/mine"), "{response}");
@@ -362,24 +380,31 @@ fn the_endpoint_sees_the_rewritten_path_and_what_was_stripped() {
 
 #[test]
 fn header_value_is_rewritten_by_regex() {
-    let (gateway, _upstream) =
-        gateway("{ request_headers: { replace: { Destination: { regex: '^https:', with: 'http:' } } } }", "");
-    let response = ask(&mut gateway.client(), "/a", "Destination: https://dav.example/b\r\n").text();
+    let (gateway, _upstream) = gateway_with_policy(
+        "{ request_headers: { replace: { Destination: { regex: '^https:', with: 'http:' } } } }",
+        "",
+    );
+    let response =
+        get_with_headers(&mut gateway.client(), "/a", "Destination: https://dav.example/b\r\n").text();
     assert!(response.contains("destination: http://dav.example/b\n"), "{response}");
 }
 
 #[test]
 fn compression_restores_strong_etags_in_if_match() {
-    let (gateway, _upstream) = gateway("{ compress: {} }", "");
-    let response =
-        ask(&mut gateway.client(), "/", "If-Match: W/\"a\", \"b\"\r\nIf-None-Match: W/\"a\"\r\n").text();
+    let (gateway, _upstream) = gateway_with_policy("{ compress: {} }", "");
+    let response = get_with_headers(
+        &mut gateway.client(),
+        "/",
+        "If-Match: W/\"a\", \"b\"\r\nIf-None-Match: W/\"a\"\r\n",
+    )
+    .text();
     assert!(response.contains("if-match: \"a\", \"b\"\n"), "{response}");
     assert!(response.contains("if-none-match: W/\"a\"\n"), "{response}");
 }
 
 #[test]
-fn a_buffered_body_has_its_length_and_one_that_is_too_long_is_refused() {
-    let (gateway, _upstream) = gateway("{ buffer: { request: 10 } }", "");
+fn buffered_body_gets_content_length_or_is_rejected_if_too_large() {
+    let (gateway, _upstream) = gateway_with_policy("{ buffer: { request: 10 } }", "");
     let post = |body: &str| {
         let mut client = gateway.client();
         client.send(&format!(
@@ -399,7 +424,7 @@ fn a_buffered_body_has_its_length_and_one_that_is_too_long_is_refused() {
 
 #[test]
 fn route_body_limit_overrides_the_global_limit() {
-    let (gateway, _upstream) = gateway("{ body_limit: 10 }", "limits: { body_bytes: 5 }");
+    let (gateway, _upstream) = gateway_with_policy("{ body_limit: 10 }", "limits: { body_bytes: 5 }");
     let post = |framing: &str| {
         let mut client = gateway.client();
         client.send(&format!("POST / HTTP/1.1\r\nHost: h\r\n{framing}"));
@@ -413,16 +438,16 @@ fn route_body_limit_overrides_the_global_limit() {
 
 #[test]
 fn request_id_uses_the_configured_header() {
-    let (gateway, _upstream) = gateway("{ request_id: { header: X-Correlation-ID } }", "");
+    let (gateway, _upstream) = gateway_with_policy("{ request_id: { header: X-Correlation-ID } }", "");
     let mut client = gateway.client();
-    let response = ask(&mut client, "/", "X-Correlation-ID: order-7\r\nX-Request-ID: other\r\n");
+    let response = get_with_headers(&mut client, "/", "X-Correlation-ID: order-7\r\nX-Request-ID: other\r\n");
     let seen = response.text();
     assert!(
         seen.contains("x-correlation-id: order-7\n") && seen.contains("x-request-id: order-7\n"),
         "{seen}"
     );
     assert_eq!(response.field("x-correlation-id"), Some("order-7"));
-    let response = ask(&mut client, "/", "");
+    let response = get_with_headers(&mut client, "/", "");
     let id = response.field("x-correlation-id").unwrap();
     assert_eq!(id.len(), 32);
     assert!(response.text().contains(&format!("x-request-id: {id}\n")), "{response:?}");
@@ -430,8 +455,9 @@ fn request_id_uses_the_configured_header() {
 
 #[test]
 fn untrusted_request_id_is_replaced() {
-    let (gateway, _upstream) = gateway("{ request_id: { trust: nobody }, ip_deny: [127.0.0.1] }", "");
-    let response = ask(&mut gateway.client(), "/", "X-Request-ID: forged\r\n");
+    let (gateway, _upstream) =
+        gateway_with_policy("{ request_id: { trust: nobody }, ip_deny: [127.0.0.1] }", "");
+    let response = get_with_headers(&mut gateway.client(), "/", "X-Request-ID: forged\r\n");
     let id = response.field("x-request-id").unwrap();
     assert_eq!((response.status(), id.len()), (403, 32));
     assert!(response.text().contains(&format!("\"request_id\":\"{id}\"")), "{response:?}");
@@ -449,7 +475,7 @@ fn max_in_flight_rejects_excess_requests_until_a_slot_is_free() {
             peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
         }
     });
-    let gateway = Gateway::start(&yaml(&document(&upstream, "{ max_in_flight: 1 }", "")));
+    let gateway = Gateway::start(&yaml(&document_with_policy(&upstream, "{ max_in_flight: 1 }", "")));
     let (mut first, mut second) = (gateway.client(), gateway.client());
     first.send("GET / HTTP/1.1\r\nHost: h\r\n\r\n");
     crate::upstream::eventually("the first request is at the endpoint", || {
@@ -487,10 +513,10 @@ fn fixed_response(head: &'static str, body: &'static str) -> Upstream {
 fn response_is_compressed_with_the_clients_preferred_encoding() {
     let body: &'static str = "all work and no play ".repeat(200).leak();
     let upstream = fixed_response("Content-Type: text/plain\r\nETag: \"a\"\r\n", body);
-    let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: {} }", "")));
+    let gateway = Gateway::start(&yaml(&document_with_policy(&upstream, "{ compress: {} }", "")));
     let mut client = gateway.client();
     for (accepted, coding) in [("gzip", "gzip"), ("gzip;q=0.5, br", "br"), ("zstd, gzip", "zstd")] {
-        let response = ask(&mut client, "/", &format!("Accept-Encoding: {accepted}\r\n"));
+        let response = get_with_headers(&mut client, "/", &format!("Accept-Encoding: {accepted}\r\n"));
         assert_eq!(response.field("content-encoding"), Some(coding));
         assert_eq!(
             (response.field("etag"), response.field("vary")),
@@ -508,7 +534,7 @@ fn response_is_compressed_with_the_clients_preferred_encoding() {
         };
         assert_eq!(plain, body, "{coding}");
     }
-    let plain = ask(&mut client, "/", "");
+    let plain = get_with_headers(&mut client, "/", "");
     assert_eq!((plain.text(), plain.field("vary")), (body.to_owned(), Some("Accept-Encoding")));
     client.send("HEAD / HTTP/1.1\r\nHost: h\r\nAccept-Encoding: gzip\r\n\r\n");
     let head = client.response_to_head();
@@ -525,13 +551,15 @@ fn ineligible_responses_are_not_compressed() {
         "Content-Type: image/png\r\n",
     ] {
         let upstream = fixed_response(head, body);
-        let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: { codings: [gzip] } }", "")));
-        let response = ask(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n");
+        let gateway =
+            Gateway::start(&yaml(&document_with_policy(&upstream, "{ compress: { codings: [gzip] } }", "")));
+        let response = get_with_headers(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n");
         assert_eq!((response.text(), response.field("etag")), (body.to_owned(), None), "{head}");
     }
     let upstream = fixed_response("Content-Type: text/plain\r\n", "short");
-    let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: { min_bytes: 6 } }", "")));
-    assert_eq!(ask(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n").text(), "short");
+    let gateway =
+        Gateway::start(&yaml(&document_with_policy(&upstream, "{ compress: { min_bytes: 6 } }", "")));
+    assert_eq!(get_with_headers(&mut gateway.client(), "/", "Accept-Encoding: gzip\r\n").text(), "short");
 }
 
 #[test]
@@ -550,8 +578,11 @@ fn compressed_event_stream_is_flushed_after_each_event() {
             peer.send("0\r\n\r\n");
         }
     });
-    let gateway =
-        Gateway::start(&yaml(&document(&upstream, "{ compress: { types: [text/event-stream] } }", "")));
+    let gateway = Gateway::start(&yaml(&document_with_policy(
+        &upstream,
+        "{ compress: { types: [text/event-stream] } }",
+        "",
+    )));
     let mut client = gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: h\r\nAccept-Encoding: gzip\r\n\r\n");
     client.head();
@@ -572,10 +603,10 @@ fn compressed_event_stream_is_flushed_after_each_event() {
 
 #[test]
 fn truncated_compressed_response_delivers_received_data_and_stays_incomplete() {
-    const WORDS: &str = "all work and no play ";
+    const BODY_TEXT: &str = "all work and no play ";
     let upstream = Upstream::start(|mut peer| {
         if let Some(request) = peer.request() {
-            let content = WORDS.repeat(200);
+            let content = BODY_TEXT.repeat(200);
             let framing = match &*request.start {
                 "GET /chunks HTTP/1.1" => format!("Transfer-Encoding: chunked\r\n\r\n{:x}", content.len()),
                 _ => format!("Content-Length: {}\r\n", 2 * content.len()),
@@ -584,10 +615,11 @@ fn truncated_compressed_response_delivers_received_data_and_stays_incomplete() {
             peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n{framing}\r\n{content}\r\n"));
         }
     });
-    let gateway = Gateway::start(&yaml(&document(&upstream, "{ compress: {} }", "")));
+    let gateway = Gateway::start(&yaml(&document_with_policy(&upstream, "{ compress: {} }", "")));
     for path in ["/chunks", "/length"] {
         for coding in ["gzip", "br", "zstd"] {
-            let response = ask(&mut gateway.client(), path, &format!("Accept-Encoding: {coding}\r\n"));
+            let response =
+                get_with_headers(&mut gateway.client(), path, &format!("Accept-Encoding: {coding}\r\n"));
             assert_eq!((response.status(), response.whole), (200, false), "{path} {coding}: {response:?}");
             let mut plain = Vec::new();
             // The decoder fails only after it has output all received data.
@@ -597,7 +629,7 @@ fn truncated_compressed_response_delivers_received_data_and_stays_incomplete() {
                 _ => zstd::stream::read::Decoder::new(&*response.body).unwrap().read_to_end(&mut plain),
             };
             let plain = String::from_utf8(plain).unwrap();
-            assert_eq!(plain.trim_end(), WORDS.repeat(200).trim_end(), "{path} {coding}");
+            assert_eq!(plain.trim_end(), BODY_TEXT.repeat(200).trim_end(), "{path} {coding}");
         }
     }
 }
@@ -610,13 +642,13 @@ fn error_pages_rejects_invalid_files_ranges_and_content_types() {
         ("'500': { file: /a.html, content_type: html }", "no media type"),
     ] {
         let document = format!("policies: {{ pages: {{ error_pages: {{ {pages} }} }} }}\nroutes: []\n");
-        let (code, stdout, _) = check(&document);
+        let (code, stdout, _) = run_check_command(&document);
         assert!(code == Some(1) && stdout.contains(problem), "{stdout}");
     }
 }
 
 /// Runs `gogate check` on `document` and returns the exit code, stdout and stderr.
-fn check(document: &str) -> (Option<i32>, String, String) {
+fn run_check_command(document: &str) -> (Option<i32>, String, String) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.yaml");
     std::fs::write(&file, document).unwrap();
@@ -633,9 +665,10 @@ fn errors_are_html_for_browsers_and_json_for_other_clients() {
         ("{ ip_deny: [127.0.0.1] }".to_owned(), "<title>403 Forbidden</title>"),
         (format!("{{ ip_deny: [127.0.0.1], {pages} }}"), "<h1>403: "),
     ] {
-        let (gateway, _upstream) = gateway(&policy, "");
+        let (gateway, _upstream) = gateway_with_policy(&policy, "");
         let mut client = gateway.client();
-        let response = ask(&mut client, "/", "Accept: text/html,*/*;q=0.8\r\nX-Request-ID: seven\r\n");
+        let response =
+            get_with_headers(&mut client, "/", "Accept: text/html,*/*;q=0.8\r\nX-Request-ID: seven\r\n");
         assert_eq!(
             (response.status(), response.field("content-type")),
             (403, Some("text/html; charset=utf-8"))
@@ -645,7 +678,7 @@ fn errors_are_html_for_browsers_and_json_for_other_clients() {
             "{}",
             response.text()
         );
-        let response = ask(&mut client, "/", "Accept: */*\r\n");
+        let response = get_with_headers(&mut client, "/", "Accept: */*\r\n");
         assert_eq!(response.field("content-type"), Some("application/problem+json"));
     }
 }
@@ -654,16 +687,18 @@ fn errors_are_html_for_browsers_and_json_for_other_clients() {
 fn a_large_error_page_is_streamed_completely_over_both_protocols() {
     let directory = tempfile::tempdir().unwrap();
     let page = directory.path().join("large.html");
-    // The first placeholder crosses the end of a chunk, and the last literal is longer than a chunk.
+    // The error page is streamed in chunks. Make the first placeholder span a chunk boundary, and the
+    // trailing text longer than a chunk.
     let template =
         ["a".repeat(16_380), "{{{status}}é{{x}}{{title}}".repeat(1_000), "b".repeat(20_000)].concat();
     std::fs::write(&page, &template).unwrap();
     let expected = template.replace("{{status}}", "403").replace("{{title}}", "Forbidden");
     let pages = format!("{{ '403': {{ file: '{}' }} }}", page.display());
-    let (gateway, _upstream) = gateway(&format!("{{ ip_deny: [127.0.0.1], error_pages: {pages} }}"), "");
+    let (gateway, _upstream) =
+        gateway_with_policy(&format!("{{ ip_deny: [127.0.0.1], error_pages: {pages} }}"), "");
     let mut client = gateway.client();
     for _ in 0..2 {
-        let response = ask(&mut client, "/", "Accept: text/html\r\n");
+        let response = get_with_headers(&mut client, "/", "Accept: text/html\r\n");
         assert_eq!(response.field("content-length"), Some(&*expected.len().to_string()));
         assert_eq!(response.text(), expected);
     }

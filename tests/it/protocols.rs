@@ -20,12 +20,12 @@ use gogate::config::document::ServiceProtocol;
 
 use crate::{
     http2::Client,
-    tcp::hello,
+    tcp::client_hello,
     upstream::{Gateway, Message, Peer, Upstream, document, eventually, service, yaml},
 };
 
 /// Mimics NTLM in IIS: after both handshake tokens, the connection stays authenticated as alice.
-fn windows_login(open: &Arc<AtomicUsize>) -> Upstream {
+fn ntlm_upstream(open: &Arc<AtomicUsize>) -> Upstream {
     let open = Arc::clone(open);
     Upstream::start(move |mut peer| {
         let (mut challenged, mut user) = (false, None);
@@ -50,7 +50,7 @@ fn windows_login(open: &Arc<AtomicUsize>) -> Upstream {
     })
 }
 
-fn get_as(client: &mut Peer, token: &str) -> Message {
+fn get_with_auth_token(client: &mut Peer, token: &str) -> Message {
     client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM {token}\r\n\r\n"));
     client.response()
 }
@@ -58,11 +58,14 @@ fn get_as(client: &mut Peer, token: &str) -> Message {
 #[test]
 fn ntlm_upstream_connection_is_not_shared_between_clients() {
     let open = Arc::default();
-    let upstream = windows_login(&open);
+    let upstream = ntlm_upstream(&open);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
     let mut alice = gateway.client();
-    assert_eq!([alice.get("/"), get_as(&mut alice, "first")].map(|response| response.status()), [401; 2]);
-    assert_eq!(get_as(&mut alice, "last").text(), "alice");
+    assert_eq!(
+        [alice.get("/"), get_with_auth_token(&mut alice, "first")].map(|response| response.status()),
+        [401; 2]
+    );
+    assert_eq!(get_with_auth_token(&mut alice, "last").text(), "alice");
     for _ in 0..3 {
         let mut other = gateway.client();
         assert_eq!([other.get("/"), other.get("/")].map(|response| response.status()), [401; 2]);
@@ -78,7 +81,7 @@ fn ntlm_upstream_connection_is_not_shared_between_clients() {
 #[test]
 fn ntlm_connection_of_an_http2_client_is_never_reused() {
     let open = Arc::default();
-    let upstream = windows_login(&open);
+    let upstream = ntlm_upstream(&open);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
     let mut alice = Client::connect(gateway.address());
     for token in ["first", "last", "first", "last"] {
@@ -256,8 +259,8 @@ fn protocol_mismatch_error_names_the_setting_to_change() {
 }
 
 /// The plaintext `SSLRequest` message that a PostgreSQL client sends first.
-pub const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-pub const GSSAPI_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
+pub const POSTGRES_SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+pub const POSTGRES_GSSAPI_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 
 #[test]
 fn postgresql_connections_are_routed_by_sni() {
@@ -265,9 +268,9 @@ fn postgresql_connections_are_routed_by_sni() {
         Upstream::start(move |mut peer| {
             let mut request = [0; 8];
             peer.0.read_exact(&mut request).unwrap();
-            assert_eq!(request, TLS_REQUEST);
+            assert_eq!(request, POSTGRES_SSL_REQUEST);
             peer.send(agrees);
-            let mut hello = vec![0; hello(Some("x.example"), 1 << 14).len()];
+            let mut hello = vec![0; client_hello(Some("x.example"), 1 << 14).len()];
             if peer.0.read_exact(&mut hello).is_ok() {
                 assert_eq!(hello[0], 22);
                 peer.send(name);
@@ -281,9 +284,9 @@ fn postgresql_connections_are_routed_by_sni() {
 services: {{ a: {{ endpoints: ['{a}'] }}, b: {{ endpoints: ['{b}'] }}, c: {{ endpoints: ['{clear}'] }} }}"
     )));
     for (first, name, expected) in [
-        (&[(TLS_REQUEST, "S")][..], "a.example", "a"),
-        (&[(GSSAPI_REQUEST, "N"), (TLS_REQUEST, "S")][..], "b.example", "b"),
-        (&[(TLS_REQUEST, "S")][..], "c.example", ""),
+        (&[(POSTGRES_SSL_REQUEST, "S")][..], "a.example", "a"),
+        (&[(POSTGRES_GSSAPI_REQUEST, "N"), (POSTGRES_SSL_REQUEST, "S")][..], "b.example", "b"),
+        (&[(POSTGRES_SSL_REQUEST, "S")][..], "c.example", ""),
     ] {
         let mut client = gateway.client();
         for (request, expected) in first {
@@ -292,7 +295,7 @@ services: {{ a: {{ endpoints: ['{a}'] }}, b: {{ endpoints: ['{b}'] }}, c: {{ end
             client.0.read_exact(&mut response).unwrap();
             assert_eq!(response, expected.as_bytes());
         }
-        client.0.get_mut().write_all(&hello(Some(name), 1 << 14)).unwrap();
+        client.0.get_mut().write_all(&client_hello(Some(name), 1 << 14)).unwrap();
         let mut received = String::new();
         let _ = client.0.read_to_string(&mut received);
         assert_eq!(received, expected, "{name}");

@@ -12,14 +12,14 @@ use crate::{
     upstream::{Gateway, Peer, Upstream, document, route, service, yaml},
 };
 
-fn echo() -> (Gateway, Upstream) {
+fn start_echo_gateway() -> (Gateway, Upstream) {
     let upstream = Upstream::echo();
     (Gateway::start(&document(&[upstream.address])), upstream)
 }
 
 /// Sends `request` and asserts that it is rejected with `status` and that the connection closes.
 #[track_caller]
-fn check_refused(gateway: &Gateway, request: &str, status: u16) {
+fn assert_rejected_and_closed(gateway: &Gateway, request: &str, status: u16) {
     let mut client = gateway.client();
     client.send(request);
     let response = client.response();
@@ -32,7 +32,7 @@ fn check_refused(gateway: &Gateway, request: &str, status: u16) {
 
 #[test]
 fn request_is_normalized_and_gets_forwarding_headers() {
-    let (gateway, _upstream) = echo();
+    let (gateway, _upstream) = start_echo_gateway();
     let mut client = gateway.client();
     client.send(
         "GET /a//b/../c?q=1 HTTP/1.1\r\nHost: gate.example\r\nX-Forwarded-For: 10.9.9.9\r\n\
@@ -60,7 +60,7 @@ fn request_is_normalized_and_gets_forwarding_headers() {
 
 #[test]
 fn trace_headers_pass_unchanged_without_a_collector() {
-    let (gateway, _upstream) = echo();
+    let (gateway, _upstream) = start_echo_gateway();
     let mut client = gateway.client();
     for trace in ["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00", "cc-of-another-kind"] {
         client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\ntraceparent: {trace}\r\ntracestate: a=1\r\n\r\n"));
@@ -85,7 +85,7 @@ fn forwarding_headers_of_a_trusted_proxy_are_extended() {
 
 #[test]
 fn ambiguous_framing_is_refused_and_the_connection_closed() {
-    let (gateway, upstream) = echo();
+    let (gateway, upstream) = start_echo_gateway();
     for request in [
         "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nContent-Length: 3\r\n\r\nabc",
@@ -99,23 +99,29 @@ fn ambiguous_framing_is_refused_and_the_connection_closed() {
         "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
         "\u{0}\u{1}\u{2}\r\n\r\n",
     ] {
-        check_refused(&gateway, request, 400);
+        assert_rejected_and_closed(&gateway, request, 400);
     }
-    check_refused(&gateway, "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", 501);
+    assert_rejected_and_closed(
+        &gateway,
+        "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n",
+        501,
+    );
     assert_eq!(gateway.client().get("/after").status(), 200, "others are served as before");
     drop(upstream);
 }
 
 #[test]
 fn pipelined_bad_request_is_rejected_after_earlier_responses() {
-    let (gateway, _upstream) = echo();
-    const GET: &str = "GET /good HTTP/1.1\r\nHost: a\r\n\r\n";
-    const PUT: &str = "PUT /good HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
-    const CHUNKED: &str = "PUT /good HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
-    let bad_chunk = format!("{CHUNKED}3\r\nabcd\r\n");
-    let good_chunk = format!("{CHUNKED}3\r\nabc\r\n0\r\n\r\n");
+    let (gateway, _upstream) = start_echo_gateway();
+    const GET_REQUEST: &str = "GET /good HTTP/1.1\r\nHost: a\r\n\r\n";
+    const PUT_REQUEST: &str = "PUT /good HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc";
+    const CHUNKED_REQUEST_HEAD: &str = "PUT /good HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let bad_chunk = format!("{CHUNKED_REQUEST_HEAD}3\r\nabcd\r\n");
+    let good_chunk = format!("{CHUNKED_REQUEST_HEAD}3\r\nabc\r\n0\r\n\r\n");
     for bad in ["GET /bad HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", "\0", &bad_chunk] {
-        for good in [&[GET][..], &[PUT], &[&good_chunk], &[GET, PUT, GET]] {
+        for good in
+            [&[GET_REQUEST][..], &[PUT_REQUEST], &[&good_chunk], &[GET_REQUEST, PUT_REQUEST, GET_REQUEST]]
+        {
             let mut client = gateway.client();
             client.send(&format!("{}{bad}", good.concat()));
             for _ in good {
@@ -131,11 +137,11 @@ fn pipelined_bad_request_is_rejected_after_earlier_responses() {
 #[test]
 fn a_bad_request_waits_until_the_response_before_it_is_written_out() {
     // The body exceeds the socket and proxy buffers, so the gateway has to wait for the client to read.
-    const LENGTH: usize = 16 << 20;
+    const BODY_BYTES: usize = 16 << 20;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
-        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n"));
-        peer.send(&"x".repeat(LENGTH));
+        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n"));
+        peer.send(&"x".repeat(BODY_BYTES));
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
@@ -151,8 +157,8 @@ fn a_bad_request_waits_until_the_response_before_it_is_written_out() {
     client.0.read_to_end(&mut read).unwrap();
     let text = String::from_utf8(read).unwrap();
     let (_, rest) = text.split_once("\r\n\r\n").unwrap();
-    assert!(rest.len() > LENGTH, "the response ends after {} bytes", rest.len());
-    let (body, next) = rest.split_at(LENGTH);
+    assert!(rest.len() > BODY_BYTES, "the response ends after {} bytes", rest.len());
+    let (body, next) = rest.split_at(BODY_BYTES);
     assert!(body.bytes().all(|byte| byte == b'x'));
     assert!(next.starts_with("HTTP/1.1 400 "), "{next:.100}");
 }
@@ -164,11 +170,27 @@ fn configured_request_limits_are_enforced() {
     let limits = "limits: { uri_bytes: 100, headers: 5, header_bytes: 8KiB, body_bytes: 10 }";
     document.limits = yaml(&format!("services: {{ service: {{}} }}\n{limits}")).limits;
     let gateway = Gateway::start(&document);
-    check_refused(&gateway, &format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(100)), 414);
-    check_refused(&gateway, &format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(8 << 10)), 431);
-    check_refused(&gateway, &format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "X: 1\r\n".repeat(5)), 431);
-    check_refused(&gateway, "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 11\r\n\r\n01234567890", 413);
-    check_refused(
+    assert_rejected_and_closed(
+        &gateway,
+        &format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(100)),
+        414,
+    );
+    assert_rejected_and_closed(
+        &gateway,
+        &format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(8 << 10)),
+        431,
+    );
+    assert_rejected_and_closed(
+        &gateway,
+        &format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "X: 1\r\n".repeat(5)),
+        431,
+    );
+    assert_rejected_and_closed(
+        &gateway,
+        "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 11\r\n\r\n01234567890",
+        413,
+    );
+    assert_rejected_and_closed(
         &gateway,
         "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nb\r\n01234567890\r\n0\r\n\r\n",
         413,
@@ -223,7 +245,7 @@ fn header_timeout_sends_408_or_closes_an_unused_connection() {
     let mut document = document(&[upstream.address]);
     document.limits.header_timeout = Duration::from_millis(100);
     let gateway = Gateway::start(&document);
-    check_refused(&gateway, "GET / HTTP/1.1\r\nHost:", 408);
+    assert_rejected_and_closed(&gateway, "GET / HTTP/1.1\r\nHost:", 408);
     assert!(gateway.client().is_closed());
 }
 
@@ -276,7 +298,7 @@ fn bodies_and_trailers_stream_both_ways() {
 
 #[test]
 fn expect_header_gets_100_continue() {
-    let (gateway, _upstream) = echo();
+    let (gateway, _upstream) = start_echo_gateway();
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n");
     assert_eq!(client.response().status(), 100);
@@ -311,7 +333,7 @@ fn responses_without_a_body_keep_the_connection() {
 }
 
 #[test]
-fn a_response_that_ends_with_its_connection_is_passed_on() {
+fn close_delimited_response_is_forwarded() {
     let upstream = Upstream::replying("HTTP/1.1 200 OK\r\n\r\nuntil the end");
     let gateway = Gateway::start(&document(&[upstream.address]));
     let mut client = gateway.client();
@@ -323,7 +345,7 @@ fn a_response_that_ends_with_its_connection_is_passed_on() {
 
 #[test]
 fn an_http_1_0_client_is_served() {
-    let (gateway, _upstream) = echo();
+    let (gateway, _upstream) = start_echo_gateway();
     let mut client = gateway.client();
     client.send("GET /old HTTP/1.0\r\n\r\n");
     let response = client.response();
@@ -333,7 +355,7 @@ fn an_http_1_0_client_is_served() {
 
 #[test]
 fn request_sent_byte_by_byte_is_forwarded() {
-    let (gateway, _upstream) = echo();
+    let (gateway, _upstream) = start_echo_gateway();
     let mut client = gateway.client();
     for byte in "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n".bytes()
     {
@@ -345,7 +367,7 @@ fn request_sent_byte_by_byte_is_forwarded() {
 
 #[test]
 fn pipelined_requests_get_responses_in_order() {
-    let (gateway, _upstream) = echo();
+    let (gateway, _upstream) = start_echo_gateway();
     let mut client = gateway.client();
     let requests: String = (0..20).map(|n| format!("GET /{n} HTTP/1.1\r\nHost: a\r\n\r\n")).collect();
     client.send(&requests);
@@ -374,15 +396,15 @@ fn client_disconnect_cancels_the_upstream_request() {
 
 #[test]
 fn client_reset_is_detected_despite_unread_data() {
-    const GET: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
-    const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
+    const GET_REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    const UPGRADE_REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
     let (asked, is_asked) = std::sync::mpsc::channel();
     let (over, is_over) = std::sync::mpsc::channel::<()>();
     let is_over = std::sync::Mutex::new(is_over);
     let upstream = Upstream::start(move |mut peer| {
         peer.head();
-        // Lock before signalling, so that the next connection's handler cannot take this handler's release
-        // message.
+        // Lock the channel before notifying the test, so that the next connection's handler cannot receive
+        // the message that unblocks this handler.
         let is_over = is_over.lock().unwrap();
         asked.send(()).unwrap();
         // Stop reading and never respond, until the test releases this handler.
@@ -390,9 +412,9 @@ fn client_reset_is_detected_despite_unread_data() {
     });
     let gateway = Gateway::start(&document(&[upstream.address]));
     let cases = [
-        format!("{GET}{GET}"),
-        UPGRADE.to_owned(),
-        format!("{UPGRADE}\0early, and not HTTP"),
+        format!("{GET_REQUEST}{GET_REQUEST}"),
+        UPGRADE_REQUEST.to_owned(),
+        format!("{UPGRADE_REQUEST}\0early, and not HTTP"),
         // The body exceeds the socket and proxy buffers, so the gateway has stopped reading when the reset
         // arrives.
         format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{}", 1 << 30, "x".repeat(32 << 20)),

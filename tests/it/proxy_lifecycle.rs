@@ -270,7 +270,8 @@ fn in_flight_requests_are_aborted_at_the_drain_deadline() {
         peer.request();
         peer.is_closed();
     });
-    let gateway = Gateway::start_draining(Duration::from_millis(200), &document(&[upstream.address]));
+    let gateway =
+        Gateway::start_with_drain_deadline(Duration::from_millis(200), &document(&[upstream.address]));
     let mut slow = gateway.client();
     slow.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 1");
@@ -325,7 +326,7 @@ fn node_recovers_from_descriptor_exhaustion() {
 }
 
 #[test]
-fn without_descriptors_open_connections_go_on_and_new_ones_are_refused() {
+fn descriptor_exhaustion_rejects_only_new_connections() {
     let service = TestService::start("service");
     let cluster = TestCluster::start(1);
     let address = service.address;
@@ -341,13 +342,14 @@ fn without_descriptors_open_connections_go_on_and_new_ones_are_refused() {
     let web = cluster.web(0);
     let mut open = Peer::connect(web);
     assert_eq!(open.get("/").status(), 200);
-    let _idle = cluster.take_free_descriptors(0, web);
+    let _idle = cluster.exhaust_descriptors(0, web);
     let (started, mut new, mut refused) = (Instant::now(), Vec::new(), 0);
     // Run long enough for several health checks to find no free descriptor.
     while started.elapsed() < Duration::from_millis(500) {
         let mut client = Peer::connect(web);
         match client.get("/").status() {
-            // The client got a descriptor that a health check had just released.
+            // A new client can succeed if the gateway accepts it with a file descriptor that a health check
+            // has just released.
             200 => new.push(client),
             status => {
                 assert_eq!(status, 503);
@@ -368,7 +370,7 @@ fn shutdown_after_descriptor_exhaustion_answers_queued_clients() {
     cluster
         .apply(0, "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: all, respond: {} }]\n");
     let web = cluster.web(0);
-    let mut idle = cluster.take_free_descriptors(0, web);
+    let mut idle = cluster.exhaust_descriptors(0, web);
     // Try several clients, because one may get a descriptor that the node has just released.
     let refused = (0..10).find(|_| {
         let mut client = Peer::connect(web);
@@ -389,9 +391,9 @@ fn shutdown_after_descriptor_exhaustion_answers_queued_clients() {
 
 #[test]
 fn idle_clients_cannot_exhaust_descriptors() {
-    const DESCRIPTORS: usize = 512;
-    const TOGETHER: usize = 80;
-    let together = Barrier::new(TOGETHER);
+    const DESCRIPTOR_LIMIT: usize = 512;
+    const CONCURRENT_REQUESTS: usize = 80;
+    let together = Barrier::new(CONCURRENT_REQUESTS);
     let endpoint = Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
             if request.start.starts_with("GET /together ") {
@@ -401,24 +403,28 @@ fn idle_clients_cannot_exhaust_descriptors() {
         }
     });
     let mut cluster = TestCluster::prepare(1);
-    cluster.start_node_with_descriptors(0, DESCRIPTORS);
+    cluster.start_node_with_descriptors(0, DESCRIPTOR_LIMIT);
     cluster.wait_until_ready();
     let address = endpoint.address;
     cluster.apply(
         0,
         &format!(
             "listeners: {{ web: {{ address: \"127.0.0.1:0\" }} }}\n\
-             services: {{ a: {{ endpoints: [{{ address: \"{address}\" }}], pool: {{ max_idle: {TOGETHER} }} }} }}\n\
+             services: {{ a: {{ endpoints: [{{ address: \"{address}\" }}], pool: {{ max_idle: {CONCURRENT_REQUESTS} }} }} }}\n\
              routes: [{{ name: all, service: a }}]\n"
         ),
     );
     let web = cluster.web(0);
-    let mut busy: Vec<_> = (0..TOGETHER).map(|_| Peer::connect(web)).collect();
+    let mut busy: Vec<_> = (0..CONCURRENT_REQUESTS).map(|_| Peer::connect(web)).collect();
     busy.iter_mut().for_each(|client| client.send("GET /together HTTP/1.1\r\nHost: a\r\n\r\n"));
     busy.iter_mut().for_each(|client| assert_eq!(client.response().status(), 200));
     let ports = [web, cluster.admin(0), cluster.peer(0).parse().unwrap()];
-    let idle: Vec<_> =
-        ports.iter().cycle().take(3 * DESCRIPTORS).map(|port| TcpStream::connect(port).unwrap()).collect();
+    let idle: Vec<_> = ports
+        .iter()
+        .cycle()
+        .take(3 * DESCRIPTOR_LIMIT)
+        .map(|port| TcpStream::connect(port).unwrap())
+        .collect();
     let response = Peer::connect(web).get("/");
     assert_eq!(response.status(), 200, "a client that has a request: {response:?}");
     for (method, path) in [("GET", "/livez"), ("POST", "/v1/cluster/snapshot")] {

@@ -9,18 +9,21 @@ use std::{
 use gogate::config::document::Service;
 
 use crate::{
-    tcp::{addresses, listen, pass, streams, vector, with_read_timeout},
+    tcp::{
+        assert_byte_forwarded, endpoints_from_addresses, length_prefixed, listen, tcp_listener_document,
+        with_read_timeout,
+    },
     upstream::{Gateway, Peer, Upstream, yaml},
 };
 
-const V2_BEGINNING: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
-fn v2(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
-    [V2_BEGINNING, &[command, family], &vector(2, content)].concat()
+fn v2_header(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
+    [V2_SIGNATURE, &[command, family], &length_prefixed(2, content)].concat()
 }
 
-fn v2_tcp4() -> Vec<u8> {
-    v2(0x21, 0x11, &[192, 0, 2, 7, 198, 51, 100, 1, 0x10, 0, 0, 80, 4, 0, 1, 9])
+fn v2_tcp4_header() -> Vec<u8> {
+    v2_header(0x21, 0x11, &[192, 0, 2, 7, 198, 51, 100, 1, 0x10, 0, 0, 80, 4, 0, 1, 9])
 }
 
 /// Starts a gateway whose HTTP listener accepts PROXY headers from `trusted`.
@@ -47,8 +50,8 @@ fn proxy_header_sets_the_client_address() {
         (b"PROXY TCP4 192.0.2.7 198.51.100.1 4096 80\r\n".to_vec(), "192.0.2.7"),
         (b"PROXY TCP6 2001:db8::7 2001:db8::1 4096 80\r\n".to_vec(), "2001:db8::7"),
         (b"PROXY UNKNOWN\r\n".to_vec(), "127.0.0.1"),
-        (v2_tcp4(), "192.0.2.7"),
-        (v2(0x20, 0, &[]), "127.0.0.1"),
+        (v2_tcp4_header(), "192.0.2.7"),
+        (v2_header(0x20, 0, &[]), "127.0.0.1"),
     ] {
         for in_pieces in [false, true] {
             let mut peer = gateway.client();
@@ -73,15 +76,15 @@ fn invalid_header_from_a_trusted_proxy_is_rejected_and_counted() {
     for (number, bytes) in [
         REQUEST.to_vec(),
         b"PROXY TCP4 192.0.2.7 198.51.100.1 4096\r\n".to_vec(),
-        v2(0x21, 0x11, &[1, 2, 3]),
-        v2(0x21, 0x11, &[0; 5000]),
+        v2_header(0x21, 0x11, &[1, 2, 3]),
+        v2_header(0x21, 0x11, &[0; 5000]),
         b"PROXY TCP4".to_vec(),
     ]
     .iter()
     .enumerate()
     {
         let mut peer = gateway.client();
-        // The gateway may close before all is sent.
+        // Ignore write errors, because the gateway may close the connection before all bytes are sent.
         let _ = peer.0.get_mut().write_all(bytes);
         assert!(peer.is_closed(), "{bytes:?}");
         gateway.await_metric(&format!("gogate_rejections_total{{reason=\"proxy_header\"}} {}", number + 1));
@@ -108,7 +111,7 @@ fn proxy_header_from_an_untrusted_peer_is_a_malformed_request() {
 fn proxy_header_is_stripped_from_a_tcp_stream_only_if_trusted() {
     for (trusted, expected) in [("127.0.0.1", &b"hello"[..]), ("192.0.2.1", b"PROXY UNKNOWN\r\nhello")] {
         let (endpoint, address) = listen();
-        let mut document = streams(&[address], ", proxy_protocol: true");
+        let mut document = tcp_listener_document(&[address], ", proxy_protocol: true");
         document.trusted_proxies =
             yaml(&format!("trusted_proxies: [{trusted}]\nservices: {{ a: {{}} }}")).trusted_proxies;
         let gateway = Gateway::start(&document);
@@ -145,7 +148,7 @@ routes: [{ name: all, service: s }]",
 }
 
 fn gateway_services(upstream: &Upstream) -> std::collections::BTreeMap<String, Service> {
-    let service = Service { endpoints: addresses(&[upstream.address]), ..Service::default() };
+    let service = Service { endpoints: endpoints_from_addresses(&[upstream.address]), ..Service::default() };
     [("s".to_owned(), service)].into()
 }
 
@@ -153,7 +156,7 @@ fn gateway_services(upstream: &Upstream) -> std::collections::BTreeMap<String, S
 
 /// Starts a gateway with HTTP and TCP listeners that sends PROXY headers of `version` to the returned
 /// endpoint.
-fn gateway_sending(version: &str) -> (Gateway, TcpListener) {
+fn gateway_sending_proxy_header(version: &str) -> (Gateway, TcpListener) {
     let (endpoint, address) = listen();
     let document = yaml(&format!(
         "listeners:
@@ -176,7 +179,7 @@ fn read_exactly(stream: &mut impl Read, count: usize) -> Vec<u8> {
 #[test]
 fn tcp_endpoint_receives_the_configured_proxy_header() {
     for version in ["v1", "v2"] {
-        let (gateway, endpoint) = gateway_sending(version);
+        let (gateway, endpoint) = gateway_sending_proxy_header(version);
         let raw = gateway.proxy.addresses()["raw"];
         let mut client = with_read_timeout(TcpStream::connect(raw).unwrap());
         let port = client.local_addr().unwrap().port();
@@ -185,17 +188,17 @@ fn tcp_endpoint_receives_the_configured_proxy_header() {
             format!("PROXY TCP4 127.0.0.1 127.0.0.1 {port} {}\r\n", raw.port()).into_bytes()
         } else {
             let ports = [port.to_be_bytes(), raw.port().to_be_bytes()].concat();
-            v2(0x21, 0x11, &[&[127, 0, 0, 1, 127, 0, 0, 1][..], &ports].concat())
+            v2_header(0x21, 0x11, &[&[127, 0, 0, 1, 127, 0, 0, 1][..], &ports].concat())
         };
         assert_eq!(read_exactly(&mut accepted, expected.len()), expected, "before the client says anything");
-        pass(&mut client, &mut accepted, 1);
-        pass(&mut accepted, &mut client, 2);
+        assert_byte_forwarded(&mut client, &mut accepted, 1);
+        assert_byte_forwarded(&mut accepted, &mut client, 2);
     }
 }
 
 #[test]
 fn each_request_gets_its_own_upstream_connection_and_proxy_header() {
-    let (gateway, endpoint) = gateway_sending("v1");
+    let (gateway, endpoint) = gateway_sending_proxy_header("v1");
     let clients = ["192.0.2.7 198.51.100.1 4096 80", "192.0.2.8 198.51.100.1 4097 81"];
     let mut peers: Vec<Peer> = clients
         .iter()

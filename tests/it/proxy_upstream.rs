@@ -150,8 +150,8 @@ fn stalled_response_body_hits_the_idle_timeout() {
 fn early_response_during_an_upload_is_forwarded() {
     const RESPONSE: &str = "HTTP/1.1 413 Content Too Large\r\nContent-Length: 3\r\n\r\nno!";
     // The endpoint's action after responding. Closing with unread data resets the connection.
-    type After = fn(&mut Peer);
-    let after: [(&str, After); 4] = [
+    type AfterResponseAction = fn(&mut Peer);
+    let after: [(&str, AfterResponseAction); 4] = [
         ("closes", |_| ()),
         ("takes no more", |_| std::thread::park_timeout(TIMEOUT)),
         ("says it will write no more", |peer| {
@@ -265,8 +265,8 @@ fn pool_exceeds_max_idle_under_load_and_shrinks_later() {
         }
     }
     let opened = upstream.connections.load(Ordering::SeqCst);
-    // Expect one connection per client, or more if the machine stalls for a second between rounds. Enforcing
-    // `max_idle` immediately would open 1720.
+    // Expect about one upstream connection per client, with a margin for a stalled machine. A pool that
+    // shrank to `max_idle` after every round would open 1720 connections.
     assert!(opened < 2 * CLIENTS, "{opened} connections for {CLIENTS} clients in {ROUNDS} rounds");
     gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"idle\"} 16");
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Starts an upstream that responds to every request with `name`.
-fn named(name: &'static str) -> Upstream {
+fn named_upstream(name: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while peer.request().is_some() {
             peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}", name.len()));
@@ -26,7 +26,7 @@ fn named(name: &'static str) -> Upstream {
 
 /// Starts an upstream that counts requests and sends `response`, or closes the connection if `response` is
 /// empty.
-fn counting(response: &'static str) -> (Upstream, Arc<AtomicUsize>) {
+fn counting_upstream(response: &'static str) -> (Upstream, Arc<AtomicUsize>) {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
     let upstream = Upstream::start(move |mut peer| {
@@ -41,7 +41,7 @@ fn counting(response: &'static str) -> (Upstream, Arc<AtomicUsize>) {
     (upstream, count)
 }
 
-const UNAVAILABLE: &str = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n";
+const RESPONSE_503: &str = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n";
 
 fn document(service: &str, route: &str, endpoints: &[&Upstream]) -> gogate::config::document::Document {
     let endpoints: Vec<_> =
@@ -58,19 +58,19 @@ routes: [{{ {}name: all, service: service }}]",
     ))
 }
 
-fn one_worker(document: &gogate::config::document::Document) -> Gateway {
+fn single_worker_gateway(document: &gogate::config::document::Document) -> Gateway {
     Gateway::start_with(1, Duration::ZERO, document)
 }
 
-fn texts(client: &mut Peer, requests: usize) -> Vec<String> {
+fn get_response_bodies(client: &mut Peer, requests: usize) -> Vec<String> {
     (0..requests).map(|_| client.get("/").text()).collect()
 }
 
-// === outlier ===
+// === outlier ejection ===
 
 #[test]
 fn failing_endpoint_is_ejected_until_the_ejection_time_ends() {
-    let ((bad, count), good) = (counting(UNAVAILABLE), named("good"));
+    let ((bad, count), good) = (counting_upstream(RESPONSE_503), named_upstream("good"));
     let outlier = "outlier: { consecutive_errors: 3, eject_for: 2s }";
     let gateway = Gateway::start(&document(outlier, "", &[&bad, &good]));
     let mut client = gateway.client();
@@ -90,7 +90,7 @@ fn failing_endpoint_is_ejected_until_the_ejection_time_ends() {
 
 #[test]
 fn no_more_endpoints_are_ejected_than_the_cap_allows() {
-    let bad: Vec<_> = (0..4).map(|_| counting(UNAVAILABLE).0).collect();
+    let bad: Vec<_> = (0..4).map(|_| counting_upstream(RESPONSE_503).0).collect();
     let endpoints: Vec<_> = bad.iter().collect();
     let outlier = "outlier: { consecutive_errors: 1, eject_for: 1h, max_ejected_percent: 50 }";
     let gateway = Gateway::start(&document(outlier, "", &endpoints));
@@ -128,12 +128,12 @@ fn every_kind_of_failure_opens_the_breaker() {
     });
     let nobody = Upstream { address: free_address(), connections: Arc::default() };
     for (upstream, status) in [
-        (counting("").0, 502),
+        (counting_upstream("").0, 502),
         (Upstream::replying("SSH-2.0\r\n\r\n"), 502),
         (hanging, 504),
-        (counting(UNAVAILABLE).0, 503),
-        (counting("HTTP/1.1 502 No\r\nContent-Length: 0\r\n\r\n").0, 502),
-        (counting("HTTP/1.1 504 No\r\nContent-Length: 0\r\n\r\n").0, 504),
+        (counting_upstream(RESPONSE_503).0, 503),
+        (counting_upstream("HTTP/1.1 502 No\r\nContent-Length: 0\r\n\r\n").0, 502),
+        (counting_upstream("HTTP/1.1 504 No\r\nContent-Length: 0\r\n\r\n").0, 504),
         (nobody, 502),
     ] {
         let time = if status == 504 { "50ms" } else { "60s" };
@@ -151,7 +151,7 @@ fn every_kind_of_failure_opens_the_breaker() {
         assert!(has_metric(&metrics, &state), "{metrics}");
     }
     // An application error (500) does not count as a breaker failure.
-    let fine = counting("HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n").0;
+    let fine = counting_upstream("HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n").0;
     let gateway = Gateway::start(&document("circuit_breaker: { failures: 1 }", "", &[&fine]));
     let mut client = gateway.client();
     assert_eq!([client.get("/").status(), client.get("/").status()], [500, 500]);
@@ -161,7 +161,7 @@ fn every_kind_of_failure_opens_the_breaker() {
 fn failures_that_are_a_window_apart_do_not_open_the_breaker() {
     const REQUESTS: usize = 3;
     let arrived = |window: &str| {
-        let (upstream, count) = counting(UNAVAILABLE);
+        let (upstream, count) = counting_upstream(RESPONSE_503);
         let keys = format!("circuit_breaker: {{ failures: 2, window: {window}, open_for: 1h }}");
         let gateway = Gateway::start(&document(&keys, "", &[&upstream]));
         let mut client = gateway.client();
@@ -198,7 +198,7 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
         client
     };
     let mut client = ask();
-    arrivals.recv_timeout(TIMEOUT).unwrap().send(UNAVAILABLE).unwrap();
+    arrivals.recv_timeout(TIMEOUT).unwrap().send(RESPONSE_503).unwrap();
     assert_eq!(client.response().status(), 503);
     gateway.await_metric(&format!(
         "gogate_circuit_breaker_state{{service=\"service\",endpoint=\"{}\"}} 1",
@@ -217,7 +217,8 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
     let mut left = refused(&mut clients);
     assert_eq!(left.len(), 1, "requests that were let through");
     assert!(arrivals.try_recv().is_err());
-    // If the trial request's client disconnects, the next request becomes the trial.
+    // A half-open breaker admits one trial request. If that request's client disconnects, the breaker admits
+    // the next request.
     left.clear();
     let mut next = eventually("the trial slot is free", || {
         let client = ask();
@@ -245,9 +246,9 @@ fn a_half_open_breaker_lets_one_request_through_at_a_time() {
 
 #[test]
 fn requests_go_to_endpoints_whose_breakers_are_closed() {
-    let ((bad, count), good) = (counting(""), named("good"));
+    let ((bad, count), good) = (counting_upstream(""), named_upstream("good"));
     let keys = "circuit_breaker: { failures: 2, open_for: 1h }";
-    let gateway = one_worker(&document(keys, "", &[&bad, &good]));
+    let gateway = single_worker_gateway(&document(keys, "", &[&bad, &good]));
     let mut client = gateway.client();
     let statuses: Vec<_> = (0..12).map(|_| client.get("/").status()).collect();
     assert_eq!(statuses.iter().filter(|status| **status == 502).count(), 2, "{statuses:?}");
@@ -261,7 +262,7 @@ fn a_stream_goes_to_an_endpoint_whose_breaker_is_closed() {
         peer.is_closed();
     });
     let nobody = free_address();
-    let gateway = one_worker(&yaml(&format!(
+    let gateway = single_worker_gateway(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: tcp, service: s }} }}
 services: {{ s: {{ circuit_breaker: {{ failures: 1, open_for: 1h }}, endpoints: [{{ address: '{nobody}' }}, {{ address: '{}' }}] }} }}",
         good.address
@@ -297,8 +298,8 @@ fn dead_endpoints_are_skipped_without_failing_posts() {
         address: socket.local_addr().unwrap().as_socket().unwrap(),
         connections: Arc::default(),
     });
-    let good = named("good");
-    let gateway = one_worker(&document("", "", &[&dead[0], &dead[1], &good]));
+    let good = named_upstream("good");
+    let gateway = single_worker_gateway(&document("", "", &[&dead[0], &dead[1], &good]));
     let mut client = gateway.client();
     for _ in 0..30 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
@@ -310,21 +311,21 @@ fn dead_endpoints_are_skipped_without_failing_posts() {
         "{metrics}"
     );
     // If all endpoints are in backoff, they are tried anyway.
-    let gateway = one_worker(&document("", "", &[&dead[0], &dead[1]]));
+    let gateway = single_worker_gateway(&document("", "", &[&dead[0], &dead[1]]));
     let mut client = gateway.client();
     assert_eq!([client.get("/").status(), client.get("/").status()], [502, 502]);
 }
 
 #[test]
 fn connect_failures_do_not_consume_grpc_retry_attempts() {
-    let (dead, good) = ([free_address(), free_address()], named("good"));
+    let (dead, good) = ([free_address(), free_address()], named_upstream("good"));
     let text = format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ s: {{ endpoints: ['{}', '{}', {{ address: '{}', priority: 1 }}] }} }}
 routes: [{{ name: all, service: s, retries: {{ attempts: 1, on: ['grpc:unavailable'] }} }}]",
         dead[0], dead[1], good.address
     );
-    let gateway = one_worker(&gogate::config::check::document(&text).unwrap());
+    let gateway = single_worker_gateway(&gogate::config::check::document(&text).unwrap());
     let mut client = gateway.client();
     client.send(
         "POST /a.B/C HTTP/1.1\r\nHost: a\r\nContent-Type: application/grpc\r\nContent-Length: 0\r\n\r\n",
@@ -338,8 +339,8 @@ fn hanging_endpoint_is_skipped_while_others_respond() {
         peer.request();
         peer.is_closed();
     });
-    let good = named("good");
-    let gateway = one_worker(&document("", "", &[&hanging, &good]));
+    let good = named_upstream("good");
+    let gateway = single_worker_gateway(&document("", "", &[&hanging, &good]));
     let client = || {
         let client = gateway.client();
         client.0.get_ref().set_read_timeout(Some(Duration::from_millis(500))).unwrap();
@@ -366,19 +367,20 @@ fn hanging_endpoint_is_skipped_while_others_respond() {
 #[test]
 fn configured_failures_are_retried_on_another_endpoint() {
     for (response, on) in [
-        (UNAVAILABLE, "'503'"),
+        (RESPONSE_503, "'503'"),
         ("", "reset"),
         ("HTTP/1.1 502 No\r\nContent-Length: 9\r\n\r\nnot today", "502"),
     ] {
-        let ((bad, count), good) = (counting(response), named("good"));
+        let ((bad, count), good) = (counting_upstream(response), named_upstream("good"));
         let route = format!("retries: {{ attempts: 2, on: [connect, {on}], backoff: 1ms }}");
-        let gateway = one_worker(&document("", &route, &[&bad, &good]));
-        assert_eq!(texts(&mut gateway.client(), 6), ["good"; 6], "{on}");
+        let gateway = single_worker_gateway(&document("", &route, &[&bad, &good]));
+        assert_eq!(get_response_bodies(&mut gateway.client(), 6), ["good"; 6], "{on}");
         assert_eq!(count.load(Ordering::SeqCst), 3, "{on}: every other request met it first");
         let reason = on.trim_matches('\'');
         gateway.await_metric(&format!("gogate_retries_total{{service=\"service\",reason=\"{reason}\"}} 3"));
         // A failure that is not listed in `on` is returned to the client.
-        let gateway = one_worker(&document("", "retries: { on: [connect, '504'] }", &[&bad, &good]));
+        let gateway =
+            single_worker_gateway(&document("", "retries: { on: [connect, '504'] }", &[&bad, &good]));
         let mut client = gateway.client();
         let good = (0..4).filter(|_| client.get("/").status() == 200).count();
         assert_eq!(good, 2, "{on}");
@@ -387,8 +389,9 @@ fn configured_failures_are_retried_on_another_endpoint() {
 
 #[test]
 fn a_request_is_sent_as_often_as_its_attempts_allow() {
-    let (bad, count) = counting(UNAVAILABLE);
-    let gateway = one_worker(&document("", "retries: { attempts: 3, on: ['503'], backoff: 1ms }", &[&bad]));
+    let (bad, count) = counting_upstream(RESPONSE_503);
+    let gateway =
+        single_worker_gateway(&document("", "retries: { attempts: 3, on: ['503'], backoff: 1ms }", &[&bad]));
     let mut client = gateway.client();
     assert_eq!(client.get("/").status(), 503, "the endpoint's own response is passed on in the end");
     assert_eq!(count.load(Ordering::SeqCst), 4);
@@ -405,8 +408,11 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
             }
         })
     };
-    let gateway =
-        one_worker(&document("", "retries: { attempts: 2, on: [reset], backoff: 1ms }", &[&upstream]));
+    let gateway = single_worker_gateway(&document(
+        "",
+        "retries: { attempts: 2, on: [reset], backoff: 1ms }",
+        &[&upstream],
+    ));
     let mut client = gateway.client();
     client.send("GET /x HTTP/1.1\r\nHost: a\r\nX-Twice: 1\r\nX-Twice: 2\r\n\r\n");
     let seen = client.response().text();
@@ -417,12 +423,12 @@ fn a_request_is_sent_as_often_as_its_attempts_allow() {
 
 #[test]
 fn unrepeatable_request_is_not_retried_once_sent() {
-    for response in [UNAVAILABLE, ""] {
+    for response in [RESPONSE_503, ""] {
         let ((bad, count), route) = (
-            counting(response),
+            counting_upstream(response),
             "retries: { attempts: 5, on: [connect, reset, timeout, 502, 503, 504], backoff: 1ms }",
         );
-        let gateway = one_worker(&document("", route, &[&bad]));
+        let gateway = single_worker_gateway(&document("", route, &[&bad]));
         let mut sent = 0;
         for request in [
             "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n",
@@ -442,12 +448,13 @@ fn unrepeatable_request_is_not_retried_once_sent() {
         assert_eq!(count.load(Ordering::SeqCst), sent + 6);
     }
     // A request that was never sent may be retried regardless of its method.
-    let good = named("good");
+    let good = named_upstream("good");
     let nobody = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         Upstream { address: listener.local_addr().unwrap(), connections: Arc::default() }
     };
-    let gateway = one_worker(&document("", "retries: { on: [connect], backoff: 1ms }", &[&nobody, &good]));
+    let gateway =
+        single_worker_gateway(&document("", "retries: { on: [connect], backoff: 1ms }", &[&nobody, &good]));
     let mut client = gateway.client();
     for _ in 0..4 {
         client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
@@ -465,14 +472,14 @@ fn retries_stay_within_the_route_timeout() {
         counted.fetch_add(1, Ordering::SeqCst);
         peer.is_closed();
     });
-    let good = named("good");
+    let good = named_upstream("good");
     let keys = "timeouts: { request: 2s }";
     let route = "timeout: 60s, retries: { on: [timeout], backoff: 1ms }";
-    let gateway = one_worker(&document(keys, route, &[&hanging, &good]));
-    assert_eq!(texts(&mut gateway.client(), 4), ["good"; 4]);
+    let gateway = single_worker_gateway(&document(keys, route, &[&hanging, &good]));
+    assert_eq!(get_response_bodies(&mut gateway.client(), 4), ["good"; 4]);
     gateway.await_metric("gogate_retries_total{service=\"service\",reason=\"timeout\"} 2");
     let route = format!("timeout: 300ms, retries: {{ attempts: {ATTEMPTS}, on: [timeout], backoff: 1ms }}");
-    let gateway = one_worker(&document("timeouts: { request: 80ms }", &route, &[&hanging]));
+    let gateway = single_worker_gateway(&document("timeouts: { request: 80ms }", &route, &[&hanging]));
     tries.store(0, Ordering::SeqCst);
     assert_eq!(gateway.client().get("/").status(), 504);
     let tries = eventually("it was tried", || match tries.load(Ordering::SeqCst) {
@@ -485,9 +492,9 @@ fn retries_stay_within_the_route_timeout() {
 #[test]
 fn a_budget_bounds_the_retries_of_a_service_that_is_down() {
     const REQUESTS: usize = 200;
-    let (bad, count) = counting(UNAVAILABLE);
+    let (bad, count) = counting_upstream(RESPONSE_503);
     let route = "retries: { attempts: 10, on: ['503'], backoff: 0ms, budget_percent: 10 }";
-    let gateway = one_worker(&document("", route, &[&bad]));
+    let gateway = single_worker_gateway(&document("", route, &[&bad]));
     let mut client = gateway.client();
     for _ in 0..REQUESTS {
         assert_eq!(client.get("/").status(), 503);
@@ -498,11 +505,11 @@ fn a_budget_bounds_the_retries_of_a_service_that_is_down() {
     assert!((100..=160).contains(&retried), "{retried} retries of {REQUESTS} requests");
 }
 
-// === sticky ===
+// === sticky sessions ===
 
 #[test]
 fn sticky_cookie_pins_a_client_until_its_endpoint_is_removed() {
-    let upstreams = ["a", "b", "c"].map(named);
+    let upstreams = ["a", "b", "c"].map(named_upstream);
     let endpoints: Vec<_> = upstreams.iter().collect();
     let keys = "sticky: { cookie: sid, ttl: 1h, same_site: strict, secure: true }";
     let gateway = Gateway::start(&document(keys, "", &endpoints));
@@ -537,9 +544,9 @@ fn sticky_cookie_pins_a_client_until_its_endpoint_is_removed() {
 }
 
 #[test]
-fn a_client_of_a_split_stays_with_the_service_whose_cookie_it_has() {
-    let [old, new] = ["old", "new"].map(named);
-    let gateway = one_worker(&yaml(&format!(
+fn sticky_cookie_pins_a_client_to_one_service_of_a_split() {
+    let [old, new] = ["old", "new"].map(named_upstream);
+    let gateway = single_worker_gateway(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services:
   old: {{ sticky: {{ cookie: sid }}, endpoints: [{{ address: '{}' }}] }}
@@ -567,31 +574,31 @@ routes: [{{ name: all, split: [{{ service: old, weight: 1 }}, {{ service: new, w
 
 #[test]
 fn a_new_endpoint_gets_a_small_share_at_first() {
-    let (old, new) = (named("old"), named("new"));
+    let (old, new) = (named_upstream("old"), named_upstream("new"));
     for balance in ["round_robin", "weighted_round_robin"] {
         let keys = format!("balance: {balance}, slow_start: 24h");
-        let gateway = one_worker(&document(&keys, "", &[&old]));
+        let gateway = single_worker_gateway(&document(&keys, "", &[&old]));
         gateway.publish(&document(&keys, "", &[&old, &new]));
-        let responses = texts(&mut gateway.client(), 110);
+        let responses = get_response_bodies(&mut gateway.client(), 110);
         let share = responses.iter().filter(|response| *response == "new").count();
         assert!((9..=11).contains(&share), "{balance}: {share} of 110 with a tenth of the weight");
         // Slow start does not apply to the service's initial endpoints.
-        let gateway = one_worker(&document(&keys, "", &[&old, &new]));
-        let responses = texts(&mut gateway.client(), 10);
+        let gateway = single_worker_gateway(&document(&keys, "", &[&old, &new]));
+        let responses = get_response_bodies(&mut gateway.client(), 10);
         assert_eq!(responses.iter().filter(|response| *response == "new").count(), 5, "{balance}");
     }
     let keys = "slow_start: 1ms";
-    let gateway = one_worker(&document(keys, "", &[&old]));
+    let gateway = single_worker_gateway(&document(keys, "", &[&old]));
     gateway.publish(&document(keys, "", &[&old, &new]));
     let mut client = gateway.client();
     eventually("its full share", || {
-        let responses = texts(&mut client, 10);
+        let responses = get_response_bodies(&mut client, 10);
         let share = responses.iter().filter(|response| *response == "new").count();
         if share == 5 { Ok(()) } else { Err(share.to_string()) }
     });
 }
 
-// === priorities ===
+// === endpoint priorities ===
 
 #[test]
 fn backup_endpoint_gets_traffic_only_below_min_healthy_percent() {
@@ -599,7 +606,7 @@ fn backup_endpoint_gets_traffic_only_below_min_healthy_percent() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         Upstream { address: listener.local_addr().unwrap(), connections: Arc::default() }
     };
-    let (first, backup, dead) = (named("first"), named("backup"), [nobody(), nobody()]);
+    let (first, backup, dead) = (named_upstream("first"), named_upstream("backup"), [nobody(), nobody()]);
     let document = |dead: &[Upstream]| {
         let dead: String = dead.iter().map(|dead| format!("'{}', ", dead.address)).collect();
         yaml(&format!(
@@ -613,10 +620,10 @@ routes: [{{ name: all, service: service, retries: {{ attempts: 3, on: [connect],
             first.address, backup.address
         ))
     };
-    let gateway = one_worker(&document(&[]));
-    assert!(texts(&mut gateway.client(), 6).iter().all(|text| text == "first"));
+    let gateway = single_worker_gateway(&document(&[]));
+    assert!(get_response_bodies(&mut gateway.client(), 6).iter().all(|text| text == "first"));
     // Two of the three primary endpoints are ejected after their first failure.
-    let gateway = one_worker(&document(&dead));
+    let gateway = single_worker_gateway(&document(&dead));
     let mut client = gateway.client();
     eventually("both are ejected", || {
         let metrics = gateway.metrics();
@@ -624,8 +631,8 @@ routes: [{{ name: all, service: service, retries: {{ attempts: 3, on: [connect],
         if health.filter(|line| line.ends_with(" 0")).count() == 2 {
             return Ok(());
         }
-        Err(texts(&mut client, 1).remove(0))
+        Err(get_response_bodies(&mut client, 1).remove(0))
     });
-    let texts = texts(&mut client, 6);
+    let texts = get_response_bodies(&mut client, 6);
     assert_eq!(texts.iter().filter(|text| *text == "backup").count(), 3, "{texts:?}");
 }

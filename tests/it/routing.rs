@@ -16,8 +16,8 @@ use crate::{
     upstream::{Gateway, Message, Peer, TIMEOUT, Upstream, yaml},
 };
 
-/// An endpoint that responds with this name and the request's line.
-fn named(name: &'static str) -> Upstream {
+/// Starts an endpoint that responds with `name` and the request line.
+fn named_upstream(name: &'static str) -> Upstream {
     Upstream::start(move |mut peer| {
         while let Some(request) = peer.request() {
             let body = format!("{name}: {}", request.start);
@@ -27,8 +27,8 @@ fn named(name: &'static str) -> Upstream {
 }
 
 /// Returns a document with `routes` and the services `a` and `b`, which respond with their names.
-fn document(routes: &str) -> Document {
-    let (a, b) = (named("a").address, named("b").address);
+fn document_with_routes(routes: &str) -> Document {
+    let (a, b) = (named_upstream("a").address, named_upstream("b").address);
     yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services:
@@ -39,8 +39,8 @@ routes:
     ))
 }
 
-fn gateway(routes: &str) -> Gateway {
-    Gateway::start(&document(routes))
+fn gateway_with_routes(routes: &str) -> Gateway {
+    Gateway::start(&document_with_routes(routes))
 }
 
 /// Sends a request without a body, adding `Host: gate.example` unless `head` has a `Host` header.
@@ -52,7 +52,7 @@ fn ask(client: &mut Peer, head: &str) -> Message {
 
 #[test]
 fn host_path_method_fields_and_query_choose_the_route() {
-    let gateway = gateway(
+    let gateway = gateway_with_routes(
         "- { name: wildcard, match: { host: '*.example' }, service: b }
 - { name: exact, match: { host: one.example, path_prefix: /v1 }, service: a }
 - { name: users, match: { path_regex: '/users/[0-9]+' }, service: a }
@@ -82,7 +82,7 @@ fn host_path_method_fields_and_query_choose_the_route() {
 
 #[test]
 fn encoded_slash_does_not_bypass_a_route() {
-    let gateway = gateway(
+    let gateway = gateway_with_routes(
         "- { name: files, match: { path_prefix: /files }, allow_encoded_slash: true, service: a }
 - { name: secret, match: { path: /files/secret/key }, service: b }
 - { name: all, service: b }",
@@ -100,7 +100,7 @@ fn encoded_slash_does_not_bypass_a_route() {
 
 #[test]
 fn path_is_forwarded_verbatim_and_no_spelling_bypasses_a_policy() {
-    let gateway = gateway(
+    let gateway = gateway_with_routes(
         "- { name: admin, match: { path_prefix: /admin }, service: b, policies: [office] }
 - { name: item, match: { path_regex: '/item/[^/]+' }, service: b, policies: [office] }
 - { name: img, match: { path_prefix: /img }, service: a, policies: [short] }
@@ -168,7 +168,7 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
 
 #[test]
 fn redirect_templates_expand_without_open_redirects() {
-    let gateway = gateway(
+    let gateway = gateway_with_routes(
         "- { name: https, match: { host: old.example }, redirect: { to: 'https://{host}{uri}' } }
 - { name: moved, match: { path_prefix: /old }, redirect: { to: '/new{path}?{query}', status: 301 } }
 - { name: local, match: { path_prefix: /same }, redirect: { to: '{path}?again=1', status: 303 } }",
@@ -193,7 +193,7 @@ fn redirect_templates_expand_without_open_redirects() {
 
 #[test]
 fn fixed_response_framing_depends_on_status_and_method() {
-    let gateway = gateway(
+    let gateway = gateway_with_routes(
         "- { name: hello, match: { path: /hello }, respond: { body: 'hello', headers: { Cache-Control: no-store } } }
 - { name: none, match: { path: /none }, respond: { status: 204 } }
 - { name: same, match: { path: /same }, respond: { status: 304, headers: { ETag: '\"1\"' } } }
@@ -222,8 +222,9 @@ fn fixed_response_framing_depends_on_status_and_method() {
 
 #[test]
 fn a_split_is_exact_over_any_hundred_requests_of_all_workers() {
-    let mut document =
-        document("- { name: canary, split: [{ service: a, weight: 95 }, { service: b, weight: 5 }] }");
+    let mut document = document_with_routes(
+        "- { name: canary, split: [{ service: a, weight: 95 }, { service: b, weight: 5 }] }",
+    );
     let gateway = Gateway::start(&document);
     // Connections are spread over both workers.
     let mut clients: Vec<Peer> = (0..10).map(|_| gateway.client()).collect();
@@ -245,7 +246,7 @@ fn a_split_is_exact_over_any_hundred_requests_of_all_workers() {
 }
 
 /// Starts a gateway to an echo endpoint that mirrors `percent` of the requests to `shadow`.
-fn mirroring(shadow: SocketAddr, percent: u32) -> Gateway {
+fn mirroring_gateway(shadow: SocketAddr, percent: u32) -> Gateway {
     let echo = Upstream::echo().address;
     Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -258,7 +259,7 @@ routes:
 }
 
 /// Starts an endpoint that sends each request to the returned channel and replies with `response`.
-fn recording(response: &'static str) -> (SocketAddr, Receiver<Message>) {
+fn recording_upstream(response: &'static str) -> (SocketAddr, Receiver<Message>) {
     let (sender, receiver) = mpsc::channel();
     let sender = Mutex::new(sender);
     let upstream = Upstream::start(move |mut peer| {
@@ -272,8 +273,8 @@ fn recording(response: &'static str) -> (SocketAddr, Receiver<Message>) {
 
 #[test]
 fn mirror_receives_the_request_and_its_response_is_discarded() {
-    let (shadow, copies) = recording("HTTP/1.1 500 No\r\nContent-Length: 3\r\n\r\nbad");
-    let gateway = mirroring(shadow, 100);
+    let (shadow, copies) = recording_upstream("HTTP/1.1 500 No\r\nContent-Length: 3\r\n\r\nbad");
+    let gateway = mirroring_gateway(shadow, 100);
     let mut client = gateway.client();
     client.send("PUT /a//b?c=d HTTP/1.1\r\nHost: h\r\nX-A: 1\r\nConnection: X-B\r\nX-B: 2\r\nContent-Length: 4\r\n\r\nbody");
     let response = client.response();
@@ -300,7 +301,7 @@ fn mirror_receives_the_request_and_its_response_is_discarded() {
 #[test]
 fn mirrored_request_omits_credentials_by_default() {
     let echo = Upstream::echo().address;
-    let (shadow, copies) = recording("HTTP/1.1 204 No Content\r\n\r\n");
+    let (shadow, copies) = recording_upstream("HTTP/1.1 204 No Content\r\n\r\n");
     // The configured hash is the SHA-256 of the API key `abc`.
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
@@ -338,8 +339,8 @@ routes:
 
 #[test]
 fn mirror_receives_the_configured_percentage() {
-    let (shadow, copies) = recording("HTTP/1.1 204 No Content\r\n\r\n");
-    let gateway = mirroring(shadow, 10);
+    let (shadow, copies) = recording_upstream("HTTP/1.1 204 No Content\r\n\r\n");
+    let gateway = mirroring_gateway(shadow, 10);
     let mut clients: Vec<Peer> = (0..4).map(|_| gateway.client()).collect();
     for number in 0..200 {
         assert_eq!(clients[number % 4].get(&format!("/{number}")).status(), 200);
@@ -352,7 +353,7 @@ fn mirror_receives_the_configured_percentage() {
 fn mirror_failures_do_not_affect_clients() {
     // This mirror never responds, so the mirrored requests time out.
     let silent = Upstream::start(|mut peer| while peer.request().is_some() {});
-    let gateway = mirroring(silent.address, 100);
+    let gateway = mirroring_gateway(silent.address, 100);
     let mut client = gateway.client();
     let begun = Instant::now();
     for _ in 0..20 {
@@ -371,14 +372,14 @@ fn mirror_failures_do_not_affect_clients() {
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"body_too_long\"} 2");
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"failed\"} 20");
 
-    let (switching, _copies) = recording("HTTP/1.1 101 Switching Protocols\r\n\r\nnot HTTP");
-    let gateway = mirroring(switching, 100);
+    let (switching, _copies) = recording_upstream("HTTP/1.1 101 Switching Protocols\r\n\r\nnot HTTP");
+    let gateway = mirroring_gateway(switching, 100);
     let mut client = gateway.client();
     assert_eq!((client.get("/").status(), client.get("/").status()), (200, 200));
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"sent\"} 2");
 
     let dead = free_address();
-    let gateway = mirroring(dead, 100);
+    let gateway = mirroring_gateway(dead, 100);
     assert_eq!(gateway.client().get("/").status(), 200);
     gateway.await_metric("gogate_mirrors_total{service=\"shadow\",result=\"failed\"} 1");
 }

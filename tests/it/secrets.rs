@@ -31,7 +31,7 @@ struct ClusterSetup {
     start_over: bool,
 }
 
-type Files<'a> = &'a [(KeySource, &'a str)];
+type KeyFileContents<'a> = &'a [(KeySource, &'a str)];
 
 impl ClusterSetup {
     fn new(count: usize) -> Self {
@@ -39,13 +39,13 @@ impl ClusterSetup {
         Self { folder: TempDir::new().unwrap(), peers, format: FORMAT, start_over: false }
     }
 
-    async fn start(&self, index: usize, files: Files<'_>) -> Node {
+    async fn start(&self, index: usize, files: KeyFileContents<'_>) -> Node {
         let data_dir = self.folder.path().join(index.to_string());
         let keys = Arc::new(KeyFiles::new(&data_dir));
         for (source, text) in files {
             keys.replace(*source, text).unwrap();
         }
-        let listener = until("the port is free", || TcpListener::bind(&self.peers[index]).ok()).await;
+        let listener = poll_until("the port is free", || TcpListener::bind(&self.peers[index]).ok()).await;
         let config = ClusterConfig {
             name: format!("n{index}"),
             data_dir,
@@ -71,7 +71,7 @@ impl ClusterSetup {
         Node { cluster, secrets, files: keys, keeper }
     }
 
-    async fn start_all(&self, files: Files<'_>) -> Vec<Node> {
+    async fn start_all(&self, files: KeyFileContents<'_>) -> Vec<Node> {
         futures_util::future::join_all((0..self.peers.len()).map(|index| self.start(index, files))).await
     }
 }
@@ -83,22 +83,26 @@ impl Node {
     }
 
     async fn await_secret(&self, name: &str, clear: &[u8]) {
-        until("it reads the secret", || self.secrets.get(name).filter(|(_, bytes)| bytes == clear)).await;
+        poll_until("it reads the secret", || self.secrets.get(name).filter(|(_, bytes)| bytes == clear))
+            .await;
     }
 
-    async fn await_locked(&self) -> String {
-        until("it has no key", || self.secrets.problem().filter(|problem| problem.contains("old_key_file")))
-            .await
+    async fn await_secrets_locked(&self) -> String {
+        poll_until("it has no key", || {
+            self.secrets.problem().filter(|problem| problem.contains("old_key_file"))
+        })
+        .await
     }
 
-    /// Waits until `nodes` nodes have `each` wrapped copies of the cluster key apiece.
-    async fn await_wraps(&self, nodes: usize, each: usize) {
+    /// Waits until `nodes` nodes have stored encrypted copies of the cluster's encryption key, with `each`
+    /// copies per node.
+    async fn await_wrapped_key_copies(&self, nodes: usize, each: usize) {
         let counts = || {
             self.cluster.read(|state| {
                 state.sealed().holders().values().map(|holder| holder.wraps.len()).collect::<Vec<_>>()
             })
         };
-        until("the key is wrapped", || (counts() == vec![each; nodes]).then_some(())).await;
+        poll_until("the key is wrapped", || (counts() == vec![each; nodes]).then_some(())).await;
     }
 
     async fn restore(&self, backup: &[u8]) {
@@ -118,7 +122,7 @@ async fn stop_all(nodes: Vec<Node>) {
     futures_util::future::join_all(nodes.into_iter().map(Node::stop)).await;
 }
 
-async fn until<T>(condition: &str, mut check: impl FnMut() -> Option<T>) -> T {
+async fn poll_until<T>(condition: &str, mut check: impl FnMut() -> Option<T>) -> T {
     retry(|| std::future::ready(check().ok_or(condition))).await
 }
 
@@ -135,7 +139,7 @@ async fn retry<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
     }
 }
 
-/// The name and the bytes of every file below a folder.
+/// Returns the name and content of every file below a directory.
 pub fn files_below(folder: &Path) -> Vec<(String, Vec<u8>)> {
     let of = |path: &Path| match path.is_dir() {
         true => files_below(path),
@@ -148,7 +152,7 @@ pub fn files_below(folder: &Path) -> Vec<(String, Vec<u8>)> {
 async fn secrets_replicate_encrypted_and_stale_updates_conflict() {
     let setup = ClusterSetup::new(3);
     let nodes = setup.start_all(&[(KeySource::Peers, "between-us")]).await;
-    // The three concurrent writes race to create the cluster's first key.
+    // The three concurrent writes race to create the cluster's first encryption key.
     let (first, ..) =
         tokio::join!(nodes[0].put("a/0", PLAINTEXT), nodes[1].put("a/1", b"1"), nodes[2].put("b", b"2"));
     for node in &nodes {
@@ -186,7 +190,7 @@ async fn only_the_new_peer_secret_decrypts_after_a_rotation() {
     for (text, wraps) in [("old", 1), ("old\nnew", 2), ("new\nold", 2), ("new", 1)] {
         nodes.iter().for_each(|node| node.files.replace(KeySource::Peers, text).unwrap());
         for node in &nodes {
-            node.await_wraps(3, wraps).await;
+            node.await_wrapped_key_copies(3, wraps).await;
         }
     }
     for node in &nodes {
@@ -198,7 +202,7 @@ async fn only_the_new_peer_secret_decrypts_after_a_rotation() {
     assert_eq!(node.secrets.get("a").unwrap().1, PLAINTEXT);
     node.stop().await;
     let node = setup.start(1, &[(KeySource::Peers, "old")]).await;
-    node.await_locked().await;
+    node.await_secrets_locked().await;
     assert!(node.secrets.get("a").is_none() && node.secrets.revision("a").is_some());
     node.stop().await;
 }
@@ -208,7 +212,7 @@ async fn nodes_without_a_shared_secret_get_the_key_from_each_other() {
     let setup = ClusterSetup::new(3);
     let mut nodes = setup.start_all(&[]).await;
     nodes[0].put("a", PLAINTEXT).await;
-    nodes[2].await_wraps(3, 1).await;
+    nodes[2].await_wrapped_key_copies(3, 1).await;
     nodes.remove(0).stop().await;
     std::fs::remove_file(setup.folder.path().join("0/secrets.key")).unwrap();
     nodes.push(setup.start(0, &[]).await);
@@ -224,7 +228,7 @@ async fn single_node_retains_secrets_across_key_changes() {
     let node = setup.start(0, &[]).await;
     node.put("a", PLAINTEXT).await;
     node.stop().await;
-    let steps: [Files<'_>; 3] = [
+    let steps: [KeyFileContents<'_>; 3] = [
         &[(KeySource::Peers, "peers\nmore")],
         &[(KeySource::Peers, "peers"), (KeySource::KeyFile, KEY)],
         &[(KeySource::Old, KEY), (KeySource::Peers, "other\nmore")],
@@ -232,14 +236,14 @@ async fn single_node_retains_secrets_across_key_changes() {
     for (files, wraps) in steps.into_iter().zip([2, 1, 2]) {
         let node = setup.start(0, files).await;
         node.await_secret("a", PLAINTEXT).await;
-        node.await_wraps(1, wraps).await;
+        node.await_wrapped_key_copies(1, wraps).await;
         node.cluster.keep_applied().await;
         node.stop().await;
     }
     // Neither the replaced key nor the node's generated key, which is still on disk, decrypts the secrets
     // now.
     let node = setup.start(0, &[(KeySource::KeyFile, KEY)]).await;
-    node.await_locked().await;
+    node.await_secrets_locked().await;
     node.stop().await;
 }
 
@@ -257,7 +261,7 @@ async fn undecryptable_secrets_are_deleted_only_if_transient_or_on_start_over() 
     node.stop().await;
 
     let node = setup.start(0, &[(KeySource::Peers, "third")]).await;
-    let problem = node.await_locked().await;
+    let problem = node.await_secrets_locked().await;
     assert_eq!(node.secrets.put("b", b"", None).await, Err(SecretError::NotDone(problem)));
     assert!(node.secrets.revision("a").is_some());
     node.stop().await;
@@ -303,7 +307,7 @@ async fn another_cluster_restores_secrets_given_the_old_key() {
 async fn old_cluster_format_reports_that_secrets_need_an_upgrade() {
     let setup = ClusterSetup { format: 5, ..ClusterSetup::new(1) };
     let node = setup.start(0, &[]).await;
-    until("the format has risen", || (node.cluster.status().format == 5).then_some(())).await;
+    poll_until("the format has risen", || (node.cluster.status().format == 5).then_some(())).await;
     assert!(node.secrets.problem().unwrap().contains("gogate cluster upgrade --finish"));
     node.stop().await;
 }
@@ -328,8 +332,9 @@ async fn start_over_deletes_nothing_while_another_node_has_the_key() {
     let is_answered = |state: &gogate_cluster::state::State| {
         state.sealed().holders().values().any(|holder| holder.grant.is_some()).then_some(())
     };
-    until("it has asked who has the key", || nodes[2].cluster.read(is_answered)).await;
-    // This failing write takes long enough for the node to have acted on the response to its key request.
+    poll_until("it has asked who has the key", || nodes[2].cluster.read(is_answered)).await;
+    // The write fails because this node lacks the encryption key. Waiting for the failure gives the node time
+    // to delete the secrets, which it must not do.
     assert!(nodes[2].secrets.put("b", b"", None).await.is_err());
     nodes[0].await_secret("a", PLAINTEXT).await;
     stop_all(nodes).await;

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The method, route, example target, body and minimum role of every admin route. No example removes anything
 /// that a later one needs.
-const CALLS: &[(&str, &str, &str, &str, &str)] = &[
+const ADMIN_ROUTE_CASES: &[(&str, &str, &str, &str, &str)] = &[
     ("GET", "/livez", "/livez", "", "nobody"),
     ("GET", "/readyz", "/readyz", "", "nobody"),
     ("GET", "/health", "/health", "", "nobody"),
@@ -82,7 +82,7 @@ const CALLS: &[(&str, &str, &str, &str, &str)] = &[
 
 /// Sends a request and returns the status and the text received so far. Stops after the head, because a watch
 /// never ends.
-fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
+fn request_status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let authorization =
@@ -106,7 +106,7 @@ fn status(address: SocketAddr, method: &str, path: &str, token: &str, body: &str
 #[test]
 fn every_route_enforces_its_minimum_role() {
     let rows: BTreeSet<_> = calls::CALLS.iter().map(|call| (call.method, call.path)).collect();
-    let tested: BTreeSet<_> = CALLS.iter().map(|(method, path, ..)| (*method, *path)).collect();
+    let tested: BTreeSet<_> = ADMIN_ROUTE_CASES.iter().map(|(method, path, ..)| (*method, *path)).collect();
     assert_eq!(rows, tested, "every route is in this table, with the least role that it takes");
 
     let node = SecuredNode::start();
@@ -116,10 +116,10 @@ fn every_route_enforces_its_minimum_role() {
     let bearer = format!("Bearer {}", node.token("read"));
     let head = call(node.admin(), "PATCH", "/v1/services", &[("authorization", &bearer)], "").unwrap();
     assert_eq!((head.status, head.header("allow")), (405, Some("GET, HEAD, POST")));
-    for (method, _, path, body, least) in CALLS {
+    for (method, _, path, body, least) in ADMIN_ROUTE_CASES {
         let least = ROLES.iter().position(|role| role == least).unwrap();
         for (rank, role) in ROLES.iter().enumerate() {
-            let (code, response) = status(node.admin(), method, path, node.token(role), body);
+            let (code, response) = request_status(node.admin(), method, path, node.token(role), body);
             let refused = matches!(code, 401 | 403 | 429);
             assert_eq!(!refused, rank >= least, "{method} {path} as {role}: {response}");
             if refused {
@@ -146,7 +146,8 @@ fn x_gogate_token_works_with_basic_auth_and_across_origins() {
         ("/v1/caller", vec![own, own], 401),
         ("/v1/caller", vec![none, front], 403),
         ("/v1/caller", vec![("authorization", bearer.as_str()), front], 403),
-        // Respond with 403, because a 401 would make the browser discard the front proxy's password.
+        // An invalid token sent along with Basic credentials gets 403, because a 401 would make the browser
+        // discard its password for the reverse proxy in front of the admin API.
         ("/v1/caller", vec![wrong, basic], 403),
         ("/v1/caller", vec![none, basic], 403),
     ] {
@@ -242,7 +243,8 @@ fn register_token_cannot_route_to_the_gateways_own_ports() {
         assert_eq!(node.json("shop", "DELETE", &format!("/v1/services/{id}"), "").0, 204);
     }
 
-    // The `write` role may register the admin address, and a register token may then renew that instance.
+    // A `write` token may register an instance at the admin API's own address, and a `register` token may
+    // then renew that instance.
     let admin = node.admin().to_string();
     assert_eq!(register("write", "c", &admin).0, 201);
     assert_eq!(register("shop", "c", &admin).0, 200);
@@ -315,7 +317,7 @@ fn tokens_are_read_again_and_a_broken_file_keeps_the_old_ones() {
 }
 
 #[test]
-fn a_watch_ends_when_its_token_is_revoked_and_no_other_does() {
+fn revoking_a_token_ends_only_its_own_watches() {
     let node = SecuredNode::start();
     let good = std::fs::read_to_string(node.tokens_file()).unwrap();
     let leaver = node.add_token("read");
@@ -508,8 +510,8 @@ async fn calls_over_grpc_need_the_same_tokens() {
         assert_eq!(response.map(drop).map_err(|status| status.code()), expected, "{name}");
     }
     // Reflection requires the `read` role, while health checks need no token.
-    assert_eq!(grpc::reflected(node.admin(), None).await, Err(Code::Unauthenticated));
-    assert!(grpc::reflected(node.admin(), Some(node.token("read"))).await.is_ok());
+    assert_eq!(grpc::list_services_by_reflection(node.admin(), None).await, Err(Code::Unauthenticated));
+    assert!(grpc::list_services_by_reflection(node.admin(), Some(node.token("read"))).await.is_ok());
     assert_eq!(grpc::health(node.admin(), "").await, Ok(ServingStatus::Serving));
     node.logs(&["audit: refused", "by=read", "POST", "path=/v1/services", "outcome=403"]);
     node.logs(&["audit: request", "by=register", "a of api"]);

@@ -25,13 +25,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: &str = "shop.example";
 
 /// A CA and one certificate that both listeners and clients present.
-struct Site {
+struct TlsFixture {
     ca: Authority,
     cert: String,
     key: String,
 }
 
-impl Site {
+impl TlsFixture {
     fn new(folder: &std::path::Path) -> Self {
         let ca = Authority::new(folder, "ca");
         let (cert, key) = ca.issue("shop", HOST, false);
@@ -69,7 +69,7 @@ impl Site {
 }
 
 /// Sends a request on a new connection and returns whether the handshake was full or resumed.
-fn visit(address: SocketAddr, client: &Arc<ClientConfig>) -> Result<HandshakeKind, String> {
+fn request_handshake_kind(address: SocketAddr, client: &Arc<ClientConfig>) -> Result<HandshakeKind, String> {
     let request = || {
         let tcp = TcpStream::connect(address)?;
         tcp.set_read_timeout(Some(TIMEOUT))?;
@@ -86,13 +86,13 @@ fn visit(address: SocketAddr, client: &Arc<ClientConfig>) -> Result<HandshakeKin
 #[test]
 fn a_session_resumes_on_every_node_and_after_all_have_restarted() {
     let mut cluster = TestCluster::start(3);
-    let site = Site::new(cluster.dir.path());
+    let site = TlsFixture::new(cluster.dir.path());
     cluster.apply(0, &site.document("web", "127.0.0.1:8443", ""));
-    // A client whose session began on one node, and has resumed on the others.
+    // Returns a client whose TLS session was created on one node and then resumed on the other nodes.
     let travelled = |cluster: &TestCluster, version| {
         eventually(TIMEOUT, "the session resumes on the other nodes", || {
             let client = site.client(version, false);
-            let kinds = [0, 1, 2].map(|node| visit(cluster.web(node), &client));
+            let kinds = [0, 1, 2].map(|node| request_handshake_kind(cluster.web(node), &client));
             let expected = [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed].map(Ok);
             if kinds == expected { Ok(client) } else { Err(format!("{kinds:?}")) }
         })
@@ -102,14 +102,14 @@ fn a_session_resumes_on_every_node_and_after_all_have_restarted() {
     (0..3).for_each(|node| cluster.start_node(node));
     travelled(&cluster, &TLS13);
     for client in clients {
-        assert_eq!(visit(cluster.web(1), &client), Ok(HandshakeKind::Resumed));
+        assert_eq!(request_handshake_kind(cluster.web(1), &client), Ok(HandshakeKind::Resumed));
     }
 }
 
 #[test]
 fn session_resumes_only_on_the_same_listener_with_the_same_client_auth() {
     let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path());
+    let site = TlsFixture::new(folder.path());
     let both = folder.path().join("both.pem");
     let cas = [site.ca.file(), Authority::new(folder.path(), "other").file()];
     std::fs::write(&both, cas.map(|file| std::fs::read_to_string(file).unwrap()).concat()).unwrap();
@@ -131,15 +131,15 @@ fn session_resumes_only_on_the_same_listener_with_the_same_client_auth() {
         for (first, begins) in here.iter().enumerate() {
             for (second, goes_on) in there.iter().enumerate() {
                 let client = site.client(version, true);
-                assert_eq!(visit(begins.0, &client), Ok(HandshakeKind::Full));
+                assert_eq!(request_handshake_kind(begins.0, &client), Ok(HandshakeKind::Full));
                 let expected = if first == second { HandshakeKind::Resumed } else { HandshakeKind::Full };
-                assert_eq!(visit(goes_on.0, &client), Ok(expected), "{first} then {second}");
+                assert_eq!(request_handshake_kind(goes_on.0, &client), Ok(expected), "{first} then {second}");
             }
         }
         for open in [0, 2] {
             let client = site.client(version, false);
-            visit(here[open].0, &client).unwrap();
-            visit(there[3].0, &client).unwrap_err();
+            request_handshake_kind(here[open].0, &client).unwrap();
+            request_handshake_kind(there[3].0, &client).unwrap_err();
         }
     }
 }
@@ -147,17 +147,17 @@ fn session_resumes_only_on_the_same_listener_with_the_same_client_auth() {
 #[test]
 fn a_client_that_keeps_resuming_is_refused_once_its_certificate_has_expired() {
     let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path());
+    let site = TlsFixture::new(folder.path());
     let keys = format!(", client_auth: required, client_ca_file: '{}'", site.ca.file());
     let gateway = Gateway::start(&yaml(&site.document("web", "127.0.0.1:0", &keys)));
     let client = eventually(TIMEOUT, "a session resumes while the certificate lasts", || {
         let (cert, key) = site.ca.issue_for("client", Duration::from_secs(2));
         let client = site.client_with(&TLS13, Some((&cert, &key)));
-        visit(gateway.address(), &client)?;
-        assert_eq!(visit(gateway.address(), &client)?, HandshakeKind::Resumed);
+        request_handshake_kind(gateway.address(), &client)?;
+        assert_eq!(request_handshake_kind(gateway.address(), &client)?, HandshakeKind::Resumed);
         Ok(client)
     });
-    eventually(TIMEOUT, "it is refused", || match visit(gateway.address(), &client) {
+    eventually(TIMEOUT, "it is refused", || match request_handshake_kind(gateway.address(), &client) {
         Ok(kind) => Err(format!("{kind:?}")),
         Err(_) => Ok(()),
     });

@@ -4,7 +4,7 @@ use gogate::config::{check, merge, spec::*};
 use proptest::prelude::*;
 use serde_json::json;
 
-fn responding_with(body: &str) -> DocumentSpec {
+fn spec_with_fixed_response(body: &str) -> DocumentSpec {
     let respond = Some(RespondSpec { body: Some(body.into()), ..RespondSpec::default() });
     let routes = vec![RouteSpec { name: Some("all".into()), respond, ..RouteSpec::default() }];
     DocumentSpec { routes, ..DocumentSpec::default() }
@@ -12,7 +12,7 @@ fn responding_with(body: &str) -> DocumentSpec {
 
 #[test]
 fn a_spec_is_equivalent_to_its_yaml_and_json() {
-    let mut spec = responding_with("null");
+    let mut spec = spec_with_fixed_response("null");
     spec.routes[0].r#match = Some(MatchSpec { methods: vec!["GET".into()], ..MatchSpec::default() });
     let weighted = EndpointSpec { address: Some("b:1".into()), weight: Some(2), priority: None };
     let endpoints = vec![Shorthand::Short("a:1".into()), Shorthand::Full(weighted)];
@@ -50,7 +50,7 @@ fn an_empty_allow_list_is_rejected_instead_of_omitted() {
 proptest! {
     #[test]
     fn no_input_becomes_yaml_syntax(text in "(?s)([-:#{}\"' \n0-9.]|null|true|.){0,40}") {
-        let mut spec = responding_with(&text);
+        let mut spec = spec_with_fixed_response(&text);
         spec.services.insert(text.clone(), ServiceSpec::default());
         let yaml = spec.to_commented_yaml(std::slice::from_ref(&text), &|_| Some(text.clone()));
         prop_assert_eq!(merge(&yaml, &json!({})).unwrap(), format!("{:#}\n", spec.to_json()));

@@ -18,7 +18,7 @@ fn subset_routing_follows_instance_changes() {
             "id": id, "name": name, "address": service.address.to_string(), "ttl": "0s",
             "tags": [tag, "http"], "metadata": { "zone": zone },
         });
-        cluster.register_as(0, &instance.to_string());
+        cluster.register_from_json(0, &instance.to_string());
     };
     let reaches = |path: &str, expected: &[&str]| {
         eventually(TIMEOUT, &format!("{path} reaches {expected:?}"), || {

@@ -13,19 +13,20 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::harness::{Connection, TestCluster, TestService, eventually, get};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const LISTENER: &str = "listeners: { web: { address: '127.0.0.1:0' } }\nservices: { hello: {} }";
+const BASE_DOCUMENT: &str = "listeners: { web: { address: '127.0.0.1:0' } }\nservices: { hello: {} }";
 
 /// The process that took over from a node. It receives SIGTERM when this value is dropped.
-struct Successor(Pid);
+struct SuccessorProcess(Pid);
 
-impl Successor {
+impl SuccessorProcess {
     /// Waits for a `--take-over` process that uses the node file `file`.
-    fn of(file: &Path) -> Self {
-        Self::after(file, None)
+    fn wait_for_start(file: &Path) -> Self {
+        Self::wait_for_start_excluding(file, None)
     }
 
-    /// Like [`Self::of`], but ignores `old`, which may still be running.
-    fn after(file: &Path, old: Option<&Self>) -> Self {
+    /// Waits for a `--take-over` process that uses the node file `file`, ignoring the earlier process `old`,
+    /// which may still be running.
+    fn wait_for_start_excluding(file: &Path, old: Option<&Self>) -> Self {
         let pid = eventually(TIMEOUT, "a new process runs", || {
             let processes = std::fs::read_dir("/proc").unwrap().flatten();
             let found = processes.filter_map(|process| {
@@ -42,40 +43,44 @@ impl Successor {
     }
 }
 
-impl Drop for Successor {
+impl Drop for SuccessorProcess {
     fn drop(&mut self) {
         let _ = kill_process(self.0, Signal::TERM);
     }
 }
 
-fn replace(binary: &Path) {
-    replace_by(binary, env!("CARGO_BIN_EXE_gogate"));
+fn replace_binary(binary: &Path) {
+    replace_binary_with(binary, env!("CARGO_BIN_EXE_gogate"));
 }
 
 /// Replaces `binary` with a copy of `other`. Uses `cp`, because concurrently forked children would inherit a
 /// write descriptor of this process, and executing the file would then fail with `ETXTBSY`.
-fn replace_by(binary: &Path, other: &str) {
+fn replace_binary_with(binary: &Path, other: &str) {
     let new = binary.with_extension("new");
     assert!(Command::new("cp").arg(other).arg(&new).status().unwrap().success());
     std::fs::rename(new, binary).unwrap();
 }
 
 /// Starts one node from a private copy of the binary, applies `document` and registers `service`.
-fn start(service: &TestService, document: &str) -> (TestCluster, PathBuf) {
+fn start_single_node(service: &TestService, document: &str) -> (TestCluster, PathBuf) {
     // The notify socket does not need to exist, because these tests do not check systemd notifications.
-    start_under(Some("/nonexistent"), service, document)
+    start_with_notify_socket(Some("/nonexistent"), service, document)
 }
 
-/// Like [`start`], with `NOTIFY_SOCKET` set to `notify_socket` or unset.
-fn start_under(notify_socket: Option<&str>, service: &TestService, document: &str) -> (TestCluster, PathBuf) {
+/// Like [`start_single_node`], with `NOTIFY_SOCKET` set to `notify_socket` or unset.
+fn start_with_notify_socket(
+    notify_socket: Option<&str>,
+    service: &TestService,
+    document: &str,
+) -> (TestCluster, PathBuf) {
     let mut cluster = TestCluster::prepare(1);
     let binary = cluster.dir.path().join("gogate");
-    replace(&binary);
+    replace_binary(&binary);
     // Start the binary by its bare name through `PATH`, as a shell does.
     let mut command = Command::new("gogate");
     command.env("PATH", cluster.dir.path()).env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
     command.envs(notify_socket.map(|socket| ("NOTIFY_SOCKET", socket)));
-    cluster.start_by(0, command);
+    cluster.start_node_with_command(0, command);
     cluster.wait_until_ready();
     cluster.apply(0, document);
     cluster.register(0, "hello-1", "hello", service.address);
@@ -90,8 +95,8 @@ fn start_under(notify_socket: Option<&str>, service: &TestService, document: &st
 fn a_binary_that_does_not_start_changes_nothing() {
     let service = TestService::start("hello");
     let (cluster, binary) =
-        start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
-    replace_by(&binary, "/bin/false");
+        start_single_node(&service, &format!("{BASE_DOCUMENT}\nroutes: [{{ name: all, service: hello }}]"));
+    replace_binary_with(&binary, "/bin/false");
     cluster.signal(0, Signal::HUP);
     eventually(TIMEOUT, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("the new binary does not start") => Ok(()),
@@ -104,9 +109,9 @@ fn a_binary_that_does_not_start_changes_nothing() {
 #[test]
 fn takeover_is_refused_without_a_notify_socket() {
     let service = TestService::start("hello");
-    let document = format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]");
-    let (cluster, binary) = start_under(None, &service, &document);
-    replace(&binary);
+    let document = format!("{BASE_DOCUMENT}\nroutes: [{{ name: all, service: hello }}]");
+    let (cluster, binary) = start_with_notify_socket(None, &service, &document);
+    replace_binary(&binary);
     cluster.signal(0, Signal::HUP);
     eventually(TIMEOUT, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("restart the node to run it") => Ok(()),
@@ -119,10 +124,10 @@ fn takeover_is_refused_without_a_notify_socket() {
 fn takeover_is_refused_if_the_data_directory_is_missing() {
     let service = TestService::start("hello");
     let (cluster, binary) =
-        start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
+        start_single_node(&service, &format!("{BASE_DOCUMENT}\nroutes: [{{ name: all, service: hello }}]"));
     let file = std::fs::read_to_string(cluster.file(0)).unwrap();
     std::fs::write(cluster.file(0), file.replace("data_dir: \"", "data_dir: \"/nonexistent")).unwrap();
-    replace(&binary);
+    replace_binary(&binary);
     cluster.signal(0, Signal::HUP);
     eventually(TIMEOUT, "the refused takeover is logged", || match cluster.log(0) {
         log if log.contains("this node's data is not there") => Ok(()),
@@ -135,23 +140,23 @@ fn takeover_is_refused_if_the_data_directory_is_missing() {
 fn takeover_works_again_after_a_late_failure() {
     let service = TestService::start("hello");
     let (mut cluster, binary) =
-        start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
+        start_single_node(&service, &format!("{BASE_DOCUMENT}\nroutes: [{{ name: all, service: hello }}]"));
     let broken = cluster.dir.path().join("broken");
     std::fs::write(&broken, "#!/bin/sh\nprintf '\\0' >&0\n").unwrap();
     std::fs::set_permissions(&broken, std::fs::Permissions::from_mode(0o755)).unwrap();
-    replace_by(&binary, broken.to_str().unwrap());
+    replace_binary_with(&binary, broken.to_str().unwrap());
     cluster.signal(0, Signal::HUP);
-    cluster.wait_for_end(0);
-    let old = Successor::of(cluster.file(0));
+    cluster.await_successful_exit(0);
+    let old = SuccessorProcess::wait_for_start(cluster.file(0));
 
-    replace(&binary);
+    replace_binary(&binary);
     kill_process(old.0, Signal::HUP).unwrap();
     eventually(TIMEOUT, "the next one serves", || match cluster.log(0) {
         log if log.matches("a new process serves").count() == 2 => Ok(()),
         log => Err(log),
     });
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "hello");
-    drop(Successor::after(cluster.file(0), Some(&old)));
+    drop(SuccessorProcess::wait_for_start_excluding(cluster.file(0), Some(&old)));
 }
 
 #[test]
@@ -162,11 +167,11 @@ fn old_process_serves_until_the_new_one_can_activate_the_document() {
     let policy =
         format!("policies: {{ pages: {{ error_pages: {{ '502': {{ file: '{}' }} }} }} }}", page.display());
     let route = "routes: [{ name: all, service: hello, policies: [pages] }]";
-    let (mut cluster, binary) = start(&service, &format!("{LISTENER}\n{policy}\n{route}"));
+    let (mut cluster, binary) = start_single_node(&service, &format!("{BASE_DOCUMENT}\n{policy}\n{route}"));
     std::fs::remove_file(&page).unwrap();
-    replace(&binary);
+    replace_binary(&binary);
     cluster.signal(0, Signal::HUP);
-    let successor = Successor::of(cluster.file(0));
+    let successor = SuccessorProcess::wait_for_start(cluster.file(0));
     eventually(TIMEOUT, "it says what it lacks", || match cluster.log(0) {
         log if log.contains("sorry.html") => Ok(()),
         log => Err(log),
@@ -176,7 +181,7 @@ fn old_process_serves_until_the_new_one_can_activate_the_document() {
     }
     assert!(!cluster.log(0).contains("a new process serves"));
     std::fs::write(&page, "sorry").unwrap();
-    cluster.wait_for_end(0);
+    cluster.await_successful_exit(0);
     assert_eq!(get(cluster.web(0), "/").unwrap().text(), "hello");
     drop(successor);
 }
@@ -185,7 +190,7 @@ fn old_process_serves_until_the_new_one_can_activate_the_document() {
 fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
     let service = TestService::start("hello");
     let (mut cluster, binary) =
-        start(&service, &format!("{LISTENER}\nroutes: [{{ name: all, service: hello }}]"));
+        start_single_node(&service, &format!("{BASE_DOCUMENT}\nroutes: [{{ name: all, service: hello }}]"));
 
     let (stop, requests) = (AtomicBool::new(false), AtomicUsize::new(0));
     let web = cluster.web(0);
@@ -213,10 +218,10 @@ fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
                 }
             }
         });
-        replace(&binary);
+        replace_binary(&binary);
         cluster.signal(0, Signal::HUP);
-        let successor = Successor::of(cluster.file(0));
-        cluster.wait_for_end(0);
+        let successor = SuccessorProcess::wait_for_start(cluster.file(0));
+        cluster.await_successful_exit(0);
         let before = requests.load(Ordering::SeqCst);
         eventually(TIMEOUT, "requests go on", || {
             let now = requests.load(Ordering::SeqCst);

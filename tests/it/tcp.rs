@@ -18,19 +18,19 @@ struct TcpFixture {
 }
 
 /// Returns a document whose TCP listener `web` forwards to service `s`. `keys` are extra listener settings.
-pub fn streams(endpoints: &[SocketAddr], keys: &str) -> Document {
+pub fn tcp_listener_document(endpoints: &[SocketAddr], keys: &str) -> Document {
     let mut document = yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: tcp, service: s{keys} }} }}\nservices: {{ s: {{}} }}\n"
     ));
-    document.services.get_mut("s").unwrap().endpoints = addresses(endpoints);
+    document.services.get_mut("s").unwrap().endpoints = endpoints_from_addresses(endpoints);
     document
 }
 
-pub fn addresses(endpoints: &[SocketAddr]) -> Vec<Endpoint> {
+pub fn endpoints_from_addresses(endpoints: &[SocketAddr]) -> Vec<Endpoint> {
     endpoints.iter().map(|address| Endpoint::new(address.to_string())).collect()
 }
 
-fn service(document: &mut Document) -> &mut Service {
+fn service_mut(document: &mut Document) -> &mut Service {
     document.services.get_mut("s").unwrap()
 }
 
@@ -41,7 +41,7 @@ pub fn listen() -> (TcpListener, SocketAddr) {
 }
 
 /// An address that refuses connections.
-fn refused() -> SocketAddr {
+fn refusing_address() -> SocketAddr {
     listen().1
 }
 
@@ -54,7 +54,7 @@ pub fn with_read_timeout(stream: TcpStream) -> TcpStream {
 impl TcpFixture {
     fn start(keys: &str) -> TcpFixture {
         let (endpoint, address) = listen();
-        TcpFixture { gateway: Gateway::start(&streams(&[address], keys)), endpoint }
+        TcpFixture { gateway: Gateway::start(&tcp_listener_document(&[address], keys)), endpoint }
     }
 
     fn client(&self) -> TcpStream {
@@ -66,21 +66,21 @@ impl TcpFixture {
     }
 
     /// Opens a stream through the gateway and returns its client and endpoint sockets.
-    fn stream(&self) -> (TcpStream, TcpStream) {
+    fn open_stream(&self) -> (TcpStream, TcpStream) {
         let client = self.client();
         (client, self.accept())
     }
 }
 
 /// Writes one byte to `from` and asserts that it arrives at `to`.
-pub fn pass(from: &mut TcpStream, to: &mut TcpStream, byte: u8) {
+pub fn assert_byte_forwarded(from: &mut TcpStream, to: &mut TcpStream, byte: u8) {
     from.write_all(&[byte]).unwrap();
     let mut read = [0];
     to.read_exact(&mut read).unwrap();
     assert_eq!(read, [byte]);
 }
 
-fn assert_ended(stream: &mut TcpStream) {
+fn assert_eof(stream: &mut TcpStream) {
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "an orderly end");
 }
 
@@ -104,8 +104,8 @@ fn is_closed(stream: &mut TcpStream) -> bool {
     }
 }
 
-/// Whether the system has a keep-alive timer for the other end of this connection.
-fn is_probed_by_its_peer(stream: &TcpStream) -> Result<(), String> {
+/// Returns `Ok` if the kernel has a TCP keep-alive timer for the socket at the other end of this connection.
+fn check_peer_has_keepalive(stream: &TcpStream) -> Result<(), String> {
     let ports = [stream.peer_addr(), stream.local_addr()].map(|end| format!(":{:04X}", end.unwrap().port()));
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let mut rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
@@ -116,7 +116,7 @@ fn is_probed_by_its_peer(stream: &TcpStream) -> Result<(), String> {
 #[test]
 fn quiet_connections_have_keep_alive_probes_on_both_sides() {
     let fixture = TcpFixture::start("");
-    let (client, endpoint) = fixture.stream();
+    let (client, endpoint) = fixture.open_stream();
     let (service, address) = listen();
     let gateway = Gateway::start(&crate::upstream::document(&[address]));
     let mut browser = TcpStream::connect(gateway.address()).unwrap();
@@ -124,7 +124,7 @@ fn quiet_connections_have_keep_alive_probes_on_both_sides() {
     SockRef::from(&service).set_read_timeout(Some(TIMEOUT)).unwrap();
     let (pooled, _) = service.accept().unwrap();
     for stream in [&client, &endpoint, &browser, &pooled] {
-        eventually("the gateway probes", || is_probed_by_its_peer(stream));
+        eventually("the gateway probes", || check_peer_has_keepalive(stream));
     }
 }
 
@@ -133,11 +133,11 @@ fn half_close_is_forwarded_from_either_side() {
     let fixture = TcpFixture::start("");
     for client_ends_first in [true, false] {
         for other_goes_on in [true, false] {
-            let (client, endpoint) = fixture.stream();
+            let (client, endpoint) = fixture.open_stream();
             let (mut first, mut second) =
                 if client_ends_first { (client, endpoint) } else { (endpoint, client) };
-            pass(&mut first, &mut second, 1);
-            pass(&mut second, &mut first, 2);
+            assert_byte_forwarded(&mut first, &mut second, 1);
+            assert_byte_forwarded(&mut second, &mut first, 2);
             first.write_all(b"last").unwrap();
             first.shutdown(Shutdown::Write).unwrap();
             let mut last = Vec::new();
@@ -145,11 +145,11 @@ fn half_close_is_forwarded_from_either_side() {
             assert_eq!(last, b"last", "all that was sent comes before the end");
             if other_goes_on {
                 for byte in 0..100 {
-                    pass(&mut second, &mut first, byte);
+                    assert_byte_forwarded(&mut second, &mut first, byte);
                 }
             }
             second.shutdown(Shutdown::Write).unwrap();
-            assert_ended(&mut first);
+            assert_eof(&mut first);
         }
     }
     fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
@@ -158,19 +158,19 @@ fn half_close_is_forwarded_from_either_side() {
 #[test]
 fn both_directions_may_end_at_once() {
     let fixture = TcpFixture::start("");
-    let (mut client, mut endpoint) = fixture.stream();
+    let (mut client, mut endpoint) = fixture.open_stream();
     client.shutdown(Shutdown::Write).unwrap();
     endpoint.shutdown(Shutdown::Write).unwrap();
-    assert_ended(&mut client);
-    assert_ended(&mut endpoint);
+    assert_eof(&mut client);
+    assert_eof(&mut endpoint);
 }
 
 #[test]
 fn reset_is_forwarded_as_a_reset() {
     let fixture = TcpFixture::start("");
     for client_resets in [true, false] {
-        let (mut client, mut endpoint) = fixture.stream();
-        pass(&mut client, &mut endpoint, 1);
+        let (mut client, mut endpoint) = fixture.open_stream();
+        assert_byte_forwarded(&mut client, &mut endpoint, 1);
         let (first, mut second) = if client_resets { (client, endpoint) } else { (endpoint, client) };
         reset(first);
         assert_reset(&mut second);
@@ -181,7 +181,7 @@ fn reset_is_forwarded_as_a_reset() {
 #[test]
 fn a_reset_is_passed_on_to_a_side_that_still_sends() {
     let fixture = TcpFixture::start("");
-    let (mut client, endpoint) = fixture.stream();
+    let (mut client, endpoint) = fixture.open_stream();
     client.write_all(&[7; 100_000]).unwrap();
     reset(endpoint);
     let ended = eventually("the client's writes fail", || match client.write(&[7; 1000]) {
@@ -201,11 +201,11 @@ fn reset(stream: TcpStream) {
 fn reset_after_half_close_is_detected_while_the_other_side_is_idle() {
     let fixture = TcpFixture::start("");
     for client_resets in [true, false] {
-        let (client, endpoint) = fixture.stream();
+        let (client, endpoint) = fixture.open_stream();
         let (mut first, mut second) = if client_resets { (client, endpoint) } else { (endpoint, client) };
-        pass(&mut first, &mut second, 1);
+        assert_byte_forwarded(&mut first, &mut second, 1);
         first.shutdown(Shutdown::Write).unwrap();
-        assert_ended(&mut second);
+        assert_eof(&mut second);
         reset(first);
         fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
         fixture.gateway.await_metric("gogate_upstream_connections{service=\"s\",state=\"active\"} 0");
@@ -219,8 +219,8 @@ fn reset_after_half_close_is_detected_while_the_other_side_is_idle() {
 #[test]
 fn data_sent_before_fin_is_delivered_despite_a_later_reset() {
     let fixture = TcpFixture::start("");
-    let (mut client, mut endpoint) = fixture.stream();
-    let sent = pattern(4, 300_000);
+    let (mut client, mut endpoint) = fixture.open_stream();
+    let sent = pseudo_random_bytes(4, 300_000);
     client.write_all(&sent).unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     // Wait until the gateway has forwarded all the data before resetting the client.
@@ -235,7 +235,7 @@ fn data_sent_before_fin_is_delivered_despite_a_later_reset() {
 #[test]
 fn client_reset_is_detected_under_backpressure() {
     let fixture = TcpFixture::start("");
-    let (mut client, mut endpoint) = fixture.stream();
+    let (mut client, mut endpoint) = fixture.open_stream();
     client.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
     let piece = vec![7; 1 << 20];
     while client.write(&piece).is_ok() {}
@@ -245,7 +245,7 @@ fn client_reset_is_detected_under_backpressure() {
 }
 
 /// Returns pseudo-random bytes, so that lost, duplicated or reordered data is detected.
-fn pattern(seed: u32, length: usize) -> Vec<u8> {
+fn pseudo_random_bytes(seed: u32, length: usize) -> Vec<u8> {
     let mut state = seed;
     let next = || {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -256,10 +256,10 @@ fn pattern(seed: u32, length: usize) -> Vec<u8> {
 
 #[test]
 fn large_transfers_go_both_ways_at_once_and_arrive_as_they_were() {
-    const BYTES: usize = 24 << 20;
+    const TRANSFER_BYTES: usize = 24 << 20;
     let fixture = TcpFixture::start("");
-    let (client, endpoint) = fixture.stream();
-    let (up, down) = (pattern(1, BYTES), pattern(2, BYTES));
+    let (client, endpoint) = fixture.open_stream();
+    let (up, down) = (pseudo_random_bytes(1, TRANSFER_BYTES), pseudo_random_bytes(2, TRANSFER_BYTES));
     std::thread::scope(|scope| {
         for (stream, sent, expected) in [(&client, &up, &down), (&endpoint, &down, &up)] {
             scope.spawn(move || {
@@ -277,7 +277,7 @@ fn large_transfers_go_both_ways_at_once_and_arrive_as_they_were() {
                 stream.shutdown(Shutdown::Write).unwrap();
             });
             scope.spawn(move || {
-                let mut received = Vec::with_capacity(BYTES);
+                let mut received = Vec::with_capacity(TRANSFER_BYTES);
                 let mut stream = stream;
                 stream.read_to_end(&mut received).unwrap();
                 assert!(received == *expected, "{} bytes, not as they were sent", received.len());
@@ -285,20 +285,20 @@ fn large_transfers_go_both_ways_at_once_and_arrive_as_they_were() {
         }
     });
     drop((client, endpoint));
-    fixture
-        .gateway
-        .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {BYTES}"));
-    fixture
-        .gateway
-        .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"out\"}} {BYTES}"));
+    fixture.gateway.await_metric(&format!(
+        "gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {TRANSFER_BYTES}"
+    ));
+    fixture.gateway.await_metric(&format!(
+        "gogate_stream_bytes_total{{listener=\"web\",direction=\"out\"}} {TRANSFER_BYTES}"
+    ));
 }
 
 #[test]
 fn stalled_reader_applies_backpressure_without_data_loss() {
     let fixture = TcpFixture::start("");
-    let (mut client, mut endpoint) = fixture.stream();
+    let (mut client, mut endpoint) = fixture.open_stream();
     client.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
-    let piece = pattern(3, 1 << 20);
+    let piece = pseudo_random_bytes(3, 1 << 20);
     let mut sent = 0;
     let blocked = loop {
         match client.write(&piece[sent % piece.len()..]) {
@@ -309,7 +309,7 @@ fn stalled_reader_applies_backpressure_without_data_loss() {
     };
     assert_eq!(blocked, ErrorKind::WouldBlock);
     // The opposite direction is not blocked.
-    pass(&mut endpoint, &mut client, 9);
+    assert_byte_forwarded(&mut endpoint, &mut client, 9);
     client.shutdown(Shutdown::Write).unwrap();
     let mut received = Vec::new();
     endpoint.read_to_end(&mut received).unwrap();
@@ -319,13 +319,14 @@ fn stalled_reader_applies_backpressure_without_data_loss() {
 
 #[test]
 fn an_endpoint_that_speaks_first_does_not_wait_for_a_delayed_acknowledgement() {
-    /// A bound below the kernel's 200 ms ACK delay. Even on a busy machine, one of many streams meets it.
-    const SOONER: Duration = Duration::from_millis(150);
+    /// A latency limit below the kernel's 200 ms ACK delay. Even on a busy machine, at least one of many
+    /// connections is this fast.
+    const FIRST_BYTE_LATENCY_MAX: Duration = Duration::from_millis(150);
     let fixture = TcpFixture::start("");
     let is_soon = |_| {
         let began = Instant::now();
-        let _ends = fixture.stream();
-        began.elapsed() < SOONER
+        let _ends = fixture.open_stream();
+        began.elapsed() < FIRST_BYTE_LATENCY_MAX
     };
     assert!((0..50).any(is_soon));
 }
@@ -338,7 +339,11 @@ fn another_endpoint_is_tried_before_the_first_byte() {
             peer.0.get_mut().write_all(&byte).unwrap();
         }
     });
-    let gateway = Gateway::start_with(1, Duration::ZERO, &streams(&[refused(), good.address], ""));
+    let gateway = Gateway::start_with(
+        1,
+        Duration::ZERO,
+        &tcp_listener_document(&[refusing_address(), good.address], ""),
+    );
     for _ in 0..4 {
         let mut client = Peer::connect(gateway.address());
         client.send("x");
@@ -351,11 +356,11 @@ fn another_endpoint_is_tried_before_the_first_byte() {
 
 #[test]
 fn stream_without_a_reachable_endpoint_is_closed_and_counted() {
-    let mut document = streams(&[refused()], "");
+    let mut document = tcp_listener_document(&[refusing_address()], "");
     let gateway = Gateway::start(&document);
     assert!(Peer::connect(gateway.address()).is_closed());
     gateway.await_metric("gogate_rejections_total{reason=\"connect_failed\"} 1");
-    service(&mut document).endpoints.clear();
+    service_mut(&mut document).endpoints.clear();
     gateway.publish(&document);
     assert!(Peer::connect(gateway.address()).is_closed());
     gateway.await_metric("gogate_rejections_total{reason=\"no_endpoint\"} 1");
@@ -369,7 +374,7 @@ fn pool_max_connections_limits_streams() {
         "listeners: { web: { address: '127.0.0.1:0', protocol: tcp, service: s } }
 services: { s: { pool: { max_connections: 1 } } }",
     );
-    service(&mut document).endpoints = addresses(&[address]);
+    service_mut(&mut document).endpoints = endpoints_from_addresses(&[address]);
     let gateway = Gateway::start_with(1, Duration::ZERO, &document);
     let client = Peer::connect(gateway.address());
     let (accepted, _) = endpoint.accept().unwrap();
@@ -385,13 +390,13 @@ services: { s: { pool: { max_connections: 1 } } }",
 #[test]
 fn idle_stream_is_closed() {
     let fixture = TcpFixture::start(", idle_timeout: 2s");
-    let (mut client, mut endpoint) = fixture.stream();
+    let (mut client, mut endpoint) = fixture.open_stream();
     let started = Instant::now();
     let mut last = started;
     while started.elapsed() < Duration::from_secs(3) {
         last = Instant::now();
         // Traffic in one direction is enough to reset the idle timeout.
-        pass(&mut client, &mut endpoint, 1);
+        assert_byte_forwarded(&mut client, &mut endpoint, 1);
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(is_closed(&mut client) && is_closed(&mut endpoint));
@@ -406,7 +411,7 @@ fn stream_idle_timeout_defaults_to_that_of_the_service() {
         "listeners: { web: { address: '127.0.0.1:0', protocol: tcp, service: s } }
 services: { s: { timeouts: { idle: 100ms } } }",
     );
-    service(&mut document).endpoints = addresses(&[address]);
+    service_mut(&mut document).endpoints = endpoints_from_addresses(&[address]);
     let gateway = Gateway::start(&document);
     let mut client = Peer::connect(gateway.address());
     let _accepted = endpoint.accept().unwrap();
@@ -415,15 +420,15 @@ services: { s: { timeouts: { idle: 100ms } } }",
 }
 
 #[test]
-fn a_listener_has_no_more_connections_than_its_bound() {
+fn listener_enforces_its_connection_limit() {
     let fixture = TcpFixture::start(", connections: 2");
-    let (first, second) = (fixture.stream(), fixture.stream());
+    let (first, second) = (fixture.open_stream(), fixture.open_stream());
     assert!(is_closed(&mut fixture.client()));
     fixture.gateway.await_metric("gogate_rejections_total{reason=\"listener_full\"} 1");
     drop(first);
     fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 1");
-    let (mut client, mut endpoint) = fixture.stream();
-    pass(&mut client, &mut endpoint, 1);
+    let (mut client, mut endpoint) = fixture.open_stream();
+    assert_byte_forwarded(&mut client, &mut endpoint, 1);
     drop(second);
 }
 
@@ -444,7 +449,7 @@ fn full_http_listener_returns_503() {
 fn a_client_opens_connections_no_faster_than_its_rate() {
     let fixture = TcpFixture::start(", connection_rate: { rate: 1, burst: 3 }");
     let started = Instant::now();
-    let streams: Vec<_> = (0..3).map(|_| fixture.stream()).collect();
+    let streams: Vec<_> = (0..3).map(|_| fixture.open_stream()).collect();
     // The token bucket gains a token one second after the first connection.
     let refused = is_closed(&mut fixture.client());
     assert!(refused || started.elapsed() > Duration::from_secs(1));
@@ -465,22 +470,22 @@ fn a_client_opens_connections_no_faster_than_its_rate() {
 #[test]
 fn streams_survive_reloads() {
     let (endpoint, address) = listen();
-    let mut document = streams(&[address], "");
+    let mut document = tcp_listener_document(&[address], "");
     let gateway = Gateway::start(&document);
     let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     let mut accepted = with_read_timeout(endpoint.accept().unwrap().0);
-    pass(&mut client, &mut accepted, 1);
+    assert_byte_forwarded(&mut client, &mut accepted, 1);
     // Change the listener's settings, then the endpoints, and finally remove the listener.
     for turn in 0..20 {
         let web = document.listeners.get_mut("web").unwrap();
         web.connections = Some(1 + turn);
         web.idle_timeout = Some(Duration::from_secs(60 + turn as u64));
         gateway.publish(&document);
-        pass(&mut client, &mut accepted, 2);
+        assert_byte_forwarded(&mut client, &mut accepted, 2);
     }
-    service(&mut document).endpoints = addresses(&[refused()]);
+    service_mut(&mut document).endpoints = endpoints_from_addresses(&[refusing_address()]);
     gateway.publish(&document);
-    pass(&mut accepted, &mut client, 3);
+    assert_byte_forwarded(&mut accepted, &mut client, 3);
     let gone = gateway.address();
     document.listeners.clear();
     gateway.publish(&document);
@@ -488,10 +493,10 @@ fn streams_survive_reloads() {
         Ok(_) => Err("still accepts".to_owned()),
         Err(_) => Ok(()),
     });
-    pass(&mut client, &mut accepted, 4);
-    pass(&mut accepted, &mut client, 5);
+    assert_byte_forwarded(&mut client, &mut accepted, 4);
+    assert_byte_forwarded(&mut accepted, &mut client, 5);
     accepted.shutdown(Shutdown::Write).unwrap();
-    assert_ended(&mut client);
+    assert_eof(&mut client);
 }
 
 #[test]
@@ -513,10 +518,13 @@ fn listener_protocol_can_change_on_reload() {
 #[test]
 fn a_drain_waits_for_streams_until_its_deadline() {
     let (endpoint, address) = listen();
-    let gateway = Gateway::start_draining(Duration::from_millis(500), &streams(&[address], ""));
+    let gateway = Gateway::start_with_drain_deadline(
+        Duration::from_millis(500),
+        &tcp_listener_document(&[address], ""),
+    );
     let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     let mut accepted = with_read_timeout(endpoint.accept().unwrap().0);
-    pass(&mut client, &mut accepted, 1);
+    assert_byte_forwarded(&mut client, &mut accepted, 1);
     let proxy = std::sync::Arc::clone(&gateway.proxy);
     let started = Instant::now();
     let drained = gateway.runtime.spawn(async move { proxy.drain().await });
@@ -526,7 +534,7 @@ fn a_drain_waits_for_streams_until_its_deadline() {
         Err(_) => Ok(()),
     });
     if started.elapsed() < Duration::from_millis(400) {
-        pass(&mut client, &mut accepted, 2);
+        assert_byte_forwarded(&mut client, &mut accepted, 2);
     }
     assert!(is_closed(&mut client) && is_closed(&mut accepted));
     assert!(started.elapsed() >= Duration::from_millis(500));
@@ -536,11 +544,11 @@ fn a_drain_waits_for_streams_until_its_deadline() {
 #[test]
 fn a_drain_ends_when_the_last_stream_has_ended() {
     let fixture = TcpFixture::start("");
-    let (mut client, mut endpoint) = fixture.stream();
-    pass(&mut client, &mut endpoint, 1);
+    let (mut client, mut endpoint) = fixture.open_stream();
+    assert_byte_forwarded(&mut client, &mut endpoint, 1);
     let proxy = std::sync::Arc::clone(&fixture.gateway.proxy);
     let drained = fixture.gateway.runtime.spawn(async move { proxy.drain().await });
-    pass(&mut endpoint, &mut client, 2);
+    assert_byte_forwarded(&mut endpoint, &mut client, 2);
     assert!(!drained.is_finished());
     drop((client, endpoint));
     fixture
@@ -556,7 +564,7 @@ fn routes_without_listeners_are_not_served_on_stream_listeners() {
     let upstream = Upstream::echo();
     let mut document = crate::upstream::document(&[upstream.address]);
     let (endpoint, address) = listen();
-    let service = Service { endpoints: addresses(&[address]), ..Service::default() };
+    let service = Service { endpoints: endpoints_from_addresses(&[address]), ..Service::default() };
     document.services.insert("raw".to_owned(), service);
     let mut listener = document.listeners["web"].clone();
     listener.protocol = gogate::config::document::Protocol::Tcp { service: "raw".to_owned() };
@@ -571,24 +579,33 @@ fn routes_without_listeners_are_not_served_on_stream_listeners() {
 
 // === tls_passthrough ===
 
-pub fn vector(length_bytes: usize, content: &[u8]) -> Vec<u8> {
+pub fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
     let length = content.len().to_be_bytes();
     [&length[length.len() - length_bytes..], content].concat()
 }
 
 /// Builds a ClientHello for `name`, split into TLS records of at most `record` bytes.
-pub fn hello(name: Option<&str>, record: usize) -> Vec<u8> {
-    let names = name.map(|name| vector(2, &[&[0][..], &vector(2, name.as_bytes())].concat()));
-    let extensions = names.map(|names| [&[0, 0][..], &vector(2, &names)].concat()).unwrap_or_default();
-    let body = [&[3, 3][..], &[7; 32], &vector(1, &[]), &vector(2, &[0x13, 1]), &vector(1, &[0])].concat();
-    let body = [body, vector(2, &extensions)].concat();
-    let message = [&[1][..], &vector(3, &body)].concat();
-    message.chunks(record).flat_map(|piece| [&[22, 3, 1][..], &vector(2, piece)].concat()).collect()
+pub fn client_hello(name: Option<&str>, record: usize) -> Vec<u8> {
+    let names =
+        name.map(|name| length_prefixed(2, &[&[0][..], &length_prefixed(2, name.as_bytes())].concat()));
+    let extensions =
+        names.map(|names| [&[0, 0][..], &length_prefixed(2, &names)].concat()).unwrap_or_default();
+    let body = [
+        &[3, 3][..],
+        &[7; 32],
+        &length_prefixed(1, &[]),
+        &length_prefixed(2, &[0x13, 1]),
+        &length_prefixed(1, &[0]),
+    ]
+    .concat();
+    let body = [body, length_prefixed(2, &extensions)].concat();
+    let message = [&[1][..], &length_prefixed(3, &body)].concat();
+    message.chunks(record).flat_map(|piece| [&[22, 3, 1][..], &length_prefixed(2, piece)].concat()).collect()
 }
 
 /// Starts a passthrough gateway with services `a`, `b` and `other`. Each sends its initial letter and then
 /// echoes.
-fn passthrough(fallback: bool) -> (Gateway, Vec<Upstream>) {
+fn start_passthrough_gateway(fallback: bool) -> (Gateway, Vec<Upstream>) {
     let named_echo = |name: &'static str| {
         Upstream::start(move |mut peer| {
             peer.send(name);
@@ -615,7 +632,7 @@ services:
 }
 
 /// Returns the letter of the endpoint that the client reached, and asserts that it received `sent` unchanged.
-fn reached(client: &mut TcpStream, sent: &[u8]) -> Option<char> {
+fn reached_endpoint_letter(client: &mut TcpStream, sent: &[u8]) -> Option<char> {
     let mut name = [0];
     client.read_exact(&mut name).ok()?;
     let mut echoed = vec![0; sent.len()];
@@ -638,11 +655,11 @@ fn passthrough_routes_by_sni() {
         (false, Some("example.org"), None),
         (false, None, None),
     ] {
-        let (gateway, _upstreams) = passthrough(fallback);
-        let sent = hello(name, 1 << 14);
+        let (gateway, _upstreams) = start_passthrough_gateway(fallback);
+        let sent = client_hello(name, 1 << 14);
         let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
         client.write_all(&sent).unwrap();
-        assert_eq!(reached(&mut client, &sent), expected, "{name:?}");
+        assert_eq!(reached_endpoint_letter(&mut client, &sent), expected, "{name:?}");
         if expected.is_none() {
             gateway.await_metric("gogate_rejections_total{reason=\"no_server_name\"} 1");
         }
@@ -650,15 +667,15 @@ fn passthrough_routes_by_sni() {
 }
 
 #[test]
-fn a_hello_may_come_byte_by_byte_and_in_several_records() {
-    let (gateway, _upstreams) = passthrough(false);
+fn fragmented_client_hello_is_accepted() {
+    let (gateway, _upstreams) = start_passthrough_gateway(false);
     for record in [1, 5, 1 << 14] {
-        let sent = hello(Some("x.b.example.com"), record);
+        let sent = client_hello(Some("x.b.example.com"), record);
         let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
         for byte in &sent {
             client.write_all(&[*byte]).unwrap();
         }
-        assert_eq!(reached(&mut client, &sent), Some('b'), "records of {record}");
+        assert_eq!(reached_endpoint_letter(&mut client, &sent), Some('b'), "records of {record}");
         client.write_all(b"more").unwrap();
         let mut more = [0; 4];
         client.read_exact(&mut more).unwrap();
@@ -668,18 +685,18 @@ fn a_hello_may_come_byte_by_byte_and_in_several_records() {
 
 #[test]
 fn invalid_client_hello_is_rejected_and_counted() {
-    let (gateway, upstreams) = passthrough(true);
-    let long = hello(Some(&"a.".repeat(10_000)), 1 << 14);
+    let (gateway, upstreams) = start_passthrough_gateway(true);
+    let long = client_hello(Some(&"a.".repeat(10_000)), 1 << 14);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[22, 3, 1, 0, 5, 2, 0, 0, 1, 0], &long] {
         let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
-        // The gateway may close before all is sent.
+        // Ignore write errors, because the gateway may close the connection before all bytes are sent.
         let _ = client.write_all(bytes);
         assert!(is_closed(&mut client));
     }
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 3");
     // An incomplete ClientHello times out.
     let mut slow = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
-    slow.write_all(&hello(Some("a.example.com"), 1 << 14)[..20]).unwrap();
+    slow.write_all(&client_hello(Some("a.example.com"), 1 << 14)[..20]).unwrap();
     assert!(is_closed(&mut slow));
     gateway.await_metric("gogate_rejections_total{reason=\"not_tls\"} 4");
     // A connection that closes without sending data, as in a port scan, is not counted as a rejection.
@@ -700,12 +717,12 @@ limits: {{ connections: 1 }}",
         endpoint.address
     ));
     let gateway = Gateway::start_with(1, Duration::ZERO, &document);
-    let sent = hello(Some("a.example.com"), 1 << 14);
+    let sent = client_hello(Some("a.example.com"), 1 << 14);
     let mut slow = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     slow.write_all(&sent[..20]).unwrap();
     gateway.await_metric("gogate_connections_active{listener=\"web\"} 1");
     let mut client = with_read_timeout(TcpStream::connect(gateway.address()).unwrap());
     client.write_all(&sent).unwrap();
-    assert_eq!(reached(&mut client, &[]), Some('a'));
+    assert_eq!(reached_endpoint_letter(&mut client, &[]), Some('a'));
     assert!(is_closed(&mut slow));
 }

@@ -15,7 +15,7 @@ use crate::harness::{Connection, TestCluster, TestService, call, eventually, get
 const NODES: usize = 3;
 
 /// How long a node may take to catch up, on a busy machine.
-const CATCH_UP: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a document with services `s0`, `s1` and so on, each with its own route and no static endpoints.
 fn document(services: usize, prefix: &str) -> String {
@@ -33,15 +33,16 @@ fn document(services: usize, prefix: &str) -> String {
 }
 
 #[test]
-fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() {
-    const EACH: usize = 10;
+fn instance_expiries_are_logged_once_and_summarized_after_twenty() {
+    const INSTANCES_PER_SERVICE: usize = 10;
     let cluster = TestCluster::start(NODES);
-    // Use small services, because mass expiry in a large service is spread over several ticks.
+    // Spread the instances over many small services, because the leader delays the expiry of many instances
+    // of one service.
     std::thread::scope(|scope| {
-        for service in 0..EACH {
+        for service in 0..INSTANCES_PER_SERVICE {
             let cluster = &cluster;
             scope.spawn(move || {
-                for number in 0..EACH {
+                for number in 0..INSTANCES_PER_SERVICE {
                     let id = format!("s{service}-{number}");
                     let body =
                         format!(r#"{{"id":"{id}","name":"s{service}","address":"10.0.0.1:80","ttl":"1s"}}"#);
@@ -50,15 +51,23 @@ fn expired_instances_are_logged_once_in_the_cluster_and_counted_beyond_twenty() 
             });
         }
     });
-    let (lines, more) = eventually(CATCH_UP, "all expiries are logged", || {
+    let (lines, more) = eventually(CATCH_UP_TIMEOUT, "all expiries are logged", || {
         let logs: String = (0..NODES).map(|node| cluster.log(node)).collect();
         let lines = logs.lines().filter(|line| line.contains("an instance expired"));
         let lines: Vec<String> = lines.map(str::to_owned).collect();
         let more = logs.lines().filter_map(|line| line.split_once("further instances expired more="));
         let more: usize = more.map(|(_, more)| more.parse::<usize>().unwrap()).sum();
-        if lines.len() + more < EACH * EACH { Err(logs) } else { Ok((lines, more)) }
+        if lines.len() + more < INSTANCES_PER_SERVICE * INSTANCES_PER_SERVICE {
+            Err(logs)
+        } else {
+            Ok((lines, more))
+        }
     });
-    assert_eq!(lines.len() + more, EACH * EACH, "each expiry is logged once");
+    assert_eq!(
+        lines.len() + more,
+        INSTANCES_PER_SERVICE * INSTANCES_PER_SERVICE,
+        "each expiry is logged once"
+    );
     assert!(more > 0, "{} lines", lines.len());
     assert!(lines[0].contains(" id=s") && lines[0].contains(" address=10.0.0.1:80"), "{}", lines[0]);
 }
@@ -73,9 +82,11 @@ fn instance_registered_at_one_node_is_routed_by_another() {
         let mut connection = Connection::open(cluster.web(0)).unwrap();
         assert_eq!(connection.call("GET", &path, &[], "").unwrap().status, 503, "nobody is there yet");
         cluster.register(2, &format!("i{round}"), &format!("s{round}"), service.address);
-        eventually(CATCH_UP, "node 1 routes to it", || match connection.call("GET", &path, &[], "") {
-            Ok(response) if response.status == 200 => Ok(()),
-            other => Err(format!("{other:?}")),
+        eventually(CATCH_UP_TIMEOUT, "node 1 routes to it", || {
+            match connection.call("GET", &path, &[], "") {
+                Ok(response) if response.status == 200 => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
     }
     for node in 0..NODES {
@@ -84,7 +95,7 @@ fn instance_registered_at_one_node_is_routed_by_another() {
 }
 
 #[test]
-fn a_document_applied_at_one_node_changes_what_all_serve() {
+fn document_applied_at_one_node_is_active_on_all_nodes() {
     let (cluster, service) = (TestCluster::start(NODES), TestService::start("echo"));
     cluster.register(0, "i", "s0", service.address);
     for (prefix, gone) in [("a", "b"), ("b", "a"), ("a", "b")] {
@@ -102,8 +113,8 @@ fn a_document_applied_at_one_node_changes_what_all_serve() {
 #[test]
 fn losing_any_node_costs_no_request_on_the_others_and_writes_go_on() {
     const CLIENTS: usize = 4;
-    const BEFORE: u64 = 2_000;
-    const IN_ALL: u64 = 6_000;
+    const REQUESTS_BEFORE_KILL: u64 = 2_000;
+    const TOTAL_REQUESTS: u64 = 6_000;
     let (mut cluster, service) = (TestCluster::start(NODES), TestService::start("echo"));
     cluster.apply(0, &document(1, "s"));
     cluster.register(0, "i", "s0", service.address);
@@ -111,21 +122,21 @@ fn losing_any_node_costs_no_request_on_the_others_and_writes_go_on() {
     for victim in [(leader + 1) % NODES, leader] {
         let survivors: Vec<usize> = (0..NODES).filter(|node| *node != victim).collect();
         for node in &survivors {
-            eventually(CATCH_UP, "it is routed", || match get(cluster.web(*node), "/s0") {
+            eventually(CATCH_UP_TIMEOUT, "it is routed", || match get(cluster.web(*node), "/s0") {
                 Ok(response) if response.status == 200 => Ok(()),
                 other => Err(format!("{other:?}")),
             });
         }
-        let traffic = Traffic::default();
+        let traffic = TrafficResults::default();
         std::thread::scope(|scope| {
             for client in 0..CLIENTS {
                 let (web, traffic) = (cluster.web(survivors[client % survivors.len()]), &traffic);
                 scope.spawn(move || traffic.run(web));
             }
-            traffic.wait_for(BEFORE);
+            traffic.await_successes(REQUESTS_BEFORE_KILL);
             cluster.kill(victim);
-            first_write(cluster.admin(survivors[0]));
-            traffic.wait_for(IN_ALL);
+            write_until_acknowledged(cluster.admin(survivors[0]));
+            traffic.await_successes(TOTAL_REQUESTS);
             traffic.done.store(true, Ordering::SeqCst);
         });
         let failures = traffic.failures.into_inner().unwrap();
@@ -141,9 +152,9 @@ fn losing_any_node_costs_no_request_on_the_others_and_writes_go_on() {
 }
 
 /// Retries a write until it is acknowledged. The `failover` faults in CI measure how long that takes.
-fn first_write(admin: SocketAddr) {
+fn write_until_acknowledged(admin: SocketAddr) {
     let body = r#"{"id":"after","name":"other","address":"127.0.0.1:9","ttl":"0s"}"#;
-    eventually(CATCH_UP, "a write is acknowledged", || {
+    eventually(CATCH_UP_TIMEOUT, "a write is acknowledged", || {
         match call(admin, "POST", "/v1/services?timeout=250ms", &[], body) {
             Ok(response) if matches!(response.status, 200 | 201) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -153,13 +164,13 @@ fn first_write(admin: SocketAddr) {
 
 /// Shared results of clients that send requests continuously.
 #[derive(Default)]
-struct Traffic {
+struct TrafficResults {
     answered: AtomicU64,
     failures: Mutex<Vec<String>>,
     done: AtomicBool,
 }
 
-impl Traffic {
+impl TrafficResults {
     fn run(&self, web: SocketAddr) {
         let mut connection = Connection::open(web).unwrap();
         while !self.done.load(Ordering::SeqCst) {
@@ -176,7 +187,7 @@ impl Traffic {
     }
 
     /// Waits until `count` requests have succeeded or one has failed.
-    fn wait_for(&self, count: u64) {
+    fn await_successes(&self, count: u64) {
         eventually(Duration::from_secs(60), "requests are answered", || {
             let answered = self.answered.load(Ordering::SeqCst);
             let failed = !self.failures.lock().unwrap().is_empty();
@@ -186,7 +197,7 @@ impl Traffic {
 }
 
 #[test]
-fn acknowledged_writes_survive_restarts_of_one_of_all_and_of_a_wiped_node() {
+fn acknowledged_writes_survive_node_restart_cluster_restart_and_disk_wipe() {
     let (mut cluster, service) = (TestCluster::start(NODES), TestService::start("echo"));
     let text = document(1, "s");
     cluster.apply(2, &text);
@@ -247,7 +258,7 @@ fn await_caught_up(
     expected: &std::collections::BTreeSet<String>,
     text: &str,
 ) {
-    eventually(CATCH_UP, &format!("node {} has everything", node + 1), || {
+    eventually(CATCH_UP_TIMEOUT, &format!("node {} has everything", node + 1), || {
         let found = cluster.instances(node)?;
         if found != *expected {
             return Err(format!("{found:?}"));
@@ -265,7 +276,7 @@ fn await_caught_up(
 
 #[test]
 fn resumed_node_rejects_heartbeats_for_an_instance_that_expired_while_paused() {
-    const CALLS: usize = 20;
+    const HEARTBEAT_COUNT: usize = 20;
     let cluster = TestCluster::start(NODES);
     let leader = cluster.leader();
     let (sleeper, awake) = ((leader + 1) % NODES, (leader + 2) % NODES);
@@ -273,17 +284,17 @@ fn resumed_node_rejects_heartbeats_for_an_instance_that_expired_while_paused() {
     assert_eq!(json(cluster.admin(sleeper), "POST", "/v1/services", body).0, 201);
     assert_eq!(json(cluster.admin(sleeper), "PUT", "/v1/services/mortal/heartbeat", "").0, 200);
     cluster.signal(sleeper, rustix::process::Signal::STOP);
-    eventually(CATCH_UP, "it expires", || {
+    eventually(CATCH_UP_TIMEOUT, "it expires", || {
         match json(cluster.admin(awake), "GET", "/v1/services/mortal", "") {
             (404, _) => Ok(()),
             (status, seen) => Err(format!("{status} {seen}")),
         }
     });
     // These heartbeats wait in the paused node's sockets, so it reads them as soon as it resumes.
-    let mut calls: Vec<TcpStream> = (0..CALLS)
+    let mut calls: Vec<TcpStream> = (0..HEARTBEAT_COUNT)
         .map(|_| {
             let mut stream = TcpStream::connect(cluster.admin(sleeper)).unwrap();
-            stream.set_read_timeout(Some(CATCH_UP)).unwrap();
+            stream.set_read_timeout(Some(CATCH_UP_TIMEOUT)).unwrap();
             stream
                 .write_all(
                     b"PUT /v1/services/mortal/heartbeat HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 0\r\n\r\n",
@@ -306,17 +317,17 @@ fn node_without_a_quorum_serves_its_last_state_and_reports_the_loss() {
     cluster.apply(0, &document(1, "s"));
     cluster.register(0, "i", "s0", service.address);
     let await_serving = |cluster: &TestCluster| {
-        eventually(CATCH_UP, "node 1 serves", || match get(cluster.web(0), "/s0") {
+        eventually(CATCH_UP_TIMEOUT, "node 1 serves", || match get(cluster.web(0), "/s0") {
             Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
     await_serving(&cluster);
-    // A node that restarts alone has only the entries that it knew were committed. The stored commit index
-    // lags by one entry, so wait for further ticks.
+    // A node that restarts without a quorum applies only the Raft entries up to its stored commit index,
+    // which lags by one entry. Wait for more entries, so that the stored index covers the test's writes.
     let applied = |cluster: &TestCluster| cluster.status(0).map(|status| status["applied"].as_u64());
     let registered = applied(&cluster).unwrap();
-    eventually(CATCH_UP, "two more ticks were applied", || match applied(&cluster)? {
+    eventually(CATCH_UP_TIMEOUT, "two more ticks were applied", || match applied(&cluster)? {
         now if now >= registered.map(|index| index + 2) => Ok(()),
         now => Err(format!("{now:?}")),
     });
@@ -325,11 +336,11 @@ fn node_without_a_quorum_serves_its_last_state_and_reports_the_loss() {
     // The first round serves from memory, and the second from disk after a restart.
     for _ in 0..2 {
         await_serving(&cluster);
-        eventually(CATCH_UP, "it is ready", || match get(cluster.admin(0), "/readyz") {
+        eventually(CATCH_UP_TIMEOUT, "it is ready", || match get(cluster.admin(0), "/readyz") {
             Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         });
-        eventually(CATCH_UP, "it says that there is no quorum", || {
+        eventually(CATCH_UP_TIMEOUT, "it says that there is no quorum", || {
             let report = get(cluster.admin(0), "/readyz?verbose").map_err(|error| error.to_string())?.text();
             if report.contains("[-] quorum") { Ok(()) } else { Err(report) }
         });
@@ -337,7 +348,7 @@ fn node_without_a_quorum_serves_its_last_state_and_reports_the_loss() {
         let body = r#"{"id":"x","name":"s0","address":"127.0.0.1:9"}"#;
         let (status, problem) = json(cluster.admin(0), "POST", "/v1/services?timeout=500ms", body);
         assert!(matches!(status, 503 | 504), "{problem}");
-        assert!(begun.elapsed() < CATCH_UP, "a call ends at its deadline");
+        assert!(begun.elapsed() < CATCH_UP_TIMEOUT, "a call ends at its deadline");
         assert_eq!(json(cluster.admin(0), "GET", "/v1/services?timeout=300ms", "").0, 503);
         assert_eq!(json(cluster.admin(0), "GET", "/v1/services/i?stale", "").0, 200);
         cluster.kill(0);
@@ -346,9 +357,9 @@ fn node_without_a_quorum_serves_its_last_state_and_reports_the_loss() {
 }
 
 #[test]
-fn the_status_shows_the_clusters_format_and_the_newest_of_each_node() {
+fn status_shows_the_active_data_format_and_each_nodes_newest_supported_format() {
     let cluster = TestCluster::start(NODES);
-    eventually(CATCH_UP, "the cluster writes what all nodes understand", || {
+    eventually(CATCH_UP_TIMEOUT, "the cluster writes what all nodes understand", || {
         let status = cluster.status(1)?;
         let newest: Vec<_> =
             status["nodes"].as_array().into_iter().flatten().map(|node| node["format"].as_u64()).collect();

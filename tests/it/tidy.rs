@@ -16,7 +16,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
 ];
 
 /// A rule that forbids a string in part of the source tree.
-struct Rule {
+struct ForbiddenTextRule {
     /// The forbidden string.
     text: &'static str,
     /// The directory to which the rule applies.
@@ -26,67 +26,72 @@ struct Rule {
     why: &'static str,
 }
 
-const RULES: &[Rule] = &[
-    Rule {
+const RULES: &[ForbiddenTextRule] = &[
+    ForbiddenTextRule {
         text: "gogate_cluster",
         under: "src",
         except: &["src/control", "src/node", "src/node.rs", "src/lib.rs"],
         why: "only node and control may use the cluster: requests are served while it is away",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "crate::control",
         under: "src",
         except: &["src/control", "src/node", "src/node.rs"],
         why: "nothing below the control plane may know it",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "import::",
         under: "src/control",
         except: &["src/control/sources/docker/translation.rs"],
         why: "labels are untrusted: one file decides what the translation gets to see",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "crate::node",
         under: "src",
         except: &["src/cli", "src/cli.rs"],
         why: "the wiring is known to the command line alone",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "openraft",
         under: "cluster/src",
         except: &["cluster/src/raft"],
         why: "one folder absorbs a library's changes",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "sled::",
         under: "cluster/src",
         except: &["cluster/src/storage"],
         why: "one folder absorbs a library's changes",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "\"gogate_",
         under: "src",
         except: &["src/telemetry/metrics.rs"],
         why: "a metric's name is spelled once, in telemetry/metrics.rs",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "gogate_cluster",
         under: "jepsen-lite",
         except: &[],
         why: "what judges must not share the code that it judges",
     },
-    Rule {
+    ForbiddenTextRule {
         text: "env::var",
         under: "src",
         except: &["src/main.rs"],
         why: "a test can start ten nodes in one process",
     },
-    Rule { text: "env::var", under: "crates", except: &[], why: "a test can start ten nodes in one process" },
+    ForbiddenTextRule {
+        text: "env::var",
+        under: "crates",
+        except: &[],
+        why: "a test can start ten nodes in one process",
+    },
 ];
 
 /// Sources of nondeterminism, forbidden in `cluster/src/state` because all nodes must compute identical state
 /// from the log.
-const IMPURE: &[&str] = &[
+const NONDETERMINISTIC_APIS: &[&str] = &[
     "std::time::Instant",
     "SystemTime",
     "std::fs",
@@ -115,10 +120,10 @@ fn sources_follow_the_import_rules() {
 }
 
 #[test]
-fn the_replicated_state_is_pure() {
+fn replicated_state_uses_no_nondeterministic_api() {
     let mut broken = Vec::new();
     for file in sources("cluster/src/state") {
-        for text in IMPURE {
+        for text in NONDETERMINISTIC_APIS {
             broken.extend(lines_with(&file, text).map(|line| format!("{line}: {text}")));
         }
     }
@@ -153,7 +158,7 @@ fn markdown_links_resolve_to_files_and_headings() {
             let (file, heading) = target.split_once('#').unwrap_or((target, ""));
             let file = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
             if !file.exists()
-                || (!heading.is_empty() && !anchors(&file).iter().any(|anchor| anchor == heading))
+                || (!heading.is_empty() && !heading_anchors(&file).iter().any(|anchor| anchor == heading))
             {
                 broken.push(format!("{}: {target}", page.display()));
             }
@@ -163,7 +168,7 @@ fn markdown_links_resolve_to_files_and_headings() {
 }
 
 /// Returns the link anchors of a page's headings.
-fn anchors(page: &Path) -> Vec<String> {
+fn heading_anchors(page: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(page).unwrap();
     // Skip code blocks, where `#` does not start a heading.
     let headings =

@@ -16,27 +16,27 @@ use tokio_rustls::rustls::{
 
 use crate::{
     certificates::Authority,
-    protocols::{GSSAPI_REQUEST, TLS_REQUEST},
+    protocols::{POSTGRES_GSSAPI_REQUEST, POSTGRES_SSL_REQUEST},
     upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml},
 };
 
 type TlsPeer = Peer<StreamOwned<ClientConnection, TcpStream>>;
 
 /// A temporary directory with a CA and certificates, and an echo endpoint.
-struct Site {
+struct TlsFixture {
     folder: TempDir,
     ca: Authority,
     upstream: Upstream,
 }
 
-impl Site {
-    fn new() -> Site {
+impl TlsFixture {
+    fn new() -> TlsFixture {
         let folder = tempfile::tempdir().unwrap();
         let ca = Authority::new(folder.path(), "ca");
         for name in ["a", "b"] {
             ca.issue(name, &format!("{name}.example"), false);
         }
-        Site { folder, ca, upstream: Upstream::echo() }
+        TlsFixture { folder, ca, upstream: Upstream::echo() }
     }
 
     /// Returns a document whose listener has the certificates `a` and `b`, appending `keys` to its `tls`
@@ -56,7 +56,7 @@ impl Site {
     }
 
     /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
-    fn trust(&self, presented: Option<&str>) -> Arc<ClientConfig> {
+    fn client_config(&self, presented: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
         let config = ClientConfig::builder().with_root_certificates(roots);
@@ -74,10 +74,10 @@ impl Site {
 
 /// Opens a TLS connection. The handshake happens with the first request.
 fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
-    encrypt(TcpStream::connect(address).unwrap(), config, name)
+    wrap_in_tls(TcpStream::connect(address).unwrap(), config, name)
 }
 
-fn encrypt(tcp: TcpStream, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
+fn wrap_in_tls(tcp: TcpStream, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
     tcp.set_read_timeout(Some(TIMEOUT)).unwrap();
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let session = ClientConnection::new(Arc::clone(config), name).unwrap();
@@ -92,9 +92,9 @@ fn get(peer: &mut TlsPeer, host: &str) -> (u16, String) {
 
 #[test]
 fn certificate_is_selected_by_sni_and_forwarded_proto_is_https() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(""));
-    let trust = site.trust(None);
+    let trust = site.client_config(None);
     for host in ["a.example", "b.example"] {
         let mut client = connect(gateway.address(), &trust, host);
         for _ in 0..2 {
@@ -109,9 +109,9 @@ fn certificate_is_selected_by_sni_and_forwarded_proto_is_https() {
 
 #[test]
 fn a_connection_carries_requests_for_every_host_of_its_listener() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(""));
-    let mut client = connect(gateway.address(), &site.trust(None), "a.example");
+    let mut client = connect(gateway.address(), &site.client_config(None), "a.example");
     assert_eq!(get(&mut client, "A.example:443").0, 200);
     assert_eq!(get(&mut client, "b.example").0, 200, "proxies name no host in the handshake, or one");
     assert_eq!(get(&mut client, "elsewhere.example").0, 200, "no certificate is for it");
@@ -119,10 +119,10 @@ fn a_connection_carries_requests_for_every_host_of_its_listener() {
 
 #[test]
 fn plaintext_before_a_corrupt_record_does_not_leak_into_another_connection() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start_with(1, std::time::Duration::ZERO, &site.document(""));
     let [mut first, mut second] =
-        [(); 2].map(|()| connect(gateway.address(), &site.trust(None), "a.example"));
+        [(); 2].map(|()| connect(gateway.address(), &site.client_config(None), "a.example"));
     for client in [&mut first, &mut second] {
         assert_eq!(get(client, "a.example").0, 200);
     }
@@ -142,27 +142,27 @@ fn plaintext_before_a_corrupt_record_does_not_leak_into_another_connection() {
 
 #[test]
 fn postgresql_ssl_request_is_accepted_and_tls_is_terminated() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let mut document = site.document("");
     document.routes.clear();
     document.listeners.get_mut("web").unwrap().protocol = Protocol::Tcp { service: "s".to_owned() };
     let gateway = Gateway::start(&document);
     let mut client = TcpStream::connect(gateway.address()).unwrap();
-    for (request, expected) in [(GSSAPI_REQUEST, b'N'), (TLS_REQUEST, b'S')] {
+    for (request, expected) in [(POSTGRES_GSSAPI_REQUEST, b'N'), (POSTGRES_SSL_REQUEST, b'S')] {
         client.write_all(&request).unwrap();
         let mut response = [0];
         client.read_exact(&mut response).unwrap();
         assert_eq!(response, [expected]);
     }
-    let mut client = encrypt(client, &site.trust(None), "a.example");
+    let mut client = wrap_in_tls(client, &site.client_config(None), "a.example");
     assert_eq!(get(&mut client, "a.example").0, 200, "what follows is the service's");
 }
 
 #[test]
 fn a_client_that_comes_back_resumes_its_session() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(""));
-    let trust = site.trust(None);
+    let trust = site.client_config(None);
     for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
         let mut client = connect(gateway.address(), &trust, "a.example");
         assert_eq!(get(&mut client, "a.example").0, 200);
@@ -172,15 +172,15 @@ fn a_client_that_comes_back_resumes_its_session() {
 
 #[test]
 fn certificate_reload_preserves_open_connections() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(""));
-    let trust = site.trust(None);
+    let trust = site.client_config(None);
     let mut existing = connect(gateway.address(), &trust, "a.example");
     assert_eq!(get(&mut existing, "a.example").0, 200);
     site.ca.issue("a", "a.example", false);
     let new = CertificateDer::from_pem_file(site.folder.path().join("a.pem")).unwrap();
     eventually("the new certificate is shown", || {
-        let mut client = connect(gateway.address(), &site.trust(None), "a.example");
+        let mut client = connect(gateway.address(), &site.client_config(None), "a.example");
         assert_eq!(get(&mut client, "a.example").0, 200);
         let presented = client.0.get_ref().conn.peer_certificates().unwrap()[0].clone();
         if presented == new { Ok(()) } else { Err("the old one".to_owned()) }
@@ -190,11 +190,11 @@ fn certificate_reload_preserves_open_connections() {
 
 #[test]
 fn client_certificate_header_is_forwarded_and_cannot_be_spoofed() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let keys = |auth: &str| format!(", client_auth: {auth}, client_ca_file: '{}'", site.ca.file());
     let gateway = Gateway::start(&site.document(&keys("optional")));
     let ask = |presented: Option<&str>| {
-        let mut client = connect(gateway.address(), &site.trust(presented), "a.example");
+        let mut client = connect(gateway.address(), &site.client_config(presented), "a.example");
         client.send(
             "GET / HTTP/1.1\r\nHost: a.example\r\nX-Forwarded-Client-Cert: Subject=\"CN=boss\"\r\n\r\n",
         );
@@ -205,16 +205,16 @@ fn client_certificate_header_is_forwarded_and_cannot_be_spoofed() {
     assert!(!seen.contains("boss"), "{seen}");
     assert!(!ask(None).contains("x-forwarded-client-cert"));
     gateway.publish(&site.document(&keys("required")));
-    let mut client = connect(gateway.address(), &site.trust(None), "a.example");
+    let mut client = connect(gateway.address(), &site.client_config(None), "a.example");
     assert_eq!(get(&mut client, "a.example").0, 0, "nobody is let in without one");
-    let mut client = connect(gateway.address(), &site.trust(Some("a")), "a.example");
+    let mut client = connect(gateway.address(), &site.client_config(Some("a")), "a.example");
     assert_eq!(get(&mut client, "a.example").0, 200);
 }
 
 #[test]
 fn tls_1_2_is_accepted_unless_min_version_forbids_it() {
-    let site = Site::new();
-    let trust = site.trust(None);
+    let site = TlsFixture::new();
+    let trust = site.client_config(None);
     let old = ClientConfig::builder_with_protocol_versions(&[&TLS12]);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(site.ca.file()).unwrap()).unwrap();
@@ -228,7 +228,7 @@ fn tls_1_2_is_accepted_unless_min_version_forbids_it() {
 
 #[test]
 fn certificate_may_be_inline_in_the_document() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let text = |name: &str| {
         let text = std::fs::read_to_string(site.folder.path().join(name)).unwrap();
         serde_json::to_string(&text).unwrap()
@@ -241,12 +241,15 @@ fn certificate_may_be_inline_in_the_document() {
         text("a.key"),
         site.upstream.address,
     )));
-    assert_eq!(get(&mut connect(gateway.address(), &site.trust(None), "a.example"), "a.example").0, 200);
+    assert_eq!(
+        get(&mut connect(gateway.address(), &site.client_config(None), "a.example"), "a.example").0,
+        200
+    );
 }
 
 #[test]
 fn plaintext_request_to_a_tls_listener_gets_an_https_hint() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(""));
     let response = gateway.client().get("/");
     assert_eq!(response.status(), 400);
@@ -255,9 +258,9 @@ fn plaintext_request_to_a_tls_listener_gets_an_https_hint() {
 
 #[test]
 fn large_bodies_and_upgrades_work_over_tls() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(""));
-    let mut client = connect(gateway.address(), &site.trust(None), "a.example");
+    let mut client = connect(gateway.address(), &site.client_config(None), "a.example");
     let body = "0123456789abcdef".repeat(60_000);
     client
         .send(&format!("POST / HTTP/1.1\r\nHost: a.example\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
@@ -284,7 +287,7 @@ fn large_bodies_and_upgrades_work_over_tls() {
 
 #[test]
 fn a_stream_is_decrypted_for_its_service() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let upstream = Upstream::start(|mut peer| {
         let mut word = String::new();
         peer.0.read_to_string(&mut word).unwrap();
@@ -294,7 +297,7 @@ fn a_stream_is_decrypted_for_its_service() {
     document.services.get_mut("s").unwrap().endpoints[0].address = upstream.address.to_string();
     document.listeners.get_mut("web").unwrap().protocol = Protocol::Tcp { service: "s".to_owned() };
     let gateway = Gateway::start(&document);
-    let mut client = connect(gateway.address(), &site.trust(None), "a.example");
+    let mut client = connect(gateway.address(), &site.client_config(None), "a.example");
     client.send("hello");
     client.0.get_mut().conn.send_close_notify();
     client.0.get_mut().flush().unwrap();
@@ -305,7 +308,7 @@ fn a_stream_is_decrypted_for_its_service() {
 
 #[test]
 fn load_error_names_the_certificate_and_file() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let document = site.document("");
     std::fs::copy(site.folder.path().join("a.key"), site.folder.path().join("b.key")).unwrap();
     let compile = || {
@@ -322,7 +325,7 @@ fn load_error_names_the_certificate_and_file() {
 
 /// Starts a gateway in front of `endpoint`, with the service settings in `keys`. `CA` in `keys` is replaced
 /// by the CA's path.
-fn front_gateway(site: &Site, endpoint: SocketAddr, keys: &str) -> Gateway {
+fn front_gateway(site: &TlsFixture, endpoint: SocketAddr, keys: &str) -> Gateway {
     Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\nroutes: [{{ name: all, service: s }}]\n\
          services: {{ s: {{ endpoints: ['{endpoint}'], {} }} }}\n",
@@ -332,7 +335,7 @@ fn front_gateway(site: &Site, endpoint: SocketAddr, keys: &str) -> Gateway {
 
 #[test]
 fn services_are_reached_by_tls_over_both_versions_of_http() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let behind = Gateway::start(&site.document(""));
     for protocol in ["http1", "h2"] {
         let keys = format!("protocol: {protocol}, tls: {{ ca_file: 'CA', server_name: a.example }}");
@@ -352,7 +355,7 @@ fn services_are_reached_by_tls_over_both_versions_of_http() {
 
 #[test]
 fn an_endpoint_with_the_wrong_certificate_is_sent_nothing() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let behind = Gateway::start(&site.document(""));
     for (keys, expected) in [
         ("tls: { ca_file: 'CA', server_name: other.example }", "tls_certificate_error"),
@@ -373,7 +376,7 @@ fn an_endpoint_with_the_wrong_certificate_is_sent_nothing() {
 
 #[test]
 fn client_certificate_is_presented_in_requests_and_health_checks() {
-    let site = Site::new();
+    let site = TlsFixture::new();
     let keys = format!(", client_auth: required, client_ca_file: '{}'", site.ca.file());
     let behind = Gateway::start(&site.document(&keys));
     let file = |name: &str| site.folder.path().join(name).display().to_string();
@@ -395,11 +398,11 @@ fn client_certificate_is_presented_in_requests_and_health_checks() {
 /// Uses the files in `tests/data/openssl`: a self-signed certificate, and a CA-signed one without extensions.
 #[test]
 fn minimal_openssl_certificates_are_accepted_only_for_their_name_and_ca() {
-    const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/openssl");
-    let (upstream, site) = (Upstream::echo(), Site::new());
+    const OPENSSL_DATA_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/openssl");
+    let (upstream, site) = (Upstream::echo(), TlsFixture::new());
     let shows = |name: &str, clients: &str| {
         Gateway::start(&yaml(&format!(
-            "certificates: {{ c: {{ cert_file: {FOLDER}/{name}.pem, key_file: {FOLDER}/{name}.key }} }}
+            "certificates: {{ c: {{ cert_file: {OPENSSL_DATA_DIR}/{name}.pem, key_file: {OPENSSL_DATA_DIR}/{name}.key }} }}
 listeners: {{ web: {{ address: '127.0.0.1:0', tls: {{ certificates: [c]{clients} }} }} }}
 services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}]",
             upstream.address
@@ -414,14 +417,14 @@ services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}
         ("own", "ca", "localhost", 502),
     ] {
         let behind = shows(presented, "");
-        let keys = format!("tls: {{ ca_file: {FOLDER}/{ca}.pem, server_name: {host} }}");
+        let keys = format!("tls: {{ ca_file: {OPENSSL_DATA_DIR}/{ca}.pem, server_name: {host} }}");
         let response = front_gateway(&site, behind.address(), &keys).client().get("/");
         assert_eq!(response.status(), status, "{presented} by {ca} for {host}: {response:?}");
     }
-    let behind = shows("own", &format!(", client_auth: required, client_ca_file: {FOLDER}/ca.pem"));
+    let behind = shows("own", &format!(", client_auth: required, client_ca_file: {OPENSSL_DATA_DIR}/ca.pem"));
     for (own, status) in [("v1", 200), ("own", 502)] {
         let keys = format!(
-            "tls: {{ ca_file: {FOLDER}/own.pem, server_name: localhost, cert_file: {FOLDER}/{own}.pem, key_file: {FOLDER}/{own}.key }}"
+            "tls: {{ ca_file: {OPENSSL_DATA_DIR}/own.pem, server_name: localhost, cert_file: {OPENSSL_DATA_DIR}/{own}.pem, key_file: {OPENSSL_DATA_DIR}/{own}.key }}"
         );
         assert_eq!(front_gateway(&site, behind.address(), &keys).client().get("/").status(), status, "{own}");
     }

@@ -79,7 +79,7 @@ impl Collector {
         }
     }
 
-    fn trace(&self, document: &Document) -> TracedGateway {
+    fn start_traced_gateway(&self, document: &Document) -> TracedGateway {
         let (gateway, traces) = Gateway::start_tracing(&self.config(1.0), document);
         TracedGateway { gateway, traces }
     }
@@ -125,7 +125,7 @@ impl ExportedSpan {
 
 impl TracedGateway {
     /// Drains the gateway, flushes its spans and returns the number of dropped spans.
-    fn end(self) -> u64 {
+    fn flush_and_count_dropped_spans(self) -> u64 {
         let handle = self.traces.handle();
         self.gateway.runtime.block_on(async {
             self.gateway.proxy.drain().await;
@@ -143,8 +143,8 @@ fn echoed_traceparent(echoed: &str) -> String {
 #[test]
 fn a_request_through_two_gateways_is_one_trace() {
     let (collector, upstream) = (Collector::start(), Upstream::echo());
-    let inner = collector.trace(&document(&[upstream.address]));
-    let outer = collector.trace(&document(&[inner.gateway.address()]));
+    let inner = collector.start_traced_gateway(&document(&[upstream.address]));
+    let outer = collector.start_traced_gateway(&document(&[inner.gateway.address()]));
     let mut client = outer.gateway.client();
     client.send(&format!(
         "GET /a?b=c HTTP/1.1\r\nHost: gate.example\r\nTraceparent: {CLIENT_TRACEPARENT}\r\n\r\n"
@@ -152,7 +152,7 @@ fn a_request_through_two_gateways_is_one_trace() {
     let response = client.response();
     assert_eq!(response.status(), 200);
     drop(client);
-    assert_eq!((outer.end(), inner.end()), (0, 0));
+    assert_eq!((outer.flush_and_count_dropped_spans(), inner.flush_and_count_dropped_spans()), (0, 0));
 
     let spans = collector.spans();
     assert_eq!(spans.len(), 4, "{spans:#?}");
@@ -195,7 +195,7 @@ fn each_attempt_and_auth_request_has_a_span_that_is_propagated() {
             peer.send(&format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n"));
         }
     });
-    let traced = collector.trace(&yaml(&format!(
+    let traced = collector.start_traced_gateway(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ api: {{ endpoints: ['{0}'] }}, auth: {{ endpoints: ['{0}'] }} }}
 policies: {{ asked: {{ forward_auth: {{ service: auth, path: /who }} }} }}
@@ -203,7 +203,7 @@ routes: [{{ name: api, service: api, policies: [asked], retries: {{ attempts: 1,
         upstream.address
     )));
     assert_eq!(traced.gateway.client().get("/a").status(), 200);
-    assert_eq!(traced.end(), 0);
+    assert_eq!(traced.flush_and_count_dropped_spans(), 0);
 
     let spans = collector.spans();
     let [own, policy, auth_request, first, second] = &spans[..] else { panic!("{spans:#?}") };
@@ -239,14 +239,14 @@ fn only_sampled_requests_are_recorded_and_the_decision_is_propagated() {
         assert!(next.ends_with(flags));
     }
     drop(client);
-    assert_eq!(traced.end(), 0);
+    assert_eq!(traced.flush_and_count_dropped_spans(), 0);
     assert_eq!(collector.spans().len(), 2, "of the one that a trusted client has recorded");
 }
 
 #[test]
 fn traceparent_set_by_a_policy_is_preserved_with_the_other_headers() {
     let (collector, upstream) = (Collector::start(), Upstream::echo());
-    let traced = collector.trace(&yaml(&format!(
+    let traced = collector.start_traced_gateway(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ api: {{ endpoints: ['{}'] }} }}
 policies: {{ own: {{ request_headers: {{ set: {{ traceparent: x, X-Gateway: gogate }} }} }} }}
@@ -260,7 +260,7 @@ routes: [{{ name: api, service: api, policies: [own] }}]",
         assert!(seen.contains(line), "{line:?} is not in {seen}");
     }
     drop(client);
-    traced.end();
+    traced.flush_and_count_dropped_spans();
 }
 
 #[tokio::test]
@@ -295,6 +295,6 @@ fn unreachable_collector_does_not_affect_requests() {
         }
         gateway.await_metric("gogate_spans_dropped_total 40");
         drop(client);
-        TracedGateway { gateway, traces }.end();
+        TracedGateway { gateway, traces }.flush_and_count_dropped_spans();
     }
 }

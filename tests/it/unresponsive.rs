@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use crate::harness::{TestCluster, eventually};
 
-/// The leader logs this when it has waited for a node until the timeout.
-const WAITED: &str = "node does not respond: the document is activated without it";
+/// The message that the leader logs when it times out waiting for a node before it activates a document.
+const NODE_TIMEOUT_LOG_MESSAGE: &str = "node does not respond: the document is activated without it";
 
 #[test]
 fn documents_are_activated_without_waiting_for_a_node_that_is_known_to_be_unresponsive() {
@@ -15,7 +15,7 @@ fn documents_are_activated_without_waiting_for_a_node_that_is_known_to_be_unresp
     let leader = cluster.leader();
     let (other, paused) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.signal(paused, Signal::STOP);
-    let waits = || [leader, other].map(|node| cluster.log(node).matches(WAITED).count());
+    let waits = || [leader, other].map(|node| cluster.log(node).matches(NODE_TIMEOUT_LOG_MESSAGE).count());
     let mut version = 0;
     eventually(Duration::from_secs(60), "a document is activated without a wait", || {
         version += 1;

@@ -1,4 +1,4 @@
-//! `Upgrade`: WebSocket and others, from the request to the end of the tunnel.
+//! Tests HTTP `Upgrade` (WebSocket and other protocols), from the handshake until the tunnel closes.
 
 use std::{
     io::{Read, Write},
@@ -37,7 +37,7 @@ impl TunnelFixture {
     }
 
     /// Completes an upgrade and returns the client and endpoint sides of the tunnel.
-    fn tunnel(&self) -> (Peer, Peer) {
+    fn open_tunnel(&self) -> (Peer, Peer) {
         let (mut client, mut endpoint, _) = self.forward(UPGRADE_REQUEST);
         endpoint.send(UPGRADE_RESPONSE);
         assert_eq!(client.response().status(), 101);
@@ -45,18 +45,18 @@ impl TunnelFixture {
     }
 }
 
-fn pass(from: &mut Peer, to: &mut Peer, text: &str) {
+fn assert_forwarded(from: &mut Peer, to: &mut Peer, text: &str) {
     from.send(text);
-    expect(to, text);
+    assert_receives(to, text);
 }
 
-fn expect(peer: &mut Peer, text: &str) {
+fn assert_receives(peer: &mut Peer, text: &str) {
     let mut read = vec![0; text.len()];
     peer.0.read_exact(&mut read).unwrap();
     assert_eq!(String::from_utf8_lossy(&read), text);
 }
 
-fn end(peer: &mut Peer) {
+fn shutdown_write(peer: &mut Peer) {
     peer.0.get_mut().shutdown(Shutdown::Write).unwrap();
 }
 
@@ -75,8 +75,8 @@ fn upgrade_handshake_is_forwarded_without_hop_by_hop_options() {
     assert_eq!(response.field("connection"), Some("upgrade"));
     assert_eq!(response.field("sec-websocket-accept"), Some("x"));
     assert!(response.field("content-length").is_none() && response.field("transfer-encoding").is_none());
-    pass(&mut client, &mut endpoint, "\0not HTTP\r\n\r\n");
-    pass(&mut endpoint, &mut client, "HTTP/1.1 200 OK\r\n\r\n");
+    assert_forwarded(&mut client, &mut endpoint, "\0not HTTP\r\n\r\n");
+    assert_forwarded(&mut endpoint, &mut client, "HTTP/1.1 200 OK\r\n\r\n");
 }
 
 #[test]
@@ -84,19 +84,19 @@ fn a_tunnel_ends_one_direction_at_a_time() {
     let fixture = fixture(|_| {});
     for client_ends_first in [true, false] {
         for other_goes_on in [true, false] {
-            let (client, endpoint) = fixture.tunnel();
+            let (client, endpoint) = fixture.open_tunnel();
             let (mut first, mut second) =
                 if client_ends_first { (client, endpoint) } else { (endpoint, client) };
-            pass(&mut first, &mut second, "a");
-            pass(&mut second, &mut first, "b");
-            end(&mut first);
+            assert_forwarded(&mut first, &mut second, "a");
+            assert_forwarded(&mut second, &mut first, "b");
+            shutdown_write(&mut first);
             assert!(second.is_closed());
             if other_goes_on {
                 for _ in 0..50 {
-                    pass(&mut second, &mut first, "c");
+                    assert_forwarded(&mut second, &mut first, "c");
                 }
             }
-            end(&mut second);
+            shutdown_write(&mut second);
             assert!(first.is_closed());
         }
     }
@@ -110,8 +110,8 @@ fn a_tunnel_ends_one_direction_at_a_time() {
 #[test]
 fn tunnel_closes_on_reset_after_half_close_while_the_endpoint_is_idle() {
     let fixture = fixture(|_| {});
-    let (mut client, mut endpoint) = fixture.tunnel();
-    end(&mut client);
+    let (mut client, mut endpoint) = fixture.open_tunnel();
+    shutdown_write(&mut client);
     assert!(endpoint.is_closed());
     client.reset();
     fixture.gateway.await_metric("gogate_connections_active{listener=\"web\"} 0");
@@ -124,9 +124,9 @@ fn data_sent_along_with_the_handshake_is_not_lost() {
     let (mut client, mut endpoint, _) = fixture.forward(&format!("{UPGRADE_REQUEST}\0early, and not HTTP"));
     endpoint.send(&format!("{UPGRADE_RESPONSE}right behind"));
     assert_eq!(client.response().status(), 101);
-    expect(&mut endpoint, "\0early, and not HTTP");
-    expect(&mut client, "right behind");
-    pass(&mut client, &mut endpoint, "later");
+    assert_receives(&mut endpoint, "\0early, and not HTTP");
+    assert_receives(&mut client, "right behind");
+    assert_forwarded(&mut client, &mut endpoint, "later");
 }
 
 #[test]
@@ -189,20 +189,20 @@ fn h2c_upgrade_offer_is_ignored() {
 #[test]
 fn tunnels_survive_reloads() {
     let fixture = fixture(|_| {});
-    let (mut client, mut endpoint) = fixture.tunnel();
+    let (mut client, mut endpoint) = fixture.open_tunnel();
     let other = Upstream::echo();
     for turn in 0..100 {
         let mut document = document(&[other.address]);
         document.listeners.get_mut("web").unwrap().connections = Some(100 + turn);
         fixture.gateway.publish(&document);
-        pass(&mut client, &mut endpoint, "up");
-        pass(&mut endpoint, &mut client, "down");
+        assert_forwarded(&mut client, &mut endpoint, "up");
+        assert_forwarded(&mut endpoint, &mut client, "down");
     }
     assert_eq!(fixture.gateway.client().get("/").status(), 200);
     let mut document = document(&[other.address]);
     document.listeners.clear();
     fixture.gateway.publish(&document);
-    pass(&mut client, &mut endpoint, "and on");
+    assert_forwarded(&mut client, &mut endpoint, "and on");
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn idle_tunnel_is_closed() {
     let fixture = fixture(|document| {
         document.listeners.get_mut("web").unwrap().idle_timeout = Some(Duration::from_millis(200));
     });
-    let (mut client, mut endpoint) = fixture.tunnel();
+    let (mut client, mut endpoint) = fixture.open_tunnel();
     assert!(client.is_closed() && endpoint.is_closed());
     fixture.gateway.await_metric("gogate_rejections_total{reason=\"stream_idle\"} 1");
 }
@@ -221,33 +221,35 @@ fn request_timeouts_do_not_apply_to_tunnels() {
         document.routes[0].timeout = Some(Duration::from_secs(2));
         service(document).timeouts.idle = Duration::from_secs(1);
     });
-    let (mut client, mut endpoint) = fixture.tunnel();
+    let (mut client, mut endpoint) = fixture.open_tunnel();
     assert_eq!(fixture.gateway.client().get("/").status(), 504, "a later request has run out of time");
-    pass(&mut client, &mut endpoint, "still");
-    pass(&mut endpoint, &mut client, "here");
+    assert_forwarded(&mut client, &mut endpoint, "still");
+    assert_forwarded(&mut endpoint, &mut client, "here");
 }
 
 #[test]
 fn tunnel_does_not_count_against_pool_max_connections() {
     let fixture = fixture(|document| service(document).pool.max_connections = 1);
-    let (_client, _endpoint) = fixture.tunnel();
-    let (_second, _other) = fixture.tunnel();
+    let (_client, _endpoint) = fixture.open_tunnel();
+    let (_second, _other) = fixture.open_tunnel();
     fixture.gateway.await_metric("gogate_upstream_connections{service=\"service\",state=\"active\"} 2");
 }
 
 #[test]
 fn a_drain_waits_for_tunnels_until_its_deadline() {
     let endpoint = TcpListener::bind("127.0.0.1:0").unwrap();
-    let gateway =
-        Gateway::start_draining(Duration::from_millis(500), &document(&[endpoint.local_addr().unwrap()]));
+    let gateway = Gateway::start_with_drain_deadline(
+        Duration::from_millis(500),
+        &document(&[endpoint.local_addr().unwrap()]),
+    );
     let fixture = TunnelFixture { gateway, endpoint };
-    let (mut client, mut endpoint) = fixture.tunnel();
+    let (mut client, mut endpoint) = fixture.open_tunnel();
     let proxy = std::sync::Arc::clone(&fixture.gateway.proxy);
     let started = std::time::Instant::now();
     let drained = fixture.gateway.runtime.spawn(async move { proxy.drain().await });
     await_refused(fixture.gateway.address());
     if started.elapsed() < Duration::from_millis(400) {
-        pass(&mut client, &mut endpoint, "still here");
+        assert_forwarded(&mut client, &mut endpoint, "still here");
     }
     assert!(client.is_closed() && endpoint.is_closed());
     assert!(started.elapsed() >= Duration::from_millis(500));
@@ -268,40 +270,40 @@ fn await_refused(address: SocketAddr) {
 
 #[test]
 fn tunnel_carries_large_transfers_in_both_directions() {
-    const BYTES: usize = 8 << 20;
+    const TRANSFER_BYTES: usize = 8 << 20;
     let fixture = fixture(|_| {});
-    let (client, endpoint) = fixture.tunnel();
+    let (client, endpoint) = fixture.open_tunnel();
     let (client, endpoint) = (client.0.into_inner(), endpoint.0.into_inner());
     std::thread::scope(|scope| {
         for (stream, fill) in [(&client, 1_u8), (&endpoint, 2)] {
             scope.spawn(move || {
                 let mut stream = stream;
-                stream.write_all(&vec![fill; BYTES]).unwrap();
+                stream.write_all(&vec![fill; TRANSFER_BYTES]).unwrap();
                 stream.shutdown(Shutdown::Write).unwrap();
             });
             scope.spawn(move || {
                 let mut stream = stream;
                 let mut received = Vec::new();
                 stream.read_to_end(&mut received).unwrap();
-                assert!(received.len() == BYTES && received.iter().all(|byte| *byte == 3 - fill));
+                assert!(received.len() == TRANSFER_BYTES && received.iter().all(|byte| *byte == 3 - fill));
             });
         }
     });
     drop((client, endpoint));
-    fixture
-        .gateway
-        .await_metric(&format!("gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {BYTES}"));
+    fixture.gateway.await_metric(&format!(
+        "gogate_stream_bytes_total{{listener=\"web\",direction=\"in\"}} {TRANSFER_BYTES}"
+    ));
 }
 
 #[test]
 fn several_upgrades_and_requests_share_a_gateway() {
     let fixture = fixture(|_| {});
-    let mut tunnels: Vec<_> = (0..20).map(|_| fixture.tunnel()).collect();
+    let mut tunnels: Vec<_> = (0..20).map(|_| fixture.open_tunnel()).collect();
     for (client, endpoint) in &mut tunnels {
-        pass(client, endpoint, "one");
-        pass(endpoint, client, "two");
+        assert_forwarded(client, endpoint, "one");
+        assert_forwarded(endpoint, client, "two");
     }
-    // A request before the upgrade, on the same connection.
+    // Send an ordinary request first, so that the upgrade happens on a reused connection.
     let mut client = fixture.gateway.client();
     client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
     let mut endpoint = Peer::new(fixture.endpoint.accept().unwrap().0);
@@ -312,5 +314,5 @@ fn several_upgrades_and_requests_share_a_gateway() {
     assert_eq!(endpoint.request().unwrap().field("upgrade"), Some("Chat/1, websocket"));
     endpoint.send(UPGRADE_RESPONSE);
     assert_eq!(client.response().status(), 101);
-    pass(&mut client, &mut endpoint, "three");
+    assert_forwarded(&mut client, &mut endpoint, "three");
 }

@@ -40,7 +40,7 @@ pub struct Message {
     pub whole: bool,
 }
 
-/// An endpoint; each connection is a thread that runs the test's handler.
+/// A mock upstream server that runs the test's handler in one thread per connection.
 #[derive(Debug)]
 pub struct Upstream {
     pub address: SocketAddr,
@@ -51,7 +51,7 @@ pub struct Upstream {
 #[derive(Debug)]
 pub struct Peer<S = TcpStream>(pub BufReader<S>);
 
-/// A running data plane.
+/// A proxy that runs inside the test process, without a cluster.
 #[derive(Debug)]
 pub struct Gateway {
     pub proxy: Arc<Proxy>,
@@ -152,22 +152,22 @@ impl<S: Read + Write> Peer<S> {
 
     /// The next request, if the peer sends one.
     pub fn request(&mut self) -> Option<Message> {
-        let message = self.message(true, false);
+        let message = self.read_message(true, false);
         message.whole.then_some(message)
     }
 
     /// Reads a response. Use [`Self::response_to_head`] after a HEAD request.
     pub fn response(&mut self) -> Message {
-        self.message(false, false)
+        self.read_message(false, false)
     }
 
     pub fn response_to_head(&mut self) -> Message {
-        self.message(false, true)
+        self.read_message(false, true)
     }
 
     /// Reads the head of a request and not its body.
     pub fn head(&mut self) {
-        while self.line().is_some_and(|line| !line.is_empty()) {}
+        while self.read_text_line().is_some_and(|line| !line.is_empty()) {}
     }
 
     /// Whether the other side has closed.
@@ -178,7 +178,7 @@ impl<S: Read + Write> Peer<S> {
         }
     }
 
-    fn line(&mut self) -> Option<String> {
+    fn read_text_line(&mut self) -> Option<String> {
         let mut line = String::new();
         match self.0.read_line(&mut line) {
             Ok(read) if read > 0 => Some(line.trim_end_matches(['\r', '\n']).to_owned()),
@@ -186,12 +186,12 @@ impl<S: Read + Write> Peer<S> {
         }
     }
 
-    fn message(&mut self, is_request: bool, no_body: bool) -> Message {
+    fn read_message(&mut self, is_request: bool, no_body: bool) -> Message {
         let mut message = Message::default();
-        let Some(start) = self.line() else { return message };
+        let Some(start) = self.read_text_line() else { return message };
         message.start = start;
         loop {
-            match self.line() {
+            match self.read_text_line() {
                 None => return message,
                 Some(line) if line.is_empty() => break,
                 Some(line) => {
@@ -204,7 +204,7 @@ impl<S: Read + Write> Peer<S> {
         if bodiless {
             message.whole = true;
         } else if message.field("transfer-encoding") == Some("chunked") {
-            message.whole = self.chunks(&mut message);
+            message.whole = self.read_chunked_body(&mut message);
         } else if let Some(length) = message.field("content-length").and_then(|text| text.parse().ok()) {
             let mut body = vec![0; length];
             message.whole = self.0.read_exact(&mut body).is_ok();
@@ -219,7 +219,7 @@ impl<S: Read + Write> Peer<S> {
 
     /// The next chunk of a body.
     pub fn chunk(&mut self) -> Vec<u8> {
-        let size = self.line().and_then(|line| usize::from_str_radix(&line, 16).ok()).unwrap();
+        let size = self.read_text_line().and_then(|line| usize::from_str_radix(&line, 16).ok()).unwrap();
         let mut chunk = vec![0; size + 2];
         self.0.read_exact(&mut chunk).unwrap();
         chunk.truncate(size);
@@ -227,9 +227,10 @@ impl<S: Read + Write> Peer<S> {
     }
 
     /// Reads a chunked body, appending trailers to the headers. Returns whether the body was complete.
-    fn chunks(&mut self, message: &mut Message) -> bool {
+    fn read_chunked_body(&mut self, message: &mut Message) -> bool {
         loop {
-            let Some(size) = self.line().and_then(|line| usize::from_str_radix(&line, 16).ok()) else {
+            let Some(size) = self.read_text_line().and_then(|line| usize::from_str_radix(&line, 16).ok())
+            else {
                 return false;
             };
             if size == 0 {
@@ -242,7 +243,7 @@ impl<S: Read + Write> Peer<S> {
             message.body.extend_from_slice(&chunk[..size]);
         }
         loop {
-            match self.line() {
+            match self.read_text_line() {
                 None => return false,
                 Some(line) if line.is_empty() => return true,
                 Some(line) => {
@@ -265,28 +266,31 @@ impl Gateway {
     }
 
     /// Starts a one-worker proxy with the given drain deadline.
-    pub fn start_draining(drain_deadline: Duration, document: &Document) -> Gateway {
+    pub fn start_with_drain_deadline(drain_deadline: Duration, document: &Document) -> Gateway {
         Gateway::start_config(1, Duration::ZERO, drain_deadline, document)
     }
 
     /// Starts a one-worker proxy with an access log. Close the log before reading its file.
-    pub fn start_logging(target: &AccessTarget, document: &Document) -> (Gateway, AccessLog) {
+    pub fn start_with_access_log(target: &AccessTarget, document: &Document) -> (Gateway, AccessLog) {
         let log = LogConfig { level: String::new(), json: true, access: target.clone(), disk_reserve: 0 };
         let log = AccessLog::open(&log).unwrap().unwrap();
-        let config = ProxyConfig { access_log: Some(log.handle()), ..config(1, Duration::ZERO, TIMEOUT) };
+        let config =
+            ProxyConfig { access_log: Some(log.handle()), ..proxy_config(1, Duration::ZERO, TIMEOUT) };
         (Gateway::start_proxy(config, document), log)
     }
 
     /// Starts a one-worker proxy with tracing. Close the returned [`Traces`] to flush all spans.
     pub fn start_tracing(target: &TracesConfig, document: &Document) -> (Gateway, Traces) {
         let traces = Traces::open(target, "n1", "0.0.0").unwrap();
-        let config = ProxyConfig { traces: Some(traces.handle()), ..config(1, Duration::ZERO, TIMEOUT) };
+        let config =
+            ProxyConfig { traces: Some(traces.handle()), ..proxy_config(1, Duration::ZERO, TIMEOUT) };
         (Gateway::start_proxy(config, document), traces)
     }
 
     /// Starts a one-worker proxy that binds `listener` on all addresses.
     pub fn start_exposed(listener: &str, document: &Document) -> Gateway {
-        let config = ProxyConfig { exposed: vec![listener.to_owned()], ..config(1, Duration::ZERO, TIMEOUT) };
+        let config =
+            ProxyConfig { exposed: vec![listener.to_owned()], ..proxy_config(1, Duration::ZERO, TIMEOUT) };
         Gateway::start_proxy(config, document)
     }
 
@@ -296,7 +300,7 @@ impl Gateway {
         drain_deadline: Duration,
         document: &Document,
     ) -> Gateway {
-        Gateway::start_proxy(config(workers, drain_wait, drain_deadline), document)
+        Gateway::start_proxy(proxy_config(workers, drain_wait, drain_deadline), document)
     }
 
     fn start_proxy(config: ProxyConfig, document: &Document) -> Gateway {
@@ -337,7 +341,7 @@ impl Gateway {
     }
 }
 
-fn config(workers: usize, drain_wait: Duration, drain_deadline: Duration) -> ProxyConfig {
+fn proxy_config(workers: usize, drain_wait: Duration, drain_deadline: Duration) -> ProxyConfig {
     ProxyConfig {
         workers,
         bind: BTreeMap::new(),
@@ -381,12 +385,12 @@ pub fn yaml(text: &str) -> Document {
     check::document(text).unwrap_or_else(|problems| panic!("{problems:#?}"))
 }
 
-/// The service of [`document`].
+/// Returns the only service of a gateway document that [`document`] created.
 pub fn service(document: &mut Document) -> &mut Service {
     document.services.get_mut("service").unwrap()
 }
 
-/// A route to `service`.
+/// Returns a route that forwards matching requests to the service named `service`.
 pub fn route(name: &str, path: PathPattern, methods: &[&str]) -> Route {
     let methods = methods.iter().map(|&method| method.to_owned()).collect();
     Route {

@@ -32,12 +32,12 @@ fn deregister(admin: SocketAddr, id: &str) {
     assert_eq!(json(admin, "DELETE", &format!("/v1/services/{id}"), "").0, 204);
 }
 
-fn ids(event: &Event) -> BTreeSet<&str> {
+fn instance_ids(event: &Event) -> BTreeSet<&str> {
     let instances = event.data["instances"].as_array().unwrap();
     instances.iter().map(|instance| instance["id"].as_str().unwrap()).collect()
 }
 
-fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
+fn to_owned_pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
     list.iter().map(|(name, id)| ((*name).to_owned(), (*id).to_owned())).collect()
 }
 
@@ -49,7 +49,7 @@ fn a_watcher_begins_with_a_snapshot_and_sees_every_kind_of_change() {
     let mut events = Events::open(admin, "/v1/watch");
     let snapshot = events.expect();
     assert_eq!((snapshot.name.as_str(), snapshot.id), ("snapshot", Some(first)));
-    assert_eq!(ids(&snapshot), BTreeSet::from(["a"]));
+    assert_eq!(instance_ids(&snapshot), BTreeSet::from(["a"]));
     assert_eq!((&snapshot.data["index"], &snapshot.data["config_version"]), (&first.into(), &0.into()));
     assert_eq!(snapshot.data["instances"][0]["address"], instance_address().to_string());
 
@@ -61,7 +61,7 @@ fn a_watcher_begins_with_a_snapshot_and_sees_every_kind_of_change() {
     assert_eq!(registered.id, response["index"].as_u64());
     register(&cluster, 0, "a", "api");
     deregister(admin, "a");
-    assert_eq!(events.take(3), pairs(&[("updated", "a"), ("deregistered", "a"), ("expired", "b")]));
+    assert_eq!(events.take(3), to_owned_pairs(&[("updated", "a"), ("deregistered", "a"), ("expired", "b")]));
     cluster.apply(0, "routes: []\n");
     let config = events.expect();
     assert_eq!((config.name.as_str(), &config.data["version"]), ("config", &1.into()));
@@ -74,38 +74,41 @@ fn service_watch_filters_events_and_reports_a_moved_instance_as_deregistered() {
     let admin = cluster.admin(0);
     let mut api = Events::open(admin, "/v1/watch?name=api");
     let mut web = Events::open(admin, "/v1/watch?name=web&since=0");
-    assert_eq!(ids(&api.expect()).len(), 0);
+    assert_eq!(instance_ids(&api.expect()).len(), 0);
     register(&cluster, 0, "a", "api");
     register(&cluster, 0, "o", "other");
     register(&cluster, 0, "a", "web");
     register(&cluster, 0, "b", "api");
-    assert_eq!(api.take(3), pairs(&[("registered", "a"), ("deregistered", "a"), ("registered", "b")]));
-    assert_eq!(web.take(1), pairs(&[("registered", "a")]));
+    assert_eq!(
+        api.take(3),
+        to_owned_pairs(&[("registered", "a"), ("deregistered", "a"), ("registered", "b")])
+    );
+    assert_eq!(web.take(1), to_owned_pairs(&[("registered", "a")]));
 }
 
 #[test]
 fn every_node_delivers_changes_once_in_order_and_watches_resume_elsewhere() {
-    const CHANGES: usize = 300;
+    const CHANGE_COUNT: usize = 300;
     let mut cluster = TestCluster::start(3);
     let mut watches: Vec<Events> =
         (0..3).map(|node| Events::open(cluster.admin(node), "/v1/watch?since=0")).collect();
     let mut expected = Vec::new();
-    for number in 0..CHANGES {
+    for number in 0..CHANGE_COUNT {
         expected.push(register(&cluster, number % 3, &format!("i{}", number % 50), "api"));
     }
     let seen = |events: &mut Events, count: usize| -> Vec<u64> {
         (0..count).map(|_| events.expect().id.unwrap()).collect()
     };
     for events in &mut watches {
-        assert_eq!(seen(events, CHANGES), expected);
+        assert_eq!(seen(events, CHANGE_COUNT), expected);
     }
-    let half = expected[CHANGES / 2];
+    let half = expected[CHANGE_COUNT / 2];
     for node in 0..3 {
         let mut since = Events::open(cluster.admin(node), &format!("/v1/watch?since={half}"));
         // A reconnecting browser sends the original URL together with `Last-Event-ID`.
         let mut last = Events::open_after(cluster.admin(node), "/v1/watch?since=0", Some(half));
-        assert_eq!(seen(&mut since, CHANGES / 2 - 1), expected[CHANGES / 2 + 1..]);
-        assert_eq!(seen(&mut last, CHANGES / 2 - 1), expected[CHANGES / 2 + 1..]);
+        assert_eq!(seen(&mut since, CHANGE_COUNT / 2 - 1), expected[CHANGE_COUNT / 2 + 1..]);
+        assert_eq!(seen(&mut last, CHANGE_COUNT / 2 - 1), expected[CHANGE_COUNT / 2 + 1..]);
     }
     // A node that has not applied the requested index yet waits for it.
     let newest = register(&cluster, 0, "last", "api");
@@ -143,11 +146,12 @@ fn slow_watcher_is_disconnected_with_410_without_affecting_others() {
     let tags = tags.join(",");
     let mut connection = Connection::open(admin).unwrap();
     let (mut slow, mut last) = (None, 0);
-    // Write more than the event ring and the socket buffers hold. The slow watcher joins late, while the ring
-    // still has the first event, because the kernel drops a connection that is not read for a minute.
+    // Produce more events than the node's event buffer and the socket buffers hold. The slow watcher connects
+    // as late as possible while the first event is still buffered, because the kernel drops a connection that
+    // is not read for a minute.
     for number in 0..600 {
         if number == 200 {
-            slow = Some(Events::open_small(admin, "/v1/watch?since=0"));
+            slow = Some(Events::open_with_small_buffer(admin, "/v1/watch?since=0"));
         }
         let body = format!(
             r#"{{"id":"i{}","name":"api","address":"h:1","ttl":"0s","metadata":{{{metadata}}},"tags":[{tags}]}}"#,
@@ -213,7 +217,8 @@ fn blocking_query_returns_on_a_matching_change_or_timeout() {
         assert_eq!(waiting.join().unwrap(), (registered, 1));
         registered
     });
-    // An index that this cluster has not given ends the wait at once, as after a restore.
+    // A blocking query returns immediately if its index is ahead of the cluster's, as can happen after a
+    // restore from backup.
     let began = Instant::now();
     assert_eq!(query("", woken + 1000, "60s"), (woken, 4));
     assert!(began.elapsed() < TIMEOUT);
@@ -238,13 +243,13 @@ fn disconnected_watchers_are_removed() {
 
 /// A TCP proxy in front of a node's peer port. While it is closed, traffic stalls without errors, as in a
 /// network partition.
-struct Gate {
+struct PartitionProxy {
     address: String,
     open: tokio::sync::watch::Sender<bool>,
 }
 
-impl Gate {
-    async fn before(target: SocketAddr) -> Self {
+impl PartitionProxy {
+    async fn start_in_front_of(target: SocketAddr) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (open, opened) = tokio::sync::watch::channel(true);
@@ -266,8 +271,8 @@ impl Gate {
     }
 }
 
-/// Takes a new snapshot and returns its index. Asserts that there is one instance at `base_index` and one
-/// more per later index.
+/// Resynchronizes the watcher from a registry snapshot and returns the snapshot's index. Asserts that no
+/// instance is missing, given one instance at `base_index` and one registration per later index.
 async fn resync(watcher: &mut Watcher, node: &Cluster, base_index: u64) -> u64 {
     let render = || async { node.read(|state| (state.index(), state.registry().len().to_string().into())) };
     let deadline = tokio::time::Instant::now() + TIMEOUT;
@@ -294,7 +299,7 @@ async fn installing_a_raft_snapshot_resets_watchers_which_then_resume() {
     let listeners: Vec<_> = (0..NODES).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let mut gates = Vec::new();
     for listener in &listeners {
-        gates.push(Gate::before(listener.local_addr().unwrap()).await);
+        gates.push(PartitionProxy::start_in_front_of(listener.local_addr().unwrap()).await);
     }
     let peers: Vec<String> = gates.iter().map(|gate| gate.address.clone()).collect();
     let started = listeners.into_iter().zip(&peers).zip(1..).map(|((listener, advertise), number)| {
@@ -352,7 +357,7 @@ async fn installing_a_raft_snapshot_resets_watchers_which_then_resume() {
     }
     gates[away].open.send_replace(true);
 
-    // The message that was in flight when the gate shut may still arrive before the snapshot.
+    // A Raft message that was in flight when the partition began may still arrive before the snapshot.
     let mut notification = next_change(&mut watcher).await;
     while matches!(notification, Notification::Events(_)) {
         notification = next_change(&mut watcher).await;

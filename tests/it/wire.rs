@@ -55,18 +55,18 @@ fn forwarding_headers_are_removed_from_trailers() {
 
 #[test]
 fn extra_bytes_after_a_response_close_the_upstream_connection() {
-    const GOOD: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
-    const EVIL: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
+    const VALID_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
+    const SMUGGLED_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
     // Send the extra bytes either together with the response or in a separate write.
     for at_once in [true, false] {
         let (written, both) = std::sync::mpsc::channel();
         let upstream = Upstream::start(move |mut peer| {
             while peer.request().is_some() {
                 if at_once {
-                    peer.send(&[GOOD, EVIL].concat());
+                    peer.send(&[VALID_RESPONSE, SMUGGLED_RESPONSE].concat());
                 } else {
-                    peer.send(GOOD);
-                    peer.send(EVIL);
+                    peer.send(VALID_RESPONSE);
+                    peer.send(SMUGGLED_RESPONSE);
                 }
                 written.send(()).unwrap();
             }
@@ -138,11 +138,11 @@ fn upload_below_the_minimum_rate_gets_408() {
 
 #[test]
 fn malformed_upload_during_the_response_does_not_trip_the_breaker() {
-    const LENGTH: usize = 64 << 20;
+    const BODY_BYTES: usize = 64 << 20;
     let upstream = Upstream::start(|mut peer| {
         peer.head();
-        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n"));
-        peer.send(&"x".repeat(LENGTH));
+        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n"));
+        peer.send(&"x".repeat(BODY_BYTES));
     });
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n\
@@ -160,7 +160,7 @@ fn malformed_upload_during_the_response_does_not_trip_the_breaker() {
         client.send("z");
         let mut rest = Vec::new();
         let _ = client.0.read_to_end(&mut rest);
-        assert!(rest.len() < LENGTH, "it is cut off");
+        assert!(rest.len() < BODY_BYTES, "it is cut off");
     }
 }
 
@@ -216,7 +216,7 @@ fn many_small_chunks_are_passed_on_whole() {
 
 #[test]
 fn endpoint_backpressure_does_not_count_against_the_upload_rate() {
-    // The endpoint starts reading only after the grace period.
+    // The endpoint starts reading only after the grace period of the minimum upload rate has ended.
     let upstream = Upstream::start(|mut peer| {
         std::thread::sleep(Duration::from_millis(1_500));
         if peer.request().is_some() {
@@ -226,19 +226,19 @@ fn endpoint_backpressure_does_not_count_against_the_upload_rate() {
     let limits = "limits: { body_rate_min: 1MiB, body_rate_grace: 1s }";
     let gateway = Gateway::start(&document(&upstream, limits));
     let mut client = gateway.client();
-    const LENGTH: usize = 16 << 20;
-    client.send(&format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {LENGTH}\r\n\r\n"));
-    client.send(&"x".repeat(LENGTH));
+    const BODY_BYTES: usize = 16 << 20;
+    client.send(&format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {BODY_BYTES}\r\n\r\n"));
+    client.send(&"x".repeat(BODY_BYTES));
     assert_eq!(client.response().status(), 200);
 }
 
 #[test]
 fn slow_reader_is_disconnected() {
-    const LENGTH: usize = 64 << 20;
+    const BODY_BYTES: usize = 64 << 20;
     let upstream = Upstream::start(|mut peer| {
         peer.request();
-        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n"));
-        peer.send(&"x".repeat(LENGTH));
+        peer.send(&format!("HTTP/1.1 200 OK\r\nContent-Length: {BODY_BYTES}\r\n\r\n"));
+        peer.send(&"x".repeat(BODY_BYTES));
     });
     let mut document = document(&upstream, "");
     document.services.get_mut("service").unwrap().timeouts.idle = Duration::from_millis(200);

@@ -78,12 +78,12 @@ impl Connection {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
         self.reader.get_mut().write_all(format!("{head}\r\n{body}").as_bytes())?;
-        let response = self.response()?;
+        let response = self.read_response()?;
         openapi::check(self.address, method, path, body, &response);
         Ok(response)
     }
 
-    fn line(&mut self) -> io::Result<String> {
+    fn read_head_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         if self.reader.read_line(&mut line)? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -91,14 +91,14 @@ impl Connection {
         Ok(line.trim_end().to_owned())
     }
 
-    fn response(&mut self) -> io::Result<Response> {
+    fn read_response(&mut self) -> io::Result<Response> {
         let broken = |line: &str| io::Error::new(io::ErrorKind::InvalidData, format!("not HTTP: {line}"));
-        let first = self.line()?;
+        let first = self.read_head_line()?;
         let status =
             first.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(|| broken(&first))?;
         let mut response = Response { status, headers: Vec::new(), body: Vec::new() };
         loop {
-            let line = self.line()?;
+            let line = self.read_head_line()?;
             if line.is_empty() {
                 break;
             }
@@ -107,7 +107,7 @@ impl Connection {
         }
         if response.header("transfer-encoding") == Some("chunked") {
             loop {
-                let size = self.line()?;
+                let size = self.read_head_line()?;
                 let size = usize::from_str_radix(&size, 16).map_err(|_| broken(&size))?;
                 let mut chunk = vec![0; size + 2];
                 self.reader.read_exact(&mut chunk)?;

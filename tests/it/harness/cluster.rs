@@ -44,7 +44,7 @@ pub struct Program {
 }
 
 /// Validates a gateway document against the JSON schema. Returns `None` if it is valid.
-fn refusal(document: &str) -> Option<String> {
+fn schema_violation(document: &str) -> Option<String> {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(config::check::schema()));
     let value = config::merge(document, &serde_json::json!({})).unwrap();
     SCHEMA.refusal(&serde_json::from_str(&value).unwrap())
@@ -60,8 +60,8 @@ pub fn gogate() -> Command {
 /// Returns an unused loopback address, never the same one twice. The port is below the ephemeral range, so
 /// that no outgoing connection takes it while a node restarts.
 pub fn free_address() -> SocketAddr {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    let mut given = GIVEN.lock().unwrap();
+    static ALLOCATED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    let mut given = ALLOCATED_PORTS.lock().unwrap();
     loop {
         let port = 12_000 + rand::random_range(0..18_000);
         let address = SocketAddr::from(([127, 0, 0, 1], port));
@@ -82,7 +82,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Writes the node files and starts nothing.
+    /// Writes the configuration files of `count` nodes without starting them.
     pub fn prepare(count: usize) -> Self {
         let dir = TempDir::new().unwrap();
         let peers: Vec<String> = (0..count).map(|_| free_address().to_string()).collect();
@@ -108,16 +108,18 @@ impl TestCluster {
         }
     }
 
-    /// Writes the file of a node that waits to be added to the cluster, and returns the node's index.
-    pub fn prepare_waiting(&mut self, role: &str) -> usize {
+    /// Writes the configuration file of a node that waits to be added to the cluster, and returns the node's
+    /// index.
+    pub fn prepare_joining_node(&mut self, role: &str) -> usize {
         let index = self.nodes.len();
         let cluster = format!("{{ name: test, join: true, role: {role} }}");
         self.nodes.push(Node::write(self.dir.path(), index, &free_address().to_string(), &cluster));
         index
     }
 
-    /// Writes the file of a learner that leaves the cluster when it stops, and returns the node's index.
-    pub fn prepare_temporary(&mut self) -> usize {
+    /// Writes the configuration file of a non-voting node that leaves the cluster when it stops, and returns
+    /// the node's index.
+    pub fn prepare_temporary_learner(&mut self) -> usize {
         let index = self.nodes.len();
         let cluster =
             format!("{{ name: test, peers: [\"{}\"], role: learner, temporary: true }}", self.nodes[0].peer);
@@ -126,7 +128,7 @@ impl TestCluster {
     }
 
     pub fn start_node(&mut self, node: usize) {
-        self.start_by(node, gogate());
+        self.start_node_with_command(node, gogate());
     }
 
     /// Starts a node that can have no more than `count` descriptors.
@@ -134,7 +136,7 @@ impl TestCluster {
         let mut shell = Command::new("sh");
         let script = format!("ulimit -n {count}; exec \"$0\" \"$@\"");
         shell.args(["-c", &script, env!("CARGO_BIN_EXE_gogate")]).stdin(Stdio::null());
-        self.start_by(node, shell);
+        self.start_node_with_command(node, shell);
     }
 
     /// Starts a node with its data directory mounted read-only. Returns `false` if the system does not permit
@@ -151,7 +153,7 @@ impl TestCluster {
         let script = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\" && exec \"$@\"";
         let mut command = unshare();
         command.args(["sh", "-c", script]).arg(self.data_dir(node)).arg(env!("CARGO_BIN_EXE_gogate"));
-        self.start_by(node, command);
+        self.start_node_with_command(node, command);
         true
     }
 
@@ -165,7 +167,7 @@ impl TestCluster {
     }
 
     /// Starts a node with the given command, which may set environment variables or wrap the binary.
-    pub fn start_by(&mut self, node: usize, mut gogate: Command) {
+    pub fn start_node_with_command(&mut self, node: usize, mut gogate: Command) {
         let Node { name, file, process, .. } = &mut self.nodes[node];
         let log = File::options()
             .create(true)
@@ -190,9 +192,9 @@ impl TestCluster {
     }
 
     /// Waits for a node to exit by itself and asserts that it succeeded.
-    pub fn wait_for_end(&mut self, node: usize) {
+    pub fn await_successful_exit(&mut self, node: usize) {
         let mut process = self.nodes[node].process.take().expect("the node is running");
-        assert!(process.ended().success());
+        assert!(process.wait_for_exit().success());
     }
 
     pub fn signal(&self, node: usize, signal: rustix::process::Signal) {
@@ -217,14 +219,14 @@ impl TestCluster {
     }
 
     /// Exhausts a node's file descriptors by lowering its limit and opening idle connections to `port`.
-    pub fn take_free_descriptors(&self, node: usize, port: SocketAddr) -> Vec<TcpStream> {
-        const MAX: usize = 64;
+    pub fn exhaust_descriptors(&self, node: usize, port: SocketAddr) -> Vec<TcpStream> {
+        const DESCRIPTOR_LIMIT: usize = 64;
         let process = self.nodes[node].process.as_ref().expect("the node is running").child.id();
         let is_used = |number: &usize| Path::new(&format!("/proc/{process}/fd/{number}")).is_symlink();
-        self.limit_descriptors(node, MAX as u64);
+        self.limit_descriptors(node, DESCRIPTOR_LIMIT as u64);
         let mut idle = Vec::new();
         eventually(EXIT_TIMEOUT, "all descriptors are taken", || {
-            let free = MAX - (0..MAX).filter(is_used).count();
+            let free = DESCRIPTOR_LIMIT - (0..DESCRIPTOR_LIMIT).filter(is_used).count();
             idle.extend((0..free).map(|_| TcpStream::connect(port).unwrap()));
             if free == 0 { Ok(()) } else { Err(format!("{free} are free")) }
         });
@@ -300,7 +302,7 @@ impl TestCluster {
     pub fn apply(&self, node: usize, document: &str) -> Value {
         let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
         assert_eq!(status, 200, "{response}");
-        assert_eq!(refusal(document), None, "{document:.1000}");
+        assert_eq!(schema_violation(document), None, "{document:.1000}");
         response
     }
 
@@ -308,12 +310,12 @@ impl TestCluster {
     #[track_caller]
     pub fn register(&self, node: usize, id: &str, name: &str, address: SocketAddr) -> Value {
         let body = format!(r#"{{"id":"{id}","name":"{name}","address":"{address}","ttl":"0s"}}"#);
-        self.register_as(node, &body)
+        self.register_from_json(node, &body)
     }
 
     /// Registers the instance in `body`. Retries on 503 and 504, because the leader may just have died.
     #[track_caller]
-    pub fn register_as(&self, node: usize, body: &str) -> Value {
+    pub fn register_from_json(&self, node: usize, body: &str) -> Value {
         eventually(READY_TIMEOUT, "the instance is registered", || {
             match json(self.admin(node), "POST", "/v1/services?timeout=20s", body) {
                 (503 | 504, response) => Err(response.to_string()),
@@ -402,7 +404,7 @@ impl Node {
     fn write(dir: &Path, index: usize, peer: &str, cluster: &str) -> Self {
         let name = format!("n{}", index + 1);
         let (admin, web, file) = (free_address(), free_address(), dir.join(format!("{name}.yaml")));
-        openapi::expect_at(admin);
+        openapi::enable_validation_for(admin);
         let data = dir.join(&name);
         let content = format!(
             "node:    {{ name: {name}, data_dir: \"{}\", workers: 1 }}\n\
@@ -431,10 +433,10 @@ impl Program {
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> std::process::ExitStatus {
         self.signal(rustix::process::Signal::TERM);
-        self.ended()
+        self.wait_for_exit()
     }
 
-    fn ended(&mut self) -> std::process::ExitStatus {
+    fn wait_for_exit(&mut self) -> std::process::ExitStatus {
         eventually(EXIT_TIMEOUT, "the process ends", || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("it runs".to_owned()),

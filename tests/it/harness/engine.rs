@@ -1,4 +1,4 @@
-//! A simulated Docker engine, on a socket in a temporary folder.
+//! A simulated Docker engine on a Unix socket in a temporary directory.
 
 use std::{
     collections::BTreeMap,

@@ -52,7 +52,7 @@ impl Events {
 
     /// Opens an event stream with a small receive buffer, so that backpressure starts early.
     #[track_caller]
-    pub fn open_small(address: SocketAddr, path: &str) -> Self {
+    pub fn open_with_small_buffer(address: SocketAddr, path: &str) -> Self {
         let stream = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
         socket2::SockRef::from(&stream).set_recv_buffer_size(16 << 10).unwrap();
         Self::request(stream, path, "")
@@ -66,13 +66,13 @@ impl Events {
             .write_all(format!("GET {path} HTTP/1.1\r\nhost: {address}\r\n{fields}\r\n").as_bytes())
             .unwrap();
         let mut events = Self { reader: BufReader::new(stream), text: String::new(), comments: Vec::new() };
-        let head = events.head();
+        let head = events.read_response_head();
         assert!(head.starts_with("HTTP/1.1 200"), "{path}: {head}");
         assert!(head.contains("content-type: text/event-stream"), "{head}");
         events
     }
 
-    fn head(&mut self) -> String {
+    fn read_response_head(&mut self) -> String {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert!(self.reader.read_line(&mut head).unwrap() > 0, "the connection ended: {head}");
@@ -86,7 +86,7 @@ impl Events {
             if let Some((block, rest)) = self.text.split_once("\n\n") {
                 let (block, rest) = (block.to_owned(), rest.to_owned());
                 self.text = rest;
-                if let Some(event) = self.event(&block) {
+                if let Some(event) = self.parse_event(&block) {
                     return Ok(Some(event));
                 }
                 continue;
@@ -119,7 +119,7 @@ impl Events {
         (0..count).map(|_| named(self.expect())).collect()
     }
 
-    fn event(&mut self, block: &str) -> Option<Event> {
+    fn parse_event(&mut self, block: &str) -> Option<Event> {
         let (mut id, mut name, mut data) = (None, String::new(), String::new());
         for line in block.lines() {
             match line.split_once(": ") {

@@ -18,7 +18,7 @@ pub use events::{Event, Events};
 pub use service::TestService;
 
 /// The polling interval of [`eventually`].
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls `check` until it succeeds and returns its value. Panics with the last error after `within`.
 #[track_caller]
@@ -30,13 +30,13 @@ pub fn eventually<T>(within: Duration, condition: &str, mut check: impl FnMut() 
             Err(seen) if Instant::now() > deadline => {
                 panic!("not within {within:?}: {condition}\nlast seen: {seen}")
             }
-            Err(_) => std::thread::sleep(POLL),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
-/// Returns whether a metrics line ends with `wanted` or is the series `wanted`. A value of 1 therefore does
-/// not match 10.
+/// Returns whether a line of `metrics` ends with `wanted`, or belongs to the series named `wanted`. Unlike a
+/// substring search, `requests 1` does not match `requests 10`.
 pub fn has_metric(metrics: &str, wanted: &str) -> bool {
     let is_it = |line: &str| {
         line.ends_with(wanted) || line.rsplit_once(' ').is_some_and(|(series, _)| series == wanted)

@@ -24,7 +24,7 @@ pub static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
 static SCHEMAS: LazyLock<Schema> = LazyLock::new(|| Schema::new(DOCUMENT.clone()));
 
 /// The addresses of the admin APIs whose responses are validated.
-static ADMINS: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+static VALIDATED_ADMIN_ADDRESSES: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 
 fn forbid_additional_properties(schema: &mut Value) {
     match schema {
@@ -50,7 +50,7 @@ pub fn resolved(value: &Value) -> &Value {
 }
 
 /// Returns the operations for a request path, or `None` if the path is undocumented.
-fn operations(path: &str) -> Option<&'static Map<String, Value>> {
+fn operations_for_path(path: &str) -> Option<&'static Map<String, Value>> {
     let fits = |template: &str| {
         let parts = template.split('/').zip(path.split('/'));
         template.split('/').count() == path.split('/').count()
@@ -63,23 +63,23 @@ fn operations(path: &str) -> Option<&'static Map<String, Value>> {
 }
 
 /// Enables OpenAPI validation for responses from `admin`.
-pub fn expect_at(admin: SocketAddr) {
-    ADMINS.lock().unwrap().insert(admin);
+pub fn enable_validation_for(admin: SocketAddr) {
+    VALIDATED_ADMIN_ADDRESSES.lock().unwrap().insert(admin);
 }
 
 /// Panics if the response to a documented operation does not conform to the OpenAPI document.
 #[track_caller]
 pub fn check(address: SocketAddr, method: &str, target: &str, sent: &str, response: &Response) {
-    if !ADMINS.lock().unwrap().contains(&address) {
+    if !VALIDATED_ADMIN_ADDRESSES.lock().unwrap().contains(&address) {
         return;
     }
-    if let Some(why) = violation(method, target, sent, response) {
+    if let Some(why) = find_openapi_violation(method, target, sent, response) {
         panic!("{method} {target}: {} {}\nby openapi.json: {why}", response.status, response.text());
     }
 }
 
-fn violation(method: &str, target: &str, sent: &str, response: &Response) -> Option<String> {
-    let call = operations(target.split('?').next().unwrap())?.get(&method.to_ascii_lowercase())?;
+fn find_openapi_violation(method: &str, target: &str, sent: &str, response: &Response) -> Option<String> {
+    let call = operations_for_path(target.split('?').next().unwrap())?.get(&method.to_ascii_lowercase())?;
     let Some(documented) = call["responses"].get(response.status.to_string()).map(resolved) else {
         return Some("undocumented status".into());
     };
