@@ -141,7 +141,8 @@ pub fn name(text: &str) -> Result<String, Refusal> {
     Ok(text.to_ascii_lowercase())
 }
 
-/// A host name or an IPv4 address (RFC 1123 section 2.1, and the underscores that containers use).
+/// Validates a host name or an IPv4 address (RFC 1123, section 2.1). Underscores are accepted because
+/// container names use them.
 fn host_name(host: &str) -> Result<(), String> {
     let label_ok = |label: &str| {
         (1..=63).contains(&label.len())

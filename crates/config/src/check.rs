@@ -87,7 +87,8 @@ fn example() -> Option<String> {
 
 fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let field = Field { node: root, path: String::new(), report: &report };
-    // Templates render a missing value as `{}`, and applying that would delete every route.
+    // Reject `{}`, because tools such as Helm render a missing value that way, and applying an empty document
+    // would delete every route.
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
         field.problem_unless_stored(EMPTY, example());
     }

@@ -65,7 +65,7 @@ pub struct Field<'a> {
     pub report: &'a Report,
 }
 
-/// A mapping whose keys are known.
+/// A YAML mapping whose keys have been checked against the allowed keys of a configuration section.
 pub struct Section<'a> {
     /// The mapping that contains the section's keys.
     pub field: Field<'a>,
@@ -217,7 +217,7 @@ impl<'a> Field<'a> {
         Some(read)
     }
 
-    /// The items of a list.
+    /// Reads the items of a YAML list. `of` describes the items in error messages.
     pub fn list(&self, of: &str) -> Option<Vec<Field<'a>>> {
         let Value::List(items) = &self.node.value else {
             let suggestion = match &self.node.value {
@@ -279,7 +279,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// A whole number in a range.
+    /// Reads an integer, and reports a problem unless it is between `from` and `to`.
     pub fn integer(&self, from: u64, to: u64) -> Option<u64> {
         let expected = || format!("a whole number from {from} to {to}");
         let Value::Scalar { text, style } = &self.node.value else {
@@ -338,7 +338,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// A duration in a range.
+    /// Reads a duration, and reports a problem unless it is between `from` and `to`.
     pub fn duration(&self, from: Duration, to: Duration) -> Option<Duration> {
         let Value::Scalar { text, .. } = &self.node.value else {
             self.unexpected("a duration such as 250ms, 5s, 1m or 24h");
@@ -360,7 +360,7 @@ impl<'a> Field<'a> {
         Some(duration)
     }
 
-    /// A size in bytes in a range.
+    /// Reads a size in bytes, and reports a problem unless it is between `from` and `to`.
     pub fn size(&self, from: u64, to: u64) -> Option<u64> {
         let expected = "a size such as 512, 32KiB or 10MB";
         let Value::Scalar { text, .. } = &self.node.value else {

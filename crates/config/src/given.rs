@@ -61,7 +61,8 @@ pub struct Setting {
 pub struct Overrides {
     /// The keys that may be overridden, in addition to `bind.<listener>`.
     settings: Vec<Setting>,
-    /// Values by key path. Each position has line 0, and a one-based index into `sources` as its column.
+    /// The overriding values by key path. They have no position in a file, so each node has line 0, and its
+    /// column holds the one-based index of its variable or flag in `sources`.
     values: Vec<(String, Node)>,
     sources: Vec<String>,
     problems: Vec<Problem>,
@@ -173,7 +174,7 @@ impl Overrides {
         self.refuse(source, format!("unknown key `{}`", shown(path)), suggestion);
     }
 
-    /// Puts all values into a tree.
+    /// Writes the values from environment variables and flags into the node file's YAML tree.
     pub fn fill(&mut self, tree: &mut Node) {
         for (path, node) in std::mem::take(&mut self.values) {
             insert(tree, &path, node);

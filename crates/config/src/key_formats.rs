@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use super::yaml::{self, Node, Value};
 
-/// Release 0.1.0 has this format. A cluster with a lower one is new and is about to raise it.
+/// The storage format version of release 0.1.0. Only a newly formed cluster has a lower version, until its
+/// leader raises the version.
 const FIRST_RELEASED: u8 = 4;
 
 /// The keys that each format added. `*` stands for any name or list item, and a key includes the keys below it. A test
@@ -92,7 +93,7 @@ fn newer_keys(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
     let newer = ADDED.iter().filter(|(since, _)| *since > format);
     let mut keys: BTreeSet<_> =
         newer.flat_map(|(since, keys)| keys.iter().map(|key| (*key, *since))).collect();
-    // An upgraded cluster has no newer keys, and does not need to parse the text.
+    // Skip parsing the document if the cluster's storage format already supports every configuration key.
     if !keys.is_empty() {
         let root = yaml::parse(text).ok().flatten();
         keys.retain(|(key, _)| root.as_ref().is_some_and(|root| contains(root, key)));

@@ -28,7 +28,8 @@ const READS_MAX: usize = 64;
 static READS: Mutex<usize> = Mutex::new(0);
 static READ_ENDED: Condvar = Condvar::new();
 
-/// The message to log when [`Stamp::lost_its_name`] returns true.
+/// The message to log when a bind-mounted file was replaced outside the container, as detected by
+/// [`Stamp::lost_its_name`].
 pub const LOST_ITS_NAME: &str = "the file was replaced outside, and its mount still shows the old one: restart the container, or mount the folder instead";
 
 /// File metadata used to detect changes.
@@ -58,13 +59,14 @@ pub struct Changing {
 /// A permit for one concurrent read, released on drop.
 struct ReadPermit;
 
-/// Returns a file's stamp, or `None` if its metadata cannot be read.
+/// Returns the metadata used to detect changes to a file, or `None` if the metadata cannot be read.
 #[must_use]
 pub fn stamp(path: &Path) -> Option<Stamp> {
     fs::metadata(path).ok().as_ref().map(stamp_of)
 }
 
-/// Reads a text file and strips its byte-order mark. Also returns the stamp from before the read.
+/// Reads a text file and strips its byte-order mark. Also returns the file's metadata from before the read,
+/// for detecting later changes.
 ///
 /// # Errors
 /// Fails if the file is not a regular UTF-8 file, exceeds `bytes_max`, or cannot be read in time.
@@ -75,7 +77,7 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     thread::Builder::new().name("named-file".to_owned()).spawn(move || {
         let read = read_regular(&path, bytes_max);
         drop(permit);
-        // The caller may have timed out.
+        // Ignore a failed send, because the caller may have timed out and dropped the receiver.
         let _ = sender.send(read);
     })?;
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, "its file system does not respond");

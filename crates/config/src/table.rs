@@ -68,7 +68,8 @@ pub struct WithDefault<K> {
 /// A key that defaults to the `Default` value of its type.
 pub struct OrEmpty<K>(Optional<K>);
 
-/// A second value that is read from a key, with another default.
+/// A struct field without a configuration key of its own. It parses another field's key, but has a different
+/// default.
 pub struct DerivedField<K, T> {
     key: &'static str,
     kind: K,

@@ -71,11 +71,11 @@ pub const ENTRIES_MAX: usize = 1000;
 pub enum Role {
     /// May read everything except secrets.
     Read,
-    /// Register instances of some services, send their heartbeats and remove them.
+    /// May register instances of the permitted services, send their heartbeats and remove them.
     Register,
-    /// Change the document, and any instance.
+    /// May change the gateway document and any registered instance.
     Write,
-    /// Change the cluster, and see secrets.
+    /// May manage the cluster and read secrets.
     Admin,
 }
 

@@ -19,7 +19,8 @@ use gogate_config::{
     spec::{RedirectSpec, RespondSpec},
 };
 
-/// The maximum length of a list of cases. A longer list fails closed as a whole.
+/// The maximum number of cases (candidate routes) in a list. A longer list is replaced by a single 503
+/// response.
 const CASES_MAX: usize = 2000;
 
 /// The conditions of a single route, all of which a request must meet.

@@ -125,7 +125,7 @@ fn is_local(domain: &str) -> bool {
 }
 
 impl ExternalAccount {
-    /// The bytes of `hmac`.
+    /// Returns the external account's HMAC key, decoded from base64.
     #[must_use]
     pub fn key(&self) -> Vec<u8> {
         decoded(&self.hmac.0).unwrap_or_default()
@@ -154,7 +154,7 @@ impl Challenge {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// The suggestion shown for a wildcard domain that cannot be ordered.
 pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name each host";

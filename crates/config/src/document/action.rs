@@ -146,7 +146,7 @@ impl Part {
     ];
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// Returns the route's action, and reports a problem unless exactly one is set.
 pub(super) fn action(

@@ -329,7 +329,8 @@ fn realm(field: &Field<'_>) -> Option<String> {
 fn forwarded_header(field: &Field<'_>) -> Option<HeaderName> {
     let name = editable(field, field.text_as("the name of a header field")?, &[])?;
     if name == header::AUTHORIZATION || name == header::COOKIE {
-        // Identity headers are stripped from requests, but other policies and services need these two.
+        // These two headers cannot carry the client's identity, because identity headers are stripped from
+        // incoming requests, and other policies and services need them.
         field.problem(
             format!("`{name}` carries credentials and cannot be used here"),
             Some("choose another field".into()),

@@ -138,7 +138,7 @@ impl From<BudgetKeys> for Budget {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// Parses all budgets. An invalid budget gets a placeholder, so that references to it cause no further
 /// errors.

@@ -42,7 +42,7 @@ impl Coding {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// Replaces empty `codings` and `types` lists with their defaults.
 pub(super) fn compress(mut compress: Compress, _: &Section<'_>) -> Option<Compress> {

@@ -84,7 +84,7 @@ const ALGORITHMS: [(&str, TsigAlgorithm); 3] = [
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 impl DnsServer {
-    /// The bytes of the key.
+    /// Returns the TSIG key that signs DNS updates, decoded from base64.
     #[must_use]
     pub fn key(&self) -> Vec<u8> {
         BASE64_STANDARD.decode(&self.key.0).unwrap_or_default()
@@ -99,7 +99,7 @@ impl TsigAlgorithm {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// Builds the solver, which requires either `command` or a server with a TSIG key.
 pub(super) fn solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> {

@@ -58,7 +58,7 @@ pub enum Probe {
     Http,
 }
 
-// === reading ===
+// === parsing and validation ===
 
 pub(super) fn health_check(mut check: HealthCheck, section: &Section<'_>) -> Option<HealthCheck> {
     if let Some(place) = check.headers.iter().position(|(name, _)| *name == header::HOST) {

@@ -37,7 +37,7 @@ struct MatchKey<'a> {
     query: &'a [(String, Wanted)],
 }
 
-/// The routes of one host and path, in the order of the document.
+/// Route indexes in document order, grouped by host and path pattern.
 type ByPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
 /// Reports duplicate and shadowed routes. `listeners` is the number of HTTP listeners.

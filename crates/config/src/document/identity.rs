@@ -18,7 +18,7 @@ use super::{
     subset::declared_name,
 };
 
-/// Fills in [`Route::reserved_fields`].
+/// Records in each route's [`Route::reserved_fields`] the identity headers that clients may not supply.
 pub(super) fn reserve_fields(
     routes: &mut [Route],
     listeners: &BTreeMap<String, Listener>,
@@ -48,7 +48,8 @@ pub(super) fn reserve_fields(
                 .or_default()
                 .extend(kinds.iter().flat_map(|kind| kind.identity_fields()));
         }
-        // A header is not reserved if this route verifies it as a credential on all its listeners.
+        // Clients may still send an identity header if this route verifies that header as a credential on all
+        // its listeners.
         let verified = lists.map(|inherited| {
             let kinds = ways(route.policies_with(inherited).collect());
             let places = kinds.into_iter().flat_map(PolicyKind::credential_places);

@@ -189,7 +189,7 @@ fn may_traverse(rest: &str) -> bool {
         || text.split(|c| !is_word(c)).any(|word| word == "..")
 }
 
-// === reading ===
+// === parsing and validation ===
 
 fn algorithm(field: &Field<'_>) -> Option<Algorithm> {
     let text = field.scalar_as("an algorithm such as RS256")?;
@@ -287,7 +287,8 @@ fn key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<&'stati
         let symmetric = jose::is_symmetric(*algorithm);
         let fits = match key {
             "secret" | "secret_file" => symmetric,
-            // A secret is not fetched over a network.
+            // These sources hold only public keys, so they cannot supply the shared secret of an HMAC
+            // algorithm.
             "public_key" | "public_key_file" | "jwks_url" => !symmetric,
             _ => true,
         };

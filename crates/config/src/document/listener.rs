@@ -175,7 +175,7 @@ pub(super) fn inherited_lists<'a>(
     names.iter().filter_map(|name| listeners.get_key_value(name)).map(entry).collect()
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// The listeners of a document that names none: `web` on loopback.
 #[must_use]

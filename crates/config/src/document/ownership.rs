@@ -33,7 +33,8 @@ fn part_of<'a>(field: &Field<'a>) -> &'a str {
 /// conflict.
 pub(super) fn report(routes: &[Route<'_>]) -> bool {
     let everything = PathPattern::Prefix("/".into());
-    // For a host and a path, the first route of each part on each list of listeners.
+    // Tracks which document parts use each host and path. One route is recorded per part and list of
+    // listeners.
     let mut taken: HashMap<(&HostPattern, &PathPattern), Vec<(&str, &Route<'_>)>> = HashMap::new();
     let mut is_good = true;
     if routes.iter().all(|route| part_of(route.field) == DEFAULT_PART) {
@@ -48,7 +49,8 @@ pub(super) fn report(routes: &[Route<'_>]) -> bool {
             is_common || route.listeners.is_empty() || other.listeners.is_empty()
         };
         if let Some((_, other)) = others.iter().find(|(owner, other)| *owner != part && meets(other)) {
-            // Report the conflict in the submitted part. Only its entries have line numbers.
+            // Report the conflict at the route that the caller submitted. Routes of the stored document have
+            // line number 0.
             let (new, old) = if route.field.node.place.line == 0 { (*other, route) } else { (route, *other) };
             let problem =
                 format!("route `{}` of the part `{}` has this host and path", old.name, part_of(old.field));

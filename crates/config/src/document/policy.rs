@@ -175,7 +175,7 @@ pub struct Policy {
     pub kinds: Vec<PolicyKind>,
 }
 
-/// One thing that a policy does.
+/// One effect of a policy, such as JWT authentication or compression, with its settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicyKind {
     /// Assigns an ID to each request.
@@ -355,7 +355,7 @@ impl PolicyKind {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 pub(crate) fn policies(
     top: &Section<'_>,
@@ -376,8 +376,9 @@ fn policy(
 ) -> Option<Policy> {
     let before = field.report.len();
     let section = field.section(PolicyKeys::keys())?;
-    // A null access check is valid, because generators emit null for omitted keys. Warn anyway, because
-    // deleting the last entry of a list also produces null.
+    // A null value for a key such as `ip_allow` disables that access check. This is valid because YAML
+    // generators emit null for omitted keys, but it gets a warning because deleting the last entry of a list
+    // also produces null.
     let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "forward_auth", "any_of"];
     for guard in guards.into_iter().filter_map(|key| field.child(key)).filter(Field::is_null) {
         guard.warning("without a value it lets everybody in", Some("give it one, or remove the key".into()));

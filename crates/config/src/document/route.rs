@@ -128,7 +128,7 @@ impl Route {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 pub(super) fn routes(
     top: &Section<'_>,
@@ -252,7 +252,8 @@ fn check_redirect_loop(item: &Field<'_>, route: &Route) {
         PathPattern::Exact(path) if route.matches.query.is_empty() => Some(path.as_str()),
         _ => None,
     };
-    // A policy may have changed the path.
+    // Only a route without policies is certain to loop, because a policy may rewrite the path before the
+    // redirect.
     if route.policies.is_empty() && action::is_redirect_loop(redirect, exact) {
         let suggestion = "name another scheme, host or path in `redirect.to`".into();
         item.problem("the redirect leads back to this route, over and over", Some(suggestion));

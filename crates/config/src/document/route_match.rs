@@ -63,7 +63,7 @@ pub struct Match {
     pub query: Vec<(String, Wanted)>,
 }
 
-/// `host` and `one_level` of a [`Match`].
+/// A host pattern, and whether its wildcard matches only one DNS label.
 pub type Hosts<'a> = (&'a HostPattern, bool);
 
 /// A condition on a header or query parameter.
@@ -97,7 +97,7 @@ impl Match {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Match> {
     let section = field.section(MatchKeys::keys())?;

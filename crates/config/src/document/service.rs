@@ -224,12 +224,14 @@ pub struct Endpoint {
     pub address: String,
     /// 1 … 65535; used by the weighted balancers.
     pub weight: u32,
-    /// 0 is used first; see [`Service::min_healthy_percent`].
+    /// The failover priority. Endpoints with 0 are used first, and higher numbers are backups; see
+    /// [`Service::min_healthy_percent`].
     pub priority: u16,
     /// Whether the resolved address must be checked before connecting, unless the service has
     /// `allow_loopback`. Set for instances registered by a token with the `register` role.
     pub is_checked: bool,
-    /// The epoch of the latest registration with this address, or 0 if there is none.
+    /// Identifies the latest registration of an instance with this address, or is 0 if no instance is
+    /// registered there.
     pub epoch: u64,
 }
 
@@ -257,7 +259,7 @@ impl Endpoint {
     }
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// Parses a percentage such as `50%`. The sign is required, because a bare number could also be a fraction.
 fn percent(field: &Field<'_>) -> Option<u32> {

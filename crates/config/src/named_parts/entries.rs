@@ -277,7 +277,8 @@ impl Entry {
     }
 }
 
-/// Entries of one text, each with the number of routes before it.
+/// Yields each entry with the number of routes before it, which is a route's index in error paths such as
+/// `routes[2]`.
 pub(super) fn numbered(entries: &Entries) -> impl Iterator<Item = (usize, &Entry)> {
     entries.all.iter().scan(0, |routes, entry| {
         let index = *routes;

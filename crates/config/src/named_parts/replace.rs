@@ -92,7 +92,8 @@ pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     Cow::Owned(new.text())
 }
 
-/// Guards against an empty template output deleting all routes of a part.
+/// Rejects an empty replacement for a document part, so that a file that is accidentally empty cannot delete
+/// all routes of that part.
 ///
 /// # Errors
 /// Fails if `text` is empty, null, `{}` or not valid YAML.
@@ -166,7 +167,7 @@ fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
     check::tree(&entries.tree(None)).err().unwrap_or_default().into_iter().map(locate).collect()
 }
 
-/// The entry that a path leads into, and the rest of the path.
+/// Resolves a key path such as `services.api.timeouts` to its document entry and the remainder of the path.
 fn entry_at<'a>(entries: &'a Entries, routes: &[&'a Entry], path: &str) -> Option<(&'a Entry, String)> {
     if let Some((index, rest)) = path.strip_prefix("routes[").and_then(|path| path.split_once(']')) {
         return Some((routes.get(index.parse::<usize>().ok()?)?, rest.to_owned()));

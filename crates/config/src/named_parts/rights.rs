@@ -180,7 +180,8 @@ impl<'a> Change<'a> {
         for route in &document.routes {
             let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
             let has_guard = policies.flat_map(|policy| &policy.kinds).any(PolicyKind::restricts_access);
-            // An unprotected catch-all route is only a fallback and claims no hosts.
+            // A route without a host or access restriction is only a fallback, so it does not keep other
+            // parts from using any host.
             if route.matches.host != HostPattern::Any || has_guard {
                 hosts.extend(other("routes", &route.name).map(|owner| (&route.matches.host, owner)));
             }
@@ -270,7 +271,8 @@ impl<'a> Change<'a> {
         let wider = parents(name).map(|parent| HostPattern::Wildcard(parent.into()));
         let (wider, owner) =
             wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
-        // Only a grant narrower than the other part's pattern counts as a deliberate exception.
+        // The token may override another part's wildcard only if it was granted a narrower host pattern,
+        // which shows that the administrator intended the overlap.
         if grants.any(|granted| granted != *wider && covers(wider, granted)) {
             return None;
         }
@@ -336,7 +338,8 @@ impl<'a> Change<'a> {
         if let Some(reason) = (self.limited.forbidden)(address) {
             return Some((format!("connect to `{address}`, because {reason}"), ASK_ADMINISTRATOR));
         }
-        // A host name needs a grant, because its owner can point it at any address.
+        // The token needs explicit permission to use a host name as an endpoint, because the name's owner can
+        // point it at any address.
         let name = HostPattern::Exact(
             address.rsplit_once(':').map_or(address, |(name, _)| name).to_ascii_lowercase(),
         );

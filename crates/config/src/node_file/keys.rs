@@ -265,7 +265,7 @@ pub(crate) fn settings() -> Vec<Setting> {
     found
 }
 
-// === reading ===
+// === parsing and validation ===
 
 /// Collects the files of a TLS section and reports missing ones. Returns `None` for an empty section.
 fn tls_files(

@@ -58,7 +58,8 @@ fn find_restorations<'a>(new: &Node, old: &'a Node) -> Restorations<'a> {
         let Some(text) = text_of(node).map(str::trim_end).filter(|text| text.contains(MARK)) else { return };
         let is_shown =
             |old: &&Node| secrets.shown.get(&old.place).is_some_and(|shown| text == MARK || text == shown);
-        // A value that was redacted only because of an alias would become visible if the alias were removed.
+        // A value may be hidden only because a YAML alias also uses it as a secret. Restore it only if it
+        // stays redacted in the edited document.
         let stays_hidden = |old: &&Node| {
             new_secrets.shown.contains_key(&node.place)
                 || text_of(old).is_some_and(|text| masked(text, Secrecy::Open).is_some())

@@ -1,5 +1,5 @@
-//! Evaluates Caddy's directives from last to first. Each directive wraps or replaces the cases of the
-//! directives that follow it.
+//! Translates Caddy's directives into cases, which pair a request condition with an outcome. Directives are
+//! evaluated from last to first, because each one modifies or replaces the result of those that follow it.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 
@@ -53,7 +53,8 @@ impl<'a> CaddyTranslator<'a> {
             let position =
                 |step: &Step<'_>| DIRECTIVE_ORDER.split_whitespace().position(|known| known == name(step));
             steps.sort_by_key(|step| (position(step), !step.has_matcher));
-            // The longest path comes first, but does not overtake a matcher of another kind.
+            // Sort directives by descending path length, as Caddy does, but never move a directive ahead of
+            // one whose matcher is not a path.
             let length = |path: &str| (path.trim_end_matches('*').len(), !path.ends_with('*'));
             for run in steps.chunk_by_mut(|a, b| name(a) == name(b) && a.path.and(b.path).is_some()) {
                 run.sort_by_key(|step| std::cmp::Reverse(step.path.map(length)));

@@ -106,7 +106,8 @@ impl<'a> NginxTranslator<'a> {
         let (scheme, https) = if is_tls { ("https", "on") } else { ("http", "") };
         let port = port.to_string();
         let known = [("server_name", first), ("server_port", &port), ("scheme", scheme), ("https", https)];
-        // The variables of features that gogate lacks are always empty.
+        // Expand the nginx variables for TLS early data and cache status to empty strings, because gogate has
+        // neither feature.
         let empty = [("ssl_early_data", ""), ("upstream_cache_status", "")];
         known.into_iter().chain(empty).for_each(|(name, value)| scope.set(name, value));
         let verify = scope.last("ssl_verify_client").filter(|verify| is_tls && verify.argument(0) != "off");

@@ -1,5 +1,5 @@
-//! Applies Traefik middlewares from last to first. Each middleware wraps or replaces the cases of those that
-//! follow it.
+//! Translates Traefik middlewares into policies and redirects. Middlewares are applied from last to first,
+//! because each one modifies or replaces the result of those that follow it.
 
 use super::{TraefikTranslator, qualified_name, redirect, redirect_to_scheme, rule, tree::Tree};
 use crate::{
@@ -211,8 +211,8 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
             rest.or_else(|| (!with.contains('$')).then(|| changed.to_string()))
         } else {
             let regex = whole_path_regex(&format!("^{path}"), false);
-            // Capture groups in the origin are known now. A group in the path is supported only if it
-            // captures the whole path.
+            // Capture groups in the URL's scheme and host are resolved at import time. A group in the path is
+            // supported only if it captures the whole path.
             let mut group = |name: &str| match name.parse::<usize>().ok().filter(|number| *number > 0)? {
                 number if number < origin.captures_len() => {
                     Some(origin.captures(&here)?.get(number).map_or("", |found| found.as_str()).to_owned())

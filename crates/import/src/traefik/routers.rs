@@ -90,7 +90,8 @@ pub fn translate_routers(routers: &[Router]) -> Translation {
                 Target::NotFound => always(Outcome::status(404)),
                 Target::Unavailable => always(Outcome::status(503)),
             };
-            // Without a router index, a 404 equals the default response and usually needs no route.
+            // Do not record the router's index on a 404 outcome, so that the outcome equals gogate's default
+            // response and usually needs no route.
             if router.target != Target::NotFound {
                 cases.iter_mut().for_each(|case| case.then.router = Some(index));
             }
