@@ -25,9 +25,9 @@ responses! {
         pub source: String,
         #[schemars(extend("enum" = ["active", "pending", "failing"]))]
         pub state: String,
-        /// The reason why the last order failed, and how to resolve it.
+        /// The reason why the last ACME order for the certificate failed, and how to resolve it.
         pub error: Option<String>,
-        /// The time of the next order.
+        /// The time of the next attempt to order the certificate from the CA.
         #[schemars(extend("format" = "date-time"))]
         pub next_attempt: Option<String>,
         /// The CA that issued the certificate.

@@ -87,7 +87,7 @@ responses! {
     }
 
     pub struct FormatHold {
-        /// Whether each node made the change. False if the node does not respond, or its release lacks the call.
+        /// Whether each node changed its hold on storage format upgrades. False if the node does not respond, or its release lacks the call.
         pub nodes: BTreeMap<String, bool>,
     }
 

@@ -39,7 +39,7 @@ responses! {
         pub by: String,
         /// The size in bytes.
         pub size: u64,
-        /// The hash of the text that the caller may see.
+        /// The SHA-256 hash of the document as this caller receives it, after any redaction of secrets.
         pub sha256: String,
         pub current: bool,
     }

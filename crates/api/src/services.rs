@@ -59,7 +59,7 @@ responses! {
         pub weight: u32,
         pub metadata: Cow<'a, BTreeMap<String, String>>,
         pub tags: Cow<'a, [String]>,
-        /// The index of the registration.
+        /// The log index at which the instance was registered.
         pub epoch: u64,
         /// Null if the instance never expires.
         pub expires_in_ms: Option<u64>,
@@ -82,7 +82,7 @@ responses! {
 
     /// The acknowledgement of a heartbeat.
     pub struct Heartbeat {
-        /// The index of the registration.
+        /// The log index at which the instance was registered.
         pub epoch: u64,
         /// Null if the instance never expires.
         pub expires_in_ms: Option<u64>,

@@ -12,7 +12,7 @@ responses! {
         pub routes: Vec<RouteStats>,
         pub services: Vec<ServiceStats>,
         pub budgets: Vec<BudgetStats>,
-        /// The number of routes with requests beyond the 1,000 busiest, which each node reports.
+        /// The number of active routes that are omitted because each node reports only its 1,000 busiest.
         pub omitted_routes: usize,
         /// The nodes that did not respond.
         pub missing: Vec<String>,
@@ -88,7 +88,7 @@ responses! {
         pub refused_rate: f64,
         /// Requests per second that were admitted only because of `enforce: false`.
         pub tolerated_rate: f64,
-        /// The number of tolerated requests since the nodes started.
+        /// The number of over-limit requests admitted because of `enforce: false` since the nodes started.
         pub tolerated: u64,
         /// The five keys with the most refused or tolerated requests in the last one or two minutes.
         pub top_keys: Vec<RefusedKey>,
@@ -97,13 +97,13 @@ responses! {
     pub struct RefusedKey {
         /// A consumer's name, a client's address, or `sha256:` and six digits of the hash of a header or a claim.
         pub key: String,
-        /// A lower bound on the number of requests.
+        /// A lower bound on the number of requests with this key that exceeded the limit.
         pub refused: u64,
     }
 
     /// Time series of the last five minutes, oldest value first.
     pub struct StatsHistory {
-        /// The time between two values.
+        /// The interval between consecutive values of each time series.
         pub period_ms: u64,
         pub rate: Vec<f64>,
         pub error_rate: Vec<f64>,

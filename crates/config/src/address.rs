@@ -48,12 +48,13 @@ pub struct IpNetwork {
 }
 
 /// Splits `host:port`. Port 0 is accepted only if `allow_port_zero` is set.
-fn split(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Refusal> {
+fn split_host_port(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Refusal> {
     let refuse = |problem: String, suggestion: Option<String>| Err((problem, suggestion));
     if let Some((scheme, rest)) = text.split_once("://") {
         let host = rest.split(['/', '?', '#']).next().unwrap_or(rest);
         let port = if scheme == "https" { 443 } else { 80 };
-        let plain = if split(host, false).is_ok() { host.to_owned() } else { format!("{host}:{port}") };
+        let plain =
+            if split_host_port(host, false).is_ok() { host.to_owned() } else { format!("{host}:{port}") };
         return refuse(
             format!("`{}` is a URL, not host:port", shown(text)),
             Some(format!("write \"{}\"", shown(&plain))),
@@ -69,7 +70,7 @@ fn split(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Refusal> {
     }
     let Some((host, port)) = text.rsplit_once(':').filter(|(host, _)| !host.ends_with(':')) else {
         if text.bytes().all(|b| b.is_ascii_digit()) {
-            let port = port_number(text, allow_port_zero)?;
+            let port = parse_port_number(text, allow_port_zero)?;
             let suggestion = format!("write \"127.0.0.1:{port}\"");
             return refuse(format!("`{port}` is a port without an address"), Some(suggestion));
         }
@@ -80,10 +81,10 @@ fn split(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Refusal> {
         };
         return refuse(format!("`{}` has no port", shown(text)), Some(suggestion));
     };
-    Ok((host, port_number(port, allow_port_zero)?))
+    Ok((host, parse_port_number(port, allow_port_zero)?))
 }
 
-fn port_number(text: &str, allow_port_zero: bool) -> Result<u16, Refusal> {
+fn parse_port_number(text: &str, allow_port_zero: bool) -> Result<u16, Refusal> {
     let digits_only = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let lowest = u16::from(!allow_port_zero);
     match text.parse::<u16>() {
@@ -97,7 +98,7 @@ fn port_number(text: &str, allow_port_zero: bool) -> Result<u16, Refusal> {
 
 /// Parses a listen address, `IP:port`. Port 0 lets the system choose a port.
 pub fn listen(text: &str) -> Result<SocketAddr, Refusal> {
-    let (host, port) = split(text, true)?;
+    let (host, port) = split_host_port(text, true)?;
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address);
     }
@@ -118,7 +119,7 @@ pub fn listen(text: &str) -> Result<SocketAddr, Refusal> {
 /// # Errors
 /// Fails if the host or the port is missing or invalid.
 pub fn reach(text: &str) -> Result<String, Refusal> {
-    let (host, port) = split(text, false)?;
+    let (host, port) = split_host_port(text, false)?;
     if let Some(inner) = host.strip_prefix('[') {
         return match inner.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
             Some(Ok(ip)) => Ok(format!("[{ip}]:{port}")),
@@ -128,7 +129,7 @@ pub fn reach(text: &str) -> Result<String, Refusal> {
     if host.is_empty() {
         return Err(("the host is missing".into(), Some(format!("write \"127.0.0.1:{port}\""))));
     }
-    if let Err(problem) = host_name(host) {
+    if let Err(problem) = validate_host_name(host) {
         return Err((problem, None));
     }
     Ok(format!("{}:{port}", host.to_ascii_lowercase()))
@@ -137,13 +138,13 @@ pub fn reach(text: &str) -> Result<String, Refusal> {
 /// Validates a host name without a port and returns it in lower case.
 pub fn name(text: &str) -> Result<String, Refusal> {
     let suggestion = || Some("write the name alone, as gogate.internal".to_owned());
-    host_name(text).map_err(|problem| (problem, suggestion()))?;
+    validate_host_name(text).map_err(|problem| (problem, suggestion()))?;
     Ok(text.to_ascii_lowercase())
 }
 
 /// Validates a host name or an IPv4 address (RFC 1123, section 2.1). Underscores are accepted because
 /// container names use them.
-fn host_name(host: &str) -> Result<(), String> {
+fn validate_host_name(host: &str) -> Result<(), String> {
     let label_ok = |label: &str| {
         (1..=63).contains(&label.len())
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
@@ -202,7 +203,7 @@ pub fn host_pattern(text: &str) -> Result<HostPattern, Refusal> {
         let suggestion = "a wildcard stands for whole labels at the start: \"*.example.com\"";
         return Err((format!("`{}` is not a host", shown(text)), Some(suggestion.into())));
     }
-    host_name(name).map_err(|problem| (problem, None))?;
+    validate_host_name(name).map_err(|problem| (problem, None))?;
     Ok(if wildcard { HostPattern::Wildcard(name.into()) } else { HostPattern::Exact(name.into()) })
 }
 

@@ -38,7 +38,7 @@ impl Certified {
         let key = aws_lc_rs::sign::any_supported_type(&pem::private_key(key)?).map_err(|_| {
             ("the private key cannot be used: it is of no known kind, or damaged".into(), None)
         })?;
-        let parsed = parsed(own)?;
+        let parsed = parse_x509(own)?;
         let names = names(own).into_iter().map(|name| name.to_ascii_lowercase());
         let (wildcards, exact): (Vec<_>, Vec<_>) = names.partition(|name| name.starts_with("*."));
         let is_in_order = chain.windows(2).all(|pair| is_issued_by(&pair[0], &pair[1]));
@@ -113,7 +113,7 @@ impl Certified {
         if self.seconds_left() < 0 {
             return Some("the certificate has expired: clients refuse it".into());
         }
-        let is_out_of_date = |one| parsed(one).is_ok_and(|one| !one.validity().is_valid());
+        let is_out_of_date = |one| parse_x509(one).is_ok_and(|one| !one.validity().is_valid());
         match self.key.cert.iter().position(is_out_of_date) {
             Some(0) => return Some("the certificate is not valid yet: check this machine's clock".into()),
             Some(_) => {
@@ -131,21 +131,21 @@ impl Certified {
     }
 }
 
-fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Refusal> {
+fn parse_x509<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Refusal> {
     let (_, parsed) = X509Certificate::from_der(certificate)
         .map_err(|error| (format!("the certificate cannot be read: {error}"), None))?;
     Ok(parsed)
 }
 
 fn is_issued_by(certificate: &CertificateDer<'_>, issuer: &CertificateDer<'_>) -> bool {
-    let (Ok(certificate), Ok(issuer)) = (parsed(certificate), parsed(issuer)) else { return false };
+    let (Ok(certificate), Ok(issuer)) = (parse_x509(certificate), parse_x509(issuer)) else { return false };
     certificate.issuer().as_raw() == issuer.subject().as_raw()
 }
 
 /// The names that a certificate is for: its subject alternative names that are DNS names or URIs.
 #[must_use]
 pub fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let Ok(parsed) = parsed(certificate) else { return Vec::new() };
+    let Ok(parsed) = parse_x509(certificate) else { return Vec::new() };
     let Ok(Some(names)) = parsed.subject_alternative_name() else { return Vec::new() };
     let text = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) | GeneralName::URI(name) => Some((*name).to_owned()),

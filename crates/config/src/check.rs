@@ -27,7 +27,7 @@ routes:
     service: api
 ";
 
-const EMPTY: &str = "the document is empty";
+const EMPTY_DOCUMENT_MESSAGE: &str = "the document is empty";
 
 /// Reads and checks a gateway document, YAML or JSON.
 ///
@@ -42,7 +42,7 @@ pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
 /// # Errors
 /// Returns all problems, in source order.
 pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
-    read(text, Report::default())
+    parse_and_validate(text, Report::default())
 }
 
 /// Validates a document that a cluster has already stored. Settings that only an older release accepted
@@ -51,7 +51,7 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
 /// # Errors
 /// Returns all problems, in source order.
 pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
-    read(text, Report::of_stored())
+    parse_and_validate(text, Report::of_stored())
 }
 
 /// Lists the files that a document references, without opening them.
@@ -68,10 +68,10 @@ fn read_keys(field: &Field<'_>) -> Option<Document> {
     field.section(Document::keys()).and_then(|top| document::read(&top))
 }
 
-fn read(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+fn parse_and_validate(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let Some(root) = root.filter(|root| !field::is_null(root)) else {
-        return Err(vec![Problem::general(EMPTY, example())]);
+        return Err(vec![Problem::general(EMPTY_DOCUMENT_MESSAGE, example_suggestion())]);
     };
     read_tree(&root, report)
 }
@@ -81,7 +81,7 @@ pub(super) fn tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
     read_tree(root, Report::default()).map(|(document, _)| document)
 }
 
-fn example() -> Option<String> {
+fn example_suggestion() -> Option<String> {
     Some(format!("a minimal one:\n{}", EXAMPLE.trim_end()))
 }
 
@@ -90,7 +90,7 @@ fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem
     // Reject `{}`, because tools such as Helm render a missing value that way, and applying an empty document
     // would delete every route.
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
-        field.problem_unless_stored(EMPTY, example());
+        field.problem_unless_stored(EMPTY_DOCUMENT_MESSAGE, example_suggestion());
     }
     let document = read_keys(&field).unwrap_or_default();
     redact::refuse_marks(root, &report);

@@ -17,13 +17,13 @@ section! {
     /// Settings for discovering containers from a Docker engine.
     pub struct DockerConfig {
         /// `unix://PATH`, or `tcp://HOST:PORT` of a socket proxy.
-        endpoint: DockerEndpoint = open(by(endpoint, text_schema)).or("unix:///var/run/docker.sock"),
+        endpoint: DockerEndpoint = open(by(parse_docker_endpoint, text_schema)).or("unix:///var/run/docker.sock"),
         /// Serves containers without the label `traefik.enable`, too.
         exposed_by_default: bool = open(BOOLEAN).or("true"),
         /// The network in which containers are reached, unless a label names another one.
         network: Option<String> = open(NAME),
         /// The rule of routers without one, as Traefik's `defaultRule`.
-        default_rule: String = open(by(rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
+        default_rule: String = open(by(parse_default_rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
     }
 }
 
@@ -45,7 +45,7 @@ impl fmt::Display for DockerEndpoint {
     }
 }
 
-fn endpoint(field: &Field<'_>) -> Option<DockerEndpoint> {
+fn parse_docker_endpoint(field: &Field<'_>) -> Option<DockerEndpoint> {
     let text = field.scalar_as("an endpoint such as unix:///var/run/docker.sock")?;
     match text.split_once("://") {
         Some(("unix", file)) if !file.is_empty() => Some(DockerEndpoint::Unix(file.into())),
@@ -60,6 +60,6 @@ fn endpoint(field: &Field<'_>) -> Option<DockerEndpoint> {
     }
 }
 
-fn rule(field: &Field<'_>) -> Option<String> {
+fn parse_default_rule(field: &Field<'_>) -> Option<String> {
     field.scalar_as("a rule of Traefik").map(str::to_owned)
 }

@@ -153,7 +153,7 @@ impl<'a> Field<'a> {
         let is_key = |node: &Node| matches!(&node.value, Value::Scalar { text, .. } if is_wanted(text));
         let (name, node) = pairs.iter().find(|(node, _)| is_key(node))?;
         let Value::Scalar { text, .. } = &name.value else { return None };
-        Some(Field { node, path: join(&self.path, text), report: self.report })
+        Some(Field { node, path: join_key_path(&self.path, text), report: self.report })
     }
 
     /// Reads a mapping whose keys are user-defined names, and validates the names.
@@ -181,7 +181,7 @@ impl<'a> Field<'a> {
     /// The pairs of a mapping; keys that occur twice, merge keys and keys that are not text are reported.
     pub fn pairs(&self, expected: impl Display) -> Option<Vec<(&'a str, Place, Field<'a>)>> {
         let Value::Map(pairs) = &self.node.value else {
-            self.unexpected(expected);
+            self.report_unexpected_value(expected);
             return None;
         };
         let mut first: HashMap<&str, Place> = HashMap::with_capacity(pairs.len());
@@ -201,7 +201,7 @@ impl<'a> Field<'a> {
                 );
                 continue;
             }
-            let path = join(&self.path, text);
+            let path = join_key_path(&self.path, text);
             if let Some(earlier) = first.insert(text, key.place) {
                 let problem = format!(
                     "`{}` is here on line {} and on line {}",
@@ -239,14 +239,14 @@ impl<'a> Field<'a> {
                 self.problem(format!("expected {expected}, found nothing"), None);
                 return None;
             }
-            if *style != Style::Plain || plain_kind(text) == Kind::Text {
+            if *style != Style::Plain || classify_plain_scalar(text) == ScalarType::Text {
                 return Some(text);
             }
             let suggestion = (!self.is_null()).then(|| format!("put it in quotes: \"{}\"", shown(text)));
             self.problem(format!("expected {expected}, found {}", describe_value(self.node)), suggestion);
             return None;
         }
-        self.unexpected(expected);
+        self.report_unexpected_value(expected);
         None
     }
 
@@ -283,7 +283,7 @@ impl<'a> Field<'a> {
     pub fn integer(&self, from: u64, to: u64) -> Option<u64> {
         let expected = || format!("a whole number from {from} to {to}");
         let Value::Scalar { text, style } = &self.node.value else {
-            self.unexpected(expected());
+            self.report_unexpected_value(expected());
             return None;
         };
         let number = text.parse::<u64>().ok().filter(|n| (from..=to).contains(n));
@@ -293,7 +293,7 @@ impl<'a> Field<'a> {
             return None;
         }
         if number.is_none() {
-            self.unexpected(expected());
+            self.report_unexpected_value(expected());
         }
         number
     }
@@ -307,7 +307,7 @@ impl<'a> Field<'a> {
                 _ => {}
             }
         }
-        self.unexpected("true or false");
+        self.report_unexpected_value("true or false");
         None
     }
 
@@ -319,14 +319,17 @@ impl<'a> Field<'a> {
         hint: impl Fn(&str) -> Option<&'static str>,
     ) -> Option<T> {
         let names: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-        let text = self.scalar_as(listed_or(&names))?;
+        let text = self.scalar_as(format_alternatives(&names))?;
         if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
             return Some(value.clone());
         }
         let nearest = || self.report.nearest(text, names.iter().copied());
         let suggestion =
             hint(text).map(str::to_owned).or_else(|| Some(format!("did you mean `{}`?", nearest()?)));
-        self.problem(format!("expected {}, found `{}`", listed_or(&names), shown(text)), suggestion);
+        self.problem(
+            format!("expected {}, found `{}`", format_alternatives(&names), shown(text)),
+            suggestion,
+        );
         None
     }
 
@@ -341,7 +344,7 @@ impl<'a> Field<'a> {
     /// Reads a duration, and reports a problem unless it is between `from` and `to`.
     pub fn duration(&self, from: Duration, to: Duration) -> Option<Duration> {
         let Value::Scalar { text, .. } = &self.node.value else {
-            self.unexpected("a duration such as 250ms, 5s, 1m or 24h");
+            self.report_unexpected_value("a duration such as 250ms, 5s, 1m or 24h");
             return None;
         };
         let duration = match parse_duration(text) {
@@ -364,7 +367,7 @@ impl<'a> Field<'a> {
     pub fn size(&self, from: u64, to: u64) -> Option<u64> {
         let expected = "a size such as 512, 32KiB or 10MB";
         let Value::Scalar { text, .. } = &self.node.value else {
-            self.unexpected(expected);
+            self.report_unexpected_value(expected);
             return None;
         };
         let Some(size) = parse_size(text) else {
@@ -379,7 +382,7 @@ impl<'a> Field<'a> {
         Some(size)
     }
 
-    fn unexpected(&self, expected: impl Display) {
+    fn report_unexpected_value(&self, expected: impl Display) {
         self.problem(format!("expected {expected}, found {}", describe_value(self.node)), None);
     }
 }
@@ -426,7 +429,7 @@ impl<'a> Section<'a> {
 // === single values ===
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ScalarType {
     Null,
     Boolean,
     Number,
@@ -435,12 +438,12 @@ enum Kind {
 
 /// Classifies an unquoted scalar by the YAML 1.2 core schema, in which `yes`, `no`, `on` and `off` are
 /// strings.
-fn plain_kind(text: &str) -> Kind {
+fn classify_plain_scalar(text: &str) -> ScalarType {
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => Kind::Null,
-        "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => Kind::Boolean,
-        _ if is_number(text) => Kind::Number,
-        _ => Kind::Text,
+        "" | "~" | "null" | "Null" | "NULL" => ScalarType::Null,
+        "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => ScalarType::Boolean,
+        _ if is_number(text) => ScalarType::Number,
+        _ => ScalarType::Text,
     }
 }
 
@@ -456,17 +459,17 @@ fn is_number(text: &str) -> bool {
 /// Returns whether a node is YAML null.
 #[must_use]
 pub fn is_null(node: &Node) -> bool {
-    matches!(&node.value, Value::Scalar { text, style: Style::Plain } if plain_kind(text) == Kind::Null)
+    matches!(&node.value, Value::Scalar { text, style: Style::Plain } if classify_plain_scalar(text) == ScalarType::Null)
 }
 
 /// Describes a value for an error message.
 fn describe_value(node: &Node) -> String {
     match &node.value {
-        Value::Scalar { text, style: Style::Plain } => match plain_kind(text) {
-            Kind::Null => "nothing".into(),
-            Kind::Boolean => format!("`{text}`"),
-            Kind::Number => format!("the number {}", shown(text)),
-            Kind::Text => format!("`{}`", shown(text)),
+        Value::Scalar { text, style: Style::Plain } => match classify_plain_scalar(text) {
+            ScalarType::Null => "nothing".into(),
+            ScalarType::Boolean => format!("`{text}`"),
+            ScalarType::Number => format!("the number {}", shown(text)),
+            ScalarType::Text => format!("`{}`", shown(text)),
         },
         Value::Scalar { text, style: Style::Quoted } => format!("the text \"{}\"", shown(text)),
         Value::Scalar { text, style: Style::Given } => format!("`{}`", shown(text)),
@@ -564,7 +567,7 @@ pub fn listed<'a>(words: &'a [&'a str]) -> impl Display + 'a {
     WordList { words, conjunction: "and" }
 }
 
-fn listed_or<'a>(words: &'a [&'a str]) -> impl Display + 'a {
+fn format_alternatives<'a>(words: &'a [&'a str]) -> impl Display + 'a {
     WordList { words, conjunction: "or" }
 }
 
@@ -587,7 +590,7 @@ impl Display for WordList<'_> {
     }
 }
 
-fn join(path: &str, key: &str) -> String {
+fn join_key_path(path: &str, key: &str) -> String {
     let key = shown(key);
     if path.is_empty() { key } else { format!("{path}.{key}") }
 }

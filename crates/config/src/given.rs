@@ -85,14 +85,21 @@ impl Overrides {
         if cfg!(feature = "bugs") && name == BUG_VARIABLE {
             return;
         }
-        if let Some(setting) = self.settings.iter().find(|setting| variable_of(&setting.path) == name) {
+        if let Some(setting) =
+            self.settings.iter().find(|setting| variable_name_for_key(&setting.path) == name)
+        {
             let path = setting.path.clone();
-            return self.put(&path, value, name.to_owned());
+            return self.add_override(&path, value, name.to_owned());
         }
         if let Some(listener) = rest.strip_prefix("BIND_").filter(|listener| !listener.is_empty()) {
-            return self.put(&format!("bind.{}", bound_listener(listener, file)), value, name.to_owned());
+            return self.add_override(
+                &format!("bind.{}", resolve_bind_listener_name(listener, file)),
+                value,
+                name.to_owned(),
+            );
         }
-        let variables: Vec<String> = self.settings.iter().map(|setting| variable_of(&setting.path)).collect();
+        let variables: Vec<String> =
+            self.settings.iter().map(|setting| variable_name_for_key(&setting.path)).collect();
         let known = variables.iter().map(String::as_str).chain(COMMAND_LINE_VARIABLES.iter().copied());
         let suggestion = match nearest(name, known) {
             Some(near) => format!("did you mean {near}?"),
@@ -100,7 +107,7 @@ impl Overrides {
                 "unset it; variables are GOGATE_ and a key's path in capitals, as GOGATE_NODE_NAME".into()
             }
         };
-        self.refuse(name.to_owned(), "unknown variable".into(), suggestion);
+        self.report_invalid_override(name.to_owned(), "unknown variable".into(), suggestion);
     }
 
     /// Records the standard OpenTelemetry variables. Call this before adding gogate's own variables, which
@@ -119,10 +126,10 @@ impl Overrides {
             let is_protocol = || OtlpProtocol::WORDS.iter().any(|(word, _)| *word == value);
             let problem = match *path {
                 "telemetry.otlp_endpoint" => collector(value).err().map(|(problem, _)| problem),
-                "telemetry.otlp_protocol" if !is_protocol() => Some(not_supported(value)),
+                "telemetry.otlp_protocol" if !is_protocol() => Some(unsupported_value_message(value)),
                 _ => None,
             };
-            self.put_or_ignore(path, value, name, problem);
+            self.add_override_or_warn(path, value, name, problem);
         }
         let (sampler, argument) = ("OTEL_TRACES_SAMPLER", "OTEL_TRACES_SAMPLER_ARG");
         let (ratio, source) = match get(sampler) {
@@ -134,13 +141,13 @@ impl Overrides {
             other => (other, sampler),
         };
         let is_ratio = ratio.parse().ok().and_then(SampleRatio::new).is_some();
-        let problem = (!is_ratio).then(|| not_supported(ratio));
-        self.put_or_ignore("telemetry.sample_ratio", ratio, source, problem);
+        let problem = (!is_ratio).then(|| unsupported_value_message(ratio));
+        self.add_override_or_warn("telemetry.sample_ratio", ratio, source, problem);
     }
 
-    fn put_or_ignore(&mut self, path: &str, value: &str, source: &str, problem: Option<String>) {
+    fn add_override_or_warn(&mut self, path: &str, value: &str, source: &str, problem: Option<String>) {
         match problem {
-            None => self.put(path, value, source.to_owned()),
+            None => self.add_override(path, value, source.to_owned()),
             Some(problem) => self
                 .ignored
                 .push(Problem { source: Some(source.to_owned()), ..Problem::general(problem, None) }),
@@ -161,17 +168,21 @@ impl Overrides {
     pub fn flag(&mut self, assignment: &str) {
         let source = format!("--set {}", shown(assignment));
         let Some((path, value)) = assignment.split_once('=') else {
-            return self.refuse(source, "expected key=value".into(), "as --set node.name=n1".into());
+            return self.report_invalid_override(
+                source,
+                "expected key=value".into(),
+                "as --set node.name=n1".into(),
+            );
         };
         let is_bind = path.strip_prefix("bind.").is_some_and(|listener| !listener.is_empty());
         if is_bind || self.settings.iter().any(|known| known.path == path) {
-            return self.put(path, value, source);
+            return self.add_override(path, value, source);
         }
         let suggestion = match nearest(path, self.settings.iter().map(|known| known.path.as_str())) {
             Some(near) => format!("did you mean `{near}`?"),
             None => "a key is a path as in the node file: node.name".into(),
         };
-        self.refuse(source, format!("unknown key `{}`", shown(path)), suggestion);
+        self.report_invalid_override(source, format!("unknown key `{}`", shown(path)), suggestion);
     }
 
     /// Writes the values from environment variables and flags into the node file's YAML tree.
@@ -186,7 +197,7 @@ impl Overrides {
         (self.problems, self.ignored)
     }
 
-    fn put(&mut self, path: &str, value: &str, source: String) {
+    fn add_override(&mut self, path: &str, value: &str, source: String) {
         self.sources.push(source);
         let place = Place { line: 0, column: self.sources.len() };
         let scalar = |text: &str| {
@@ -203,7 +214,7 @@ impl Overrides {
         self.values.push((path.to_owned(), node));
     }
 
-    fn refuse(&mut self, source: String, problem: String, suggestion: String) {
+    fn report_invalid_override(&mut self, source: String, problem: String, suggestion: String) {
         self.problems.push(Problem { source: Some(source), ..Problem::general(problem, Some(suggestion)) });
     }
 
@@ -247,27 +258,27 @@ pub fn collector(text: &str) -> Result<Collector, (String, String)> {
     Ok(Collector { url, is_address: false })
 }
 
-fn not_supported(value: &str) -> String {
+fn unsupported_value_message(value: &str) -> String {
     format!("`{}` is not supported", shown(value))
 }
 
 /// Converts a key path such as `cluster.peers` to its variable, `GOGATE_CLUSTER_PEERS`.
-fn variable_of(path: &str) -> String {
-    format!("GOGATE_{}", capitals(path))
+fn variable_name_for_key(path: &str) -> String {
+    format!("GOGATE_{}", to_upper_snake_case(path))
 }
 
-fn capitals(path: &str) -> String {
+fn to_upper_snake_case(path: &str) -> String {
     path.to_ascii_uppercase().replace(['.', '-'], "_")
 }
 
 /// Resolves the listener name in a `GOGATE_BIND_*` variable to a key under the file's `bind`, or else
 /// converts it to lower case.
-fn bound_listener(name: &str, file: Option<&Node>) -> String {
+fn resolve_bind_listener_name(name: &str, file: Option<&Node>) -> String {
     let bound = file.and_then(|root| child(root, "bind")).map(|bind| &bind.value);
     if let Some(Value::Map(pairs)) = bound {
         for (key, _) in pairs {
             if let Value::Scalar { text, .. } = &key.value
-                && capitals(text) == name
+                && to_upper_snake_case(text) == name
             {
                 return text.clone();
             }

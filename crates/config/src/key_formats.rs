@@ -8,11 +8,11 @@ use super::yaml::{self, Node, Value};
 
 /// The storage format version of release 0.1.0. Only a newly formed cluster has a lower version, until its
 /// leader raises the version.
-const FIRST_RELEASED: u8 = 4;
+const FIRST_RELEASED_FORMAT: u8 = 4;
 
 /// The keys that each format added. `*` stands for any name or list item, and a key includes the keys below it. A test
 /// compares this table with the schemas of the releases, so that no new key can be forgotten.
-const ADDED: [(u8, &[&str]); 2] = [
+const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 2] = [
     (
         5,
         &[
@@ -76,7 +76,7 @@ const ADDED: [(u8, &[&str]); 2] = [
 /// # Errors
 /// Names the first such key, and what the operator can do.
 pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<(), String> {
-    if format < FIRST_RELEASED {
+    if format < FIRST_RELEASED_FORMAT {
         return Ok(());
     }
     let used = newer_keys(document, format);
@@ -90,18 +90,18 @@ pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<()
 
 /// Returns the keys of `text` that are newer than `format`, each with its format.
 fn newer_keys(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
-    let newer = ADDED.iter().filter(|(since, _)| *since > format);
+    let newer = KEYS_ADDED_BY_FORMAT.iter().filter(|(since, _)| *since > format);
     let mut keys: BTreeSet<_> =
         newer.flat_map(|(since, keys)| keys.iter().map(|key| (*key, *since))).collect();
     // Skip parsing the document if the cluster's storage format already supports every configuration key.
     if !keys.is_empty() {
         let root = yaml::parse(text).ok().flatten();
-        keys.retain(|(key, _)| root.as_ref().is_some_and(|root| contains(root, key)));
+        keys.retain(|(key, _)| root.as_ref().is_some_and(|root| contains_key_path(root, key)));
     }
     keys
 }
 
-fn contains(node: &Node, path: &str) -> bool {
+fn contains_key_path(node: &Node, path: &str) -> bool {
     if path.is_empty() {
         return true;
     }
@@ -109,8 +109,8 @@ fn contains(node: &Node, path: &str) -> bool {
     let is_step =
         |key: &Node| step == "*" || matches!(&key.value, Value::Scalar { text, .. } if text == step);
     match &node.value {
-        Value::Map(pairs) => pairs.iter().any(|(key, value)| is_step(key) && contains(value, rest)),
-        Value::List(items) => step == "*" && items.iter().any(|item| contains(item, rest)),
+        Value::Map(pairs) => pairs.iter().any(|(key, value)| is_step(key) && contains_key_path(value, rest)),
+        Value::List(items) => step == "*" && items.iter().any(|item| contains_key_path(item, rest)),
         Value::Scalar { .. } => false,
     }
 }

@@ -226,7 +226,7 @@ pub const BOOLEAN: FnParser<bool> = by(|field| field.boolean(), || json!({ "type
 pub const NAME: FnParser<String> = by(|field| field.name().map(str::to_owned), name_schema);
 
 /// Parses a file path and records it in the report.
-pub const FILE: FnParser<PathBuf> = by(file, text_schema);
+pub const FILE: FnParser<PathBuf> = by(parse_file_path, text_schema);
 
 /// Parses a `host:port` to connect to.
 pub const ADDRESS: FnParser<String> = by(
@@ -240,7 +240,7 @@ pub const LISTEN: FnParser<SocketAddr> = by(
     address_schema,
 );
 
-fn file(field: &Field<'_>) -> Option<PathBuf> {
+fn parse_file_path(field: &Field<'_>) -> Option<PathBuf> {
     let text = field.text_as("a path")?;
     if text.contains('\0') {
         field.problem(format!("`{}` is not a path", shown(text)), None);

@@ -22,15 +22,15 @@ use super::saved_text;
 /// Timeout for reading a file, because an unreachable network file system can block forever.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent reads. Each uses a thread, and threads accumulate if a file system hangs.
-const READS_MAX: usize = 64;
+const CONCURRENT_READS_MAX: usize = 64;
 
 /// The number of reads in progress in this process.
-static READS: Mutex<usize> = Mutex::new(0);
+static READS_IN_PROGRESS: Mutex<usize> = Mutex::new(0);
 static READ_ENDED: Condvar = Condvar::new();
 
 /// The message to log when a bind-mounted file was replaced outside the container, as detected by
 /// [`Stamp::lost_its_name`].
-pub const LOST_ITS_NAME: &str = "the file was replaced outside, and its mount still shows the old one: restart the container, or mount the folder instead";
+pub const LOST_ITS_NAME: &str = "the file was replaced outside the container, and its mount still shows the old one: restart the container, or mount the directory instead";
 
 /// File metadata used to detect changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     let (sender, receiver) = sync_channel(1);
     let path = path.to_owned();
     thread::Builder::new().name("named-file".to_owned()).spawn(move || {
-        let read = read_regular(&path, bytes_max);
+        let read = read_regular_file(&path, bytes_max);
         drop(permit);
         // Ignore a failed send, because the caller may have timed out and dropped the receiver.
         let _ = sender.send(read);
@@ -84,14 +84,14 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     receiver.recv_timeout(READ_TIMEOUT).map_err(late)?
 }
 
-fn read_regular(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
+fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     // Check the file type before opening, because opening a device can have side effects. Check again
     // afterwards, because the file may have been replaced.
-    check_regular(&fs::metadata(path)?)?;
+    require_regular_file(&fs::metadata(path)?)?;
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = File::from(open(path, flags, Mode::empty())?);
     let data = file.metadata()?;
-    check_regular(&data)?;
+    require_regular_file(&data)?;
     let mut bytes = Vec::new();
     file.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
@@ -103,7 +103,7 @@ fn read_regular(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     Ok((saved_text::with_line_ends(text), stamp_of(&data)))
 }
 
-fn check_regular(data: &Metadata) -> io::Result<()> {
+fn require_regular_file(data: &Metadata) -> io::Result<()> {
     if data.is_file() {
         return Ok(());
     }
@@ -142,9 +142,9 @@ impl Changing {
 impl ReadPermit {
     /// Waits for a permit, because many simultaneous file changes can briefly exhaust the limit.
     fn begin() -> io::Result<Self> {
-        let mut reads = READS.lock();
-        READ_ENDED.wait_while_for(&mut reads, |reads| *reads >= READS_MAX, READ_TIMEOUT);
-        if *reads >= READS_MAX {
+        let mut reads = READS_IN_PROGRESS.lock();
+        READ_ENDED.wait_while_for(&mut reads, |reads| *reads >= CONCURRENT_READS_MAX, READ_TIMEOUT);
+        if *reads >= CONCURRENT_READS_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 "too many files are being read: try again",
@@ -157,7 +157,7 @@ impl ReadPermit {
 
 impl Drop for ReadPermit {
     fn drop(&mut self) {
-        *READS.lock() -= 1;
+        *READS_IN_PROGRESS.lock() -= 1;
         READ_ENDED.notify_one();
     }
 }

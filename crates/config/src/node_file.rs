@@ -37,7 +37,7 @@ pub fn load(
         Some(file) => read_file(file).map_err(|problem| vec![problem])?,
         None => None,
     };
-    if let Some(problem) = root.as_ref().and_then(not_a_node_file) {
+    if let Some(problem) = root.as_ref().and_then(wrong_file_type_problem) {
         return Err(vec![problem]);
     }
     let mut given = Overrides::new(settings());
@@ -52,7 +52,7 @@ pub fn load(
     let tree = root.get_or_insert_with(|| map(Place::default()));
     given.fill(tree);
     let report = Report::default();
-    let node = resolve(tree, &report, insecure);
+    let node = resolve_node_config(tree, &report, insecure);
     let is_standard =
         ["otlp_endpoint", "ca_file"].iter().any(|key| given.is_standard(tree, &format!("telemetry.{key}")));
     let mut problems = report.into_problems();
@@ -79,12 +79,12 @@ pub fn check(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let root = root.filter(|root| !is_null(root)).unwrap_or_else(|| map(Place::default()));
     let report = Report::default();
-    let node = resolve(&root, &report, true);
+    let node = resolve_node_config(&root, &report, true);
     let Some(node) = node.filter(|_| report.is_empty()) else { return Err(report.into_problems()) };
     // Problems that `--insecure` would waive are only warnings, because the node may be started with that
     // flag.
     let report = Report::default();
-    resolve(&root, &report, false);
+    resolve_node_config(&root, &report, false);
     let mut warnings = report.into_problems();
     warnings.extend(node.warnings());
     Ok(warnings)
@@ -96,7 +96,7 @@ fn read_file(file: &Path) -> Result<Option<Node>, Problem> {
     Ok(root.filter(|root| !is_null(root)))
 }
 
-fn not_a_node_file(root: &Node) -> Option<Problem> {
+fn wrong_file_type_problem(root: &Node) -> Option<Problem> {
     let is_map = matches!(&root.value, Value::Map(pairs) if !pairs.is_empty());
     let has = |keys: &[Key]| keys.iter().any(|key| child(root, key.name).is_some());
     let (has_own, has_other) = (has(NodeFile::keys()), has(Document::keys()));
@@ -111,7 +111,7 @@ fn not_a_node_file(root: &Node) -> Option<Problem> {
 // === defaults and validation ===
 
 /// Fills in machine-dependent defaults and validates rules that involve several sections.
-fn resolve(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
+fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
     let top = Field { node: root, path: String::new(), report };
     let NodeFile {
         node,

@@ -22,7 +22,7 @@ use super::problem::Refusal;
 /// Maximum bcrypt cost. Each step doubles the time, and cost 12 takes about 250 ms.
 const BCRYPT_COST_MAX: u32 = 15;
 /// Maximum memory for one Argon2 verification, in KiB.
-const ARGON2_MEMORY_MAX: u32 = 256 << 10;
+const ARGON2_MEMORY_KIB_MAX: u32 = 256 << 10;
 /// Maximum product of Argon2 memory (in KiB) and passes.
 const ARGON2_WORK_MAX: u64 = 1 << 20;
 const ARGON2_LANES_MAX: u32 = 16;
@@ -86,7 +86,9 @@ impl PasswordHash {
         }
         let params = Params::try_from(&hash).map_err(|_| broken())?;
         let work = u64::from(params.m_cost()) * u64::from(params.t_cost());
-        if params.m_cost() > ARGON2_MEMORY_MAX || work > ARGON2_WORK_MAX || params.p_cost() > ARGON2_LANES_MAX
+        if params.m_cost() > ARGON2_MEMORY_KIB_MAX
+            || work > ARGON2_WORK_MAX
+            || params.p_cost() > ARGON2_LANES_MAX
         {
             return Err((
                 format!(
@@ -96,7 +98,7 @@ impl PasswordHash {
                     params.p_cost()
                 ),
                 Some(format!(
-                    "m is at most {ARGON2_MEMORY_MAX}, m times t at most {ARGON2_WORK_MAX}, p at most {ARGON2_LANES_MAX}"
+                    "m is at most {ARGON2_MEMORY_KIB_MAX}, m times t at most {ARGON2_WORK_MAX}, p at most {ARGON2_LANES_MAX}"
                 )),
             ));
         }

@@ -33,7 +33,7 @@ struct Section<'a> {
 /// Fails if there is no certificate or a block is malformed.
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, Refusal> {
     let mut found = Vec::new();
-    for section in sections(text)? {
+    for section in split_pem_blocks(text)? {
         match section.label {
             "CERTIFICATE" | "X509 CERTIFICATE" => found.push(CertificateDer::from(section.decode()?)),
             "TRUSTED CERTIFICATE" => {
@@ -52,7 +52,7 @@ pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, Refusal>
 /// # Errors
 /// Fails if the key is missing, malformed or encrypted.
 pub fn private_key(text: &str) -> Result<PrivateKeyDer<'static>, Refusal> {
-    for section in sections(text)? {
+    for section in split_pem_blocks(text)? {
         let make: fn(Vec<u8>) -> PrivateKeyDer<'static> = match section.label {
             "PRIVATE KEY" => |key| PrivateKeyDer::Pkcs8(key.into()),
             "RSA PRIVATE KEY" => |key| PrivateKeyDer::Pkcs1(key.into()),
@@ -84,7 +84,7 @@ fn not_found_error(what: &str, text: &str) -> Refusal {
     (format!("there is no {what} in PEM"), Some(suggestion))
 }
 
-fn sections(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
+fn split_pem_blocks(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
     let text = without_mark(text);
     let mut sections = Vec::new();
     let mut rest = text;
@@ -137,17 +137,17 @@ impl Section<'_> {
 mod tests {
     use super::*;
 
-    const ONE: &str = "-----BEGIN CERTIFICATE-----\nAAEC\nAwQF\n-----END CERTIFICATE-----\n";
-    const TWO: &str = "-----BEGIN CERTIFICATE-----\nBgcI\n-----END CERTIFICATE-----\n";
+    const FIRST_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAEC\nAwQF\n-----END CERTIFICATE-----\n";
+    const SECOND_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nBgcI\n-----END CERTIFICATE-----\n";
 
-    fn found(text: &str) -> Vec<Vec<u8>> {
+    fn decoded_certificates(text: &str) -> Vec<Vec<u8>> {
         certificates(text).unwrap().iter().map(|found| found.to_vec()).collect()
     }
 
     #[test]
     fn bundles_parse_completely_with_any_line_endings() {
         let both = [vec![0, 1, 2, 3, 4, 5], vec![6, 7, 8]];
-        let plain = [ONE, TWO].concat();
+        let plain = [FIRST_CERTIFICATE, SECOND_CERTIFICATE].concat();
         for text in [
             plain.clone(),
             format!("\u{feff}{plain}"),
@@ -156,11 +156,11 @@ mod tests {
             plain.replace('\n', " "),
             plain.replace('\n', "\\r\\n"),
             plain.replace('\n', "\u{a0}\n"),
-            format!("{}{TWO}", ONE.trim_end()),
-            format!("# the shop\nsubject=CN = a\n{ONE}\n\n  {TWO}"),
-            format!("{ONE}\u{feff}{TWO}"),
+            format!("{}{SECOND_CERTIFICATE}", FIRST_CERTIFICATE.trim_end()),
+            format!("# the shop\nsubject=CN = a\n{FIRST_CERTIFICATE}\n\n  {SECOND_CERTIFICATE}"),
+            format!("{FIRST_CERTIFICATE}\u{feff}{SECOND_CERTIFICATE}"),
         ] {
-            assert_eq!(found(&text), both, "{text:?}");
+            assert_eq!(decoded_certificates(&text), both, "{text:?}");
         }
     }
 
@@ -170,15 +170,27 @@ mod tests {
             ("", "there is no certificate in PEM"),
             ("-----BEGIN CERTIFICATE-----\nAAEC", "what begins here has no `-----END`, on line 1"),
             (
-                &format!("-----BEGIN CERTIFICATE-----\nAAEC\n{TWO}"),
+                &format!("-----BEGIN CERTIFICATE-----\nAAEC\n{SECOND_CERTIFICATE}"),
                 "what begins here has no `-----END`, on line 1",
             ),
-            (&format!("{ONE}{}", &TWO[1..]), "the certificate that ends on line 7 has no beginning"),
-            (&(ONE.replace("-----", "—–") + TWO), "the certificate that ends on line 4 has no beginning"),
-            (&(TWO.replace(' ', "\u{a0}") + ONE), "no plain space follows the `-----BEGIN` on line 1"),
-            (&ONE.replace("AwQF", "A!QF"), "the certificate on line 1 is damaged"),
             (
-                &format!("{ONE}{}", TWO.replace("-----END CERTIFICATE-----", "-----END CERT")),
+                &format!("{FIRST_CERTIFICATE}{}", &SECOND_CERTIFICATE[1..]),
+                "the certificate that ends on line 7 has no beginning",
+            ),
+            (
+                &(FIRST_CERTIFICATE.replace("-----", "—–") + SECOND_CERTIFICATE),
+                "the certificate that ends on line 4 has no beginning",
+            ),
+            (
+                &(SECOND_CERTIFICATE.replace(' ', "\u{a0}") + FIRST_CERTIFICATE),
+                "no plain space follows the `-----BEGIN` on line 1",
+            ),
+            (&FIRST_CERTIFICATE.replace("AwQF", "A!QF"), "the certificate on line 1 is damaged"),
+            (
+                &format!(
+                    "{FIRST_CERTIFICATE}{}",
+                    SECOND_CERTIFICATE.replace("-----END CERTIFICATE-----", "-----END CERT")
+                ),
                 "what begins here has no `-----END`, on line 5",
             ),
         ] {
@@ -192,7 +204,7 @@ mod tests {
     #[test]
     fn private_key_skips_other_blocks_and_reports_a_passphrase() {
         let key = "-----BEGIN EC PARAMETERS-----\nBg==\n-----END EC PARAMETERS-----\n-----BEGIN EC PRIVATE KEY-----AAEC-----END EC PRIVATE KEY-----";
-        assert!(matches!(private_key(&[ONE, key].concat()), Ok(PrivateKeyDer::Sec1(_))));
+        assert!(matches!(private_key(&[FIRST_CERTIFICATE, key].concat()), Ok(PrivateKeyDer::Sec1(_))));
         for text in [
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAEC\n-----END ENCRYPTED PRIVATE KEY-----",
             "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nAAEC\n-----END RSA PRIVATE KEY-----",

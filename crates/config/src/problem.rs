@@ -14,10 +14,10 @@ pub const PROBLEMS_MAX: usize = 1000;
 
 /// Maximum number of name comparisons per input for "did you mean" suggestions, whose cost is otherwise
 /// quadratic.
-const COMPARISONS_MAX: usize = 200_000;
+const SPELLING_COMPARISONS_MAX: usize = 200_000;
 
 /// Maximum number of characters of a value that a message quotes.
-const SHOWN_MAX: usize = 60;
+const QUOTED_CHARS_MAX: usize = 60;
 
 /// An error message and an optional suggested fix.
 pub type Refusal = (String, Option<String>);
@@ -198,14 +198,14 @@ impl Report {
     /// Returns the warnings in source order.
     #[must_use]
     pub fn into_warnings(self) -> Vec<Problem> {
-        sorted(self.warnings.into_inner())
+        sort_by_position(self.warnings.into_inner())
     }
 
     /// Returns the closest match for a misspelled `name`, until the report's comparison limit is reached.
     pub fn nearest<'a>(&self, name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
         let counted = known.into_iter().take_while(|_| {
             self.comparisons.set(self.comparisons.get() + 1);
-            self.comparisons.get() <= COMPARISONS_MAX
+            self.comparisons.get() <= SPELLING_COMPARISONS_MAX
         });
         nearest(name, counted)
     }
@@ -231,11 +231,11 @@ impl Report {
     /// Returns the errors in source order, followed by those without a position.
     #[must_use]
     pub fn into_problems(self) -> Vec<Problem> {
-        sorted(self.problems.into_inner())
+        sort_by_position(self.problems.into_inner())
     }
 }
 
-fn sorted(mut problems: Vec<Problem>) -> Vec<Problem> {
+fn sort_by_position(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.sort_by_key(|p| (p.line == 0, p.line, p.column));
     problems
 }
@@ -243,8 +243,8 @@ fn sorted(mut problems: Vec<Problem>) -> Vec<Problem> {
 /// Prepares a value for an error message by truncating it and escaping control characters.
 #[must_use]
 pub fn shown(value: &str) -> String {
-    let mut shown: String = value.chars().take(SHOWN_MAX).flat_map(escape_control).collect();
-    if value.chars().nth(SHOWN_MAX).is_some() {
+    let mut shown: String = value.chars().take(QUOTED_CHARS_MAX).flat_map(escape_control).collect();
+    if value.chars().nth(QUOTED_CHARS_MAX).is_some() {
         shown.push('…');
     }
     shown
@@ -259,7 +259,7 @@ fn escape_control(c: char) -> impl Iterator<Item = char> {
 /// Returns the closest match in `known` for a misspelled `name`, if any is close enough.
 #[must_use]
 pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    if name.len() > SHOWN_MAX {
+    if name.len() > QUOTED_CHARS_MAX {
         return None;
     }
     let name = name.to_lowercase().replace('-', "_");

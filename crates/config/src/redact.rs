@@ -26,10 +26,11 @@ use super::{
 pub const MARK: &str = "***";
 
 /// Substrings that suggest that a comment contains an old secret.
-const SUSPICIOUS: [&str; 7] = ["secret:", "\"secret\"", "sha256", "private key", "$2a$", "$2b$", "$argon2"];
+const SECRET_INDICATORS: [&str; 7] =
+    ["secret:", "\"secret\"", "sha256", "private key", "$2a$", "$2b$", "$argon2"];
 
 /// Substrings of header and query parameter names that indicate a credential.
-const CREDENTIALS: [&str; 8] =
+const CREDENTIAL_NAME_FRAGMENTS: [&str; 8] =
     ["auth", "token", "secret", "passw", "apikey", "api-key", "cookie", "credential"];
 
 /// The redaction rule for a node of the document and its children.
@@ -62,12 +63,12 @@ struct SourceScalar<'a> {
 #[must_use]
 pub fn redact(text: &str) -> Cow<'_, str> {
     match yaml::joined(text) {
-        Cow::Borrowed(text) => redact_joined(text),
-        Cow::Owned(text) => Cow::Owned(redact_joined(&text).into_owned()),
+        Cow::Borrowed(text) => redact_preprocessed_text(text),
+        Cow::Owned(text) => Cow::Owned(redact_preprocessed_text(&text).into_owned()),
     }
 }
 
-fn redact_joined(text: &str) -> Cow<'_, str> {
+fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
     let Ok(Some(root)) = yaml::parse(text) else { return Cow::Borrowed("") };
     let secrets = Secrets::of(&root);
     let redacted = secrets.replaced(text);
@@ -83,7 +84,7 @@ fn redact_joined(text: &str) -> Cow<'_, str> {
 /// Returns whether every secret has been replaced by a placeholder.
 fn is_fully_redacted(root: &Node) -> bool {
     let mut gone = true;
-    walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
+    visit_secrets(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
         gone &= is_mark(node, &shown);
     });
     gone
@@ -91,7 +92,7 @@ fn is_fully_redacted(root: &Node) -> bool {
 
 /// Reports every secret whose value is the [`MARK`] placeholder.
 pub(super) fn refuse_marks(root: &Node, report: &Report) {
-    walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, path| {
+    visit_secrets(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, path| {
         if is_mark(node, &shown) {
             let path = path.join(".").replace(".[", "[");
             let suggestion = "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one";
@@ -134,7 +135,7 @@ impl RedactionRule {
 /// Returns whether a header or parameter name suggests a credential.
 fn is_credential(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
-    name.ends_with("key") || CREDENTIALS.iter().any(|word| name.contains(word))
+    name.ends_with("key") || CREDENTIAL_NAME_FRAGMENTS.iter().any(|word| name.contains(word))
 }
 
 /// Returns the redacted form of `text`, or `None` if it needs no redaction.
@@ -156,7 +157,7 @@ fn masked(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
 
 /// Calls `visit` with each secret, its replacement and its key path. Recursion is bounded by the parser's
 /// depth limit.
-fn walk(
+fn visit_secrets(
     node: &Node,
     path: &mut Vec<String>,
     known: RedactionRule,
@@ -171,7 +172,7 @@ fn walk(
         Value::List(items) => {
             for (place, item) in items.iter().enumerate() {
                 path.push(format!("[{place}]"));
-                walk(item, path, known, visit);
+                visit_secrets(item, path, known, visit);
                 path.pop();
             }
         }
@@ -179,7 +180,7 @@ fn walk(
             for (key, value) in pairs {
                 let Value::Scalar { text, .. } = &key.value else { continue };
                 path.push(text.clone());
-                walk(value, path, known.child(text), visit);
+                visit_secrets(value, path, known.child(text), visit);
                 path.pop();
             }
         }
@@ -189,7 +190,7 @@ fn walk(
 impl Secrets {
     fn of(root: &Node) -> Self {
         let mut secrets = Self::default();
-        walk(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
+        visit_secrets(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
             secrets.add(node, shown);
         });
         secrets
@@ -237,8 +238,8 @@ impl Secrets {
             };
             let (before, comment) = line.split_at(start);
             let lower = comment.to_ascii_lowercase();
-            let has_one =
-                SUSPICIOUS.iter().any(|word| lower.contains(word)) || self.prefix_index.any_in(comment);
+            let has_one = SECRET_INDICATORS.iter().any(|word| lower.contains(word))
+                || self.prefix_index.any_in(comment);
             out.push_str(before);
             if has_one {
                 out.push_str("# ");
@@ -303,7 +304,7 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(text: &str, expected: &str) {
+    fn assert_redacts_to(text: &str, expected: &str) {
         assert_eq!(redact(text), expected);
     }
 
@@ -322,18 +323,18 @@ mod tests {
             )
         };
         let text = with("\\ud83d\\udea7 \\u2705", secret);
-        check(&text, &with("\u{1f6a7} \\u2705", MARK));
+        assert_redacts_to(&text, &with("\u{1f6a7} \\u2705", MARK));
         let kept = keep::keep_secrets(&with("\\ud83d\\udea7!", MARK), &text).into_owned();
         assert_eq!(kept, with("\u{1f6a7}!", secret));
     }
 
     #[test]
     fn only_secrets_are_redacted() {
-        check(
+        assert_redacts_to(
             "policies:\n  a: { jwt: { algorithms: [HS256], secret: 'hunter2-hunter2' } } # é, not hunter2-hunter2\n  b:\n    basic_auth:\n      users:\n        ann: $2b$05$abc   # hers\n        \"bob\": \"$2b$05$def\"\n",
             "policies:\n  a: { jwt: { algorithms: [HS256], secret: \"***\" } } # ***\n  b:\n    basic_auth:\n      users:\n        ann: \"***\"   # hers\n        \"bob\": \"***\"\n",
         );
-        check(
+        assert_redacts_to(
             r#"{"policies":{"é":{"api_key":{"keys":[{"name":"x","sha256":"00ff"}]}},"h":{"request_headers":{"set":{"Authorization":"Basic x","cache-control":"a"}}}}}"#,
             r#"{"policies":{"é":{"api_key":{"keys":[{"name":"x","sha256":"***"}]}},"h":{"request_headers":{"set":{"Authorization":"***","cache-control":"a"}}}}}"#,
         );
@@ -341,7 +342,7 @@ mod tests {
 
     #[test]
     fn secrets_in_block_scalars_aliases_and_comments_are_redacted() {
-        check(
+        assert_redacts_to(
             "policies:\n  a:\n    jwt:\n      secret: |\n        line one\n        line two\n      issuer: me\n",
             "policies:\n  a:\n    jwt:\n      secret: |\n        ***\n      issuer: me\n",
         );
@@ -349,12 +350,12 @@ mod tests {
         assert!(hidden.contains("# end\nroutes: []") && !hidden.contains("bbb"), "{hidden}");
         let hidden = redact("policies:\n  a: { jwt: { issuer: &i hunter22, secret: *i } }\n");
         assert_eq!(hidden, "policies:\n  a: { jwt: { issuer: &i \"***\", secret: *i } }\n");
-        check("# secret: old\nroutes: []\n", "# ***\nroutes: []\n");
-        check(
+        assert_redacts_to("# secret: old\nroutes: []\n", "# ***\nroutes: []\n");
+        assert_redacts_to(
             "policies:\n  a: { request_headers: { set: { Authorization: Bearer hunter2 } } } # hunter2\n",
             "policies:\n  a: { request_headers: { set: { Authorization: \"***\" } } } # ***\n",
         );
-        check(
+        assert_redacts_to(
             "services: { a: { note: \"-----BEGIN PRIVATE KEY-----\" } }\n",
             "services: { a: { note: \"***\" } }\n",
         );
@@ -362,7 +363,7 @@ mod tests {
 
     #[test]
     fn unknown_keys_are_redacted() {
-        check(
+        assert_redacts_to(
             "services: { a: { new: t0ps3cr3t, timeouts: { newer: [t0ps3cr3t] }, balance: random } }\nnewest: t0ps3cr3t\n",
             "services: { a: { new: \"***\", timeouts: { newer: [\"***\"] }, balance: random } }\nnewest: \"***\"\n",
         );
@@ -370,19 +371,19 @@ mod tests {
 
     #[test]
     fn credential_headers_and_query_strings_are_redacted() {
-        check(
+        assert_redacts_to(
             "policies:\n  a: { request_headers: { set: { X-Api_Key: s1 } }, response_headers: { add: { X-Zone: b, Set-Cookie: c } } }\n",
             "policies:\n  a: { request_headers: { set: { X-Api_Key: \"***\" } }, response_headers: { add: { X-Zone: b, Set-Cookie: \"***\" } } }\n",
         );
-        check(
+        assert_redacts_to(
             "routes:\n- match: { headers: { x-token: abc, accept: text/html, x-key: \"*\" }, query: { v: \"2\", key: k } }\n  respond: { headers: { x-id: me } }\n",
             "routes:\n- match: { headers: { x-token: \"***\", accept: text/html, x-key: \"*\" }, query: { v: \"2\", key: \"***\" } }\n  respond: { headers: { x-id: me } }\n",
         );
-        check(
+        assert_redacts_to(
             "services: { query: { health_check: { path: /up?key=hunter22 } }, set: { balance: random } } # hunter22\n",
             "services: { query: { health_check: { path: \"/up?***\" } }, set: { balance: random } } # ***\n",
         );
-        check(
+        assert_redacts_to(
             "policies:\n  a: { jwt: { jwks_url: 'http://i/k?t=1' } }\n  b: { forward_auth: { path: /ask?, service: s } }\n",
             "policies:\n  a: { jwt: { jwks_url: \"http://i/k?***\" } }\n  b: { forward_auth: { path: /ask?, service: s } }\n",
         );

@@ -22,7 +22,7 @@ section! {
     /// The tokens file.
     pub(super) struct TokensFile {
         /// The credentials that the admin API accepts.
-        tokens: () = open(deferred(ENTRIES)).required(HOW_TO_MAKE),
+        tokens: () = open(deferred(ENTRIES)).required(CREATE_TOKEN_HINT),
     }
 }
 
@@ -32,7 +32,7 @@ section! {
         /// The caller's name, shown in the audit log and the configuration history.
         name: Option<String> = open(NAME).required("add name: with who has it").or_none(),
         /// The SHA-256 hash of the token, in hexadecimal.
-        sha256: Option<[u8; 32]> = secret(by(hash, any_text_schema)),
+        sha256: Option<[u8; 32]> = secret(by(parse_token_hash, any_text_schema)),
         /// The name in a client certificate, in place of a token.
         certificate: Option<String> = open(by(|field| field.text_as("a name in the certificate").map(str::to_owned), text_schema)),
         /// The role that determines the caller's permissions.
@@ -54,14 +54,15 @@ section! {
 }
 
 const ENTRIES: List<NestedSection<Entry, Entry>> =
-    list("entries", inner()).not_empty("the list is empty, so nobody would be accepted", HOW_TO_MAKE);
-const SERVICES: List<FnParser<ServicePattern>> = list("names of services", by(service, text_schema))
-    .not_empty("the list is empty", "name a service, or \"*\" for all");
-const HOSTS: List<FnParser<HostPattern>> =
-    list("hosts", by(host, text_schema)).not_empty("the list is empty", "name a host, or remove the key");
+    list("entries", inner()).not_empty("the list is empty, so nobody would be accepted", CREATE_TOKEN_HINT);
+const SERVICES: List<FnParser<ServicePattern>> =
+    list("names of services", by(parse_service_pattern, text_schema))
+        .not_empty("the list is empty", "name a service, or \"*\" for all");
+const HOSTS: List<FnParser<HostPattern>> = list("hosts", by(parse_host_pattern, text_schema))
+    .not_empty("the list is empty", "name a host, or remove the key");
 
 /// The keys that restrict callers with [`Role::Register`].
-const LIMITS: [&str; 3] = ["services", "max_instances", "max_bytes"];
+const REGISTER_LIMIT_KEYS: [&str; 3] = ["services", "max_instances", "max_bytes"];
 
 /// Maximum number of entries, because each request's token is compared with all of them.
 pub const ENTRIES_MAX: usize = 1000;
@@ -138,21 +139,21 @@ pub fn parse(text: &str) -> Result<Vec<Credential>, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let report = Report::default();
     let Some(root) = root.filter(|root| !is_null(root)) else {
-        return Err(vec![Problem::general("there is no token in it", Some(HOW_TO_MAKE.into()))]);
+        return Err(vec![Problem::general("there is no token in it", Some(CREATE_TOKEN_HINT.into()))]);
     };
     let field = Field { node: &root, path: String::new(), report: &report };
     let mut credentials = Vec::new();
     if TokensFile::of(&field).is_some()
         && let Some(field) = field.child("tokens")
     {
-        credentials = entries(&field);
+        credentials = parse_credentials(&field);
     }
     if report.is_empty() { Ok(credentials) } else { Err(report.into_problems()) }
 }
 
-const HOW_TO_MAKE: &str = "`gogate token new --name NAME --role ROLE` makes a token and its entry";
+const CREATE_TOKEN_HINT: &str = "`gogate token new --name NAME --role ROLE` makes a token and its entry";
 
-fn entries(field: &Field<'_>) -> Vec<Credential> {
+fn parse_credentials(field: &Field<'_>) -> Vec<Credential> {
     let items = ENTRIES.items(field).unwrap_or_default();
     if items.len() > ENTRIES_MAX {
         field.problem(format!("{} entries are more than {ENTRIES_MAX}", items.len()), None);
@@ -167,7 +168,8 @@ fn entries(field: &Field<'_>) -> Vec<Credential> {
             item.report.add(token.node.place, &item.path, problem, Some(HOW_TO_HASH_A_KEY.into()));
             continue;
         }
-        let Some(credential) = item.section(Entry::keys()).and_then(|section| entry(&section)) else {
+        let Some(credential) = item.section(Entry::keys()).and_then(|section| parse_credential(&section))
+        else {
             continue;
         };
         let line = item.node.place.line;
@@ -185,7 +187,7 @@ fn entries(field: &Field<'_>) -> Vec<Credential> {
     credentials
 }
 
-fn entry(section: &Section<'_>) -> Option<Credential> {
+fn parse_credential(section: &Section<'_>) -> Option<Credential> {
     let Entry { name, sha256, certificate, role, services, max_instances, max_bytes, part, hosts, endpoints } =
         Entry::read(section)?;
     let problem = |problem: &str, suggestion: &str| {
@@ -195,15 +197,16 @@ fn entry(section: &Section<'_>) -> Option<Credential> {
         (Some(_), Some(_)) => {
             problem("`sha256` and `certificate` cannot both be set", "make an entry for each");
         }
-        (None, None) => problem("`sha256` is missing", HOW_TO_MAKE),
+        (None, None) => problem("`sha256` is missing", CREATE_TOKEN_HINT),
         _ => {}
     }
     if role == Some(Role::Register) && section.get("services").is_none() {
         problem("`services` is missing", "add services: [NAME, \"PREFIX-*\"], or [\"*\"] for all");
     }
     if role.is_some_and(|role| role != Role::Register) {
-        for key in
-            LIMITS.iter().filter(|key| section.get(key).is_some() && (part.is_none() || **key != "services"))
+        for key in REGISTER_LIMIT_KEYS
+            .iter()
+            .filter(|key| section.get(key).is_some() && (part.is_none() || **key != "services"))
         {
             let limits = format!("`{key}` limits the role `register` only");
             problem(&limits, "remove it, or choose that role");
@@ -240,7 +243,7 @@ fn entry(section: &Section<'_>) -> Option<Credential> {
     })
 }
 
-fn hash(field: &Field<'_>) -> Option<[u8; 32]> {
+fn parse_token_hash(field: &Field<'_>) -> Option<[u8; 32]> {
     // Accept any scalar, because YAML treats an all-digit hash as a number.
     let hash = field.scalar().and_then(sha256_hash);
     if hash.is_none() {
@@ -250,11 +253,11 @@ fn hash(field: &Field<'_>) -> Option<[u8; 32]> {
     hash
 }
 
-fn host(field: &Field<'_>) -> Option<HostPattern> {
+fn parse_host_pattern(field: &Field<'_>) -> Option<HostPattern> {
     accept(field, address::host_pattern(field.text_as("a host such as shop.example.com or *.example.com")?))
 }
 
-fn service(field: &Field<'_>) -> Option<ServicePattern> {
+fn parse_service_pattern(field: &Field<'_>) -> Option<ServicePattern> {
     let text = field.text_as("the name of a service")?;
     let pattern = ServicePattern::new(text);
     if pattern.is_none() {
@@ -304,7 +307,7 @@ mod tests {
     const HASH: &str = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
 
     #[track_caller]
-    fn problems(text: &str, expected: &str) {
+    fn assert_problems(text: &str, expected: &str) {
         let problems = parse(text).unwrap_err();
         let lines: Vec<String> = problems.iter().map(|problem| problem.in_file("f")).collect();
         assert_eq!(lines.join("\n"), expected);
@@ -328,11 +331,11 @@ mod tests {
 
     #[test]
     fn invalid_entries_are_reported_without_quoting_secrets() {
-        problems(
+        assert_problems(
             "tokens: [{ name: a, token: hunter2, role: read }]\n",
             "f:1: tokens[0]: a token is never written down, its hash is: `sha256` (printf %s KEY | sha256sum prints the hash, 64 hexadecimal digits)",
         );
-        problems(
+        assert_problems(
             "tokens:\n  - { name: a, sha256: hunter2, role: reed }\n  - { nam: b, role: register }\n",
             "f:2: tokens[0].sha256: this is not a SHA-256 hash (printf %s TOKEN | sha256sum prints the hash, 64 hexadecimal digits)
 f:2: tokens[0].role: expected `read`, `register`, `write` or `admin`, found `reed` (did you mean `read`?)
@@ -344,7 +347,7 @@ f:3: tokens[1].nam: unknown key `nam` (did you mean `name`?)",
         let twice = format!(
             "tokens:\n  - {{ name: a, sha256: {HASH}, role: read }}\n  - {{ name: a, sha256: {HASH}, role: read, services: [x], max_bytes: 1 }}\n"
         );
-        problems(
+        assert_problems(
             &twice,
             "f:3: tokens[1]: `services` limits the role `register` only (remove it, or choose that role)
 f:3: tokens[1]: `max_bytes` limits the role `register` only (remove it, or choose that role)

@@ -31,7 +31,7 @@ const DEPTH_MAX: usize = 64;
 
 /// Maximum size of a tree. Each node counts 1, plus 1 per 64 bytes of text. Copies for anchors and aliases
 /// count too.
-const WEIGHT_MAX: usize = 1_000_000;
+const TREE_SIZE_MAX: usize = 1_000_000;
 
 /// A YAML value with its source position.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,12 +151,12 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
     let mut builder = Builder::default();
     for event in Parser::new_from_str(text) {
         match event {
-            Ok((event, span)) => builder.event(event, span)?,
+            Ok((event, span)) => builder.handle_event(event, span)?,
             Err(error) => {
                 let place = Place { line: error.marker().line(), column: error.marker().col() + 1 };
                 // The library scans ahead, so deeply nested brackets reach its own recursion limit first.
                 if error.info().contains("recursion limit") {
-                    return Err(too_deep(place));
+                    return Err(nesting_too_deep_problem(place));
                 }
                 let open = builder.open.last().map(|open| open.place);
                 return Err(syntax::explain(text, place, error.info(), open));
@@ -190,7 +190,7 @@ fn problem_at(place: Place, problem: String, suggestion: Option<String>) -> Prob
 }
 
 impl Builder {
-    fn event(&mut self, event: Event<'_>, span: Span) -> Result<(), Problem> {
+    fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), Problem> {
         let place = Place { line: span.start.line(), column: span.start.col() + 1 };
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
@@ -213,39 +213,39 @@ impl Builder {
                         None,
                     ));
                 };
-                let (weight, height) = (weight(node), *height);
-                self.add_weight(weight, place)?;
+                let (weight, height) = (tree_size(node), *height);
+                self.add_to_tree_size(weight, place)?;
                 refuse_depth(self.open.len() + height, place)?;
                 let node = self.anchors[&anchor].0.clone();
-                self.close(node, height, 0)
+                self.attach_node(node, height, 0)
             }
             Event::Scalar(text, style, anchor, tag) => {
                 refuse_tag(tag.is_some(), place)?;
-                self.add_weight(1 + text.len() / 64, place)?;
+                self.add_to_tree_size(1 + text.len() / 64, place)?;
                 let style = if style == ScalarStyle::Plain { Style::Plain } else { Style::Quoted };
                 let value = Value::Scalar { text: text.into_owned(), style };
-                self.close(Node { place, value }, 0, anchor)
+                self.attach_node(Node { place, value }, 0, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
                 refuse_tag(tag.is_some(), place)?;
-                self.begin(place, anchor, false)
+                self.begin_collection(place, anchor, false)
             }
             Event::MappingStart(anchor, tag) => {
                 refuse_tag(tag.is_some(), place)?;
-                self.begin(place, anchor, true)
+                self.begin_collection(place, anchor, true)
             }
-            Event::SequenceEnd | Event::MappingEnd => self.end(),
+            Event::SequenceEnd | Event::MappingEnd => self.end_collection(),
         }
     }
 
-    fn begin(&mut self, place: Place, anchor: usize, is_map: bool) -> Result<(), Problem> {
+    fn begin_collection(&mut self, place: Place, anchor: usize, is_map: bool) -> Result<(), Problem> {
         refuse_depth(self.open.len() + 1, place)?;
-        self.add_weight(1, place)?;
+        self.add_to_tree_size(1, place)?;
         self.open.push(OpenCollection { place, anchor, children: Vec::new(), height: 0, is_map });
         Ok(())
     }
 
-    fn end(&mut self) -> Result<(), Problem> {
+    fn end_collection(&mut self) -> Result<(), Problem> {
         let Some(open) = self.open.pop() else { return Ok(()) };
         let value = if open.is_map {
             let mut pairs = Vec::with_capacity(open.children.len() / 2);
@@ -257,13 +257,13 @@ impl Builder {
         } else {
             Value::List(open.children)
         };
-        self.close(Node { place: open.place, value }, open.height + 1, open.anchor)
+        self.attach_node(Node { place: open.place, value }, open.height + 1, open.anchor)
     }
 
     /// Attaches a completed node to its parent, and records its anchor.
-    fn close(&mut self, node: Node, height: usize, anchor: usize) -> Result<(), Problem> {
+    fn attach_node(&mut self, node: Node, height: usize, anchor: usize) -> Result<(), Problem> {
         if anchor != 0 {
-            self.add_weight(weight(&node), node.place)?;
+            self.add_to_tree_size(tree_size(&node), node.place)?;
             self.anchors.insert(anchor, (node.clone(), height));
         }
         match self.open.last_mut() {
@@ -276,12 +276,12 @@ impl Builder {
         Ok(())
     }
 
-    fn add_weight(&mut self, weight: usize, place: Place) -> Result<(), Problem> {
+    fn add_to_tree_size(&mut self, weight: usize, place: Place) -> Result<(), Problem> {
         self.weight = self.weight.saturating_add(weight);
-        if self.weight > WEIGHT_MAX {
+        if self.weight > TREE_SIZE_MAX {
             return Err(problem_at(
                 place,
-                format!("more than {WEIGHT_MAX} values, counting those that aliases repeat"),
+                format!("more than {TREE_SIZE_MAX} values, counting those that aliases repeat"),
                 None,
             ));
         }
@@ -299,20 +299,20 @@ fn refuse_tag(tagged: bool, place: Place) -> Result<(), Problem> {
 
 fn refuse_depth(levels: usize, place: Place) -> Result<(), Problem> {
     if levels > DEPTH_MAX {
-        return Err(too_deep(place));
+        return Err(nesting_too_deep_problem(place));
     }
     Ok(())
 }
 
-fn too_deep(place: Place) -> Problem {
+fn nesting_too_deep_problem(place: Place) -> Problem {
     problem_at(place, format!("nested more than {DEPTH_MAX} levels deep"), None)
 }
 
-/// Returns a subtree's size in the units of [`WEIGHT_MAX`]. Recursion is bounded by [`DEPTH_MAX`].
-fn weight(node: &Node) -> usize {
+/// Returns a subtree's size in the units of [`TREE_SIZE_MAX`]. Recursion is bounded by [`DEPTH_MAX`].
+fn tree_size(node: &Node) -> usize {
     match &node.value {
         Value::Scalar { text, .. } => 1 + text.len() / 64,
-        Value::List(items) => 1 + items.iter().map(weight).sum::<usize>(),
-        Value::Map(pairs) => 1 + pairs.iter().map(|(k, v)| weight(k) + weight(v)).sum::<usize>(),
+        Value::List(items) => 1 + items.iter().map(tree_size).sum::<usize>(),
+        Value::Map(pairs) => 1 + pairs.iter().map(|(k, v)| tree_size(k) + tree_size(v)).sum::<usize>(),
     }
 }

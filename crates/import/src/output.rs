@@ -8,7 +8,7 @@ use gogate_config::{
 };
 
 /// The maximum number of characters of the original configuration that a note quotes.
-const QUOTE_MAX: usize = 160;
+const QUOTED_CHARS_MAX: usize = 160;
 
 /// A gateway document together with the work that is left for the operator.
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ pub(super) fn first_problem(fragment: &DocumentSpec) -> Option<Problem> {
 
 impl Note {
     pub(super) fn new(position: &str, original: &str, hint: &str) -> Self {
-        let end = original.char_indices().nth(QUOTE_MAX).map(|(end, _)| end);
+        let end = original.char_indices().nth(QUOTED_CHARS_MAX).map(|(end, _)| end);
         let original = end.map_or_else(|| original.to_owned(), |end| format!("{}…", &original[..end]));
         Self { position: position.to_owned(), original, hint: hint.to_owned() }
     }

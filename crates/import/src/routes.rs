@@ -96,7 +96,7 @@ impl Listener {
     }
 
     /// Adds the listener to the document and returns its name.
-    fn declare(&mut self, output: &mut Translation, address: SocketAddr) -> String {
+    fn add_to_document(&mut self, output: &mut Translation, address: SocketAddr) -> String {
         if self.is_tls && self.certificates.is_empty() && self.acme.is_none() {
             self.add_certificate(output, "default", None);
         }
@@ -128,7 +128,7 @@ pub(super) fn add_listeners(output: &mut Translation, listeners: Listeners, igno
     // plaintext listener explicitly.
     let names_all = listeners.len() > 1 && listeners.iter().any(|(_, listener)| listener.acme.is_some());
     let declare =
-        |(address, mut listener): (_, Listener)| (listener.declare(output, address), listener.sites);
+        |(address, mut listener): (_, Listener)| (listener.add_to_document(output, address), listener.sites);
     let sites = listeners.into_iter().map(declare).collect();
     add_routes(output, sites, names_all, ignore_case);
 }
@@ -206,7 +206,7 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
     for (index, case) in cases.iter().enumerate() {
         let plain = |text: &str| (is_literal_path(text) && !folds(text)).then(|| text.to_owned());
         let own = match &case.when.path {
-            Path::Any => is_ordered(&cases[index..]).then_some(PathPattern::Any),
+            Path::Any => precedence_follows_list_order(&cases[index..]).then_some(PathPattern::Any),
             Path::Exact(text) => plain(text).map(PathPattern::Exact),
             Path::Subtree(text) => plain(text).map(PathPattern::Prefix),
             Path::Prefix(_) | Path::Regex(_) => None,
@@ -216,7 +216,8 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
             earlier().all(|(Case { when, .. }, path)| {
                 let is_equal = when.methods == case.when.methods && when.fields == case.when.fields;
                 (path != own || !is_equal)
-                    && (when.is_disjoint(&case.when) || precedes((when, path), (&case.when, own)))
+                    && (when.is_disjoint(&case.when)
+                        || route_takes_precedence((when, path), (&case.when, own)))
             })
         };
         let own = own.filter(is_next).unwrap_or_else(|| {
@@ -237,15 +238,16 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
 }
 
 /// Returns whether no case has a path condition and gogate would try the cases in list order.
-fn is_ordered(cases: &[Case]) -> bool {
-    let is_next =
-        |pair: &[Case]| precedes((&pair[0].when, &PathPattern::Any), (&pair[1].when, &PathPattern::Any));
+fn precedence_follows_list_order(cases: &[Case]) -> bool {
+    let is_next = |pair: &[Case]| {
+        route_takes_precedence((&pair[0].when, &PathPattern::Any), (&pair[1].when, &PathPattern::Any))
+    };
     cases.iter().all(|case| case.when.path == Path::Any) && cases.windows(2).all(is_next)
 }
 
 /// Returns whether gogate prefers the first route when a request matches both (docs/reference/routes.md, *Which
 /// route applies*).
-fn precedes(first: (&Match, &PathPattern), second: (&Match, &PathPattern)) -> bool {
+fn route_takes_precedence(first: (&Match, &PathPattern), second: (&Match, &PathPattern)) -> bool {
     let class = |path: &PathPattern| match path {
         PathPattern::Exact(_) => (3, 0),
         PathPattern::Prefix(text) => (2, text.len()),

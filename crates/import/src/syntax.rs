@@ -17,7 +17,7 @@ use super::{
 /// The maximum nesting depth of blocks, and of included files.
 const DEPTH_MAX: usize = 32;
 /// The maximum total size of all directives. Each use of a snippet counts again.
-const BYTES_MAX: usize = 20_000_000;
+const EXPANDED_BYTES_MAX: usize = 20_000_000;
 /// Directives that restrict access. One of these words at the start of a continuation line is reported as a
 /// missing `;`, so that the rule is not silently lost.
 const ACCESS_DIRECTIVES: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
@@ -54,7 +54,7 @@ struct Parser<'a> {
 /// Parses files into one list of directives. An error message starts with the file name.
 pub(super) fn parse(sources: &[Source], is_caddy: bool, files: &Reader<'_>) -> ParseResult {
     let mut parser = Parser { files, is_caddy, snippets: BTreeMap::new(), depth: 0, bytes: 0 };
-    let all = sources.iter().map(|source| parser.file(source, sources.len() == 1));
+    let all = sources.iter().map(|source| parser.parse_file(source, sources.len() == 1));
     Ok(all.collect::<Result<Vec<_>, _>>()?.concat())
 }
 
@@ -114,7 +114,7 @@ impl Directive {
 }
 
 impl Parser<'_> {
-    fn file(&mut self, source: &Source, is_only: bool) -> ParseResult {
+    fn parse_file(&mut self, source: &Source, is_only: bool) -> ParseResult {
         let error = |(line, problem): (usize, String)| format!("{}:{line}: {problem}", source.name);
         let text = source.text.trim_start_matches('\u{feff}');
         let filled =
@@ -122,12 +122,12 @@ impl Parser<'_> {
         let words = tokenize(filled.as_deref().unwrap_or(text), self.is_caddy).map_err(error)?;
         let file = if is_only { String::new() } else { format!("{} ", source.name) };
         let mut rest = words.as_slice();
-        let directives = self.block(&mut rest, source, &file, "", 0)?;
+        let directives = self.parse_block(&mut rest, source, &file, "", 0)?;
         rest.first().map_or(Ok(directives), |end| Err(error((end.line, "`}` without a `{`".to_owned()))))
     }
 
     /// Parses directives up to the closing `}`, which is left in `rest`.
-    fn block(
+    fn parse_block(
         &mut self,
         rest: &mut &[Token],
         source: &Source,
@@ -159,18 +159,18 @@ impl Parser<'_> {
                 if depth == DEPTH_MAX {
                     return fail(&format!("more than {DEPTH_MAX} levels of blocks"));
                 }
-                directive.block = Some(self.block(rest, source, file, &directive.name, depth + 1)?);
+                directive.block = Some(self.parse_block(rest, source, file, &directive.name, depth + 1)?);
                 let Some(after) = rest.get(1..) else { return fail(UNCLOSED_BLOCK) };
                 *rest = after;
             }
             let snippet = directive.name.strip_prefix('(').and_then(|name| name.strip_suffix(')'));
             self.bytes += directive.bytes();
-            if self.bytes > BYTES_MAX {
+            if self.bytes > EXPANDED_BYTES_MAX {
                 return fail("there is too much in all files together");
             } else if let Some(name) = snippet.filter(|_| self.is_caddy) {
                 self.snippets.insert(name.to_owned(), directive.block.unwrap_or_default());
             } else if directive.name == if self.is_caddy { "import" } else { "include" } {
-                directives.extend(self.include(directive, source)?);
+                directives.extend(self.expand_include(directive, source)?);
             } else {
                 directives.push(directive);
             }
@@ -180,10 +180,10 @@ impl Parser<'_> {
 
     /// Expands an `include` or `import`. If the file cannot be read, the directive remains, with the error
     /// appended, and later fails closed.
-    fn include(&mut self, mut directive: Directive, source: &Source) -> ParseResult {
+    fn expand_include(&mut self, mut directive: Directive, source: &Source) -> ParseResult {
         if let Some(mut snippet) = self.snippets.get(directive.argument(0)).cloned() {
             self.bytes += snippet.iter().map(Directive::bytes).sum::<usize>() * (1 + directive.bytes() / 64);
-            if self.bytes < BYTES_MAX {
+            if self.bytes < EXPANDED_BYTES_MAX {
                 snippet.iter_mut().for_each(|inner| inner.substitute_arguments(&directive.arguments[1..]));
             }
             return Ok(snippet);
@@ -196,7 +196,8 @@ impl Parser<'_> {
             }
             Ok(found) => {
                 self.depth += 1;
-                let all = found.iter().map(|source| self.file(source, false)).collect::<Result<Vec<_>, _>>();
+                let all =
+                    found.iter().map(|source| self.parse_file(source, false)).collect::<Result<Vec<_>, _>>();
                 self.depth -= 1;
                 Ok(all?.concat())
             }

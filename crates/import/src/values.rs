@@ -46,7 +46,7 @@ pub(super) fn path(text: &str) -> String {
 }
 
 /// Splits a string into a positive number and its unit.
-fn number(text: &str) -> Option<(u64, &str)> {
+fn split_number_and_unit(text: &str) -> Option<(u64, &str)> {
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     digits.parse().ok().filter(|number| *number > 0).map(|number| (number, unit))
 }
@@ -54,7 +54,7 @@ fn number(text: &str) -> Option<(u64, &str)> {
 /// Converts a duration such as `60`, `5m` or `500ms`. A bare number means seconds; seconds and days are
 /// capped at 24 hours.
 pub(super) fn duration(text: &str) -> Option<String> {
-    let (number, unit) = number(text)?;
+    let (number, unit) = split_number_and_unit(text)?;
     match unit {
         "" | "s" if number > 86_400 => Some("24h".to_owned()),
         "" => Some(format!("{number}s")),
@@ -66,7 +66,7 @@ pub(super) fn duration(text: &str) -> Option<String> {
 
 /// Converts a size such as `8k`, `1m` or `10MB`. Returns `None` if the size is invalid or 0.
 pub(super) fn size(text: &str) -> Option<String> {
-    let (number, unit) = number(text)?;
+    let (number, unit) = split_number_and_unit(text)?;
     match unit.trim().to_ascii_uppercase().trim_end_matches("IB") {
         "" | "B" => Some(number.to_string()),
         unit @ ("KB" | "MB" | "GB") => Some(format!("{number}{}", unit.replace('K', "k"))),

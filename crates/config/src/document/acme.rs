@@ -21,13 +21,13 @@ section! {
     /// How certificates are ordered from a CA.
     pub struct Acme => AcmeSpec {
         /// The names that the certificate is for. A listener takes them from its routes instead.
-        domains: Vec<String> = open(list("domains", by(domain, text_schema)).unique()).or_empty(),
+        domains: Vec<String> = open(list("domains", by(parse_domain, text_schema)).unique()).or_empty(),
         /// The contact address for the account at the CA.
-        email: Option<String> = open(by(email, text_schema)),
+        email: Option<String> = open(by(parse_email, text_schema)),
         /// The CA: `letsencrypt`, `letsencrypt-staging`, `internal` or the URL of its directory. By default `letsencrypt`, and `internal` for local names.
-        directory: Option<Directory> as Option<String> = open(by(directory, text_schema)),
+        directory: Option<Directory> as Option<String> = open(by(parse_directory, text_schema)),
         /// A second CA, for when the first one fails.
-        fallback: Option<Directory> as Option<String> = open(by(fallback, text_schema)),
+        fallback: Option<Directory> as Option<String> = open(by(parse_fallback_ca, text_schema)),
         /// How the CA validates a domain; by default the challenges that the listeners support are tried in
         /// turn.
         challenge: Option<Challenge> as Option<String> = open(words(&CHALLENGES)),
@@ -47,7 +47,7 @@ section! {
         key_id: String = open(by(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
             .required("add key_id: as the CA gave it"),
         /// The HMAC key issued by the CA, in base64url.
-        hmac: Secret as Option<String> = secret(by(hmac, text_schema)).required("add hmac: with the key that the CA gave"),
+        hmac: Secret as Option<String> = secret(by(parse_hmac_key, text_schema)).required("add hmac: with the key that the CA gave"),
     }
 }
 
@@ -81,7 +81,7 @@ const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org
 const DOMAINS_MAX: usize = 100;
 
 /// Reserved domain suffixes for which no public CA issues certificates (RFC 6761, 6762 and 8375).
-const LOCAL_ENDINGS: [&str; 7] =
+const LOCAL_DOMAIN_SUFFIXES: [&str; 7] =
     [".localhost", ".local", ".internal", ".home.arpa", ".test", ".example", ".invalid"];
 
 impl Acme {
@@ -121,19 +121,19 @@ impl Acme {
 }
 
 fn is_local(domain: &str) -> bool {
-    !domain.contains('.') || LOCAL_ENDINGS.iter().any(|ending| domain.ends_with(ending))
+    !domain.contains('.') || LOCAL_DOMAIN_SUFFIXES.iter().any(|ending| domain.ends_with(ending))
 }
 
 impl ExternalAccount {
     /// Returns the external account's HMAC key, decoded from base64.
     #[must_use]
     pub fn key(&self) -> Vec<u8> {
-        decoded(&self.hmac.0).unwrap_or_default()
+        decode_base64(&self.hmac.0).unwrap_or_default()
     }
 }
 
 /// Decodes base64 in either alphabet, with or without padding, because CAs differ in both.
-fn decoded(key: &str) -> Option<Vec<u8>> {
+fn decode_base64(key: &str) -> Option<Vec<u8>> {
     BASE64_URL_SAFE_NO_PAD.decode(key.trim().trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }
 
@@ -161,7 +161,7 @@ pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name
 
 /// Validates the `acme` section of a certificate.
 pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> {
-    let acme = with_dns(acme, section);
+    let acme = resolve_dns_challenge(acme, section);
     let field = section.get("domains").unwrap_or(&section.field);
     if acme.domains.is_empty() && section.is_good() {
         field.problem("no domain is named", Some("add domains: [shop.example.com]".into()));
@@ -180,11 +180,11 @@ pub(super) fn of_listener(acme: Acme, section: &Section<'_>) -> Option<Acme> {
         let suggestion = "remove it, or declare a certificate with `acme` under `certificates`";
         field.problem("a listener orders for the hosts that its routes name", Some(suggestion.into()));
     }
-    Some(Acme { domains: Vec::new(), ..with_dns(acme, section) })
+    Some(Acme { domains: Vec::new(), ..resolve_dns_challenge(acme, section) })
 }
 
 /// Selects dns-01 if `dns` is set, and reports a mismatch between `dns` and `challenge`.
-fn with_dns(acme: Acme, section: &Section<'_>) -> Acme {
+fn resolve_dns_challenge(acme: Acme, section: &Section<'_>) -> Acme {
     match (section.get("dns"), acme.challenge) {
         (Some(_), None) => return Acme { challenge: Some(Challenge::Dns01), ..acme },
         (Some(field), Some(other @ (Challenge::Http01 | Challenge::TlsAlpn01))) => {
@@ -212,7 +212,7 @@ pub(super) fn name_of(host: &HostPattern) -> Option<String> {
     }
 }
 
-fn domain(field: &Field<'_>) -> Option<String> {
+fn parse_domain(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a domain such as shop.example.com")?;
     let name = address::host_pattern(text).ok().as_ref().and_then(name_of);
     if name.is_none() {
@@ -225,7 +225,7 @@ fn domain(field: &Field<'_>) -> Option<String> {
     name
 }
 
-fn email(field: &Field<'_>) -> Option<String> {
+fn parse_email(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("an email address")?;
     // RFC 8555, section 7.3: one address, without header fields.
     let is_plain = text.len() <= 254 && text.bytes().all(|b| b.is_ascii_graphic() && !b",?:".contains(&b));
@@ -238,17 +238,17 @@ fn email(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-fn directory(field: &Field<'_>) -> Option<Directory> {
+fn parse_directory(field: &Field<'_>) -> Option<Directory> {
     match field.text_as("the name of a CA, or the URL of its directory")? {
         "internal" => Some(Directory::Internal),
         "letsencrypt" => Some(Directory::Url(LETS_ENCRYPT.to_owned())),
         "letsencrypt-staging" => Some(Directory::Url(LETS_ENCRYPT_STAGING.to_owned())),
-        url => accept(field, directory_url(url)).map(Directory::Url),
+        url => accept(field, parse_directory_url(url)).map(Directory::Url),
     }
 }
 
-fn fallback(field: &Field<'_>) -> Option<Directory> {
-    let directory = directory(field)?;
+fn parse_fallback_ca(field: &Field<'_>) -> Option<Directory> {
+    let directory = parse_directory(field)?;
     if directory == Directory::Internal {
         let problem = "one failure would replace a certificate that clients trust with one that they do not";
         field.problem(problem, Some("name another ACME server, or remove it".into()));
@@ -256,7 +256,7 @@ fn fallback(field: &Field<'_>) -> Option<Directory> {
     Some(directory)
 }
 
-fn directory_url(text: &str) -> Result<String, Refusal> {
+fn parse_directory_url(text: &str) -> Result<String, Refusal> {
     let url =
         text.parse::<Uri>().ok().filter(|url| url.authority().is_some_and(|at| !at.as_str().contains('@')));
     let host = url.as_ref().and_then(Uri::host).unwrap_or_default().trim_matches(['[', ']']);
@@ -275,9 +275,9 @@ fn directory_url(text: &str) -> Result<String, Refusal> {
     }
 }
 
-fn hmac(field: &Field<'_>) -> Option<Secret> {
+fn parse_hmac_key(field: &Field<'_>) -> Option<Secret> {
     let text = field.text_as("a key in base64url")?;
-    if decoded(text).is_none_or(|key| key.is_empty()) {
+    if decode_base64(text).is_none_or(|key| key.is_empty()) {
         field.problem("the key is not in base64url", Some("copy it as the CA gave it".into()));
         return None;
     }

@@ -34,9 +34,9 @@ section! {
     /// An HTTP redirect response.
     pub struct Redirect => RedirectSpec {
         /// The target URL, such as `https://{host}{uri}` or `/new{path}?{query}`.
-        to: Vec<Part> as Option<String> = open(by(redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
+        to: Vec<Part> as Option<String> = open(by(parse_redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
         /// The status code; 307 and 308 preserve the request method.
-        status: u16 = open(by(redirect_status, || json!({ "enum": REDIRECTS }))).or("308"),
+        status: u16 = open(by(parse_redirect_status, || json!({ "enum": REDIRECT_STATUS_CODES }))).or("308"),
     }
 }
 
@@ -46,11 +46,11 @@ section! {
         /// The status code.
         status: u16 = open(whole(200, 599)).or("200"),
         /// The body; 204, 205 and 304 have none.
-        body: String = open(by(body, || json!({ "type": "string" }))).or_empty(),
+        body: String = open(by(parse_response_body, || json!({ "type": "string" }))).or_empty(),
         /// The media type of the body.
-        content_type: String = open(by(content_type, text_schema)).or("text/plain; charset=utf-8"),
+        content_type: String = open(by(parse_content_type, text_schema)).or("text/plain; charset=utf-8"),
         /// Additional response headers. Names are converted to lower case.
-        headers: Vec<(String, String)> = secret_fields(by(fields, texts_schema)).or_empty(),
+        headers: Vec<(String, String)> = secret_fields(by(parse_response_headers, texts_schema)).or_empty(),
     }
 }
 
@@ -69,17 +69,17 @@ section! {
 pub(super) const SPLIT: List<NestedSection<Share, Share>> = list("services with weights", inner())
     .not_empty("the list is empty", "write [{ service: NAME, weight: 95 }, { service: OTHER, weight: 5 }]");
 
-const REDIRECTS: [u16; 5] = [301, 302, 303, 307, 308];
-const ACTIONS: [&str; 4] = ["service", "split", "redirect", "respond"];
+const REDIRECT_STATUS_CODES: [u16; 5] = [301, 302, 303, 307, 308];
+const ACTION_KEYS: [&str; 4] = ["service", "split", "redirect", "respond"];
 /// Maximum number of services in a split.
-const SHARES_MAX: usize = 64;
+const SPLIT_SERVICES_MAX: usize = 64;
 /// Maximum length of a split's round-robin cycle, which is the sum of the weights divided by their greatest
 /// common divisor.
-const CYCLE_LENGTH_MAX: u64 = 10_000;
+const SPLIT_CYCLE_LENGTH_MAX: u64 = 10_000;
 /// Maximum size of a fixed response body, which every node holds in memory.
 const BODY_BYTES_MAX: usize = 64 << 10;
-const TO_BYTES_MAX: usize = 4 << 10;
-const FIELDS_MAX: usize = 32;
+const REDIRECT_TARGET_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_HEADERS_MAX: usize = 32;
 
 /// What a route does with a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,7 +156,7 @@ pub(super) fn action(
     respond: Option<Respond>,
     declared: &BTreeMap<String, Service>,
 ) -> Option<Action> {
-    let written: Vec<&str> = ACTIONS.into_iter().filter(|key| section.get(key).is_some()).collect();
+    let written: Vec<&str> = ACTION_KEYS.into_iter().filter(|key| section.get(key).is_some()).collect();
     if let [first, second, ..] = written[..] {
         let suggestion = Some("keep one of them".into());
         section.field.problem(format!("`{first}` and `{second}` cannot both be set"), suggestion);
@@ -169,7 +169,7 @@ pub(super) fn action(
         section.field.problem("`service` is missing", Some(suggestion));
     }
     if let Some(field) = section.get("split") {
-        return split(field, declared).map(Action::Split);
+        return parse_traffic_split(field, declared).map(Action::Split);
     }
     let redirect = redirect.map(Action::Redirect).or(respond.map(Action::Respond));
     redirect.or_else(|| Some(Action::Service(declared_service(section.get("service")?, service?, declared)?)))
@@ -204,11 +204,11 @@ pub(super) fn name_subsets(
 
 // === split, mirror ===
 
-fn split(field: &Field<'_>, declared: &BTreeMap<String, Service>) -> Option<Vec<Share>> {
+fn parse_traffic_split(field: &Field<'_>, declared: &BTreeMap<String, Service>) -> Option<Vec<Share>> {
     let items = SPLIT.items(field)?;
     let before = field.report.len();
-    if items.len() > SHARES_MAX {
-        field.problem(format!("{} services are more than {SHARES_MAX}", items.len()), None);
+    if items.len() > SPLIT_SERVICES_MAX {
+        field.problem(format!("{} services are more than {SPLIT_SERVICES_MAX}", items.len()), None);
         return None;
     }
     let mut shares: Vec<Share> = Vec::with_capacity(items.len());
@@ -236,10 +236,10 @@ fn check_weights(field: &Field<'_>, shares: &[Share]) {
     if divisor == 0 {
         let problem = "every weight is 0, so no request could be sent";
         field.problem(problem, Some("give one of them a weight".into()));
-    } else if sum / u64::from(divisor) > CYCLE_LENGTH_MAX {
+    } else if sum / u64::from(divisor) > SPLIT_CYCLE_LENGTH_MAX {
         field.problem(
             format!(
-                "these weights repeat only after {} requests, more than {CYCLE_LENGTH_MAX}",
+                "these weights repeat only after {} requests, more than {SPLIT_CYCLE_LENGTH_MAX}",
                 sum / u64::from(divisor)
             ),
             Some("use weights with smaller numbers, such as percents".into()),
@@ -269,9 +269,9 @@ pub(super) fn check_mirror(
 
 // === redirect ===
 
-fn redirect_status(field: &Field<'_>) -> Option<u16> {
+fn parse_redirect_status(field: &Field<'_>) -> Option<u16> {
     let status = field.integer(300, 399).and_then(|status| u16::try_from(status).ok())?;
-    if !REDIRECTS.contains(&status) {
+    if !REDIRECT_STATUS_CODES.contains(&status) {
         let suggestion = "301, 302, 303, 307 and 308 are; 308 and 307 keep the method".to_owned();
         field.problem(format!("{status} is not a redirect to another place"), Some(suggestion));
         return None;
@@ -279,7 +279,7 @@ fn redirect_status(field: &Field<'_>) -> Option<u16> {
     Some(status)
 }
 
-fn redirect_to(field: &Field<'_>) -> Option<Vec<Part>> {
+fn parse_redirect_to(field: &Field<'_>) -> Option<Vec<Part>> {
     accept(
         field,
         parse_redirect_target(field.scalar_as("a place such as https://{host}{uri} or /new{path}")?),
@@ -293,14 +293,14 @@ fn redirect_to_schema() -> Value {
 /// Parses a redirect template. Rejects templates in which a client's path or query could change the target
 /// host.
 fn parse_redirect_target(text: &str) -> Result<Vec<Part>, Refusal> {
-    if text.len() > TO_BYTES_MAX {
-        return Err((format!("more than {TO_BYTES_MAX} bytes"), None));
+    if text.len() > REDIRECT_TARGET_BYTES_MAX {
+        return Err((format!("more than {REDIRECT_TARGET_BYTES_MAX} bytes"), None));
     }
     if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic() || "\"<>\\^`|".contains(*c)) {
         let suggestion = "percent-encode it".to_owned();
         return Err((format!("`{}` cannot be in a URL", shown(&c.to_string())), Some(suggestion)));
     }
-    let parts = parts(text)?;
+    let parts = parse_template_parts(text)?;
     let start = match &parts[..] {
         [Part::Scheme, Part::Text(text), ..] if text.starts_with("://") => Some((0, &text[3..])),
         [Part::Text(text), ..] => {
@@ -316,7 +316,7 @@ fn parse_redirect_target(text: &str) -> Result<Vec<Part>, Refusal> {
     Ok(parts)
 }
 
-fn parts(text: &str) -> Result<Vec<Part>, Refusal> {
+fn parse_template_parts(text: &str) -> Result<Vec<Part>, Refusal> {
     let mut parts = Vec::new();
     let mut rest = text;
     while let Some(open) = rest.find(['{', '}']) {
@@ -408,7 +408,7 @@ pub(super) fn is_redirect_loop(redirect: &Redirect, exact: Option<&str>) -> bool
 
 // === respond ===
 
-fn body(field: &Field<'_>) -> Option<String> {
+fn parse_response_body(field: &Field<'_>) -> Option<String> {
     let body = field.any_text("text")?;
     if body.len() > BODY_BYTES_MAX {
         field.problem(format!("{} bytes are more than {BODY_BYTES_MAX}", body.len()), None);
@@ -416,9 +416,9 @@ fn body(field: &Field<'_>) -> Option<String> {
     Some(body.to_owned())
 }
 
-fn content_type(field: &Field<'_>) -> Option<String> {
+fn parse_content_type(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a media type such as application/json")?;
-    accept(field, field_value(text)).map(|()| text.to_owned())
+    accept(field, validate_header_value(text)).map(|()| text.to_owned())
 }
 
 pub(super) fn respond(respond: Respond, section: &Section<'_>) -> Option<Respond> {
@@ -432,7 +432,7 @@ pub(super) fn respond(respond: Respond, section: &Section<'_>) -> Option<Respond
     Some(respond)
 }
 
-fn fields(field: &Field<'_>) -> Option<Vec<(String, String)>> {
+fn parse_response_headers(field: &Field<'_>) -> Option<Vec<(String, String)>> {
     // Only the gateway may set framing and hop-by-hop headers.
     const RESERVED_HEADERS: [&str; 9] = [
         "connection",
@@ -447,8 +447,8 @@ fn fields(field: &Field<'_>) -> Option<Vec<(String, String)>> {
     ];
     let mut fields: Vec<(String, String)> = Vec::new();
     let pairs = field.texts("a mapping from names to values")?;
-    if pairs.len() > FIELDS_MAX {
-        field.problem(format!("{} fields are more than {FIELDS_MAX}", pairs.len()), None);
+    if pairs.len() > RESPONSE_HEADERS_MAX {
+        field.problem(format!("{} fields are more than {RESPONSE_HEADERS_MAX}", pairs.len()), None);
         return None;
     }
     for (name, field) in pairs {
@@ -464,16 +464,16 @@ fn fields(field: &Field<'_>) -> Option<Vec<(String, String)>> {
             field.problem(format!("the gateway sets `{lower}` itself"), Some(suggestion.into()));
         } else if fields.iter().any(|(known, _)| *known == lower) {
             field.problem(format!("`{lower}` is here twice"), Some("keep one of them".into()));
-        } else if accept(&field, field_value(value)).is_some() {
+        } else if accept(&field, validate_header_value(value)).is_some() {
             fields.push((lower, value.to_owned()));
         }
     }
     Some(fields)
 }
 
-fn field_value(value: &str) -> Result<(), Refusal> {
-    if value.len() <= TO_BYTES_MAX && value.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) {
+fn validate_header_value(value: &str) -> Result<(), Refusal> {
+    if value.len() <= REDIRECT_TARGET_BYTES_MAX && value.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) {
         return Ok(());
     }
-    Err((format!("a field's value here is at most {TO_BYTES_MAX} ASCII characters"), None))
+    Err((format!("a field's value here is at most {REDIRECT_TARGET_BYTES_MAX} ASCII characters"), None))
 }

@@ -32,11 +32,11 @@ section! {
     /// Authentication by API key.
     pub struct ApiKey: Default => ApiKeySpec {
         /// The header that carries the key; in `Authorization`, the key follows `Bearer`.
-        header: HeaderName = open(by(key_header, text_schema)).or("X-API-Key"),
+        header: HeaderName = open(by(parse_key_header, text_schema)).or("X-API-Key"),
         /// The query parameter that may carry the key if the header is missing.
         query: Option<String> = open(QUERY),
         /// The accepted keys, each with a name and a SHA-256 hash.
-        keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(by(api_keys, || KEYS.schema()).or_section::<ApiKeyItem>()).or_empty(),
+        keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(by(api_keys, || API_KEY_LIST.schema()).or_section::<ApiKeyItem>()).or_empty(),
         /// A file with `NAME:HASH` lines.
         keys_file: Option<PathBuf> = open(FILE),
         /// The header that passes the key's name to the service.
@@ -62,7 +62,7 @@ section! {
     /// A user name and a password (RFC 7617).
     pub struct BasicAuth: Default => BasicAuthSpec {
         /// Users and the hashes of their passwords.
-        users: BTreeMap<String, PasswordHash> as Map<String> = secret(by(users, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
+        users: BTreeMap<String, PasswordHash> as Map<String> = secret(by(parse_users, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
         /// An htpasswd file.
         users_file: Option<PathBuf> = open(FILE),
         /// The header that passes the user name to the service.
@@ -80,7 +80,7 @@ section! {
         /// The name of the authorization service.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// The path and query of the authorization request.
-        path: String = secret_query(by(forward_path, path_schema)).or("/"),
+        path: String = secret_query(by(parse_forward_auth_path, path_schema)).or("/"),
         /// Request headers to send to the authorization service; by default all.
         request_headers: Option<Vec<HeaderName>> = open(list("names of header fields", EDITABLE_HEADER)),
         /// Headers to copy from the authorization response to the upstream request.
@@ -91,15 +91,15 @@ section! {
 }
 
 /// Parses a realm, which must be safe to quote in `WWW-Authenticate`.
-pub(super) const REALM: FnParser<String> = by(realm, text_schema);
+pub(super) const REALM: FnParser<String> = by(parse_realm, text_schema);
 
 /// Parses the name of an identity header, which the gateway strips from client requests.
-pub(super) const FORWARDED_HEADER: FnParser<HeaderName> = by(forwarded_header, text_schema);
+pub(super) const FORWARDED_HEADER: FnParser<HeaderName> = by(parse_identity_header, text_schema);
 
 /// Parses a query parameter name that needs no percent-encoding.
-pub(super) const QUERY: FnParser<String> = by(query, text_schema);
+pub(super) const QUERY: FnParser<String> = by(parse_query_parameter_name, text_schema);
 
-const KEYS: List<NestedSection<ApiKeyItem, ApiKeyItem>> = list("keys", inner())
+const API_KEY_LIST: List<NestedSection<ApiKeyItem, ApiKeyItem>> = list("keys", inner())
     .not_empty("the list is empty, so no key would be accepted", "add { name: NAME, sha256: HASH }");
 
 /// The suggestion that explains how to compute the hash of an API key.
@@ -201,12 +201,12 @@ pub(super) fn api_key(policy: ApiKey, section: &Section<'_>) -> Option<ApiKey> {
         section.field.problem(problem, Some("choose another `forward_name`".into()));
     }
     let neither = "add keys: [{ name: NAME, sha256: HASH }] or `keys_file`";
-    one_of(section, "keys", "keys_file", ("no key would be accepted", neither));
+    require_exactly_one_key(section, "keys", "keys_file", ("no key would be accepted", neither));
     Some(policy)
 }
 
 /// Requires exactly one of two keys. `neither` is the message and suggestion to report if both are missing.
-fn one_of(section: &Section<'_>, key: &str, other: &str, neither: (&str, &str)) {
+fn require_exactly_one_key(section: &Section<'_>, key: &str, other: &str, neither: (&str, &str)) {
     match (section.get(key), section.get(other)) {
         (Some(_), Some(_)) => {
             let problem = format!("`{key}` and `{other}` cannot both be set");
@@ -218,7 +218,7 @@ fn one_of(section: &Section<'_>, key: &str, other: &str, neither: (&str, &str)) 
 }
 
 fn api_keys(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
-    let items = KEYS.items(field)?;
+    let items = API_KEY_LIST.items(field)?;
     let mut keys = Vec::with_capacity(items.len());
     let mut lines: HashMap<[u8; 32], usize> = HashMap::new();
     for item in items {
@@ -246,12 +246,12 @@ fn api_key_hash(field: &Field<'_>) -> Option<[u8; 32]> {
     hash
 }
 
-fn key_header(field: &Field<'_>) -> Option<HeaderName> {
+fn parse_key_header(field: &Field<'_>) -> Option<HeaderName> {
     let is_bearer = field.scalar().is_some_and(|name| name.eq_ignore_ascii_case("authorization"));
-    if is_bearer { Some(header::AUTHORIZATION) } else { forwarded_header(field) }
+    if is_bearer { Some(header::AUTHORIZATION) } else { parse_identity_header(field) }
 }
 
-fn query(field: &Field<'_>) -> Option<String> {
+fn parse_query_parameter_name(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("the name of a query parameter")?;
     if !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)) {
         let rule = "use letters, digits, `-`, `.`, `_` and `~`";
@@ -266,11 +266,11 @@ fn query(field: &Field<'_>) -> Option<String> {
 
 pub(super) fn basic_auth(policy: BasicAuth, section: &Section<'_>) -> Option<BasicAuth> {
     let neither = "add users: { NAME: HASH } or `users_file`, an htpasswd file";
-    one_of(section, "users", "users_file", ("nobody would be accepted", neither));
+    require_exactly_one_key(section, "users", "users_file", ("nobody would be accepted", neither));
     Some(policy)
 }
 
-fn users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
+fn parse_users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
     let pairs = field.texts("a mapping from users to password hashes")?;
     if pairs.is_empty() {
         let suggestion = "add NAME: HASH; htpasswd -nB NAME prints both";
@@ -295,7 +295,7 @@ fn users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
 
 // === forward_auth ===
 
-fn forward_path(field: &Field<'_>) -> Option<String> {
+fn parse_forward_auth_path(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a path such as /verify")?;
     // `address::path` rejects queries, so validate the query separately.
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
@@ -317,7 +317,7 @@ pub(super) fn read_sensitive_text(field: &Field<'_>, expected: &str) -> Option<S
     text.map(str::to_owned)
 }
 
-fn realm(field: &Field<'_>) -> Option<String> {
+fn parse_realm(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("text")?;
     if !text.bytes().all(|byte| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\') {
         let rule = "use printable ASCII characters other than `\"` and `\\`";
@@ -326,10 +326,10 @@ fn realm(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-fn forwarded_header(field: &Field<'_>) -> Option<HeaderName> {
+fn parse_identity_header(field: &Field<'_>) -> Option<HeaderName> {
     let name = editable(field, field.text_as("the name of a header field")?, &[])?;
     if name == header::AUTHORIZATION || name == header::COOKIE {
-        // These two headers cannot carry the client's identity, because identity headers are stripped from
+        // `Authorization` and `Cookie` cannot carry the client's identity, because identity headers are stripped from
         // incoming requests, and other policies and services need them.
         field.problem(
             format!("`{name}` carries credentials and cannot be used here"),

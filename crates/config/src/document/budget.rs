@@ -17,7 +17,7 @@ use super::{
 };
 
 section! {
-    /// The keys of a budget.
+    /// The settings of a budget, as written in the gateway document.
     pub(crate) struct BudgetKeys: Default => BudgetSpec {
         /// The number of requests allowed in each `per` period.
         rate: Option<u64> = open(whole(1, 1_000_000_000)),
@@ -28,7 +28,7 @@ section! {
         /// Maximum burst of requests after an idle period; by default equal to `rate`.
         burst: Option<u64> = open(whole(1, 1_000_000_000)),
         /// The attribute by which requests are grouped; each group has its own limit.
-        key: BudgetKey as Option<String> = open(by(budget_key, budget_key_schema)).or("global"),
+        key: BudgetKey as Option<String> = open(by(parse_budget_key, budget_key_schema)).or("global"),
         /// Whether the limit applies to the whole cluster or to each node.
         scope: BudgetScope as Option<String> = open(words(&[("cluster", BudgetScope::Cluster), ("node", BudgetScope::Node)])).or("cluster"),
         /// How a node behaves while it is partitioned from the cluster.
@@ -122,10 +122,10 @@ impl Budget {
     /// others query it for each request.
     #[must_use]
     pub fn is_small(&self) -> bool {
-        const IN_A_LEASE: u128 = 64;
+        const REQUESTS_PER_LEASE_MIN: u128 = 64;
         let in_a_lease = u128::from(self.rate) * 3_000 / self.per.as_millis().max(1);
         let is_one = matches!(self.key, BudgetKey::Global | BudgetKey::Route) && self.in_flight.is_none();
-        is_one && self.scope == BudgetScope::Cluster && in_a_lease < IN_A_LEASE
+        is_one && self.scope == BudgetScope::Cluster && in_a_lease < REQUESTS_PER_LEASE_MIN
     }
 }
 
@@ -171,7 +171,7 @@ fn budget(field: &Field<'_>) -> Option<Budget> {
     Some(budget)
 }
 
-fn budget_key(field: &Field<'_>) -> Option<BudgetKey> {
+fn parse_budget_key(field: &Field<'_>) -> Option<BudgetKey> {
     let text = field.scalar_as("global, client_ip, header:NAME, claim:NAME or route")?;
     match text.split_once(':') {
         None if text == "global" => return Some(BudgetKey::Global),

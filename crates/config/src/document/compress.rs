@@ -15,11 +15,11 @@ section! {
         /// Bodies smaller than this are not compressed.
         min_bytes: u64 as Option<Size> = open(size(0, 1 << 30)).or("1KiB"),
         /// The media types to compress; `*` is a wildcard at the start or end.
-        types: Vec<String> = open(list("media types", by(media_type, text_schema))).or(TYPES),
+        types: Vec<String> = open(list("media types", by(parse_media_type, text_schema))).or(DEFAULT_MEDIA_TYPES),
     }
 }
 
-const TYPES: &str = r#"["text/*", application/json, application/javascript, application/xml, application/wasm, image/svg+xml, "*+json", "*+xml"]"#;
+const DEFAULT_MEDIA_TYPES: &str = r#"["text/*", application/json, application/javascript, application/xml, application/wasm, image/svg+xml, "*+json", "*+xml"]"#;
 
 const CODINGS: [(&str, Coding); 3] = [("zstd", Coding::Zstd), ("br", Coding::Brotli), ("gzip", Coding::Gzip)];
 
@@ -56,7 +56,7 @@ pub(super) fn compress(mut compress: Compress, _: &Section<'_>) -> Option<Compre
     Some(compress)
 }
 
-fn media_type(field: &Field<'_>) -> Option<String> {
+fn parse_media_type(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a media type such as text/html or text/*")?;
     let stars = text.matches('*').count();
     let is_type = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/+-._*".contains(&b));

@@ -19,10 +19,10 @@ section! {
     /// Settings for cross-origin resource sharing (CORS).
     pub struct Cors => CorsSpec {
         /// Allowed origins, such as `https://app.example.com` or `https://*.example.com`; `"*"` allows all.
-        allowed_origins: Vec<Origin> as Vec<String> = open(by(origins, || ORIGINS.schema()))
+        allowed_origins: Vec<Origin> as Vec<String> = open(by(parse_origins, || ORIGINS.schema()))
             .required("add allowed_origins: [\"https://app.example.com\"]"),
         /// Allowed methods; by default the method that the preflight requests.
-        allowed_methods: Vec<Method> = open(list("methods", by(method, text_schema))).or_empty(),
+        allowed_methods: Vec<Method> = open(list("methods", by(parse_method, text_schema))).or_empty(),
         /// Allowed request headers; by default those that the preflight requests.
         allowed_headers: Vec<HeaderName> = open(list("names of header fields", HEADER)).or_empty(),
         /// Header fields of the response that a page may read.
@@ -33,20 +33,20 @@ section! {
         max_age: Option<Duration> = open(time(Duration::ZERO, DAY)),
     } also {
         /// Whether all origins are allowed. If so, `allowed_origins` is empty and `credentials` is false.
-        any_origin: bool = also("allowed_origins", by(has_any, text_schema), false),
+        any_origin: bool = also("allowed_origins", by(has_wildcard_origin, text_schema), false),
     }
 }
 
-const ORIGINS: List<FnParser<Option<Origin>>> = list("origins", by(origin, text_schema))
+const ORIGINS: List<FnParser<Option<Origin>>> = list("origins", by(parse_origin, text_schema))
     .not_empty("the list is empty", "name an origin such as https://app.example.com, or \"*\" for all");
 
 /// Parses an allowed origin. Returns `Some(None)` for `*`.
-fn origin(field: &Field<'_>) -> Option<Option<Origin>> {
+fn parse_origin(field: &Field<'_>) -> Option<Option<Origin>> {
     let text = field.scalar_as("an origin such as https://app.example.com")?;
     if text == "*" { Some(None) } else { accept(field, address::origin(text)).map(Some) }
 }
 
-fn origins(field: &Field<'_>) -> Option<Vec<Origin>> {
+fn parse_origins(field: &Field<'_>) -> Option<Vec<Origin>> {
     let all = ORIGINS.read(field)?;
     let origins: Vec<Origin> = all.iter().flatten().cloned().collect();
     if !origins.is_empty() && origins.len() < all.len() {
@@ -55,11 +55,11 @@ fn origins(field: &Field<'_>) -> Option<Vec<Origin>> {
     Some(origins)
 }
 
-fn has_any(field: &Field<'_>) -> Option<bool> {
+fn has_wildcard_origin(field: &Field<'_>) -> Option<bool> {
     Some(ORIGINS.read(field)?.contains(&None))
 }
 
-fn method(field: &Field<'_>) -> Option<Method> {
+fn parse_method(field: &Field<'_>) -> Option<Method> {
     let text = field.text_as("a method such as GET")?;
     let method = Method::from_bytes(text.as_bytes());
     if method.is_err() {

@@ -19,9 +19,9 @@ section! {
     /// Settings for publishing dns-01 challenge records.
     pub(crate) struct DnsKeys => DnsSolverSpec {
         /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
-        server: Option<String> = open(by(server, text_schema)),
+        server: Option<String> = open(by(parse_name_server, text_schema)),
         /// The name of the TSIG key.
-        key_name: Option<String> = open(by(key_name, text_schema)),
+        key_name: Option<String> = open(by(parse_tsig_key_name, text_schema)),
         /// The TSIG key, in base64.
         key: Option<Secret> as Option<String> = secret(by(key, text_schema)),
         /// The algorithm of the TSIG key.
@@ -30,7 +30,7 @@ section! {
         /// record name and its value. It must be listed in the node file's `acme.dns_commands`.
         command: Option<PathBuf> = open(FILE),
         /// How long to wait for a new record to reach the zone's other name servers.
-        wait: Duration = open(time(Duration::ZERO, WAIT_MAX)).or("30s"),
+        wait: Duration = open(time(Duration::ZERO, PROPAGATION_WAIT_MAX)).or("30s"),
     }
 }
 
@@ -81,7 +81,7 @@ const ALGORITHMS: [(&str, TsigAlgorithm); 3] = [
     ("hmac-sha512", TsigAlgorithm::Sha512),
 ];
 
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const PROPAGATION_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 impl DnsServer {
     /// Returns the TSIG key that signs DNS updates, decoded from base64.
@@ -123,7 +123,7 @@ pub(super) fn solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> 
     Some(DnsSolver { provider, wait: keys.wait })
 }
 
-fn server(field: &Field<'_>) -> Option<String> {
+fn parse_name_server(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("an address such as ns1.example.com or 10.0.0.2:53")?;
     let with_port = match text.parse() {
         Ok(IpAddr::V6(ip)) => format!("[{ip}]:53"),
@@ -133,7 +133,7 @@ fn server(field: &Field<'_>) -> Option<String> {
     accept(field, address::reach(&with_port))
 }
 
-fn key_name(field: &Field<'_>) -> Option<String> {
+fn parse_tsig_key_name(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("the name of a key, as the name server has it")?;
     let name = text.strip_suffix('.').unwrap_or(text);
     let is_label =

@@ -22,17 +22,17 @@ section! {
         /// `tcp` only connects; `grpc` calls `grpc.health.v1.Health/Check`.
         r#type: Probe as Option<String> = open(words(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
         /// The path to request, with `type: http`.
-        path: String = secret_query(by(probe_path, path_schema)).or("/"),
+        path: String = secret_query(by(parse_probe_path, path_schema)).or("/"),
         /// The `Host` header of probes; by default the only exact host of the service's routes, else the
         /// endpoint's address.
-        host: Option<String> = open(by(host, text_schema)),
+        host: Option<String> = open(by(parse_probe_host, text_schema)),
         /// Additional headers to send with each probe.
         headers: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
         /// Which status codes are healthy, with `type: http`.
-        expect: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", by(status_codes, status_codes_schema))
+        expect: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", by(parse_status_codes, status_codes_schema))
             .not_empty("the list is empty, so no response would be healthy", "write [200-299]")).or("[200-299]"),
         /// The gRPC service to check, with `type: grpc`; by default the whole server.
-        grpc_service: Option<String> = open(by(grpc_service, text_schema)),
+        grpc_service: Option<String> = open(by(parse_grpc_service, text_schema)),
         /// The time between probes.
         interval: Duration = open(time(INTERVAL_MIN, DAY)).or("5s"),
         /// How long a probe may take.
@@ -79,18 +79,18 @@ pub(super) fn health_check(mut check: HealthCheck, section: &Section<'_>) -> Opt
     Some(check)
 }
 
-fn grpc_service(field: &Field<'_>) -> Option<String> {
+fn parse_grpc_service(field: &Field<'_>) -> Option<String> {
     field.text_as("a gRPC service such as shop.Cart").map(str::to_owned)
 }
 
 /// Parses a host name or IP address with an optional port.
-fn host(field: &Field<'_>) -> Option<String> {
+fn parse_probe_host(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a host such as shop.example.com")?;
     accept(field, address::name(text).or_else(|refusal| address::reach(text).map_err(|_| refusal)))
 }
 
 /// Parses the probe's path, which is sent without normalization.
-fn probe_path(field: &Field<'_>) -> Option<String> {
+fn parse_probe_path(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a path such as /healthz")?;
     let good = text.starts_with('/') && text.bytes().all(|b| b.is_ascii_graphic() && b != b'#');
     if !good {
@@ -102,7 +102,7 @@ fn probe_path(field: &Field<'_>) -> Option<String> {
 }
 
 /// Parses a status code such as `200` or a range such as `300-399`.
-fn status_codes(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
+fn parse_status_codes(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
     let text = field.scalar().unwrap_or_default();
     let (from, to) = text.split_once('-').unwrap_or((text, text));
     let code = |text: &str| text.trim().parse::<u16>().ok().filter(|code| (100..=599).contains(code));

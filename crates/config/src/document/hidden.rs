@@ -15,7 +15,7 @@ use super::{
 };
 
 /// Maximum number of pairwise route comparisons per document.
-const COMPARISONS_MAX: usize = 1_000_000;
+const ROUTE_COMPARISONS_MAX: usize = 1_000_000;
 
 /// The properties of a route that are needed to detect conflicts.
 pub(super) struct Route<'a> {
@@ -38,17 +38,17 @@ struct MatchKey<'a> {
 }
 
 /// Route indexes in document order, grouped by host and path pattern.
-type ByPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
+type RouteIndexesByHostAndPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
 /// Reports duplicate and shadowed routes. `listeners` is the number of HTTP listeners.
 pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
     let mut same: HashMap<MatchKey<'_>, usize> = HashMap::with_capacity(routes.len());
-    let mut by_path = ByPath::new();
+    let mut by_path = RouteIndexesByHostAndPath::new();
     for (place, route) in routes.iter().enumerate() {
         by_path.entry((route.matches.hosts(), &route.matches.path)).or_default().push(place);
     }
     let line = |place: usize| routes[place].field.node.place.line;
-    let mut left = COMPARISONS_MAX;
+    let mut left = ROUTE_COMPARISONS_MAX;
     for (place, route) in routes.iter().enumerate() {
         match same.entry(MatchKey::of(route, listeners)) {
             Entry::Occupied(other) => {
@@ -62,7 +62,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
             }
             Entry::Vacant(entry) => entry.insert(place),
         };
-        let paths = covering(&route.matches.path);
+        let paths = covering_path_patterns(&route.matches.path);
         let mut others = paths
             .iter()
             .filter_map(|path| by_path.get(&(route.matches.hosts(), path)))
@@ -75,7 +75,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
             *other != place
                 && covers_listeners(before, route, listeners)
                 && covers_conditions(before.matches, route.matches)
-                && precedes((*other, before), (place, route), &by_path)
+                && route_takes_precedence((*other, before), (place, route), &by_path)
         };
         if let Some(other) = others.find(hides) {
             let (name, line) = (routes[other].name, line(other));
@@ -99,7 +99,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
 }
 
 /// Returns the path patterns that could shadow `path`, including `path` itself.
-fn covering(path: &PathPattern) -> Vec<PathPattern> {
+fn covering_path_patterns(path: &PathPattern) -> Vec<PathPattern> {
     let mut all = vec![path.clone()];
     let everything = || ["/.*", ".*"].map(|text| PathPattern::Regex(text.into()));
     match path {
@@ -140,11 +140,11 @@ fn covers_conditions(one: &Match, other: &Match) -> bool {
 }
 
 /// Returns whether the router tries the first route before the second. The first route's path must be one of
-/// those [`covering`] the second's.
-fn precedes(
+/// those [`covering_path_patterns`] the second's.
+fn route_takes_precedence(
     (place, one): (usize, &Route<'_>),
     (other_place, other): (usize, &Route<'_>),
-    by_path: &ByPath<'_>,
+    by_path: &RouteIndexesByHostAndPath<'_>,
 ) -> bool {
     if one.matches.path == other.matches.path {
         let rank = |route: &Route<'_>| {

@@ -36,7 +36,7 @@ pub(super) fn add_certificates(
         }
         let routes = routes.iter().filter(|route| route.is_on(name));
         let has_others = !tls.certificates.is_empty();
-        let hosts = hosts(&field, acme, routes.map(|route| &route.matches.host), has_others);
+        let hosts = acme_eligible_hosts(&field, acme, routes.map(|route| &route.matches.host), has_others);
         for host in &hosts {
             let wanted = Certificate::Acme { acme: Box::new(acme.for_host(host)), is_of_route: true };
             // A certificate declared under the host's name overrides the automatic one.
@@ -52,7 +52,7 @@ pub(super) fn add_certificates(
 
 /// Returns the hosts for which a certificate can be ordered. `has_others` means that the listener has
 /// explicit certificates, which may cover the rest.
-fn hosts<'a>(
+fn acme_eligible_hosts<'a>(
     field: &Field<'_>,
     acme: &Acme,
     named: impl Iterator<Item = &'a HostPattern>,

@@ -26,10 +26,10 @@ use super::{
 };
 
 section! {
-    /// The keys of `jwt`.
+    /// The settings under `jwt`, as written in the gateway document.
     pub(super) struct JwtPolicy => JwtSpec {
         /// The accepted signature algorithms.
-        algorithms: Vec<Algorithm> as Vec<String> = open(list("algorithms", by(algorithm, algorithm_schema))
+        algorithms: Vec<Algorithm> as Vec<String> = open(list("algorithms", by(parse_algorithm, algorithm_schema))
             .not_empty("the list is empty", "name what the issuer signs with, such as RS256").unique())
             .required("add algorithms: [RS256], with what the issuer signs with"),
         /// The shared secret, for HMAC algorithms such as `HS256`.
@@ -43,15 +43,15 @@ section! {
         /// A file with the issuer's keys, a JWK set.
         jwks_file: Option<PathBuf> = open(FILE),
         /// The URL of the issuer's JWK set.
-        jwks_url: Option<HttpUrl> as Option<String> = secret_query(by(|field| accept(field, http_url(field.scalar_as("a URL")?)), text_schema)),
+        jwks_url: Option<HttpUrl> as Option<String> = secret_query(by(|field| accept(field, parse_http_url(field.scalar_as("a URL")?)), text_schema)),
         /// A PEM file of CAs that verify the certificate of `jwks_url`; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
         /// Accepted values of the `iss` claim; by default any.
-        issuer: Vec<String> = open(TEXTS).or_empty(),
+        issuer: Vec<String> = open(STRING_OR_LIST).or_empty(),
         /// Accepted values of the `aud` claim; by default any.
-        audience: Vec<String> = open(TEXTS).or_empty(),
+        audience: Vec<String> = open(STRING_OR_LIST).or_empty(),
         /// Required claims and their accepted values. A claim that is a list must contain one of the values.
-        require: Vec<(String, Vec<String>)> = open(by(required_claims, required_claims_schema)).or_empty(),
+        require: Vec<(String, Vec<String>)> = open(by(parse_required_claims, required_claims_schema)).or_empty(),
         /// Tolerance for clock differences when checking a token's validity period.
         clock_skew: Duration = open(time(Duration::ZERO, CLOCK_SKEW_MAX)).or("60s"),
         /// Refuses tokens that never expire.
@@ -63,9 +63,9 @@ section! {
         /// Lets requests without a token pass.
         optional: bool = open(BOOLEAN).or("false"),
         /// Paths for which no token is required; `/public/*` is everything below `/public/`.
-        skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", by(skip_path, path_schema))).or_empty(),
+        skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", by(parse_skip_path, path_schema))).or_empty(),
         /// Maps claims to the headers that pass them to the service.
-        forward_claims: Vec<(String, HeaderName)> = open(by(forward_claims, texts_schema)).or_empty(),
+        forward_claims: Vec<(String, HeaderName)> = open(by(parse_forward_claims, texts_schema)).or_empty(),
         /// Whether the service gets the token.
         forward_credential: bool = open(BOOLEAN).or("true"),
         /// The realm in the `WWW-Authenticate` response header.
@@ -81,7 +81,7 @@ const KEY_SOURCES: [&str; 6] =
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
 
 /// Parses a string or a list of strings.
-const TEXTS: FnParser<Vec<String>> = by(texts, || {
+const STRING_OR_LIST: FnParser<Vec<String>> = by(parse_string_or_list, || {
     let mut texts = json!({ "type": "array", "items": text_schema() });
     texts["minItems"] = 1.into();
     either(text_schema(), texts)
@@ -170,7 +170,9 @@ impl SkipPath {
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(exact) => path == exact,
-            Self::Below(prefix) => path.strip_prefix(prefix.as_str()).is_some_and(|rest| !may_traverse(rest)),
+            Self::Below(prefix) => {
+                path.strip_prefix(prefix.as_str()).is_some_and(|rest| !may_be_path_traversal(rest))
+            }
         }
     }
 }
@@ -178,7 +180,7 @@ impl SkipPath {
 /// Returns whether an endpoint could interpret the normalized suffix `rest` as a path traversal. Endpoints
 /// may decode twice (`%252e%252e`), strip parameters after decoding (`..%3B`), treat a backslash as a slash,
 /// drop control characters, or read overlong UTF-8 as a dot.
-fn may_traverse(rest: &str) -> bool {
+fn may_be_path_traversal(rest: &str) -> bool {
     if !rest.contains('%') {
         return false;
     }
@@ -191,7 +193,7 @@ fn may_traverse(rest: &str) -> bool {
 
 // === parsing and validation ===
 
-fn algorithm(field: &Field<'_>) -> Option<Algorithm> {
+fn parse_algorithm(field: &Field<'_>) -> Option<Algorithm> {
     let text = field.scalar_as("an algorithm such as RS256")?;
     let algorithm = jose::algorithm(text);
     if algorithm.is_none() && text.eq_ignore_ascii_case("none") {
@@ -309,7 +311,7 @@ fn key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<&'stati
     Some(key)
 }
 
-fn http_url(text: &str) -> Result<HttpUrl, Refusal> {
+fn parse_http_url(text: &str) -> Result<HttpUrl, Refusal> {
     let refuse = || (format!("`{}` is not an https:// or http:// URL", shown(text)), None);
     let (is_secure, port, rest) = match text.split_once("://") {
         Some(("https", rest)) => (true, 443, rest),
@@ -326,7 +328,7 @@ fn http_url(text: &str) -> Result<HttpUrl, Refusal> {
     Ok(HttpUrl { is_secure, address, host: host.to_owned(), target })
 }
 
-fn skip_path(field: &Field<'_>) -> Option<SkipPath> {
+fn parse_skip_path(field: &Field<'_>) -> Option<SkipPath> {
     let text = field.scalar_as("a path such as /health")?;
     let (path, below) = match text.strip_suffix("/*") {
         Some(prefix) => (format!("{prefix}/"), true),
@@ -342,17 +344,17 @@ fn skip_path(field: &Field<'_>) -> Option<SkipPath> {
 }
 
 /// Parses required claims, such as `{ client_id: web, scope: [read, write] }`.
-fn required_claims(field: &Field<'_>) -> Option<Vec<(String, Vec<String>)>> {
+fn parse_required_claims(field: &Field<'_>) -> Option<Vec<(String, Vec<String>)>> {
     let claims = field.texts("a mapping from claims to what they must be")?;
-    let read = |(claim, field): (&str, Field<'_>)| Some((claim.to_owned(), TEXTS.read(&field)?));
+    let read = |(claim, field): (&str, Field<'_>)| Some((claim.to_owned(), STRING_OR_LIST.read(&field)?));
     Some(claims.into_iter().filter_map(read).collect())
 }
 
 fn required_claims_schema() -> Value {
-    json!({ "type": "object", "additionalProperties": TEXTS.schema() })
+    json!({ "type": "object", "additionalProperties": STRING_OR_LIST.schema() })
 }
 
-fn forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
+fn parse_forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
     let mut claims = Vec::new();
     let mut taken: HashMap<HeaderName, &str> = HashMap::new();
     for (claim, field) in field.texts("a mapping from claims to header fields")? {
@@ -367,7 +369,7 @@ fn forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
     Some(claims)
 }
 
-fn texts(field: &Field<'_>) -> Option<Vec<String>> {
+fn parse_string_or_list(field: &Field<'_>) -> Option<Vec<String>> {
     let text = by(|field| field.text_as("text").map(str::to_owned), text_schema);
     if let yaml::Value::List(_) = field.node.value {
         let empty = ("the list is empty, so no token would be accepted", "name one, or remove it");

@@ -23,12 +23,12 @@ use super::{
 };
 
 section! {
-    /// The keys of a listener.
+    /// The settings of a listener, as written in the gateway document.
     pub(crate) struct ListenerKeys => ListenerSpec {
         /// Where connections are accepted. A node can replace it with `bind`.
         address: Option<SocketAddr> = open(LISTEN).required("add address: \"0.0.0.0:8080\"").or_none(),
         /// The protocol that clients use.
-        protocol: ProtocolWord as Option<String> = open(words(&PROTOCOL)).or("http"),
+        protocol: ProtocolWord as Option<String> = open(words(&PROTOCOL_NAMES)).or("http"),
         /// Terminates TLS.
         tls: Option<ListenerTls> = open(validated(listener_tls)),
         /// The service for all connections with `tcp`, or for those that match no `sni` entry with
@@ -54,7 +54,7 @@ section! {
 }
 
 section! {
-    /// The keys of `connection_rate`.
+    /// The settings under `connection_rate`, as written in the gateway document.
     struct ConnectionRateKeys => ConnectionRateSpec {
         /// Maximum number of new connections per second from one client address, per node.
         rate: u32 = open(whole(1, 1_000_000)).required("add rate: with the connections that one client may open each second"),
@@ -113,7 +113,7 @@ pub(crate) enum ProtocolWord {
     TlsPassthrough,
 }
 
-const PROTOCOL: [(&str, ProtocolWord); 3] = [
+const PROTOCOL_NAMES: [(&str, ProtocolWord); 3] = [
     ("http", ProtocolWord::Http),
     ("tcp", ProtocolWord::Tcp),
     ("tls_passthrough", ProtocolWord::TlsPassthrough),
@@ -196,7 +196,7 @@ pub(crate) fn listeners(
     let mut listeners = BTreeMap::new();
     let mut taken: HashMap<SocketAddr, (&str, usize)> = HashMap::new();
     for (name, field) in field.named().unwrap_or_default() {
-        let listener = listener(&field, placeholder_address, certificates, services, budgets);
+        let listener = parse_listener(&field, placeholder_address, certificates, services, budgets);
         let listener = listener.unwrap_or_else(|| Listener::http(placeholder_address));
         let address = listener.address;
         if address.port() != 0
@@ -212,7 +212,7 @@ pub(crate) fn listeners(
     listeners
 }
 
-fn listener(
+fn parse_listener(
     field: &Field<'_>,
     placeholder_address: SocketAddr,
     certificates: &BTreeMap<String, Option<Certificate>>,
@@ -228,7 +228,7 @@ fn listener(
             field.problem("`tls_passthrough` leaves TLS to the service", Some(suggestion.into()));
         }
     }
-    let protocol = protocol(&keys, &section, services);
+    let protocol = resolve_protocol(&keys, &section, services);
     Some(Listener {
         address: keys.address.unwrap_or(placeholder_address),
         protocol: protocol.unwrap_or_default(),
@@ -236,13 +236,17 @@ fn listener(
         proxy_protocol: keys.proxy_protocol,
         connections: keys.connections,
         connection_rate: keys.connection_rate,
-        budget: budget(keys.budget, &section, budgets),
+        budget: validate_connection_budget(keys.budget, &section, budgets),
         idle_timeout: keys.idle_timeout,
         policies: Vec::new(),
     })
 }
 
-fn budget(name: Option<String>, section: &Section<'_>, budgets: &BTreeMap<String, Budget>) -> Option<String> {
+fn validate_connection_budget(
+    name: Option<String>,
+    section: &Section<'_>,
+    budgets: &BTreeMap<String, Budget>,
+) -> Option<String> {
     let field = section.get("budget")?;
     let name = declared_budget(field, name?, budgets, false);
     if budgets.get(&name).is_some_and(Budget::is_small) {
@@ -255,7 +259,7 @@ fn budget(name: Option<String>, section: &Section<'_>, budgets: &BTreeMap<String
     Some(name)
 }
 
-fn protocol(
+fn resolve_protocol(
     keys: &ListenerKeys,
     section: &Section<'_>,
     services: &BTreeMap<String, Service>,
@@ -284,7 +288,7 @@ fn protocol(
             None
         }
         ProtocolWord::TlsPassthrough => {
-            let sni = sni.map(|field| server_names(field, services)).unwrap_or_default();
+            let sni = sni.map(|field| parse_sni_services(field, services)).unwrap_or_default();
             Some(Protocol::TlsPassthrough { sni, service: declared() })
         }
         ProtocolWord::Http => {
@@ -299,11 +303,11 @@ fn protocol(
     }
 }
 
-fn server_names(field: &Field<'_>, services: &BTreeMap<String, Service>) -> Vec<(HostPattern, String)> {
+fn parse_sni_services(field: &Field<'_>, services: &BTreeMap<String, Service>) -> Vec<(HostPattern, String)> {
     let mut names: Vec<(HostPattern, String)> = Vec::new();
     let mut lines: HashMap<HostPattern, usize> = HashMap::new();
     for (host, place, field) in field.pairs("a mapping from host names to services").unwrap_or_default() {
-        let pattern = match server_name(host) {
+        let pattern = match parse_sni_pattern(host) {
             Ok(pattern) => pattern,
             Err((problem, suggestion)) => {
                 field.report.add(place, &field.path, problem, suggestion);
@@ -321,7 +325,7 @@ fn server_names(field: &Field<'_>, services: &BTreeMap<String, Service>) -> Vec<
 }
 
 /// Parses an SNI host pattern. IP addresses are not allowed (RFC 6066, section 3).
-fn server_name(host: &str) -> Result<HostPattern, Refusal> {
+fn parse_sni_pattern(host: &str) -> Result<HostPattern, Refusal> {
     if host == "*" {
         return Err(("`*` is every host".into(), Some("write it as `service` of the listener".into())));
     }

@@ -31,7 +31,7 @@ use super::{
 };
 
 section! {
-    /// The keys of a policy.
+    /// The settings of a policy, as written in the gateway document.
     pub(crate) struct PolicyKeys: Default => PolicySpec {
         /// Gives each request an id.
         request_id: Option<RequestIdPolicy> = open(inner()),
@@ -42,7 +42,7 @@ section! {
         /// Allows cross-origin requests from browsers.
         cors: Option<Cors> = open(validated(cors)),
         /// Limits concurrent requests, either to a number per node or by a `budget` that has `in_flight`.
-        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(max_in_flight, max_in_flight_schema).or_section::<BudgetRef>()),
+        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(parse_max_in_flight, max_in_flight_schema).or_section::<BudgetRef>()),
         /// Limits the request rate with a budget.
         rate_limit: Option<BudgetRef> as Option<BudgetRefSpec> = open(inner()),
         /// Requires a JSON Web Token.
@@ -54,7 +54,7 @@ section! {
         /// Another service decides whether a request may pass.
         forward_auth: Option<ForwardAuth> = open(inner()),
         /// Accepts a request if any of these policies does; they are tried in order.
-        any_of: Option<Vec<String>> = open(MEMBERS),
+        any_of: Option<Vec<String>> = open(ANY_OF_MEMBERS),
         /// Maximum size of a request body; overrides `limits.body_bytes`.
         body_limit: Option<u64> as Option<Size> = open(size(1, 1 << 50)),
         /// Buffers request bodies of unknown length before forwarding them.
@@ -62,13 +62,13 @@ section! {
         /// Replaces what a regular expression matches in the path.
         replace_path: Option<ReplacePath> = open(inner()),
         /// Removes this prefix from the path.
-        strip_prefix: Option<String> = open(PREFIX),
+        strip_prefix: Option<String> = open(PATH_PREFIX),
         /// Adds this prefix to the path.
-        add_prefix: Option<String> = open(PREFIX),
+        add_prefix: Option<String> = open(PATH_PREFIX),
         /// Changes the header fields that the service gets.
-        request_headers: Option<HeaderEdit> = open(validated(header_edit)),
+        request_headers: Option<HeaderEdit> = open(validated(validate_header_edit)),
         /// Changes the header fields that the client gets.
-        response_headers: Option<HeaderEdit> = open(validated(response_edit)),
+        response_headers: Option<HeaderEdit> = open(validated(validate_response_header_edit)),
         /// Compresses responses.
         compress: Option<Compress> = open(validated(compress)),
         /// Redirects requests in clear text to HTTPS.
@@ -76,7 +76,7 @@ section! {
         /// Translates gRPC-Web requests from browsers to gRPC.
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// Custom error pages for browsers, by status code or range, such as `"502"` or `"500-599"`.
-        error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(by(error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
+        error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(by(parse_error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
         /// The document part that owns this policy; by default `default`.
         part: () as Option<String> = open(PART).or_empty(),
         /// Allows admin tokens of other parts to reference this policy.
@@ -90,7 +90,7 @@ section! {
         /// The header that carries the request ID to the service and back to the client.
         header: HeaderName = open(EDITABLE_HEADER).or("X-Request-ID"),
         /// Which clients may supply their own request ID, provided that it is well-formed.
-        trust: TrustId as Option<String> = open(words(&TRUST)).or("anyone"),
+        trust: TrustId as Option<String> = open(words(&REQUEST_ID_TRUST_NAMES)).or("anyone"),
     }
 }
 
@@ -114,9 +114,9 @@ section! {
     /// A regular expression substitution on the request path.
     pub struct ReplacePath => ReplacePathSpec {
         /// The regular expression to search for.
-        regex: String = open(by(regex, text_schema)).required(REPLACE_PATH),
+        regex: String = open(by(parse_regex, text_schema)).required(REPLACE_PATH_HINT),
         /// The replacement, with `$1` and `${name}` for capture groups.
-        with: String = open(by(replacement, text_schema)).required(REPLACE_PATH),
+        with: String = open(by(parse_path_replacement, text_schema)).required(REPLACE_PATH_HINT),
     }
 }
 
@@ -130,7 +130,7 @@ section! {
         /// Names of headers to remove.
         remove: Vec<HeaderName> = open(list("names of header fields", EDITABLE_HEADER)).or_empty(),
         /// Regular expression substitutions on header values, by header name.
-        replace: Vec<(HeaderName, ReplaceValue)> = open(by(replacements, replacements_schema).or_named::<ReplaceValue>()).or_empty(),
+        replace: Vec<(HeaderName, ReplaceValue)> = open(by(parse_header_replacements, replacements_schema).or_named::<ReplaceValue>()).or_empty(),
     }
 }
 
@@ -138,32 +138,33 @@ section! {
     /// A regular expression substitution on a header value.
     pub struct ReplaceValue => ReplaceValueSpec {
         /// The regular expression to search for.
-        regex: String = open(by(regex, text_schema)).required(REPLACE_VALUE),
+        regex: String = open(by(parse_regex, text_schema)).required(REPLACE_VALUE_HINT),
         /// The replacement, with `$1` and `${name}` for capture groups.
-        with: String = open(by(value_part, || json!({ "type": "string" }))).required(REPLACE_VALUE),
+        with: String = open(by(parse_header_value_replacement, || json!({ "type": "string" }))).required(REPLACE_VALUE_HINT),
     }
 }
 
 section! {
-    /// The keys of an error page.
+    /// The settings of an error page, as written in the gateway document.
     struct ErrorPageKeys => ErrorPageSpec {
         /// An HTML file, which may use the placeholders `{{status}}`, `{{title}}`, `{{detail}}` and
         /// `{{request_id}}`.
-        file: PathBuf = open(by(html_file, text_schema)).required("add file: /etc/gogate/sorry.html"),
+        file: PathBuf = open(by(parse_html_file_path, text_schema)).required("add file: /etc/gogate/sorry.html"),
         /// The media type of the file.
-        content_type: HeaderValue = open(by(media_type, text_schema)).or("text/html; charset=utf-8"),
+        content_type: HeaderValue = open(by(parse_media_type, text_schema)).or("text/html; charset=utf-8"),
     }
 }
 
 const NETWORKS: List<FnParser<IpNetwork>> = list("addresses and ranges", NETWORK)
     .not_empty("the list is empty", "name an address or a range such as 10.0.0.0/8");
-const MEMBERS: List<FnParser<String>> = list("names of policies", by(member, name_schema))
-    .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
-    .unique();
+const ANY_OF_MEMBERS: List<FnParser<String>> =
+    list("names of policies", by(parse_any_of_member, name_schema))
+        .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
+        .unique();
 /// Parses the path of `add_prefix` or `strip_prefix`.
-const PREFIX: FnParser<String> = by(prefix, path_schema);
-const REPLACE_PATH: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
-const REPLACE_VALUE: &str = "write { regex: \"^https://\", with: \"http://\" }";
+const PATH_PREFIX: FnParser<String> = by(parse_path_prefix, path_schema);
+const REPLACE_PATH_HINT: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
+const REPLACE_VALUE_HINT: &str = "write { regex: \"^https://\", with: \"http://\" }";
 const IN_FLIGHT_MAX: u64 = 10_000_000;
 /// Maximum size of a compiled regular expression.
 const REGEX_BYTES_MAX: usize = 256 << 10;
@@ -249,7 +250,7 @@ pub enum TrustId {
     Nobody,
 }
 
-const TRUST: [(&str, TrustId); 3] =
+const REQUEST_ID_TRUST_NAMES: [(&str, TrustId); 3] =
     [("anyone", TrustId::Anyone), ("proxies", TrustId::Proxies), ("nobody", TrustId::Nobody)];
 
 impl PolicyKind {
@@ -365,11 +366,11 @@ pub(crate) fn policies(
     let named = top.get("policies").and_then(Field::named).unwrap_or_default();
     named
         .into_iter()
-        .map(|(name, field)| (name.to_owned(), policy(&field, services, budgets).unwrap_or_default()))
+        .map(|(name, field)| (name.to_owned(), parse_policy(&field, services, budgets).unwrap_or_default()))
         .collect()
 }
 
-fn policy(
+fn parse_policy(
     field: &Field<'_>,
     services: &BTreeMap<String, Service>,
     budgets: &BTreeMap<String, Budget>,
@@ -427,7 +428,7 @@ fn policy(
     Some(Policy { kinds })
 }
 
-fn member(field: &Field<'_>) -> Option<String> {
+fn parse_any_of_member(field: &Field<'_>) -> Option<String> {
     if let yaml::Value::Map(_) = field.node.value {
         field.problem(
             "a member is the name of a policy",
@@ -440,7 +441,7 @@ fn member(field: &Field<'_>) -> Option<String> {
 
 // === max_in_flight ===
 
-fn max_in_flight(field: &Field<'_>) -> Option<PolicyKind> {
+fn parse_max_in_flight(field: &Field<'_>) -> Option<PolicyKind> {
     if let yaml::Value::Map(_) = field.node.value {
         return BudgetRef::of(field).map(|of| PolicyKind::InFlightOf(of.budget));
     }
@@ -455,7 +456,7 @@ fn max_in_flight_schema() -> Value {
 
 /// Parses error pages by status range. Sorts the narrowest range first, because tools may reorder the keys of
 /// a mapping.
-fn error_pages(field: &Field<'_>) -> Option<Vec<ErrorPage>> {
+fn parse_error_pages(field: &Field<'_>) -> Option<Vec<ErrorPage>> {
     let mut pages = Vec::new();
     for (text, field) in field.texts("a mapping from status codes to pages")? {
         let (from, to) = text.split_once('-').unwrap_or((text, text));
@@ -478,7 +479,7 @@ fn error_pages_schema() -> Value {
 
 /// Accepts only HTML file names. Otherwise a document's author could publish any file on a node, including
 /// secrets.
-fn html_file(field: &Field<'_>) -> Option<PathBuf> {
+fn parse_html_file_path(field: &Field<'_>) -> Option<PathBuf> {
     let file = FILE.read(field)?;
     if !file.to_str().is_some_and(|path| path.ends_with(".html") || path.ends_with(".htm")) {
         field.problem("this is not the name of an HTML file", Some("use one that ends with .html".into()));
@@ -487,7 +488,7 @@ fn html_file(field: &Field<'_>) -> Option<PathBuf> {
     Some(file)
 }
 
-fn media_type(field: &Field<'_>) -> Option<HeaderValue> {
+fn parse_media_type(field: &Field<'_>) -> Option<HeaderValue> {
     let text = field.text_as("a type such as text/html")?;
     let value = HeaderValue::try_from(text).ok().filter(|_| text.contains('/'));
     if value.is_none() {
@@ -498,7 +499,7 @@ fn media_type(field: &Field<'_>) -> Option<HeaderValue> {
 
 // === replace_path, strip_prefix, add_prefix ===
 
-fn prefix(field: &Field<'_>) -> Option<String> {
+fn parse_path_prefix(field: &Field<'_>) -> Option<String> {
     let text = PATH.read(field)?;
     if let Some(prefix) = text.strip_suffix('/') {
         let suggestion = match prefix {
@@ -511,7 +512,7 @@ fn prefix(field: &Field<'_>) -> Option<String> {
     Some(text)
 }
 
-fn regex(field: &Field<'_>) -> Option<String> {
+fn parse_regex(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a regular expression")?;
     if let Err(error) = regex::RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).build() {
         let error = error.to_string();
@@ -523,7 +524,7 @@ fn regex(field: &Field<'_>) -> Option<String> {
 }
 
 /// Parses a replacement path, and rejects characters that are invalid in a path.
-fn replacement(field: &Field<'_>) -> Option<String> {
+fn parse_path_replacement(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a path such as /new/$1")?;
     if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic() || "?#\"<>\\^`|".contains(*c)) {
         let c = shown(&c.to_string());
@@ -535,7 +536,7 @@ fn replacement(field: &Field<'_>) -> Option<String> {
 
 // === request_headers, response_headers ===
 
-fn header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
+fn validate_header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
     if edit == HeaderEdit::default() && section.is_good() {
         section.field.problem("it changes nothing", Some("add set, add or remove".into()));
     }
@@ -543,7 +544,7 @@ fn header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
 }
 
 /// Parses header substitutions, such as `{ Destination: { regex: …, with: … } }`.
-fn replacements(field: &Field<'_>) -> Option<Vec<(HeaderName, ReplaceValue)>> {
+fn parse_header_replacements(field: &Field<'_>) -> Option<Vec<(HeaderName, ReplaceValue)>> {
     let fields = field.texts("a mapping from header fields to replacements")?;
     let read =
         |(name, field): (&str, Field<'_>)| Some((editable(&field, name, &[])?, ReplaceValue::of(&field)?));
@@ -554,7 +555,7 @@ fn replacements_schema() -> Value {
     json!({ "type": "object", "additionalProperties": ReplaceValue::schema() })
 }
 
-fn value_part(field: &Field<'_>) -> Option<String> {
+fn parse_header_value_replacement(field: &Field<'_>) -> Option<String> {
     let text = field.any_text("a part of a header field's value")?;
     if HeaderValue::from_str(text).is_err() {
         field.problem("cannot be in the value of a header field", None);
@@ -563,11 +564,11 @@ fn value_part(field: &Field<'_>) -> Option<String> {
 }
 
 /// Validates `response_headers`, which unlike `request_headers` may not set `Host`.
-fn response_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
+fn validate_response_header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
     if let Some(field) = section.get("set").and_then(|field| field.child("host")) {
         editable(&field, "host", &[]);
     }
-    header_edit(edit, section)
+    validate_header_edit(edit, section)
 }
 
 #[cfg(test)]

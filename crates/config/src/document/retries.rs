@@ -14,7 +14,7 @@ section! {
         /// Maximum number of retries after the first attempt.
         attempts: u32 = open(whole(1, 10)).or("1"),
         /// The failures that trigger a retry.
-        on: RetryOn as Vec<String> = open(by(retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
+        on: RetryOn as Vec<String> = open(by(parse_retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
         /// Maximum delay before the first retry; it doubles with each retry.
         backoff: Duration = open(time(Duration::ZERO, DAY)).or("25ms"),
         /// Maximum number of retries per 100 requests to the service.
@@ -22,7 +22,7 @@ section! {
     }
 }
 
-const RETRY_ON: List<Words<RetryOn>> = list("failures", words(&RetryOn::WORDS))
+const RETRY_ON: List<Words<RetryOn>> = list("failures", words(&RetryOn::FAILURE_NAMES))
     .not_empty("the list is empty, so nothing would be sent again", "remove `retries`")
     .unique();
 
@@ -46,7 +46,7 @@ pub struct RetryOn {
 }
 
 impl RetryOn {
-    const NOTHING: Self = Self {
+    const NO_FAILURES: Self = Self {
         connect: false,
         reset: false,
         timeout: false,
@@ -57,19 +57,19 @@ impl RetryOn {
     };
 
     /// The values accepted in `on`, including the retryable gRPC statuses.
-    const WORDS: [(&str, Self); 12] = [
-        ("connect", Self { connect: true, ..Self::NOTHING }),
-        ("reset", Self { reset: true, ..Self::NOTHING }),
-        ("timeout", Self { timeout: true, ..Self::NOTHING }),
-        ("502", Self { bad_gateway: true, ..Self::NOTHING }),
-        ("503", Self { service_unavailable: true, ..Self::NOTHING }),
-        ("504", Self { gateway_timeout: true, ..Self::NOTHING }),
-        ("grpc:aborted", Self { grpc: 1 << 10, ..Self::NOTHING }),
-        ("grpc:cancelled", Self { grpc: 1 << 1, ..Self::NOTHING }),
-        ("grpc:deadline_exceeded", Self { grpc: 1 << 4, ..Self::NOTHING }),
-        ("grpc:internal", Self { grpc: 1 << 13, ..Self::NOTHING }),
-        ("grpc:resource_exhausted", Self { grpc: 1 << 8, ..Self::NOTHING }),
-        ("grpc:unavailable", Self { grpc: 1 << 14, ..Self::NOTHING }),
+    const FAILURE_NAMES: [(&str, Self); 12] = [
+        ("connect", Self { connect: true, ..Self::NO_FAILURES }),
+        ("reset", Self { reset: true, ..Self::NO_FAILURES }),
+        ("timeout", Self { timeout: true, ..Self::NO_FAILURES }),
+        ("502", Self { bad_gateway: true, ..Self::NO_FAILURES }),
+        ("503", Self { service_unavailable: true, ..Self::NO_FAILURES }),
+        ("504", Self { gateway_timeout: true, ..Self::NO_FAILURES }),
+        ("grpc:aborted", Self { grpc: 1 << 10, ..Self::NO_FAILURES }),
+        ("grpc:cancelled", Self { grpc: 1 << 1, ..Self::NO_FAILURES }),
+        ("grpc:deadline_exceeded", Self { grpc: 1 << 4, ..Self::NO_FAILURES }),
+        ("grpc:internal", Self { grpc: 1 << 13, ..Self::NO_FAILURES }),
+        ("grpc:resource_exhausted", Self { grpc: 1 << 8, ..Self::NO_FAILURES }),
+        ("grpc:unavailable", Self { grpc: 1 << 14, ..Self::NO_FAILURES }),
     ];
 
     fn with(self, other: Self) -> Self {
@@ -87,10 +87,10 @@ impl RetryOn {
     /// Returns whether any selected failure occurs after the request has been sent.
     #[must_use]
     pub fn is_after_sending(self) -> bool {
-        Self { connect: false, ..self } != Self::NOTHING
+        Self { connect: false, ..self } != Self::NO_FAILURES
     }
 }
 
-fn retry_on(field: &Field<'_>) -> Option<RetryOn> {
-    Some(RETRY_ON.read(field)?.into_iter().fold(RetryOn::NOTHING, RetryOn::with))
+fn parse_retry_on(field: &Field<'_>) -> Option<RetryOn> {
+    Some(RETRY_ON.read(field)?.into_iter().fold(RetryOn::NO_FAILURES, RetryOn::with))
 }

@@ -29,7 +29,7 @@ use super::{
 };
 
 section! {
-    /// The keys of a route.
+    /// The settings of a route, as written in the gateway document.
     pub(crate) struct RouteKeys => RouteSpec {
         /// The route's name, unique in the document.
         name: Option<String> = open(NAME).required("add name: with a name of its own").or_none(),
@@ -160,7 +160,7 @@ pub(super) fn routes(
             name.problem(problem, Some("give each route a name of its own".into()));
         }
         let subset = keys.subset.take();
-        let mut route = route(keys, &section, listeners, &everywhere, services, policies);
+        let mut route = build_route(keys, &section, listeners, &everywhere, services, policies);
         if let Some(route) = &mut route {
             action::name_subsets(&mut route.action, subset.as_ref(), &section, subsets);
         }
@@ -183,12 +183,12 @@ pub(super) fn routes(
     if ownership::report(&all) {
         hidden::report(&all, http);
     }
-    expressions(&mut routes, &places);
+    compile_path_regexes(&mut routes, &places);
     routes
 }
 
 /// Builds a route. `everywhere` holds the policy lists that a route inherits if it names no listener.
-fn route(
+fn build_route(
     keys: RouteKeys,
     section: &Section<'_>,
     declared: &BTreeMap<String, Listener>,
@@ -261,7 +261,7 @@ fn check_redirect_loop(item: &Field<'_>, route: &Route) {
 }
 
 /// Compiles the path regexes of each host into one automaton, or reports that they are too large.
-fn expressions(routes: &mut [Route], places: &[Field<'_>]) {
+fn compile_path_regexes(routes: &mut [Route], places: &[Field<'_>]) {
     let mut hosts: HashMap<Hosts<'_>, Vec<(usize, &str)>> = HashMap::new();
     for (place, route) in routes.iter().enumerate() {
         if let PathPattern::Regex(text) = &route.matches.path {

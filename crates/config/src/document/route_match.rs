@@ -13,10 +13,10 @@ use super::{
 };
 
 section! {
-    /// The keys of `match`.
+    /// The settings under `match`, as written in the gateway document.
     pub(crate) struct MatchKeys: Default => MatchSpec {
         /// `api.example.com`, or `*.example.com` for every name below it.
-        host: HostPattern as Option<String> = open(by(host, text_schema)).or_empty(),
+        host: HostPattern as Option<String> = open(by(parse_host_pattern, text_schema)).or_empty(),
         /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
         /// `a.b.example.com`.
         one_level: bool = open(BOOLEAN).or("false"),
@@ -25,13 +25,13 @@ section! {
         /// Matches this path and everything below it.
         path_prefix: Option<String> = open(PATH),
         /// A regular expression for the whole path.
-        path_regex: Option<String> = open(by(regex, text_schema)),
+        path_regex: Option<String> = open(by(parse_path_regex, text_schema)),
         /// The methods to match, in upper case; by default any.
-        methods: Vec<String> = open(list("methods", by(method, text_schema)).unique()).or_empty(),
+        methods: Vec<String> = open(list("methods", by(parse_method, text_schema)).unique()).or_empty(),
         /// Header fields and their values, or `"*"` for any value.
-        headers: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| conditions(field, header_name, header_value), texts_schema)).or_empty(),
+        headers: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| parse_conditions(field, parse_header_name, validate_header_value), texts_schema)).or_empty(),
         /// Query parameters and their values, or `"*"` for any value.
-        query: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| conditions(field, parameter_name, parameter_value), texts_schema)).or_empty(),
+        query: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| parse_conditions(field, parse_parameter_name, validate_parameter_value), texts_schema)).or_empty(),
     }
 }
 
@@ -40,7 +40,7 @@ const PATH: FnParser<String> =
     by(|field| field.scalar_as("a path such as /v1").map(str::to_owned), path_schema);
 
 /// Pattern characters that cannot occur in a normalized request path.
-const NEVER_IN_PATHS: [char; 4] = ['{', '}', '^', '\\'];
+const FORBIDDEN_PATH_CHARACTERS: [char; 4] = ['{', '}', '^', '\\'];
 /// Maximum number of header conditions, and of query conditions, in one match.
 const CONDITIONS_MAX: usize = 16;
 /// Maximum length of a condition's name or value.
@@ -110,8 +110,8 @@ pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Ma
     }
     let normal = |key, text: &String| {
         let field = section.get(key)?;
-        if let Some((problem, suggestion)) = pattern(text) {
-            if text.contains(NEVER_IN_PATHS) {
+        if let Some((problem, suggestion)) = diagnose_path_pattern_syntax(text) {
+            if text.contains(FORBIDDEN_PATH_CHARACTERS) {
                 field.problem(problem, Some(suggestion));
                 return None;
             }
@@ -149,11 +149,11 @@ pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Ma
     })
 }
 
-fn host(field: &Field<'_>) -> Option<HostPattern> {
+fn parse_host_pattern(field: &Field<'_>) -> Option<HostPattern> {
     accept(field, address::host_pattern(field.text_as("a host such as api.example.com or *.example.com")?))
 }
 
-fn regex(field: &Field<'_>) -> Option<String> {
+fn parse_path_regex(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a regular expression such as /users/[0-9]+")?;
     accept(field, path_regex::check(text))?;
     if path_regex::matches_no_path(text) {
@@ -175,12 +175,12 @@ fn regex(field: &Field<'_>) -> Option<String> {
 
 /// Returns whether `text` is free of glob, parameter and regex syntax, which `path` and `path_prefix` reject.
 pub fn is_literal_path(text: &str) -> bool {
-    pattern(text).is_none()
+    diagnose_path_pattern_syntax(text).is_none()
 }
 
 /// Detects the path pattern syntax of other programs. Returns an error message and the equivalent gogate
 /// setting.
-fn pattern(text: &str) -> Option<(String, String)> {
+fn diagnose_path_pattern_syntax(text: &str) -> Option<(String, String)> {
     let is_literal = |text: &str| !text.contains(['*', '{', '}', '^', '\\']) && !text.contains("/:");
     let is_expression =
         [".+", "]+", "[^", ")?"].iter().any(|part| text.contains(part)) || text.ends_with('$');
@@ -209,7 +209,7 @@ fn pattern(text: &str) -> Option<(String, String)> {
 }
 
 /// Parses header or query conditions, sorted by name so that equivalent matches compare equal.
-fn conditions(
+fn parse_conditions(
     field: &Field<'_>,
     name: fn(&str) -> Result<String, Refusal>,
     value: fn(&str) -> Result<(), Refusal>,
@@ -237,7 +237,7 @@ fn conditions(
     Some(conditions)
 }
 
-fn header_name(name: &str) -> Result<String, Refusal> {
+fn parse_header_name(name: &str) -> Result<String, Refusal> {
     if is_token(name) && name.len() <= CONDITION_BYTES_MAX {
         return Ok(name.to_ascii_lowercase());
     }
@@ -245,7 +245,7 @@ fn header_name(name: &str) -> Result<String, Refusal> {
 }
 
 /// Validates a header value to match. Surrounding spaces could never match, because HTTP parsing strips them.
-fn header_value(value: &str) -> Result<(), Refusal> {
+fn validate_header_value(value: &str) -> Result<(), Refusal> {
     if value.trim() != value {
         let suggestion = format!("write \"{}\"", shown(value.trim()));
         return Err(("no field's value begins or ends with a space".into(), Some(suggestion)));
@@ -259,21 +259,21 @@ fn header_value(value: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn parameter_value(value: &str) -> Result<(), Refusal> {
+fn validate_parameter_value(value: &str) -> Result<(), Refusal> {
     if value.len() > CONDITION_BYTES_MAX {
         return Err((format!("a parameter's value here is at most {CONDITION_BYTES_MAX} bytes"), None));
     }
     Ok(())
 }
 
-fn parameter_name(name: &str) -> Result<String, Refusal> {
+fn parse_parameter_name(name: &str) -> Result<String, Refusal> {
     if name.is_empty() || name.len() > CONDITION_BYTES_MAX {
         return Err((format!("`{}` is not the name of a query parameter", shown(name)), None));
     }
     Ok(name.to_owned())
 }
 
-fn method(field: &Field<'_>) -> Option<String> {
+fn parse_method(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a method such as GET")?;
     let upper = text.to_ascii_uppercase();
     if !is_token(text) {

@@ -20,9 +20,9 @@ use super::{
 pub(super) const POLICIES: List<FnParser<String>> = list("names of policies", NAME);
 
 /// Maximum number of policies on a listener, because they are compared with those of every route.
-const INHERITED_MAX: usize = 32;
+const LISTENER_POLICIES_MAX: usize = 32;
 
-type Declared = BTreeMap<String, Policy>;
+type PoliciesByName = BTreeMap<String, Policy>;
 
 /// The policy kinds and credential headers already in use, each with its policy and the listener that it is
 /// inherited from.
@@ -36,17 +36,17 @@ struct ConflictChecker<'a> {
 pub(super) fn read_for_listeners(
     top: &Section<'_>,
     listeners: &mut BTreeMap<String, Listener>,
-    declared: &Declared,
+    declared: &PoliciesByName,
 ) {
     for (name, listener) in listeners {
         let field = top.get("listeners").and_then(|all| all.child_exact(name)?.child_exact("policies"));
         let Some(field) = field.filter(|field| !field.is_null()) else { continue };
-        let items = named(&field, declared);
+        let items = parse_policy_names(&field, declared);
         if !listener.is_http() && !items.is_empty() {
             let problem = "policies apply to requests, which only an `http` listener has";
             field.problem(problem, Some("remove `policies`".into()));
-        } else if items.len() > INHERITED_MAX {
-            field.problem(format!("{} policies are more than {INHERITED_MAX}", items.len()), None);
+        } else if items.len() > LISTENER_POLICIES_MAX {
+            field.problem(format!("{} policies are more than {LISTENER_POLICIES_MAX}", items.len()), None);
         } else {
             let mut taken = ConflictChecker::default();
             for (item, name) in &items {
@@ -62,9 +62,9 @@ pub(super) fn read_for_listeners(
 pub(super) fn read_for_route(
     section: &Section<'_>,
     inherited: &BTreeMap<&[String], &str>,
-    declared: &Declared,
+    declared: &PoliciesByName,
 ) -> (Vec<String>, Vec<String>) {
-    let read = |key| section.get(key).map(|field| named(field, declared)).unwrap_or_default();
+    let read = |key| section.get(key).map(|field| parse_policy_names(field, declared)).unwrap_or_default();
     let (own, without) = (read("policies"), read("without"));
     let has = |items: &[(Field<'_>, &str)], name: &str| items.iter().any(|(_, known)| *known == name);
     for (item, name) in &without {
@@ -100,7 +100,7 @@ pub(super) fn read_for_route(
 }
 
 /// Parses a list of policy names, and reports undeclared and duplicate names.
-fn named<'a>(field: &Field<'a>, declared: &Declared) -> Vec<(Field<'a>, &'a str)> {
+fn parse_policy_names<'a>(field: &Field<'a>, declared: &PoliciesByName) -> Vec<(Field<'a>, &'a str)> {
     let mut items: Vec<(Field<'a>, &str)> = Vec::new();
     for item in POLICIES.items(field).unwrap_or_default() {
         let Some(name) = item.name() else { continue };
@@ -121,7 +121,7 @@ impl<'a> ConflictChecker<'a> {
         &mut self,
         name: &'a str,
         listener: Option<&'a str>,
-        declared: &Declared,
+        declared: &PoliciesByName,
         item: Option<&Field<'_>>,
     ) {
         let leave_out = |(other, listener): (&str, Option<&str>)| {
@@ -166,7 +166,7 @@ impl<'a> ConflictChecker<'a> {
     }
 }
 
-fn suggest_any_of(one: &str, other: &str, declared: &Declared) -> String {
+fn suggest_any_of(one: &str, other: &str, declared: &PoliciesByName) -> String {
     let has_members =
         |name: &str| declared[name].kinds.iter().any(|kind| matches!(kind, PolicyKind::AnyOf(_)));
     if has_members(one) || has_members(other) {

@@ -36,9 +36,9 @@ section! {
         /// The hash key for `balance: consistent_hash`.
         hash_on: Option<HashOn> as Option<String> = open(by(hash_key, hash_on_schema)),
         /// Fixed addresses, in addition to the instances registered under the service's name.
-        endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(by(endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
+        endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(by(parse_endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
         /// Finds endpoints by DNS.
-        discover: Option<DnsName> as Option<DiscoverSpec> = open(validated(discover)),
+        discover: Option<DnsName> as Option<DiscoverSpec> = open(validated(validate_dns_discovery)),
         /// Endpoints with the next priority are used while fewer than this percentage are available.
         min_healthy_percent: u32 = open(whole(1, 100)).or("50"),
         /// How long each step of a request may take.
@@ -56,7 +56,7 @@ section! {
         /// Sends a client to the same endpoint each time.
         sticky: Option<Sticky> = open(inner()),
         /// The upstream protocol; `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS.
-        protocol: ServiceProtocol as Option<String> = open(words(&PROTOCOL).or_hint(protocol_hint)).or("http1"),
+        protocol: ServiceProtocol as Option<String> = open(words(&PROTOCOL_NAMES).or_hint(protocol_hint)).or("http1"),
         /// Connects by TLS.
         tls: Option<ServiceTls> = open(validated(service_tls)),
         /// Connections begin with a PROXY header of this version, with the client's address.
@@ -104,7 +104,7 @@ section! {
 }
 
 section! {
-    /// The keys of an endpoint.
+    /// The settings of an endpoint, as written in the gateway document.
     struct EndpointKeys => EndpointSpec {
         /// The endpoint's address, as `host:port`.
         address: String = open(ADDRESS).required("add address: \"10.0.0.1:9000\""),
@@ -116,7 +116,7 @@ section! {
 }
 
 section! {
-    /// The keys of `discover`.
+    /// The settings under `discover`, as written in the gateway document.
     struct Discover => DiscoverSpec {
         /// All addresses of this name are endpoints.
         dns: Option<String> = open(DNS_NAME),
@@ -145,7 +145,7 @@ section! {
         /// Failures within `window` that open the circuit breaker.
         failures: u32 = open(whole(1, 1_000_000)).or("5"),
         /// Minimum percentage of failed requests within `window` for the circuit breaker to open.
-        share: u32 as Option<String> = open(by(percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
+        share: u32 as Option<String> = open(by(parse_percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
         /// The time in which failures are counted.
         window: Duration = open(TIMEOUT).or("10s"),
         /// Successful trial requests, sent one at a time, that close the circuit breaker.
@@ -162,11 +162,11 @@ section! {
         cookie: String = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema))
             .required("add cookie: gogate_sid"),
         /// How long the client keeps the cookie; by default until the browser is closed.
-        ttl: Option<Duration> = open(time(Duration::from_secs(1), TTL_MAX)),
+        ttl: Option<Duration> = open(time(Duration::from_secs(1), COOKIE_TTL_MAX)),
         /// The cookie's `SameSite` attribute.
         same_site: SameSite as Option<String> = open(words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
         /// The cookie's `Secure` attribute; `auto` sets it for HTTPS requests.
-        secure: Secure as Option<bool> = open(by(secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
+        secure: Secure as Option<bool> = open(by(parse_cookie_secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
     }
 }
 
@@ -193,7 +193,7 @@ pub enum SameSite {
 }
 
 /// Browsers keep no cookie for longer than 400 days (RFC 6265bis, section 5.5).
-const TTL_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
+const COOKIE_TTL_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
 
 /// The HTTP version used to reach endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -205,7 +205,7 @@ pub enum ServiceProtocol {
     Http2,
 }
 
-const PROTOCOL: [(&str, ServiceProtocol); 3] =
+const PROTOCOL_NAMES: [(&str, ServiceProtocol); 3] =
     [("http1", ServiceProtocol::Http1), ("h2c", ServiceProtocol::Http2), ("h2", ServiceProtocol::Http2)];
 
 /// A version of the PROXY protocol.
@@ -262,7 +262,7 @@ impl Endpoint {
 // === parsing and validation ===
 
 /// Parses a percentage such as `50%`. The sign is required, because a bare number could also be a fraction.
-fn percent(field: &Field<'_>) -> Option<u32> {
+fn parse_percent(field: &Field<'_>) -> Option<u32> {
     const EXPECTED: &str = "a percentage from 0% to 100%";
     let text = field.scalar_as(EXPECTED)?;
     let digits = text.strip_suffix('%').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
@@ -273,7 +273,7 @@ fn percent(field: &Field<'_>) -> Option<u32> {
     percent
 }
 
-fn secure(field: &Field<'_>) -> Option<Secure> {
+fn parse_cookie_secure(field: &Field<'_>) -> Option<Secure> {
     if field.scalar() == Some("auto") { Some(Secure::Auto) } else { field.boolean().map(Secure::Fixed) }
 }
 
@@ -282,13 +282,15 @@ fn secure(field: &Field<'_>) -> Option<Secure> {
 pub(crate) const SERVICES: FnParser<BTreeMap<String, Service>> = by(
     |field| {
         let named = field.named()?.into_iter();
-        Some(named.map(|(name, field)| (name.to_owned(), service(&field).unwrap_or_default())).collect())
+        Some(
+            named.map(|(name, field)| (name.to_owned(), parse_service(&field).unwrap_or_default())).collect(),
+        )
     },
     || named_schema(&or_null(Service::schema())),
 )
 .or_named::<Service>();
 
-fn service(field: &Field<'_>) -> Option<Service> {
+fn parse_service(field: &Field<'_>) -> Option<Service> {
     if field.is_null() {
         return None;
     }
@@ -338,7 +340,7 @@ fn protocol_hint(word: &str) -> Option<&'static str> {
 }
 
 /// Parses endpoints, each an address or a mapping, and reports duplicates.
-fn endpoints(field: &Field<'_>) -> Option<Vec<Endpoint>> {
+fn parse_endpoints(field: &Field<'_>) -> Option<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     let mut lines: HashMap<String, usize> = HashMap::new();
     for item in field.list("endpoints")? {
@@ -368,7 +370,7 @@ fn endpoints_schema() -> Value {
 }
 
 /// Validates `discover`, which needs either `dns` with `port`, or `srv`.
-fn discover(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
+fn validate_dns_discovery(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
     match (section.get("dns"), section.get("srv")) {
         (Some(_), None) if section.get("port").is_none() => {
             let suggestion = "add the port of the endpoints, or use srv, whose records have it";
@@ -394,9 +396,9 @@ fn discover(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
     }
 }
 
-const DNS_NAME: FnParser<String> = by(dns_name, text_schema);
+const DNS_NAME: FnParser<String> = by(parse_dns_name, text_schema);
 
-fn dns_name(field: &Field<'_>) -> Option<String> {
+fn parse_dns_name(field: &Field<'_>) -> Option<String> {
     let name = accept(field, address::name(field.text_as("a name such as api.internal")?))?;
     if name.parse::<Ipv4Addr>().is_ok() {
         let suggestion = "write it as an endpoint";

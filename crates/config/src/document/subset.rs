@@ -14,19 +14,19 @@ use super::super::{
 };
 
 section! {
-    /// The keys of `subset`.
+    /// The settings under `subset`, as written in the gateway document.
     struct SubsetKeys => SubsetSpec {
-        /// Instances with this tag.
-        tag: Option<String> = open(by(label, any_text_schema)),
-        /// Instances with all these values in their metadata.
-        metadata: BTreeMap<String, String> = open(by(metadata, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
+        /// Selects the registered instances with this tag.
+        tag: Option<String> = open(by(parse_instance_label, any_text_schema)),
+        /// Selects the registered instances with all these values in their metadata.
+        metadata: BTreeMap<String, String> = open(by(parse_metadata, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
     }
 }
 
 /// Maximum length of a tag, metadata key or value, as in the registry.
 const LABEL_BYTES_MAX: usize = 255;
 /// Maximum number of metadata conditions in a subset.
-const METADATA_MAX: usize = 16;
+const METADATA_CONDITIONS_MAX: usize = 16;
 /// Maximum number of subsets per service, because each has its own connections and health checks.
 const SUBSETS_MAX: usize = 64;
 
@@ -51,9 +51,9 @@ pub fn declared_name(service: &str) -> &str {
     service.split_once('[').map_or(service, |(name, _)| name)
 }
 
-pub(super) const SUBSET: FnParser<Subset> = by(subset, SubsetKeys::schema).or_section::<SubsetKeys>();
+pub(super) const SUBSET: FnParser<Subset> = by(parse_subset, SubsetKeys::schema).or_section::<SubsetKeys>();
 
-fn subset(field: &Field<'_>) -> Option<Subset> {
+fn parse_subset(field: &Field<'_>) -> Option<Subset> {
     let section = field.section(SubsetKeys::keys())?;
     let keys = SubsetKeys::read(&section)?;
     let subset =
@@ -65,7 +65,7 @@ fn subset(field: &Field<'_>) -> Option<Subset> {
 }
 
 /// Reads any scalar as a string, including `2` and `true`, because instance labels are strings.
-fn label(field: &Field<'_>) -> Option<String> {
+fn parse_instance_label(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a text such as v2")?;
     if text.len() > LABEL_BYTES_MAX {
         field.problem(format!("no instance has a text of more than {LABEL_BYTES_MAX} bytes"), None);
@@ -74,17 +74,25 @@ fn label(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-fn metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
+fn parse_metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
     let pairs = field.texts("a mapping from keys to values")?;
-    if pairs.len() > METADATA_MAX || pairs.iter().any(|(key, _)| key.len() > LABEL_BYTES_MAX) {
-        field.problem(format!("at most {METADATA_MAX} keys of {LABEL_BYTES_MAX} bytes are allowed"), None);
+    if pairs.len() > METADATA_CONDITIONS_MAX || pairs.iter().any(|(key, _)| key.len() > LABEL_BYTES_MAX) {
+        field.problem(
+            format!("at most {METADATA_CONDITIONS_MAX} keys of {LABEL_BYTES_MAX} bytes are allowed"),
+            None,
+        );
         return None;
     }
-    Some(pairs.into_iter().filter_map(|(key, field)| Some((key.to_owned(), label(&field)?))).collect())
+    Some(
+        pairs
+            .into_iter()
+            .filter_map(|(key, field)| Some((key.to_owned(), parse_instance_label(&field)?)))
+            .collect(),
+    )
 }
 
 /// Percent-encodes a label, so that it contains no separators and needs no quoting in logs or headers.
-fn escaped(label: &str) -> String {
+fn percent_encode_label(label: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     label
         .bytes()
@@ -113,9 +121,12 @@ impl Subset {
 impl SubsetCollector {
     /// Records a subset and replaces `service` with the subset's service name, such as `api[v2]`.
     pub(super) fn add(&mut self, service: &mut String, subset: &Subset, field: &Field<'_>) {
-        let metadata =
-            subset.metadata.iter().map(|(key, value)| format!("{}={}", escaped(key), escaped(value)));
-        let labels: Vec<String> = subset.tags.iter().map(|tag| escaped(tag)).chain(metadata).collect();
+        let metadata = subset
+            .metadata
+            .iter()
+            .map(|(key, value)| format!("{}={}", percent_encode_label(key), percent_encode_label(value)));
+        let labels: Vec<String> =
+            subset.tags.iter().map(|tag| percent_encode_label(tag)).chain(metadata).collect();
         let name = format!("{service}[{}]", labels.join(","));
         if !self.subsets.contains_key(&name) {
             let count = self.counts.entry(service.clone()).or_default();

@@ -19,16 +19,16 @@ use super::{
 };
 
 section! {
-    /// The keys of a certificate.
+    /// The settings of a certificate, as written in the gateway document.
     pub(crate) struct CertificateKeys: Default => CertificateSpec {
         /// The certificate, followed by those of its issuers, in PEM. Each node reads its own file.
         cert_file: Option<PathBuf> = open(FILE),
         /// A file with the certificate's private key, in PEM.
         key_file: Option<PathBuf> = open(FILE),
         /// The certificate chain as inline PEM text.
-        cert: Option<String> = open(by(pem, text_schema)),
+        cert: Option<String> = open(by(read_pem_text, text_schema)),
         /// The private key as inline PEM text.
-        key: Option<Secret> as Option<String> = secret(by(|field| pem(field).map(Secret), text_schema)),
+        key: Option<Secret> as Option<String> = secret(by(|field| read_pem_text(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
         acme: Option<Acme> = open(validated(acme::of_certificate)),
         /// The document part that owns this certificate; by default `default`.
@@ -62,7 +62,7 @@ section! {
         /// traffic.
         verify: bool = open(BOOLEAN).or("true"),
         /// The name that the endpoint's certificate must contain, if it is not the host of its address.
-        server_name: Option<String> = open(by(server_name, text_schema)),
+        server_name: Option<String> = open(by(parse_server_name, text_schema)),
         /// A PEM file of CAs that verify endpoint certificates; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
         /// The client certificate that gogate presents to endpoints, in PEM.
@@ -129,17 +129,17 @@ impl ListenerTls {
     }
 }
 
-fn pem(field: &Field<'_>) -> Option<String> {
+fn read_pem_text(field: &Field<'_>) -> Option<String> {
     field.text_as("text that begins with -----BEGIN").map(str::to_owned)
 }
 
 /// Parses all certificates. An invalid one maps to `None`, so that references to it cause no further errors.
 pub(crate) fn certificates(top: &Section<'_>) -> BTreeMap<String, Option<Certificate>> {
     let named = top.get("certificates").and_then(Field::named).unwrap_or_default();
-    named.into_iter().map(|(name, field)| (name.to_owned(), certificate(&field))).collect()
+    named.into_iter().map(|(name, field)| (name.to_owned(), parse_certificate(&field))).collect()
 }
 
-fn certificate(field: &Field<'_>) -> Option<Certificate> {
+fn parse_certificate(field: &Field<'_>) -> Option<Certificate> {
     const EXAMPLE: &str = "add cert_file: and key_file: with the paths of two files in PEM";
     let section = field.section(CertificateKeys::keys())?;
     let keys = CertificateKeys::read(&section)?;
@@ -156,7 +156,9 @@ fn certificate(field: &Field<'_>) -> Option<Certificate> {
         ((true, false), (true, false)) => {
             Some(Certificate::Files { cert: keys.cert_file?, key: keys.key_file? })
         }
-        ((false, true), (false, true)) => inline(section.get("cert")?, keys.cert?, keys.key?),
+        ((false, true), (false, true)) => {
+            validate_inline_certificate(section.get("cert")?, keys.cert?, keys.key?)
+        }
         ((false, false), (false, false)) => {
             field.problem("neither `cert_file` nor `cert` is there", Some(EXAMPLE.into()));
             None
@@ -169,7 +171,7 @@ fn certificate(field: &Field<'_>) -> Option<Certificate> {
     }
 }
 
-fn inline(field: &Field<'_>, cert: String, key: Secret) -> Option<Certificate> {
+fn validate_inline_certificate(field: &Field<'_>, cert: String, key: Secret) -> Option<Certificate> {
     match Certified::new(&cert, &key.0) {
         Ok(certified) => {
             if let Some(warning) = certified.warning() {
@@ -229,7 +231,7 @@ pub(super) fn service_tls(tls: ServiceTls, section: &Section<'_>) -> Option<Serv
     Some(tls)
 }
 
-fn server_name(field: &Field<'_>) -> Option<String> {
+fn parse_server_name(field: &Field<'_>) -> Option<String> {
     let name = field.text_as("a host name")?;
     if ServerName::try_from(name).is_err() {
         field.problem(format!("no certificate can be for `{}`", shown(name)), None);

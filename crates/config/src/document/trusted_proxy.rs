@@ -20,13 +20,13 @@ section! {
         address: IpNetwork as Option<String> = open(NETWORK).required("add address: 10.0.0.0/8"),
         /// The `X-Forwarded-*` and `Forwarded` headers to trust in addition to `X-Forwarded-For`; by default
         /// all.
-        sets: Option<Vec<HeaderName>> = open(list("names of header fields", by(set_field, text_schema))),
+        sets: Option<Vec<HeaderName>> = open(list("names of header fields", by(parse_forwarding_header, text_schema))),
     }
 }
 
 /// Parses a trusted proxy, either a bare address or range, or a mapping with `address` and `sets`.
 pub(super) const TRUSTED_PROXY: FnParser<TrustedProxy> =
-    by(trusted_proxy, || either(NETWORK.schema(), TrustedProxy::schema())).or_section::<TrustedProxy>();
+    by(parse_trusted_proxy, || either(NETWORK.schema(), TrustedProxy::schema())).or_section::<TrustedProxy>();
 
 impl From<IpNetwork> for TrustedProxy {
     fn from(address: IpNetwork) -> Self {
@@ -34,7 +34,7 @@ impl From<IpNetwork> for TrustedProxy {
     }
 }
 
-fn trusted_proxy(field: &Field<'_>) -> Option<TrustedProxy> {
+fn parse_trusted_proxy(field: &Field<'_>) -> Option<TrustedProxy> {
     match field.node.value {
         yaml::Value::Map(_) => {
             if let Some(sets) = field.child_exact("sets").filter(Field::is_null) {
@@ -49,7 +49,7 @@ fn trusted_proxy(field: &Field<'_>) -> Option<TrustedProxy> {
     }
 }
 
-fn set_field(field: &Field<'_>) -> Option<HeaderName> {
+fn parse_forwarding_header(field: &Field<'_>) -> Option<HeaderName> {
     let name = HEADER.read(field)?;
     if name == header::FORWARDED || name.as_str().starts_with("x-forwarded-") {
         return Some(name);

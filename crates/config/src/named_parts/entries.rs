@@ -167,7 +167,8 @@ impl Entries {
     pub(super) fn tree(&self, part: Option<&str>) -> Node {
         let nowhere = Place::default();
         let has = |owner: &str| part.is_none_or(|part| part == owner);
-        let node = |entry: &Entry| if part.is_some() { entry.node.clone() } else { entry.with_its_part() };
+        let node =
+            |entry: &Entry| if part.is_some() { entry.node.clone() } else { entry.node_with_part_key() };
         let mut sections = Vec::new();
         for key in Document::keys() {
             let entries: Vec<&Entry> = self.of(key.name).filter(|entry| has(entry.owner())).collect();
@@ -264,7 +265,7 @@ impl Entry {
         Problem { line, column, path, ..Problem::general(problem, Some(suggestion.to_owned())) }
     }
 
-    fn with_its_part(&self) -> Node {
+    fn node_with_part_key(&self) -> Node {
         let mut node = self.node.clone();
         if let Value::Map(pairs) = &mut node.value
             && self.owner() != DEFAULT_PART

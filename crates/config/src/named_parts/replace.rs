@@ -32,7 +32,7 @@ pub fn replace_part(
     let new = Entries::read(text)?;
     let mut before = Entries::read(current)?;
     before.clear_positions();
-    refuse(ownership_problems(&before, part, &new))?;
+    fail_if_any_problems(ownership_problems(&before, part, &new))?;
     let after = before.with_part(part, &new);
     if merge::json(&after.tree(None)) == merge::json(&before.tree(None)) {
         return Ok(None);
@@ -46,13 +46,13 @@ pub fn replace_part(
             // change.
             let known = problems_for_part(&before, part);
             problems.retain(|problem| !known.contains(problem));
-            refuse(problems)?;
+            fail_if_any_problems(problems)?;
             check::stored_document(&whole)
                 .map_err(|problems| problems.into_iter().map(without_position).collect::<Vec<_>>())?
                 .0
         }
     };
-    refuse(rights.check(part, &before, &new, &after, &document))?;
+    fail_if_any_problems(rights.check(part, &before, &new, &after, &document))?;
     Ok(Some((whole, document)))
 }
 
@@ -110,7 +110,7 @@ pub fn refuse_empty(text: &str) -> Result<(), Problem> {
     ))
 }
 
-fn refuse(mut problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
+fn fail_if_any_problems(mut problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     problems.truncate(PROBLEMS_MAX);
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
@@ -151,7 +151,7 @@ fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
     let routes: Vec<&Entry> = entries.of("routes").collect();
     let locate = |mut problem: Problem| {
         problem.problem = problem.problem.replace(" on line 0", "");
-        let Some((entry, rest)) = entry_at(entries, &routes, &problem.path) else { return problem };
+        let Some((entry, rest)) = entry_at_key_path(entries, &routes, &problem.path) else { return problem };
         if entry.owner() != part {
             let text =
                 format!("{} of the part `{}` would break: {}", entry.title(), entry.owner(), problem.problem);
@@ -168,7 +168,11 @@ fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
 }
 
 /// Resolves a key path such as `services.api.timeouts` to its document entry and the remainder of the path.
-fn entry_at<'a>(entries: &'a Entries, routes: &[&'a Entry], path: &str) -> Option<(&'a Entry, String)> {
+fn entry_at_key_path<'a>(
+    entries: &'a Entries,
+    routes: &[&'a Entry],
+    path: &str,
+) -> Option<(&'a Entry, String)> {
     if let Some((index, rest)) = path.strip_prefix("routes[").and_then(|path| path.split_once(']')) {
         return Some((routes.get(index.parse::<usize>().ok()?)?, rest.to_owned()));
     }

@@ -65,7 +65,7 @@ struct Change<'a> {
 }
 
 /// Yields the parent domains, such as `example.com` and `com` for `a.example.com`.
-fn parents(name: &str) -> impl Iterator<Item = &str> {
+fn parent_domains(name: &str) -> impl Iterator<Item = &str> {
     name.match_indices('.').map(|(index, _)| &name[index + 1..])
 }
 
@@ -80,13 +80,13 @@ fn name_of(host: &HostPattern) -> &str {
 fn covers(wider: &HostPattern, host: &HostPattern) -> bool {
     match wider {
         HostPattern::Any => true,
-        HostPattern::Wildcard(domain) if parents(name_of(host)).any(|parent| parent == domain) => true,
+        HostPattern::Wildcard(domain) if parent_domains(name_of(host)).any(|parent| parent == domain) => true,
         wider => wider == host,
     }
 }
 
 /// Normalizes an address, so that aliases such as the loopback addresses compare equal.
-fn canonical(address: &str) -> String {
+fn canonical_address(address: &str) -> String {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
         Ok(ip) if !ip.is_loopback() && !ip.is_unspecified() => format!("{ip}:{port}"),
@@ -100,7 +100,7 @@ fn canonical_header_name(field: &HeaderName) -> String {
     field.as_str().replace('_', "-")
 }
 
-fn keys(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+fn mapping_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
     pairs.iter().filter_map(|(key, value)| match &key.value {
         Value::Scalar { text, .. } => Some((text.as_str(), value)),
@@ -111,9 +111,10 @@ fn keys(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
 /// Rejects file references, because files on a node may hold other teams' keys. Matches the `_file` suffix,
 /// so that future settings are covered too.
 fn reject_file_references(entry: &Entry, refusals: &mut Refusals) {
-    let inner =
-        keys(&entry.node).flat_map(|(_, inner)| keys(inner)).filter(|(key, _)| key.ends_with("_file"));
-    for (key, _) in inner.chain(keys(&entry.node).filter(|(key, _)| *key == "error_pages")) {
+    let inner = mapping_entries(&entry.node)
+        .flat_map(|(_, inner)| mapping_entries(inner))
+        .filter(|(key, _)| key.ends_with("_file"));
+    for (key, _) in inner.chain(mapping_entries(&entry.node).filter(|(key, _)| *key == "error_pages")) {
         refusals.push((format!("name files of the nodes, as `{key}` does"), ASK_ADMINISTRATOR));
     }
 }
@@ -149,9 +150,9 @@ impl Rights {
             }
             match (entry.section, route) {
                 _ if !is_new => {}
-                (_, Some(route)) => change.route(route, &mut refusals),
-                ("services", _) => change.service(entry, &mut refusals),
-                ("policies", _) => change.policy(entry, &mut refusals),
+                (_, Some(route)) => change.check_route(route, &mut refusals),
+                ("services", _) => change.check_service(entry, &mut refusals),
+                ("policies", _) => change.check_policy(entry, &mut refusals),
                 ("budgets", _) => {}
                 (section, _) => refusals.push((format!("declare {section}"), ASK_ADMINISTRATOR)),
             }
@@ -193,13 +194,13 @@ impl<'a> Change<'a> {
                 hosts.extend(sni.iter().map(|(host, _)| (host, owner)));
             }
         }
-        let domains =
-            hosts.iter().flat_map(|(host, owner)| parents(name_of(host)).map(|parent| (parent, *owner)));
-        let domains = domains.collect();
-        let declared = document
-            .services
+        let domains = hosts
             .iter()
-            .flat_map(|(name, service)| addresses(service).map(move |address| (name.as_str(), address)));
+            .flat_map(|(host, owner)| parent_domains(name_of(host)).map(|parent| (parent, *owner)));
+        let domains = domains.collect();
+        let declared = document.services.iter().flat_map(|(name, service)| {
+            service_addresses(service).map(move |address| (name.as_str(), address))
+        });
         let known = limited.addresses.iter().map(|(service, address)| (service.as_str(), address.as_str()));
         let is_own = |service: &str| {
             [&before, &after]
@@ -208,7 +209,7 @@ impl<'a> Change<'a> {
         };
         let all = declared.chain(known).map(|(service, address)| (declared_name(service), address));
         let addresses = all.filter(|(service, _)| !is_own(service));
-        let addresses = addresses.map(|(service, address)| (canonical(address), service)).collect();
+        let addresses = addresses.map(|(service, address)| (canonical_address(address), service)).collect();
         let policies = document.policies.iter().filter(|(name, _)| other("policies", name).is_some());
         let kinds = policies.flat_map(|(_, policy)| &policy.kinds);
         let identities = kinds.flat_map(PolicyKind::identity_fields).map(canonical_header_name).collect();
@@ -236,8 +237,8 @@ impl<'a> Change<'a> {
         }
     }
 
-    fn route(&self, route: &Route, refusals: &mut Refusals) {
-        refusals.extend(self.host(&route.matches.host));
+    fn check_route(&self, route: &Route, refusals: &mut Refusals) {
+        refusals.extend(self.host_violation(&route.matches.host));
         for service in route.services() {
             self.check_reference("services", declared_name(service), refusals);
         }
@@ -249,9 +250,9 @@ impl<'a> Change<'a> {
         }
     }
 
-    fn host(&self, host: &HostPattern) -> Option<(String, &'static str)> {
-        const ANOTHER: &str = "name another host";
-        const GRANT: &str = "`hosts` in the token's entry can grant it";
+    fn host_violation(&self, host: &HostPattern) -> Option<(String, &'static str)> {
+        const OTHER_HOST_HINT: &str = "name another host";
+        const GRANT_HOST_HINT: &str = "`hosts` in the token's entry can grant it";
         let (name, granted) = (name_of(host), &self.limited.grant.hosts);
         let of = |owner: &str| format!("name a host of the part `{owner}`");
         let below = match host {
@@ -261,14 +262,14 @@ impl<'a> Change<'a> {
             HostPattern::Wildcard(_) => self.domains.get(name),
         };
         if let Some(owner) = self.hosts.get(host).or(below) {
-            return Some((of(owner), ANOTHER));
+            return Some((of(owner), OTHER_HOST_HINT));
         }
         let mut grants = granted.iter().filter(|granted| covers(granted, host)).peekable();
         if !granted.is_empty() && grants.peek().is_none() {
-            return Some(("name this host".into(), GRANT));
+            return Some(("name this host".into(), GRANT_HOST_HINT));
         }
         // This host would take precedence over another part's wildcard or catch-all route.
-        let wider = parents(name).map(|parent| HostPattern::Wildcard(parent.into()));
+        let wider = parent_domains(name).map(|parent| HostPattern::Wildcard(parent.into()));
         let (wider, owner) =
             wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
         // The token may override another part's wildcard only if it was granted a narrower host pattern,
@@ -276,7 +277,10 @@ impl<'a> Change<'a> {
         if grants.any(|granted| granted != *wider && covers(wider, granted)) {
             return None;
         }
-        Some((format!("{}, which has a wildcard for it or a login for all hosts", of(owner)), GRANT))
+        Some((
+            format!("{}, which has a wildcard for it or a login for all hosts", of(owner)),
+            GRANT_HOST_HINT,
+        ))
     }
 
     /// Rejects policies that could forge headers for another part's service, which trusts the gateway's
@@ -308,7 +312,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    fn service(&self, entry: &Entry, refusals: &mut Refusals) {
+    fn check_service(&self, entry: &Entry, refusals: &mut Refusals) {
         let Some(service) = self.document.services.get(&entry.name) else { return };
         reject_file_references(entry, refusals);
         if service.allow_loopback {
@@ -323,11 +327,11 @@ impl<'a> Change<'a> {
             let refused = "declare a service under this name, which may be somebody else's";
             refusals.push((refused.into(), "`services` in the token's entry can grant it"));
         }
-        refusals.extend(addresses(service).filter_map(|address| self.address(address)));
+        refusals.extend(service_addresses(service).filter_map(|address| self.address_violation(address)));
     }
 
-    fn address(&self, address: &str) -> Option<(String, &'static str)> {
-        if let Some(service) = self.addresses.get(&canonical(address)) {
+    fn address_violation(&self, address: &str) -> Option<(String, &'static str)> {
+        if let Some(service) = self.addresses.get(&canonical_address(address)) {
             let owner = self.after.get(&("services", *service)).map(|entry| entry.owner());
             let owner = owner.map(|owner| format!(" of the part `{owner}`")).unwrap_or_default();
             return Some((
@@ -350,7 +354,7 @@ impl<'a> Change<'a> {
         })
     }
 
-    fn policy(&self, entry: &Entry, refusals: &mut Refusals) {
+    fn check_policy(&self, entry: &Entry, refusals: &mut Refusals) {
         reject_file_references(entry, refusals);
         for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
             match kind {
@@ -363,7 +367,7 @@ impl<'a> Change<'a> {
                 }
                 PolicyKind::Jwt(jwt) => {
                     if let JwtKeys::JwksUrl { url, .. } = &jwt.keys {
-                        refusals.extend(self.address(&url.address));
+                        refusals.extend(self.address_violation(&url.address));
                     }
                 }
                 _ => {}
@@ -373,7 +377,7 @@ impl<'a> Change<'a> {
 }
 
 /// Returns a service's static endpoint addresses and DNS discovery names.
-fn addresses(service: &Service) -> impl Iterator<Item = &str> {
+fn service_addresses(service: &Service) -> impl Iterator<Item = &str> {
     let discovered = service.discover.iter().map(|(DnsName::Host(name) | DnsName::Srv(name))| name.as_str());
     service.endpoints.iter().map(|endpoint| endpoint.address.as_str()).chain(discovered)
 }

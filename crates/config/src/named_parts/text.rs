@@ -17,25 +17,25 @@ const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", 
 pub(super) fn write(root: &Node, is_json: bool) -> String {
     let mut out = String::new();
     if is_json {
-        json(root, 0, &mut out);
+        write_json(root, 0, &mut out);
     } else {
-        yaml(root, 0, &mut out);
+        write_yaml(root, 0, &mut out);
     }
     out.push('\n');
     out
 }
 
 /// Appends `node` as YAML. For a multi-line value, `out` must already end at column `indent`.
-fn yaml(node: &Node, indent: usize, out: &mut String) {
+fn write_yaml(node: &Node, indent: usize, out: &mut String) {
     match &node.value {
         Value::Scalar { .. } if is_null(node) => out.push_str("null"),
-        Value::Scalar { text, style: Style::Plain } if is_simple(text) => out.push_str(text),
-        Value::Scalar { text, .. } => yaml_text(text, out),
+        Value::Scalar { text, style: Style::Plain } if is_safe_unquoted(text) => out.push_str(text),
+        Value::Scalar { text, .. } => write_yaml_string(text, out),
         Value::List(items) if !is_multiline(node) => {
             out.push('[');
             for (index, item) in items.iter().enumerate() {
                 out.push_str(if index > 0 { ", " } else { "" });
-                yaml(item, indent, out);
+                write_yaml(item, indent, out);
             }
             out.push(']');
         }
@@ -46,7 +46,7 @@ fn yaml(node: &Node, indent: usize, out: &mut String) {
                     new_line(indent, out);
                 }
                 out.push_str("- ");
-                yaml(item, indent + 2, out);
+                write_yaml(item, indent + 2, out);
             }
         }
         Value::Map(pairs) => {
@@ -54,25 +54,25 @@ fn yaml(node: &Node, indent: usize, out: &mut String) {
                 if index > 0 {
                     new_line(indent, out);
                 }
-                yaml_text(key_text(key), out);
+                write_yaml_string(key_text(key), out);
                 out.push(':');
                 if is_multiline(value) {
                     new_line(indent + 2, out);
                 } else {
                     out.push(' ');
                 }
-                yaml(value, indent + 2, out);
+                write_yaml(value, indent + 2, out);
             }
         }
     }
 }
 
-fn json(node: &Node, indent: usize, out: &mut String) {
+fn write_json(node: &Node, indent: usize, out: &mut String) {
     let (members, ends): (Vec<(Option<&Node>, &Node)>, _) = match &node.value {
         Value::Scalar { text, style } => {
             return match merge::plain(text) {
                 value if *style == Style::Plain && !value.is_string() => out.push_str(&value.to_string()),
-                _ => quoted(text, out),
+                _ => write_quoted_string(text, out),
             };
         }
         Value::List(items) => (items.iter().map(|item| (None, item)).collect(), ['[', ']']),
@@ -83,10 +83,10 @@ fn json(node: &Node, indent: usize, out: &mut String) {
         out.push_str(if index > 0 { "," } else { "" });
         new_line(indent + 2, out);
         if let Some(key) = key {
-            quoted(key_text(key), out);
+            write_quoted_string(key_text(key), out);
             out.push_str(": ");
         }
-        json(value, indent + 2, out);
+        write_json(value, indent + 2, out);
     }
     if !members.is_empty() {
         new_line(indent, out);
@@ -116,23 +116,23 @@ fn new_line(indent: usize, out: &mut String) {
 }
 
 /// Returns whether `text` parses as a single unquoted scalar in every YAML context.
-fn is_simple(text: &str) -> bool {
+fn is_safe_unquoted(text: &str) -> bool {
     let is_start = |c: char| c.is_ascii_alphanumeric() || "/+.".contains(c);
     text.strip_prefix('-').unwrap_or(text).starts_with(is_start)
         && text.chars().all(|c| is_start(c) || "-_%".contains(c))
 }
 
-fn yaml_text(text: &str, out: &mut String) {
-    let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/') && is_simple(text);
+fn write_yaml_string(text: &str, out: &mut String) {
+    let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/') && is_safe_unquoted(text);
     if is_word && !KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text)) {
         out.push_str(text);
     } else {
-        quoted(text, out);
+        write_quoted_string(text, out);
     }
 }
 
 /// Appends a quoted string that is valid in both JSON and YAML.
-fn quoted(text: &str, out: &mut String) {
+fn write_quoted_string(text: &str, out: &mut String) {
     out.push('"');
     for c in text.chars() {
         match c {

@@ -33,9 +33,9 @@ section! {
         /// The cluster to form or join; by default a single-node cluster.
         cluster: Option<Cluster> = open(inner()),
         /// Overrides of the document's listen addresses, by listener name.
-        bind: BTreeMap<String, SocketAddr> = open(by(bind, || json!({ "type": "object" }))).or_empty(),
+        bind: BTreeMap<String, SocketAddr> = open(by(parse_bind_overrides, || json!({ "type": "object" }))).or_empty(),
         /// The gateway document's file.
-        gateway: Gateway = open(validated(gateway)).or_empty(),
+        gateway: Gateway = open(validated(validate_gateway_section)).or_empty(),
         /// DNS resolution and the built-in DNS server.
         dns: Dns = open(inner()).or_empty(),
         /// Service discovery.
@@ -73,7 +73,7 @@ section! {
         /// A file with the tokens that may call the admin API.
         tokens_file: Option<PathBuf> = open(FILE),
         /// Host names that the admin API accepts, in addition to this node's own.
-        hosts: Vec<String> = open(list("host names", by(host, text_schema))).or_empty(),
+        hosts: Vec<String> = open(list("host names", by(parse_admin_host, text_schema))).or_empty(),
         /// Serves the admin API over TLS.
         tls: Option<TlsFiles> = open(validated(admin_tls)),
         /// Maximum number of configuration and cluster changes per second and caller.
@@ -99,7 +99,7 @@ section! {
         /// Where the node listens for other nodes.
         listen: SocketAddr = open(LISTEN).or("127.0.0.1:7170"),
         /// The address at which other nodes reach this node; by default `peer.listen`.
-        advertise: Option<String> = open(PEER),
+        advertise: Option<String> = open(PEER_ADDRESS),
         /// A file with the secret that all nodes share.
         secret_file: Option<PathBuf> = open(FILE),
         /// Encrypts connections between nodes.
@@ -140,7 +140,7 @@ section! {
         /// How many nodes form the cluster on its first start; by default all peers.
         expect: Option<usize> = open(whole(1, 9)),
         /// The addresses of the nodes, optionally including this node's.
-        peers: Vec<String> = open(list("addresses", PEER).unique()).or_empty(),
+        peers: Vec<String> = open(list("addresses", PEER_ADDRESS).unique()).or_empty(),
         /// The node's Raft role. Learners replicate state and serve traffic, but do not vote.
         role: Role = open(words(&[("voter", Role::Voter), ("learner", Role::Learner)])).or("voter"),
         /// Joins a cluster, and never forms one.
@@ -207,7 +207,7 @@ section! {
         /// The format of the log, and of the access log.
         format: LogFormat = open(words(&[("text", LogFormat::Text), ("json", LogFormat::Json)])).or("text"),
         /// Where requests are logged: `off`, `stdout` or a file.
-        access: AccessTarget = open(by(access_target, text_schema)).or("off"),
+        access: AccessTarget = open(by(parse_access_log_target, text_schema)).or("off"),
         /// Disk space that the access log must leave free for the node's data and snapshots.
         disk_reserve: u64 = open(size(0, 1 << 50)).or("512MiB"),
     }
@@ -217,13 +217,13 @@ section! {
     /// The `telemetry` section.
     pub(crate) struct Telemetry: Default {
         /// The URL of an OpenTelemetry collector, or its `host:port` for gRPC.
-        otlp_endpoint: Option<Collector> = open(by(collector, text_schema)),
+        otlp_endpoint: Option<Collector> = open(by(parse_otlp_endpoint, text_schema)),
         /// The export protocol; by default gRPC for port 4317 or a bare `host:port`, and HTTP otherwise.
         otlp_protocol: Option<OtlpProtocol> = open(words(&OtlpProtocol::WORDS)),
         /// The CAs that the collector's certificate must come from.
         ca_file: Option<PathBuf> = open(FILE),
         /// The share of traces that are recorded, from 0 to 1.
-        sample_ratio: SampleRatio = open(by(ratio, any_text_schema)).or("1"),
+        sample_ratio: SampleRatio = open(by(parse_sample_ratio, any_text_schema)).or("1"),
     }
 }
 
@@ -240,18 +240,20 @@ const LISTEN: FnParser<SocketAddr> = by(
     address_schema,
 );
 
-const PEER: FnParser<String> = by(
+const PEER_ADDRESS: FnParser<String> = by(
     |field| accept(field, address::reach(field.scalar_as("an address such as 10.0.0.1:7170")?)),
     address_schema,
 );
 
 /// Lists the keys that a variable or flag may set, other than `bind.<listener>`.
 pub(crate) fn settings() -> Vec<Setting> {
-    fn add(path: &str, keys: &[Key], found: &mut Vec<Setting>) {
+    fn collect_settings(path: &str, keys: &[Key], found: &mut Vec<Setting>) {
         for key in keys {
             let path = format!("{path}.{}", key.name);
             match key.inside {
-                Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => add(&path, keys, found),
+                Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => {
+                    collect_settings(&path, keys, found)
+                }
                 None => found.push(Setting { path, is_list: key.schema["type"] == "array" }),
             }
         }
@@ -259,7 +261,7 @@ pub(crate) fn settings() -> Vec<Setting> {
     let mut found = Vec::new();
     for key in NodeFile::keys() {
         if let Some(NestedKeys::Section(keys)) = key.inside {
-            add(key.name, keys, &mut found);
+            collect_settings(key.name, keys, &mut found);
         }
     }
     found
@@ -290,7 +292,7 @@ fn peer_tls(tls: PeerTls, section: &Section<'_>) -> Option<TlsFiles> {
     tls_files(section, [tls.cert, tls.key, tls.ca], &["cert", "key", "ca"])
 }
 
-fn gateway(gateway: Gateway, section: &Section<'_>) -> Option<Gateway> {
+fn validate_gateway_section(gateway: Gateway, section: &Section<'_>) -> Option<Gateway> {
     if let Some(field) = section.get("watch")
         && gateway.watch == Some(true)
         && section.get("file").is_none()
@@ -301,7 +303,7 @@ fn gateway(gateway: Gateway, section: &Section<'_>) -> Option<Gateway> {
     Some(gateway)
 }
 
-fn host(field: &Field<'_>) -> Option<String> {
+fn parse_admin_host(field: &Field<'_>) -> Option<String> {
     accept(field, address::name(field.scalar_as("a host name such as gogate.internal")?))
 }
 
@@ -316,7 +318,7 @@ fn dns_server(field: &Field<'_>) -> Option<SocketAddr> {
     address.ok()
 }
 
-fn bind(field: &Field<'_>) -> Option<BTreeMap<String, SocketAddr>> {
+fn parse_bind_overrides(field: &Field<'_>) -> Option<BTreeMap<String, SocketAddr>> {
     let mut bind = BTreeMap::new();
     let mut taken: BTreeMap<SocketAddr, &str> = BTreeMap::new();
     for (name, field) in field.named()? {
@@ -357,7 +359,7 @@ fn log_level(field: &Field<'_>) -> Option<String> {
 }
 
 /// `off`, `stdout` or a file. A bare word is more likely a mistake than a file's name.
-fn access_target(field: &Field<'_>) -> Option<AccessTarget> {
+fn parse_access_log_target(field: &Field<'_>) -> Option<AccessTarget> {
     let text = field.scalar_as("`off`, `stdout` or a file")?;
     match text {
         "off" => Some(AccessTarget::Off),
@@ -375,12 +377,12 @@ fn access_target(field: &Field<'_>) -> Option<AccessTarget> {
     }
 }
 
-fn collector(field: &Field<'_>) -> Option<Collector> {
+fn parse_otlp_endpoint(field: &Field<'_>) -> Option<Collector> {
     let text = field.scalar_as("a URL such as http://127.0.0.1:4317")?;
     given::collector(text).map_err(|(problem, suggestion)| field.problem(problem, Some(suggestion))).ok()
 }
 
-fn ratio(field: &Field<'_>) -> Option<SampleRatio> {
+fn parse_sample_ratio(field: &Field<'_>) -> Option<SampleRatio> {
     let text = field.scalar_as("a share from 0 to 1, such as 0.01")?;
     let ratio = text.parse().ok().and_then(SampleRatio::new);
     if ratio.is_none() {

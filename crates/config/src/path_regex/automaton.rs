@@ -23,7 +23,7 @@ use regex_syntax::hir::{Hir, Look};
 use crate::sha256::sha256;
 
 /// Maximum compiled size of all regexes of one host.
-const HOST_BYTES_MAX: usize = 16 << 20;
+const COMPILED_BYTES_PER_HOST_MAX: usize = 16 << 20;
 
 /// Maximum size of the lazy DFA cache, per thread and host.
 const CACHE_BYTES_MAX: usize = 16 << 20;
@@ -55,14 +55,14 @@ pub enum BuildError {
 
 type Key = [u8; 32];
 
-type NewCache = Box<dyn Fn() -> Cache + Send + Sync + UnwindSafe + RefUnwindSafe>;
+type DfaCacheFactory = Box<dyn Fn() -> Cache + Send + Sync + UnwindSafe + RefUnwindSafe>;
 
 /// A lazy DFA, used directly because the other `regex` engines are quadratic in the number of patterns. It
 /// fails only for `(?u:\b)` on non-ASCII input, which normalized paths never contain.
 struct Searcher {
     dfa: Arc<DFA>,
     /// Per-thread caches, created on first use.
-    caches: Pool<Cache, NewCache>,
+    caches: Pool<Cache, DfaCacheFactory>,
 }
 
 /// Returns the syntax options for all path regexes.
@@ -101,7 +101,7 @@ impl Automaton {
         if let Some(known) = built().get(&key).and_then(Weak::upgrade) {
             return Ok(known);
         }
-        let states = states(texts(), HOST_BYTES_MAX)?;
+        let states = states(texts(), COMPILED_BYTES_PER_HOST_MAX)?;
         let first = Searcher::new(states.clone(), MatchKind::LeftmostFirst)?;
         let new = Arc::new(Self { key, first, every: Searcher::new(states, MatchKind::All)? });
         let mut built = built();
@@ -153,7 +153,7 @@ impl Searcher {
         let dfa = DFA::builder().configure(config).build_from_nfa(states);
         let dfa = Arc::new(dfa.map_err(|_| BuildError::TooLarge)?);
         let shared = Arc::clone(&dfa);
-        let new_cache: NewCache = Box::new(move || shared.create_cache());
+        let new_cache: DfaCacheFactory = Box::new(move || shared.create_cache());
         Ok(Self { dfa, caches: Pool::new(new_cache) })
     }
 }

@@ -54,7 +54,7 @@ fn restore<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
 fn find_restorations<'a>(new: &Node, old: &'a Node) -> Restorations<'a> {
     let (secrets, new_secrets) = (Secrets::of(old), Secrets::of(new));
     let mut restored = Restorations::new();
-    walk_pairs(new, Some(old), &mut |node, old| {
+    visit_corresponding_scalars(new, Some(old), &mut |node, old| {
         let Some(text) = text_of(node).map(str::trim_end).filter(|text| text.contains(MARK)) else { return };
         let is_shown =
             |old: &&Node| secrets.shown.get(&old.place).is_some_and(|shown| text == MARK || text == shown);
@@ -76,7 +76,11 @@ fn find_restorations<'a>(new: &Node, old: &'a Node) -> Restorations<'a> {
 
 /// Visits every scalar in `new` with the node at the same path in `old`. Each old node is used at most once,
 /// so that repeated keys cannot inflate the output.
-fn walk_pairs<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Node, Option<&'a Node>)) {
+fn visit_corresponding_scalars<'a>(
+    new: &Node,
+    old: Option<&'a Node>,
+    visit: &mut impl FnMut(&Node, Option<&'a Node>),
+) {
     match &new.value {
         Value::Scalar { .. } => visit(new, old),
         Value::List(items) => {
@@ -89,7 +93,7 @@ fn walk_pairs<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Nod
                 let name = name_of(item);
                 // If the number of items with this name changed, they cannot be matched reliably.
                 let same = before.get_mut(name).filter(|same| same.1 == now[name].1);
-                walk_pairs(item, same.and_then(|same| same.0.next()), visit);
+                visit_corresponding_scalars(item, same.and_then(|same| same.0.next()), visit);
             }
         }
         Value::Map(pairs) => {
@@ -100,8 +104,8 @@ fn walk_pairs<'a>(new: &Node, old: Option<&'a Node>, visit: &mut impl FnMut(&Nod
                 _ => HashMap::new(),
             };
             for (key, value) in pairs {
-                walk_pairs(key, None, visit);
-                walk_pairs(value, text_of(key).and_then(|key| before.remove(key)), visit);
+                visit_corresponding_scalars(key, None, visit);
+                visit_corresponding_scalars(value, text_of(key).and_then(|key| before.remove(key)), visit);
             }
         }
     }
@@ -183,7 +187,7 @@ fn is_restored_exactly(new: &Node, root: &Node, restored: &Restorations<'_>) -> 
 mod tests {
     use super::*;
 
-    const CURRENT: &str = "\
+    const CURRENT_DOCUMENT: &str = "\
 # hunter22 is old
 services: { a: { health_check: { path: /up?key=k1 } } }
 policies:
@@ -205,34 +209,37 @@ policies:
     /// Applies `edits` to the redacted document and restores its secrets. Asserts that the result equals the
     /// original with the `expected` edits.
     #[track_caller]
-    fn check(edits: &[(&str, &str)], expected: &[(&str, &str)]) {
+    fn assert_secrets_restored(edits: &[(&str, &str)], expected: &[(&str, &str)]) {
         let edited = |text: &str, edits: &[(&str, &str)]| {
             edits.iter().fold(text.to_owned(), |text, (from, to)| {
                 assert!(text.contains(from), "{from} is not in {text}");
                 text.replacen(from, to, 1)
             })
         };
-        let shown = redact(CURRENT);
-        assert_eq!(keep_secrets(&edited(&shown, edits), CURRENT), edited(CURRENT, expected));
+        let shown = redact(CURRENT_DOCUMENT);
+        assert_eq!(
+            keep_secrets(&edited(&shown, edits), CURRENT_DOCUMENT),
+            edited(CURRENT_DOCUMENT, expected)
+        );
     }
 
     #[test]
     fn an_unedited_copy_restores_to_the_current_version() {
-        check(&[], &[]);
+        assert_secrets_restored(&[], &[]);
     }
 
     #[test]
     fn restored_secrets_keep_their_original_formatting() {
         let comment = ("# hunter22 is old", "# ***");
-        check(&[("issuer: me", "issuer: you")], &[comment, ("issuer: me", "issuer: you")]);
+        assert_secrets_restored(&[("issuer: me", "issuer: you")], &[comment, ("issuer: me", "issuer: you")]);
         // A list item keeps its secret when its line and index change.
         let ann = "        - { name: ann, sha256: aa11 }\n";
-        check(&[("        - { name: ann, sha256: \"***\" }\n", "")], &[comment, (ann, "")]);
-        check(
+        assert_secrets_restored(&[("        - { name: ann, sha256: \"***\" }\n", "")], &[comment, (ann, "")]);
+        assert_secrets_restored(
             &[("      secret: |\n        ***", "      secret: |\n         ***")],
             &[comment, ("        line one\n          line two", "         line one\n           line two")],
         );
-        check(&[("\"/up?***\"", "/up")], &[comment, ("/up?key=k1", "/up")]);
+        assert_secrets_restored(&[("\"/up?***\"", "/up")], &[comment, ("/up?key=k1", "/up")]);
     }
 
     #[test]
@@ -256,13 +263,13 @@ policies:
             ("secret: \"***\", issuer: me", "secret: &s \"***\", *s : me"),
             ("secret: \"***\", issuer: me", "issuer: \"***\""),
         ] {
-            let shown = redact(CURRENT);
+            let shown = redact(CURRENT_DOCUMENT);
             let text = shown.replacen(from, to, 1);
             assert_ne!(text, shown);
             let marks = |text: &str| {
                 text.lines().filter(|line| !line.starts_with('#')).collect::<String>().matches(MARK).count()
             };
-            let restored = keep_secrets(&text, CURRENT);
+            let restored = keep_secrets(&text, CURRENT_DOCUMENT);
             assert_eq!(marks(&restored), 1, "{to}: {restored}");
         }
     }

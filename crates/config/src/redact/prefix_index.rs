@@ -7,32 +7,32 @@ use std::collections::HashSet;
 
 /// The indexed prefix lengths. Each secret uses the longest that fits. Shorter secrets are skipped, because
 /// they would match ordinary words.
-const LENGTHS: [usize; 6] = [6, 8, 12, 20, 32, 64];
+const PREFIX_LENGTHS: [usize; 6] = [6, 8, 12, 20, 32, 64];
 
 /// The multiplier of the rolling hash, which must be odd.
-const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
+const ROLLING_HASH_BASE: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Hashes of the secrets' prefixes, grouped by prefix length.
 #[derive(Default)]
-pub(super) struct PrefixIndex([HashSet<u64>; LENGTHS.len()]);
+pub(super) struct PrefixIndex([HashSet<u64>; PREFIX_LENGTHS.len()]);
 
 impl PrefixIndex {
     pub(super) fn add(&mut self, text: &str) {
-        if let Some(index) = LENGTHS.iter().rposition(|length| *length <= text.len()) {
-            self.0[index].insert(text.bytes().take(LENGTHS[index]).fold(0, extend_hash));
+        if let Some(index) = PREFIX_LENGTHS.iter().rposition(|length| *length <= text.len()) {
+            self.0[index].insert(text.bytes().take(PREFIX_LENGTHS[index]).fold(0, extend_hash));
         }
     }
 
     /// Returns whether `text` contains any indexed prefix.
     pub(super) fn any_in(&self, text: &str) -> bool {
-        let mut all = LENGTHS.into_iter().zip(&self.0);
+        let mut all = PREFIX_LENGTHS.into_iter().zip(&self.0);
         all.any(|(length, hashes)| !hashes.is_empty() && contains_hash(text.as_bytes(), length, hashes))
     }
 }
 
 /// Checks each window of `length` bytes against `hashes`, with a Rabin-Karp rolling hash.
 fn contains_hash(text: &[u8], length: usize, hashes: &HashSet<u64>) -> bool {
-    let weight = (0..length).fold(1, |weight: u64, _| weight.wrapping_mul(BASE));
+    let weight = (0..length).fold(1, |weight: u64, _| weight.wrapping_mul(ROLLING_HASH_BASE));
     let mut hash = 0;
     for (place, byte) in text.iter().enumerate() {
         hash = extend_hash(hash, *byte);
@@ -47,7 +47,7 @@ fn contains_hash(text: &[u8], length: usize, hashes: &HashSet<u64>) -> bool {
 }
 
 fn extend_hash(hash: u64, byte: u8) -> u64 {
-    hash.wrapping_mul(BASE).wrapping_add(u64::from(byte) + 1)
+    hash.wrapping_mul(ROLLING_HASH_BASE).wrapping_add(u64::from(byte) + 1)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The maximum line width for a value in flow style.
-const WIDTH: usize = 110;
+const LINE_WIDTH_MAX: usize = 110;
 /// Keys that are written first, for readability. All other keys follow in alphabetical order.
 const LEADING_KEYS: &str = "name listeners address match host one_level path path_prefix path_regex service split redirect \
                             respond to status regex cert_file domains endpoints rate per burst";
@@ -24,7 +24,7 @@ pub(super) fn document(
     let Value::Map(sections) = root else { return text };
     let is_section = |(_, entry): &(Node, Node)| matches!(entry.value, Value::Map(_));
     for (key, section) in sections {
-        let key = inline(&json(key));
+        let key = format_flow_style(&json(key));
         text.extend([if text.is_empty() { "" } else { "\n" }, &key, ":"]);
         match &section.value {
             Value::List(routes) if key == "routes" => {
@@ -36,12 +36,12 @@ pub(super) fn document(
             }
             Value::Map(entries) if entries.iter().any(is_section) => {
                 for (name, entry) in entries {
-                    let name = inline(&json(name));
+                    let name = format_flow_style(&json(name));
                     text.extend(["\n  ", &name, ":"]);
                     write(&json(entry), &mut text, name.len() + 3, 4);
                 }
             }
-            _ => text.extend([" ", &inline(&json(section))]),
+            _ => text.extend([" ", &format_flow_style(&json(section))]),
         }
         text.push('\n');
     }
@@ -49,19 +49,23 @@ pub(super) fn document(
 }
 
 /// Returns the entries of a mapping in output order.
-fn fields(value: &Json) -> Vec<(&String, &Json)> {
+fn sorted_entries(value: &Json) -> Vec<(&String, &Json)> {
     let mut all: Vec<_> = value.as_object().into_iter().flatten().collect();
     all.sort_by_key(|(key, _)| LEADING_KEYS.split(' ').position(|first| first == *key).unwrap_or(usize::MAX));
     all
 }
 
-fn inline(value: &Json) -> String {
+fn format_flow_style(value: &Json) -> String {
     match value {
-        Json::String(text) => scalar(text),
-        Json::Array(items) => format!("[{}]", items.iter().map(inline).collect::<Vec<_>>().join(", ")),
+        Json::String(text) => format_scalar(text),
+        Json::Array(items) => {
+            format!("[{}]", items.iter().map(format_flow_style).collect::<Vec<_>>().join(", "))
+        }
         Json::Object(_) => {
-            let field = |(key, value): &(&String, &Json)| format!("{}: {}", scalar(key), inline(value));
-            let fields = fields(value).iter().map(field).collect::<Vec<_>>().join(", ");
+            let field = |(key, value): &(&String, &Json)| {
+                format!("{}: {}", format_scalar(key), format_flow_style(value))
+            };
+            let fields = sorted_entries(value).iter().map(field).collect::<Vec<_>>().join(", ");
             if fields.is_empty() { "{}".to_owned() } else { format!("{{ {fields} }}") }
         }
         other => other.to_string(),
@@ -70,9 +74,9 @@ fn inline(value: &Json) -> String {
 
 /// Appends a value after a `KEY:` or `-` that ends at `column`. A value that is too long for the line becomes a block at `indent`.
 fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
-    let inline = inline(value);
+    let inline = format_flow_style(value);
     match value {
-        _ if column + inline.len() < WIDTH || inline.len() < 3 => text.extend([" ", &inline]),
+        _ if column + inline.len() < LINE_WIDTH_MAX || inline.len() < 3 => text.extend([" ", &inline]),
         Json::Array(items) => {
             for item in items {
                 let _ = write!(text, "\n{:indent$}-", "");
@@ -80,8 +84,8 @@ fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
             }
         }
         Json::Object(_) => {
-            for (index, (key, value)) in fields(value).into_iter().enumerate() {
-                let key = scalar(key);
+            for (index, (key, value)) in sorted_entries(value).into_iter().enumerate() {
+                let key = format_scalar(key);
                 // The first key of a list item shares the line with the `-`.
                 let _ = match index == 0 && text.ends_with('-') {
                     true => write!(text, " {key}:"),
@@ -95,7 +99,7 @@ fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
 }
 
 /// Formats a string without quotes if YAML reads it back unchanged, and as a JSON string otherwise.
-fn scalar(text: &str) -> String {
+fn format_scalar(text: &str) -> String {
     /// Words that are not strings in YAML 1.1, the version that Helm parses.
     const KEYWORDS: [&str; 9] = ["true", "false", "null", "on", "off", "yes", "no", "y", "n"];
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')

@@ -12,7 +12,7 @@ const BCRYPT: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/
 const SHA256: &str = "0123456789abcdef0123456789ABCDEF0123456789abcdef0123456789abcdef";
 
 /// A document whose line 1 declares policy `p`.
-fn document_of(policy: &str) -> String {
+fn document_with_policy(policy: &str) -> String {
     let rest = "services: { api: {}, auth: {} }\nroutes: [{ name: a, service: api, policies: [p] }]";
     format!("policies: {{ p: {{ {policy} }} }}\n{rest}")
 }
@@ -21,17 +21,17 @@ fn document_of(policy: &str) -> String {
 /// that it is valid.
 fn check_policy(policy: &str, expected: &str) {
     let expected = if expected.is_empty() { String::new() } else { format!("f:1: policies.p.{expected}") };
-    check(&document_of(policy), &expected);
+    check(&document_with_policy(policy), &expected);
 }
 
-fn valid(policy: &str) -> PolicyKind {
-    let mut document = tests::valid(&document_of(policy));
+fn parse_valid_policy(policy: &str) -> PolicyKind {
+    let mut document = tests::valid(&document_with_policy(policy));
     document.policies.remove("p").unwrap().kinds.remove(0)
 }
 
 #[test]
 fn jwt_settings_and_defaults_are_parsed() {
-    let PolicyKind::Jwt(jwt) = valid(
+    let PolicyKind::Jwt(jwt) = parse_valid_policy(
         "jwt: { algorithms: [RS256, ES384], jwks_url: 'http://issuer.example:8080/keys?v=1', issuer: me,
         audience: [a, b], clock_skew: 5s, require_exp: false, optional: true, skip_paths: [/health, /public/*],
         forward_claims: { sub: X-User, 'https://x.example/roles': X-Roles }, forward_credential: false, realm: shop }",
@@ -52,16 +52,16 @@ fn jwt_settings_and_defaults_are_parsed() {
     assert_eq!(claims, [("sub", "x-user"), ("https://x.example/roles", "x-roles")]);
     assert_eq!(jwt.realm, "shop");
 
-    let PolicyKind::Jwt(jwt) =
-        valid("jwt: { algorithms: [RS256], jwks_url: 'https://issuer.example/keys', ca_file: ca.pem }")
-    else {
+    let PolicyKind::Jwt(jwt) = parse_valid_policy(
+        "jwt: { algorithms: [RS256], jwks_url: 'https://issuer.example/keys', ca_file: ca.pem }",
+    ) else {
         panic!("unexpected policy kind")
     };
     let JwtKeys::JwksUrl { url, ca_file: Some(ca_file) } = jwt.keys else { panic!("unexpected key source") };
     assert_eq!((url.is_secure, &*url.address, &*url.host), (true, "issuer.example:443", "issuer.example"));
     assert_eq!(ca_file, Path::new("ca.pem"));
 
-    let PolicyKind::Jwt(jwt) = valid("jwt: { algorithms: [HS256], secret: 123456 }") else {
+    let PolicyKind::Jwt(jwt) = parse_valid_policy("jwt: { algorithms: [HS256], secret: 123456 }") else {
         panic!("unexpected policy kind")
     };
     assert_eq!(jwt.clock_skew, Duration::from_secs(60));
@@ -69,10 +69,10 @@ fn jwt_settings_and_defaults_are_parsed() {
     assert_eq!(jwt.realm, "gogate");
     assert!(!format!("{jwt:?}").contains("123456"), "Debug output must not contain the secret");
     for keys in ["secret_file: s", "jwks_file: /etc/keys.json"] {
-        valid(&format!("jwt: {{ algorithms: [HS512], {keys} }}"));
+        parse_valid_policy(&format!("jwt: {{ algorithms: [HS512], {keys} }}"));
     }
     for keys in ["jwks_file: k", "public_key_file: k.pem", "jwks_url: 'http://h'"] {
-        valid(&format!("jwt: {{ algorithms: [EdDSA], {keys} }}"));
+        parse_valid_policy(&format!("jwt: {{ algorithms: [EdDSA], {keys} }}"));
     }
 }
 
@@ -190,7 +190,7 @@ fn invalid_jwt_options_are_rejected() {
 #[test]
 fn api_keys_are_configured_only_as_hashes() {
     let PolicyKind::ApiKey(api_key) =
-        valid(&format!("api_key: {{ keys: [{{ name: shop, sha256: {SHA256} }}] }}"))
+        parse_valid_policy(&format!("api_key: {{ keys: [{{ name: shop, sha256: {SHA256} }}] }}"))
     else {
         panic!("unexpected policy kind")
     };
@@ -198,7 +198,7 @@ fn api_keys_are_configured_only_as_hashes() {
     assert_eq!((api_key.query.as_deref(), api_key.forward_credential), (None, false));
     let keys = api_key.keys;
     assert_eq!((&*keys[0].0, keys[0].1[..3].to_vec()), ("shop", vec![0x01, 0x23, 0x45]));
-    let PolicyKind::ApiKey(api_key) = valid(
+    let PolicyKind::ApiKey(api_key) = parse_valid_policy(
         "api_key: { header: X-Key, query: key, keys_file: keys, forward_name: X-Who, forward_credential: true }",
     ) else {
         panic!("unexpected policy kind")
@@ -257,14 +257,14 @@ fn a_file_of_api_keys_is_read_line_by_line() {
 #[test]
 fn passwords_are_configured_only_as_hashes() {
     let PolicyKind::BasicAuth(basic_auth) =
-        valid(&format!("basic_auth: {{ users: {{ 'ada@x.example': {BCRYPT} }} }}"))
+        parse_valid_policy(&format!("basic_auth: {{ users: {{ 'ada@x.example': {BCRYPT} }} }}"))
     else {
         panic!("unexpected policy kind")
     };
     assert_eq!((basic_auth.forward_user.as_str(), basic_auth.forward_credential), ("x-user", false));
     assert!(basic_auth.users["ada@x.example"].verifies(b"secret"));
     assert!(!format!("{basic_auth:?}").contains(BCRYPT));
-    valid(
+    parse_valid_policy(
         "basic_auth: { users_file: /etc/users, realm: shop, forward_user: X-Who, forward_credential: true }",
     );
 
@@ -296,12 +296,12 @@ fn passwords_are_configured_only_as_hashes() {
 
 #[test]
 fn forward_auth_settings_are_parsed_and_validated() {
-    let PolicyKind::ForwardAuth(forward_auth) = valid("forward_auth: { service: auth }") else {
+    let PolicyKind::ForwardAuth(forward_auth) = parse_valid_policy("forward_auth: { service: auth }") else {
         panic!("unexpected policy kind")
     };
     assert_eq!((&*forward_auth.service, &*forward_auth.path), ("auth", "/"));
     assert_eq!((forward_auth.request_headers, forward_auth.timeout), (None, Duration::from_secs(5)));
-    let PolicyKind::ForwardAuth(forward_auth) = valid(
+    let PolicyKind::ForwardAuth(forward_auth) = parse_valid_policy(
         "forward_auth: { service: auth, path: '/verify?full=1', request_headers: [Authorization, Cookie],
         response_headers: [X-User, Authorization], timeout: 250ms }",
     ) else {

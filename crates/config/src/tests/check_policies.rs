@@ -88,7 +88,7 @@ fn header_edits_reject_reserved_and_invalid_headers() {
     );
 }
 
-fn kinds(policy: &str) -> Vec<PolicyKind> {
+fn parse_policy_kinds(policy: &str) -> Vec<PolicyKind> {
     let document =
         valid(&format!("policies: {{ p: {policy} }}\nbudgets: {{ b: {{ rate: 1, scope: node }} }}"));
     document.policies["p"].kinds.clone()
@@ -157,7 +157,7 @@ fn invalid_budgets_are_rejected() {
 #[test]
 fn cors_origins_must_match_the_origin_header_format() {
     let cors = "{ cors: { allowed_origins: ['https://A.example', 'https://*.b.example:8443'], credentials: true, max_age: 1h } }";
-    let [PolicyKind::Cors(cors)] = &kinds(cors)[..] else { panic!() };
+    let [PolicyKind::Cors(cors)] = &parse_policy_kinds(cors)[..] else { panic!() };
     let below = Origin::Below { scheme: "https://".into(), suffix: ".b.example:8443".into() };
     assert_eq!(cors.allowed_origins, [Origin::Exact("https://a.example".into()), below]);
     assert_eq!((cors.credentials, cors.max_age), (true, Some(Duration::from_secs(3600))));
@@ -215,10 +215,13 @@ fn path_rewrites_are_validated() {
 #[test]
 fn request_id_compression_and_limit_policies_are_validated() {
     let policy = RequestIdPolicy { header: HeaderName::from_static("x-id"), trust: TrustId::Proxies };
-    assert_eq!(kinds("{ request_id: { header: X-Id, trust: proxies } }"), [PolicyKind::RequestId(policy)]);
-    assert_eq!(kinds("{ compress: {} }"), [PolicyKind::Compress(Compress::default())]);
+    assert_eq!(
+        parse_policy_kinds("{ request_id: { header: X-Id, trust: proxies } }"),
+        [PolicyKind::RequestId(policy)]
+    );
+    assert_eq!(parse_policy_kinds("{ compress: {} }"), [PolicyKind::Compress(Compress::default())]);
     let [PolicyKind::Compress(compress)] =
-        &kinds("{ compress: { codings: [gzip], min_bytes: 0, types: [Text/*] } }")[..]
+        &parse_policy_kinds("{ compress: { codings: [gzip], min_bytes: 0, types: [Text/*] } }")[..]
     else {
         panic!()
     };

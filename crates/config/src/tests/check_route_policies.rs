@@ -7,7 +7,7 @@ use crate::check::{
 
 /// Builds a document with `inherited` policies on the listener `inner` (line 1), a route with `keys` (line
 /// 2), and `policy` as `p` (line 3).
-fn text(inherited: &str, keys: &str, policy: &str) -> String {
+fn document_with_policies(inherited: &str, keys: &str, policy: &str) -> String {
     let jwt = format!("algorithms: [HS256], secret: {}", "s".repeat(32));
     format!(
         "listeners: {{ web: {{ address: '0.0.0.0:80' }}, inner: {{ address: '0.0.0.0:81', policies: [{inherited}] }} }}
@@ -24,7 +24,8 @@ policies: {{ p: {{ {policy} }},
 
 #[test]
 fn any_of_members_must_be_single_access_checks() {
-    let members = |members: &str| text("", "policies: [p]", &format!("any_of: [{members}]"));
+    let members =
+        |members: &str| document_with_policies("", "policies: [p]", &format!("any_of: [{members}]"));
     valid(&members("office, login, ours, theirs, bearer, key"));
     let open = "accepts requests without a token, by `optional` or `skip_paths` (remove that key, and give open paths a route of their own)";
     let other = "(a member has one of `ip_allow`, `jwt`, `api_key`, `basic_auth` and `forward_auth`, and nothing else: give the rest a policy of its own)";
@@ -49,7 +50,9 @@ fn any_of_members_must_be_single_access_checks() {
 
 #[test]
 fn conflicting_credential_headers_are_rejected_except_in_stored_documents() {
-    let route = |policies: &str| text("", &format!("policies: [{policies}]"), "any_of: [office, login]");
+    let route = |policies: &str| {
+        document_with_policies("", &format!("policies: [{policies}]"), "any_of: [office, login]")
+    };
     valid(&route("ours, key, office"));
     for (one, other) in [("ours", "login"), ("login", "bearer")] {
         let text = route(&format!("{one}, {other}"));
@@ -71,7 +74,7 @@ fn conflicting_credential_headers_are_rejected_except_in_stored_documents() {
         "f:2: routes[0].policies[1]: `theirs` has `jwt`, which the route has of `ours` already (to accept either, name one policy with any_of: [ours, theirs])",
     );
     check(
-        &text(
+        &document_with_policies(
             "",
             "policies: [p]",
             "basic_auth: { users_file: a }, api_key: { keys_file: b, header: authorization }",
@@ -82,7 +85,7 @@ fn conflicting_credential_headers_are_rejected_except_in_stored_documents() {
 
 #[test]
 fn route_policies_must_not_conflict_with_listener_policies() {
-    let with = |inherited, keys| text(inherited, keys, "compress: {}");
+    let with = |inherited, keys| document_with_policies(inherited, keys, "compress: {}");
     for keys in
         ["policies: [small]", "policies: [large], without: [small]", "policies: [large], listeners: [web]"]
     {

@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// A certificate for `a.example` and its key, in PEM, indented for a block.
-fn pair(is_expired: bool) -> (String, String) {
+fn generate_certificate_and_key(is_expired: bool) -> (String, String) {
     let mut params = rcgen::CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
     if is_expired {
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
@@ -17,7 +17,7 @@ fn pair(is_expired: bool) -> (String, String) {
     (indented(params.self_signed(&key).unwrap().pem()), indented(key.serialize_pem()))
 }
 
-fn inline(cert: &str, key: &str) -> String {
+fn document_with_inline_certificate(cert: &str, key: &str) -> String {
     format!("certificates:\n  c:\n    cert: |\n{cert}    key: |\n{key}")
 }
 
@@ -70,15 +70,17 @@ f:4: certificates.c: a certificate and its key must both be files or both be inl
 
 #[test]
 fn inline_certificates_are_checked_for_key_mismatch_and_expiry() {
-    let ((cert, key), (_, other)) = (pair(false), pair(false));
-    let document = valid(&inline(&cert, &key));
+    let ((cert, key), (_, other)) =
+        (generate_certificate_and_key(false), generate_certificate_and_key(false));
+    let document = valid(&document_with_inline_certificate(&cert, &key));
     assert!(!format!("{document:?}").contains("PRIVATE"), "Debug output must not contain keys");
     check(
-        &inline(&cert, &other),
+        &document_with_inline_certificate(&cert, &other),
         "f:4: certificates.c.cert: the private key does not belong to the certificate",
     );
-    let (cert, key) = pair(true);
-    let (_, warnings) = crate::check::document_and_warnings(&inline(&cert, &key)).unwrap();
+    let (cert, key) = generate_certificate_and_key(true);
+    let (_, warnings) =
+        crate::check::document_and_warnings(&document_with_inline_certificate(&cert, &key)).unwrap();
     assert!(warnings[0].message().contains("expired"), "{warnings:?}");
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{Entries, Limited, Rights, keep_parts, replace_part, text_of_part};
 use crate::{check, merge, tokens};
 
-const WHOLE: &str = "\
+const MULTI_PART_DOCUMENT: &str = "\
 listeners:
   web: { address: '127.0.0.1:0', policies: [office] }
   raw: { address: '127.0.0.1:1', protocol: tls_passthrough, sni: { vault.example.org: admin } }
@@ -23,11 +23,11 @@ routes:
   - { name: rest, respond: { status: 404 } }
 ";
 
-fn value(text: &str) -> Value {
+fn parse_to_json(text: &str) -> Value {
     serde_json::from_str(&merge(text, &json!({})).unwrap()).unwrap()
 }
 
-fn replaced(whole: &str, part: &str, text: &str) -> String {
+fn document_with_replaced_part(whole: &str, part: &str, text: &str) -> String {
     replace_part(whole, part, text, &Rights::All).unwrap().unwrap().0
 }
 
@@ -38,7 +38,7 @@ fn replace_errors(whole: &str, part: &str, text: &str, rights: &Rights) -> Strin
 }
 
 /// Returns the rights of a token for the part `shop`, with the additional settings `keys`.
-fn token(keys: &str) -> Rights {
+fn shop_token_rights(keys: &str) -> Rights {
     let entry = format!("tokens: [{{ name: t, certificate: t, role: write, part: shop, {keys} }}]");
     Rights::Limited(Box::new(Limited {
         grant: tokens::parse(&entry).unwrap().remove(0).part.unwrap(),
@@ -59,11 +59,11 @@ fn route_for_host(host: &str) -> String {
 #[test]
 fn replacing_a_part_leaves_other_parts_unchanged() {
     let shop = format!("services: {{ cart: }}\n{}", route("service: cart, policies: [login]"));
-    let with_shop = replaced(WHOLE, "shop", &shop);
-    let (before, after) = (Entries::parse(WHOLE).unwrap(), Entries::parse(&with_shop).unwrap());
+    let with_shop = document_with_replaced_part(MULTI_PART_DOCUMENT, "shop", &shop);
+    let (before, after) = (Entries::parse(MULTI_PART_DOCUMENT).unwrap(), Entries::parse(&with_shop).unwrap());
     assert_eq!(Vec::from_iter(after.parts()), [("blog", 2), ("default", 9), ("shop", 2)]);
     assert!(["blog", "default"].iter().all(|part| before.json_of(part) == after.json_of(part)));
-    assert_eq!(value(&with_shop)["services"]["cart"], json!({ "part": "shop" }));
+    assert_eq!(parse_to_json(&with_shop)["services"]["cart"], json!({ "part": "shop" }));
     assert_eq!(after.owner("routes", "s"), Some("shop"));
     // Reapplying a part is a no-op, even after serialization or if its routes are interleaved with others.
     for (part, text) in
@@ -71,8 +71,14 @@ fn replacing_a_part_leaves_other_parts_unchanged() {
     {
         assert!(replace_part(&with_shop, part, &text, &Rights::All).unwrap().is_none(), "{text}");
     }
-    assert_eq!(value(&replaced(&with_shop, "shop", "")), value(WHOLE));
-    assert_eq!(replaced(&replaced("", "a", "services: { a: }"), "a", ""), "services: {}\n");
+    assert_eq!(
+        parse_to_json(&document_with_replaced_part(&with_shop, "shop", "")),
+        parse_to_json(MULTI_PART_DOCUMENT)
+    );
+    assert_eq!(
+        document_with_replaced_part(&document_with_replaced_part("", "a", "services: { a: }"), "a", ""),
+        "services: {}\n"
+    );
     assert_eq!(text_of_part("# mine\nservices: {}", "default").unwrap(), "# mine\nservices: {}");
 }
 
@@ -88,7 +94,7 @@ fn arbitrary_strings_round_trip_through_yaml_and_json() {
         let route = |(index, body)| json!({ "name": format!("r{index}"), "match": { "path": format!("/{index}") }, "respond": { "body": body, "status": 201 } });
         let bodies = bodies.filter(|body| body.is_empty() || !body.trim().is_empty());
         let part = json!({ "routes": bodies.enumerate().map(route).collect::<Value>() });
-        let whole = replaced(current, "p", &part.to_string());
+        let whole = document_with_replaced_part(current, "p", &part.to_string());
         assert_eq!(Entries::parse(&whole).unwrap().json_of("p"), part);
         assert_eq!(serde_json::from_str::<Value>(&whole).is_ok(), current.starts_with('{'));
     }
@@ -128,10 +134,10 @@ fn conflicts_report_the_owning_part_and_the_submitted_line() {
         ("shop", "servics: {}", "f:1: servics: unknown key `servics`"),
         ("shop", "services: { a: 7 }", "f:1: services.a: expected a mapping"),
     ] {
-        let errors = replace_errors(WHOLE, part, text, &Rights::All);
+        let errors = replace_errors(MULTI_PART_DOCUMENT, part, text, &Rights::All);
         assert!(errors.starts_with(expected) && errors.lines().count() == 1, "{text}: {errors}");
     }
-    let used = replaced(WHOLE, "shop", &route("service: blog"));
+    let used = document_with_replaced_part(MULTI_PART_DOCUMENT, "shop", &route("service: blog"));
     assert_eq!(
         replace_errors(&used, "blog", "", &Rights::All),
         "f: route `s` of the part `shop` would break: there is no service `blog`"
@@ -152,11 +158,14 @@ fn an_existing_error_in_another_part_does_not_block_a_change() {
 #[test]
 fn entries_of_a_whole_document_keep_their_part_unless_they_name_one() {
     let owner = |text: &str| {
-        Entries::parse(&keep_parts(text, WHOLE)).unwrap().owner("services", "blog").map(str::to_owned)
+        Entries::parse(&keep_parts(text, MULTI_PART_DOCUMENT))
+            .unwrap()
+            .owner("services", "blog")
+            .map(str::to_owned)
     };
     assert_eq!(owner("services: { blog: {} }").unwrap(), "blog");
     assert_eq!(owner("services: { blog: { part: default } }").unwrap(), "default");
-    assert_eq!(keep_parts(WHOLE, WHOLE), WHOLE);
+    assert_eq!(keep_parts(MULTI_PART_DOCUMENT, MULTI_PART_DOCUMENT), MULTI_PART_DOCUMENT);
 }
 
 #[test]
@@ -212,8 +221,8 @@ fn a_part_token_cannot_bypass_another_parts_authentication() {
         ("listeners: { open: { address: '127.0.0.1:2' } }".into(), "declare listeners"),
         ("certificates: { example.com: { cert_file: /a, key_file: /b } }".into(), "declare certificates"),
     ] {
-        assert_eq!(replace_errors(WHOLE, "shop", &text, &Rights::All), "", "{text}");
-        let errors = replace_errors(WHOLE, "shop", &text, &token(""));
+        assert_eq!(replace_errors(MULTI_PART_DOCUMENT, "shop", &text, &Rights::All), "", "{text}");
+        let errors = replace_errors(MULTI_PART_DOCUMENT, "shop", &text, &shop_token_rights(""));
         assert!(
             errors.contains(&format!("a token of the part `shop` may not {expected}")),
             "{text}: {errors}"
@@ -224,40 +233,40 @@ fn a_part_token_cannot_bypass_another_parts_authentication() {
 #[test]
 fn a_part_token_may_use_owned_shared_or_granted_resources() {
     let check = |whole: &str, keys: &str, text: &str, is_allowed: bool| {
-        let errors = replace_errors(whole, "shop", text, &token(keys));
+        let errors = replace_errors(whole, "shop", text, &shop_token_rights(keys));
         assert!(
             if is_allowed { errors.is_empty() } else { errors.contains("may not") },
             "{keys} {text}: {errors}"
         );
     };
     let own = "services: { cart: { endpoints: ['10.0.0.2:80'] } }\npolicies: { p: { request_headers: { set: { A: b } } } }\n";
-    check(WHOLE, "", &format!("{own}{}", route("service: cart, policies: [p, office]")), true);
-    check(WHOLE, "", &route("service: search, subset: { tag: v2 }"), true);
-    check(WHOLE, "", &route_for_host("shop.example.com"), true);
-    check(WHOLE, "hosts: ['*.example.org']", &route_for_host("a.example.net"), false);
-    check(WHOLE, "hosts: ['*.example.org']", &route_for_host("*.a.example.org"), true);
-    check(WHOLE, "hosts: [a.blog.example.com]", &route_for_host("a.blog.example.com"), true);
-    check(WHOLE, "hosts: ['*.example.com']", &route_for_host("a.blog.example.com"), false);
-    check(WHOLE, "hosts: [example.com]", &route_for_host("example.com"), false);
-    check(WHOLE, "services: [bill*]", "services: { billing: }", true);
-    check(WHOLE, "services: [bill*]", "services: { cart: }", false);
+    check(MULTI_PART_DOCUMENT, "", &format!("{own}{}", route("service: cart, policies: [p, office]")), true);
+    check(MULTI_PART_DOCUMENT, "", &route("service: search, subset: { tag: v2 }"), true);
+    check(MULTI_PART_DOCUMENT, "", &route_for_host("shop.example.com"), true);
+    check(MULTI_PART_DOCUMENT, "hosts: ['*.example.org']", &route_for_host("a.example.net"), false);
+    check(MULTI_PART_DOCUMENT, "hosts: ['*.example.org']", &route_for_host("*.a.example.org"), true);
+    check(MULTI_PART_DOCUMENT, "hosts: [a.blog.example.com]", &route_for_host("a.blog.example.com"), true);
+    check(MULTI_PART_DOCUMENT, "hosts: ['*.example.com']", &route_for_host("a.blog.example.com"), false);
+    check(MULTI_PART_DOCUMENT, "hosts: [example.com]", &route_for_host("example.com"), false);
+    check(MULTI_PART_DOCUMENT, "services: [bill*]", "services: { billing: }", true);
+    check(MULTI_PART_DOCUMENT, "services: [bill*]", "services: { cart: }", false);
     check(
-        WHOLE,
+        MULTI_PART_DOCUMENT,
         "endpoints: ['*.shop.internal']",
         "services: { a: { endpoints: ['a.shop.internal:80'] } }",
         true,
     );
     // An authenticated catch-all route protects this host too.
-    let guarded = WHOLE.replace("host: example.com, ", "");
+    let guarded = MULTI_PART_DOCUMENT.replace("host: example.com, ", "");
     check(&guarded, "", &route_for_host("shop.example.com"), false);
     check(&guarded, "hosts: [shop.example.com]", &route_for_host("shop.example.com"), true);
     // The token may keep a privileged entry that an administrator added, but may not change it.
     let given = "policies: { p: { basic_auth: { users_file: /users } } }\n";
-    let whole = replaced(WHOLE, "shop", given);
+    let whole = document_with_replaced_part(MULTI_PART_DOCUMENT, "shop", given);
     check(&whole, "", &format!("{given}{}", route("respond: {}, policies: [p]")), true);
     check(&whole, "", &given.replace("/users", "/others"), false);
     // An unchanged route is checked again when its policy changes.
     let text = format!("policies: {{ p: {{ body_limit: 1 }} }}\n{}", route("service: search, policies: [p]"));
-    let whole = replaced(WHOLE, "shop", &text);
+    let whole = document_with_replaced_part(MULTI_PART_DOCUMENT, "shop", &text);
     check(&whole, "", &text.replace("body_limit: 1", "request_headers: { set: { X-Who: root } }"), false);
 }

@@ -41,7 +41,7 @@ pub(super) fn files(path: &Path, found: &mut Vec<PathBuf>) {
 }
 
 /// Extracts the YAML code blocks of a Markdown page, with their line numbers.
-fn examples(page: &str) -> Vec<(usize, String)> {
+fn yaml_code_blocks(page: &str) -> Vec<(usize, String)> {
     let mut examples: Vec<(usize, String)> = Vec::new();
     let mut is_inside = false;
     for (index, line) in page.lines().enumerate() {
@@ -83,7 +83,7 @@ fn all_examples_pass_the_validator_and_the_schema() {
     for file in found {
         let Ok(text) = std::fs::read_to_string(&file) else { continue };
         let texts = match file.extension().and_then(|extension| extension.to_str()) {
-            Some("md") => examples(&text),
+            Some("md") => yaml_code_blocks(&text),
             Some("yaml" | "yml" | "json") => vec![(1, text)],
             _ => continue,
         };
@@ -128,7 +128,7 @@ fn collect_pointers(value: &Value, place: String, found: &mut Vec<String>) {
 }
 
 /// Splits the example document into small documents, each paired with the section that it exercises.
-fn parts() -> Vec<(&'static str, Value)> {
+fn example_documents_by_section() -> Vec<(&'static str, Value)> {
     const SECTIONS: [(&str, &[&str]); 7] = [
         ("listeners", &["services", "budgets"]),
         ("services", &[]),
@@ -160,7 +160,7 @@ fn parts() -> Vec<(&'static str, Value)> {
 }
 
 /// Converts a JSON pointer such as `/routes/0/name` to a key path such as `routes[0].name`.
-fn path_of(place: &str) -> String {
+fn pointer_to_key_path(place: &str) -> String {
     place[1..].split('/').fold(String::new(), |path, part| match part.parse::<usize>() {
         Ok(index) => format!("{path}[{index}]"),
         Err(_) if path.is_empty() => part.to_owned(),
@@ -183,7 +183,7 @@ fn schema_and_validator_agree_on_value_types() {
         json!({}),
     ];
     let (mut taken, mut wrong) = (0, Vec::new());
-    for (section, part) in parts() {
+    for (section, part) in example_documents_by_section() {
         let mut all = Vec::new();
         collect_pointers(&part[section], format!("/{section}"), &mut all);
         for (place, probe) in all.iter().flat_map(|place| probes.iter().map(move |probe| (place, probe))) {
@@ -195,7 +195,7 @@ fn schema_and_validator_agree_on_value_types() {
                 (Ok(_), Some(refused)) => wrong.push(format!("{place} = {probe} is valid, but {refused}")),
                 (Err(_), Some(_)) => {}
                 (Err(problems), None) => {
-                    let path = path_of(place);
+                    let path = pointer_to_key_path(place);
                     let of_type = problems
                         .iter()
                         .find(|problem| problem.path == path && problem.problem.starts_with("expected "));

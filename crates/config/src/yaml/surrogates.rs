@@ -17,7 +17,7 @@ pub(super) fn join(text: &str) -> Cow<'_, str> {
     while let Some(backslash) = rest.find('\\') {
         joined.push_str(&rest[..backslash]);
         rest = &rest[backslash..];
-        let length = match pair(rest) {
+        let length = match decode_surrogate_pair(rest) {
             Some(character) => {
                 joined.push(character);
                 12
@@ -34,7 +34,7 @@ pub(super) fn join(text: &str) -> Cow<'_, str> {
 }
 
 /// Decodes the escaped surrogate pair at the start of `text`.
-fn pair(text: &str) -> Option<char> {
+fn decode_surrogate_pair(text: &str) -> Option<char> {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
         u16::from_str_radix(digits, 16).ok()

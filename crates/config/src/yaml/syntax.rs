@@ -16,12 +16,12 @@ const LINE_STRUCTURE_ERRORS: [&str; 6] = [
     "block sequence entries are not allowed",
 ];
 
-const NOT_CLOSED: &str = "the quote that begins here is not closed";
+const UNCLOSED_QUOTE_MESSAGE: &str = "the quote that begins here is not closed";
 
 /// Maps fragments of parser messages to an explanation and a suggestion. The first match wins.
 const EXPLANATIONS: [(&str, &str, &str); 6] = [
-    ("quoted scalar, found unexpected", NOT_CLOSED, "close it"),
-    ("invalid indentation in quoted", NOT_CLOSED, "close it"),
+    ("quoted scalar, found unexpected", UNCLOSED_QUOTE_MESSAGE, "close it"),
+    ("invalid indentation in quoted", UNCLOSED_QUOTE_MESSAGE, "close it"),
     (
         "trailing content after double-quoted",
         "something follows the closing quote",
@@ -59,8 +59,8 @@ pub(super) fn explain(text: &str, place: Place, info: &str, open: Option<Place>)
         .or_else(|| diagnose_code_fence(text, place))
         .or_else(|| diagnose_leading_indicator(text, place, info))
         .or_else(|| look_up_explanation(place, info))
-        .or_else(|| bracket(text, place, open?))
-        .or_else(|| line(text, place, info));
+        .or_else(|| diagnose_unclosed_bracket(text, place, open?))
+        .or_else(|| diagnose_line_structure(text, place, info));
     let (place, problem, suggestion) = match diagnosis {
         Some((place, problem, suggestion)) => (place, problem, Some(suggestion)),
         None => (place, format!("this is not YAML: {info}"), None),
@@ -123,10 +123,10 @@ fn look_up_explanation(place: Place, info: &str) -> Option<Diagnosis> {
 }
 
 /// Detects an unclosed `[` or `{`.
-fn bracket(text: &str, place: Place, open: Place) -> Option<Diagnosis> {
+fn diagnose_unclosed_bracket(text: &str, place: Place, open: Place) -> Option<Diagnosis> {
     let bracket = character_at(text, open).filter(|c| "[{".contains(*c))?;
     let close = if bracket == '[' { ']' } else { '}' };
-    if rest(text, place).trim().is_empty() {
+    if text_from_position(text, place).trim().is_empty() {
         return Some((open, format!("this `{bracket}` is never closed"), format!("add a `{close}`")));
     }
     let problem = format!("expected `,` or `{close}`, for the `{bracket}` on line {}", open.line);
@@ -135,7 +135,7 @@ fn bracket(text: &str, place: Place, open: Place) -> Option<Diagnosis> {
 }
 
 /// Detects wrong indentation, and missing or extra colons and dashes.
-fn line(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
+fn diagnose_line_structure(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
     if !LINE_STRUCTURE_ERRORS.iter().any(|rule| info.contains(rule)) {
         return None;
     }
@@ -152,7 +152,7 @@ fn line(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
         let suggestion = "write `KEY: VALUE`, or `KEY:` above what belongs to it";
         return Some((place, "this line has no colon".into(), suggestion.into()));
     }
-    if let Some((own, neighbours)) = odd_indent(&lines, place.line) {
+    if let Some((own, neighbours)) = find_misaligned_indent(&lines, place.line) {
         let problem = format!("this line is indented by {own}, its neighbours by {neighbours}");
         return Some((place, problem, "indent what belongs together alike".into()));
     }
@@ -178,7 +178,7 @@ fn character_at(text: &str, place: Place) -> Option<char> {
 }
 
 /// Returns the text from `place` to the end.
-fn rest(text: &str, place: Place) -> &str {
+fn text_from_position(text: &str, place: Place) -> &str {
     let mut start = 0;
     for line in text.split_inclusive('\n').take(place.line.saturating_sub(1)) {
         start += line.len();
@@ -201,7 +201,7 @@ fn lines_until(text: &str, last: usize) -> Vec<Line<'_>> {
 }
 
 /// Returns the actual and expected indentation of line `number`, if it aligns with no open block.
-fn odd_indent(lines: &[Line<'_>], number: usize) -> Option<(usize, usize)> {
+fn find_misaligned_indent(lines: &[Line<'_>], number: usize) -> Option<(usize, usize)> {
     let (last, before) = lines.split_last().filter(|(last, _)| last.number == number)?;
     let mut open: Vec<usize> = Vec::new();
     let mut closed = None;

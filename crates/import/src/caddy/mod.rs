@@ -94,13 +94,13 @@ impl<'a> CaddyTranslator<'a> {
                 } else if address.tls {
                     listener.add_certificate(&mut self.output, address.host, files);
                 }
-                let condition = address.condition(site);
-                listener.sites.push((address.rank(), condition.clone(), cases));
+                let condition = address.request_condition(site);
+                listener.sites.push((address.matching_priority(), condition.clone(), cases));
                 // Caddy redirects HTTP requests to HTTPS, unless a site is defined for the HTTP port.
                 if !is_off && address.port == https && !address.host.is_empty() {
                     let redirect = always(Outcome::redirect("https://{host}{uri}", 308));
                     let plain = listener_at(&mut listeners, SocketAddr::new(ip, http));
-                    plain.sites.push(((address.rank().0, 0), condition, redirect));
+                    plain.sites.push(((address.matching_priority().0, 0), condition, redirect));
                 }
             }
         }
@@ -150,14 +150,14 @@ impl<'a> SiteAddress<'a> {
         is_name.then(|| Self { host, path, port, tls: tls || site.all("tls").next().is_some() })
     }
 
-    fn condition(&self, site: &Directive) -> Condition {
+    fn request_condition(&self, site: &Directive) -> Condition {
         let host = (!self.host.is_empty()).then(|| Condition::host_of_one_level(self.host));
         let path = (!self.path.is_empty()).then(|| matchers::path(self.path, &site.note("")));
         Condition::All(host.into_iter().chain(path).collect())
     }
 
     /// Ranks the address so that the most specific host and path are matched first.
-    fn rank(&self) -> Rank {
+    fn matching_priority(&self) -> Rank {
         let is_name = !self.host.is_empty() && !self.host.starts_with('*');
         (if is_name { usize::MAX } else { self.host.len() }, 1 + self.path.len())
     }

@@ -25,10 +25,10 @@ pub(super) const DIRECTIVE_ORDER: &str = "header copy_response_headers request_b
 /// Directives that are skipped, because they change neither requests nor responses.
 const IGNORED_DIRECTIVES: &str = "bind fs log log_ map push root skip_log timeouts tls tracing vars";
 /// The maximum number of directives evaluated per import, because nested conditions multiply the work.
-const STEPS_MAX: usize = 20_000;
+const EVALUATED_DIRECTIVES_MAX: usize = 20_000;
 
 /// Returns the name by which a directive is sorted; `handle_path` counts as `handle`.
-fn name<'a>(step: &Step<'a>) -> &'a str {
+fn directive_sort_name<'a>(step: &Step<'a>) -> &'a str {
     if step.directive.name == "handle_path" { "handle" } else { &step.directive.name }
 }
 
@@ -46,24 +46,28 @@ impl<'a> CaddyTranslator<'a> {
             |one: &&Directive| !one.name.starts_with('@') && !list_contains(IGNORED_DIRECTIVES, &one.name);
         let mut steps: Vec<_> = own.iter().filter(is_step).map(|one| step(one, blocks)).collect();
         self.steps += 1 + steps.len();
-        if let Some(first) = own.first().filter(|_| self.steps > STEPS_MAX) {
+        if let Some(first) = own.first().filter(|_| self.steps > EVALUATED_DIRECTIVES_MAX) {
             return fail_closed(first.note("there are too many conditions"));
         }
         if is_sorted {
-            let position =
-                |step: &Step<'_>| DIRECTIVE_ORDER.split_whitespace().position(|known| known == name(step));
+            let position = |step: &Step<'_>| {
+                DIRECTIVE_ORDER.split_whitespace().position(|known| known == directive_sort_name(step))
+            };
             steps.sort_by_key(|step| (position(step), !step.has_matcher));
             // Sort directives by descending path length, as Caddy does, but never move a directive ahead of
             // one whose matcher is not a path.
             let length = |path: &str| (path.trim_end_matches('*').len(), !path.ends_with('*'));
-            for run in steps.chunk_by_mut(|a, b| name(a) == name(b) && a.path.and(b.path).is_some()) {
+            for run in steps.chunk_by_mut(|a, b| {
+                directive_sort_name(a) == directive_sort_name(b) && a.path.and(b.path).is_some()
+            }) {
                 run.sort_by_key(|step| std::cmp::Reverse(step.path.map(length)));
             }
         }
         while let Some(last) = steps.last() {
             // Among consecutive `handle` or `rewrite` directives, only the first match applies.
-            let kind = name(last);
-            let is_other = |step: &Step<'_>| name(step) != kind || !matches!(kind, "handle" | "rewrite");
+            let kind = directive_sort_name(last);
+            let is_other =
+                |step: &Step<'_>| directive_sort_name(step) != kind || !matches!(kind, "handle" | "rewrite");
             let others = steps[..steps.len() - 1].iter().rposition(is_other).map_or(0, |other| other + 1);
             let begin = if is_other(last) { steps.len() - 1 } else { others };
             let after = cases.clone();
@@ -90,8 +94,8 @@ impl<'a> CaddyTranslator<'a> {
                 return if let Some(strip) = strip { rewrite_cases(cases, &strip, &changing) } else { cases };
             }
             "reverse_proxy" => return always(self.reverse_proxy(directive, arguments)),
-            "respond" => return always(respond(directive, arguments)),
-            "redir" => return always(redirect(value, arguments.get(1).map_or("", String::as_str))),
+            "respond" => return always(translate_respond(directive, arguments)),
+            "redir" => return always(translate_redirect(value, arguments.get(1).map_or("", String::as_str))),
             "abort" | "error" => {
                 let code = arguments.iter().find_map(|code| code.parse().ok());
                 return always(Outcome::status(code.filter(|code| (400..600).contains(code)).unwrap_or(403)));
@@ -109,7 +113,7 @@ impl<'a> CaddyTranslator<'a> {
                 Some(change) => return rewrite_cases(after, &change, &changing),
                 None => None,
             },
-            "header" | "request_header" => return self.headers(step, after),
+            "header" | "request_header" => return self.translate_header_directive(step, after),
             "basic_auth" | "basicauth" => Some(basic_auth_policy(directive, arguments)),
             "forward_auth" => self.forward_auth(directive, value),
             "encode" => Some(compression()),
@@ -129,7 +133,7 @@ impl<'a> CaddyTranslator<'a> {
         }
     }
 
-    fn headers(&mut self, step: &Step<'a>, after: Cases) -> Cases {
+    fn translate_header_directive(&mut self, step: &Step<'a>, after: Cases) -> Cases {
         let is_request = step.directive.name == "request_header";
         let words = |line: &Directive| std::iter::once(&line.name).chain(&line.arguments).cloned().collect();
         let mut lines: Vec<Vec<String>> = step.directive.children().iter().map(words).collect();
@@ -180,12 +184,12 @@ pub(super) fn parse_rewrite(to: &str) -> Option<PathRewrite> {
     is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
 }
 
-fn redirect(to: &str, status: &str) -> Outcome {
+fn translate_redirect(to: &str, status: &str) -> Outcome {
     Outcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
 }
 
 /// Translates `respond [BODY] [STATUS]`. The body may also be given in the directive's block.
-fn respond(directive: &Directive, arguments: &[String]) -> Outcome {
+fn translate_respond(directive: &Directive, arguments: &[String]) -> Outcome {
     let status = |text: &String| text.parse::<u16>().ok().filter(|status| (200..=599).contains(status));
     let (body, code) = match arguments {
         [only] if status(only).is_some() => ("", status(only)),

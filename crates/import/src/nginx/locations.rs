@@ -19,8 +19,8 @@ use crate::{
 use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 
 /// The maximum number of directives evaluated per server, because nested conditions multiply the work.
-const STEPS_MAX: usize = 5000;
-const STEPS_PER_BLOCK_MAX: usize = 1000;
+const EVALUATED_DIRECTIVES_MAX: usize = 5000;
+const DIRECTIVES_PER_BLOCK_MAX: usize = 1000;
 const TOO_COMPLEX_HINT: &str = "there are too many conditions";
 const LOOK_AROUND_HINT: &str = "gogate's expressions have no look-around";
 const REDIRECT_HINT: &str = "`redirect.to` has {scheme}, {host}, {path}, {query} and {uri}";
@@ -36,7 +36,7 @@ type RegexLocations = Vec<(Condition, Cases)>;
 impl<'a> NginxTranslator<'a> {
     pub(super) fn server(&mut self, server: &'a Directive, scope: &Scope<'a>) -> Cases {
         self.steps = 0;
-        let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.content(server, scope);
+        let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.evaluate_access_and_content(server, scope);
         self.evaluate_rewrites(server.children().iter().collect(), scope, &|nginx, scope| {
             nginx.select_location(server, scope, &RegexLocations::new(), content)
         })
@@ -58,7 +58,7 @@ impl<'a> NginxTranslator<'a> {
             let unknown = Condition::Unknown(location.note(LOOK_AROUND_HINT));
             let condition =
                 conditions::location_condition(location.argument(1), location.argument(0) == "~*", unknown);
-            regexes.push((condition, self.location(location, scope, &RegexLocations::new())));
+            regexes.push((condition, self.translate_location(location, scope, &RegexLocations::new())));
         }
         regexes.extend(outer.iter().cloned());
         let rest = body(self, scope);
@@ -77,7 +77,7 @@ impl<'a> NginxTranslator<'a> {
                 "^~" => (begins(&text), outer),
                 _ => (begins(&text), &regexes),
             };
-            cases = choose(&Condition::path(path), self.location(location, scope, regexes), cases);
+            cases = choose(&Condition::path(path), self.translate_location(location, scope, regexes), cases);
             if let (Some(_), Path::Subtree(bare)) = (pass, Path::subtree(&text)) {
                 let redirect = always(Outcome::redirect("{path}/?{query}", 301));
                 cases = choose(&Condition::path(Path::Exact(bare)), redirect, cases);
@@ -86,15 +86,20 @@ impl<'a> NginxTranslator<'a> {
         cases
     }
 
-    fn location(&mut self, location: &'a Directive, scope: &Scope<'a>, outer: &RegexLocations) -> Cases {
+    fn translate_location(
+        &mut self,
+        location: &'a Directive,
+        scope: &Scope<'a>,
+        outer: &RegexLocations,
+    ) -> Cases {
         self.steps += 1;
-        if self.steps > STEPS_MAX {
+        if self.steps > EVALUATED_DIRECTIVES_MAX {
             return fail_closed(location.note(TOO_COMPLEX_HINT));
         } else if location.all("internal").next().is_some() {
             return always(Outcome::status(404));
         }
         let scope = Scope { outer: scope.blocks.len(), ..scope.enter(location.children()) };
-        let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.content(location, scope);
+        let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.evaluate_access_and_content(location, scope);
         let steps = || location.children().iter().collect();
         self.select_location(location, &scope, outer, &|nginx, scope| {
             nginx.evaluate_rewrites(steps(), scope, content)
@@ -111,7 +116,7 @@ impl<'a> NginxTranslator<'a> {
         steps.retain(|step| list_contains("set set_by_ return rewrite if break", &step.name));
         let Some((step, rest)) = steps.split_first() else { return then(self, scope) };
         self.steps += 1;
-        if self.steps > STEPS_MAX || steps.len() > STEPS_PER_BLOCK_MAX {
+        if self.steps > EVALUATED_DIRECTIVES_MAX || steps.len() > DIRECTIVES_PER_BLOCK_MAX {
             return fail_closed(step.note(TOO_COMPLEX_HINT));
         }
         let text = step.arguments.join(" ");
@@ -124,8 +129,8 @@ impl<'a> NginxTranslator<'a> {
                 scope.set(step.argument(0), step.argument(1));
                 self.evaluate_rewrites(rest.to_vec(), &scope, then)
             }
-            "return" => always(self.respond(step, scope)),
-            "rewrite" | "if" => match self.branch(step, rest, scope, then) {
+            "return" => always(self.translate_return(step, scope)),
+            "rewrite" | "if" => match self.translate_if_or_rewrite(step, rest, scope, then) {
                 Some((ref condition, inside)) => {
                     choose(condition, inside, self.evaluate_rewrites(rest.to_vec(), scope, then))
                 }
@@ -140,7 +145,7 @@ impl<'a> NginxTranslator<'a> {
     /// expression of a `rewrite` is unsupported.
     ///
     /// This is a separate function so that the deeply recursive caller has a small stack frame.
-    fn branch(
+    fn translate_if_or_rewrite(
         &mut self,
         step: &'a Directive,
         rest: &[&'a Directive],
@@ -149,7 +154,7 @@ impl<'a> NginxTranslator<'a> {
     ) -> Option<(Condition, Cases)> {
         if step.name == "rewrite" {
             let path = regex_to_path(step.argument(0), false)?;
-            return Some((Condition::path(path), self.rewrite(step, scope, then)));
+            return Some((Condition::path(path), self.translate_rewrite(step, scope, then)));
         }
         let mut condition = conditions::condition(step, scope);
         // An unsupported `if` that only sets response headers does not restrict access, so a note is
@@ -196,7 +201,7 @@ impl<'a> NginxTranslator<'a> {
         Some(cases)
     }
 
-    fn respond(&mut self, directive: &Directive, scope: &Scope<'a>) -> Outcome {
+    fn translate_return(&mut self, directive: &Directive, scope: &Scope<'a>) -> Outcome {
         let (code, text) = match directive.arguments.as_slice() {
             [url] if url.parse::<u16>().is_err() => (302, url.as_str()),
             [code, rest @ ..] => (code.parse().unwrap_or(404), rest.first().map_or("", String::as_str)),
@@ -222,11 +227,21 @@ impl<'a> NginxTranslator<'a> {
         outcome
     }
 
-    fn rewrite(&mut self, directive: &'a Directive, scope: &Scope<'a>, then: &NextPhase<'a, '_>) -> Cases {
+    fn translate_rewrite(
+        &mut self,
+        directive: &'a Directive,
+        scope: &Scope<'a>,
+        then: &NextPhase<'a, '_>,
+    ) -> Cases {
         let (regex, target, flag) = (directive.argument(0), directive.argument(1), directive.argument(2));
         let is_url = ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
         if is_url || matches!(flag, "redirect" | "permanent") {
-            let redirect = redirect(regex, target, if flag == "permanent" { 301 } else { 302 }, scope);
+            let redirect = translate_redirecting_rewrite(
+                regex,
+                target,
+                if flag == "permanent" { 301 } else { 302 },
+                scope,
+            );
             return always(redirect.unwrap_or_else(|| directive.fail_closed(REDIRECT_HINT)));
         }
         match rewrite_regex(regex).zip(replacement(target)) {
@@ -239,7 +254,7 @@ impl<'a> NginxTranslator<'a> {
 
     /// Evaluates the access and content phases of a location, for requests that no rewrite directive has
     /// answered.
-    fn content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> Cases {
+    fn evaluate_access_and_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> Cases {
         for directive in scope.blocks.iter().copied().flatten() {
             if is_harmless(&directive.name) || is_ignorable(directive) {
             } else if list_contains(NOTE_ONLY_DIRECTIVES, &directive.name) {
@@ -265,7 +280,7 @@ impl<'a> NginxTranslator<'a> {
         if let Some(named) = named.filter(|_| !location.argument(0).starts_with('@')) {
             // A named location inherits only from the `http` and `server` blocks.
             let server = Scope { blocks: scope.blocks[..2].to_vec(), ..scope.clone() };
-            let cases = self.location(named, &server, &RegexLocations::new());
+            let cases = self.translate_location(named, &server, &RegexLocations::new());
             return policies.iter().rev().fold(cases, |cases, policy| prepend_policy(policy, cases));
         }
         let text = format!("{} {}", location.name, location.arguments.join(" "));
@@ -279,7 +294,12 @@ pub(super) fn path(location: &Directive) -> String {
 
 /// Translates a `rewrite` that redirects. If the target uses capture groups, a `replace_path` policy builds
 /// the new path.
-fn redirect(regex: &str, target: &str, status: u16, scope: &Scope<'_>) -> Option<Outcome> {
+fn translate_redirecting_rewrite(
+    regex: &str,
+    target: &str,
+    status: u16,
+    scope: &Scope<'_>,
+) -> Option<Outcome> {
     let (target, query) = target.strip_suffix('?').map_or((target, "?{query}"), |target| (target, ""));
     if let Some(position) = scope.redirect_target(target).filter(|position| !position.contains('?')) {
         return Some(Outcome::redirect(&format!("{position}{query}"), status));

@@ -2,7 +2,7 @@
 
 use crate::{syntax::Directive, values::substitute};
 
-const VALUE_MAX: usize = 10_000;
+const VARIABLE_BYTES_MAX: usize = 10_000;
 
 /// A block with its enclosing blocks, outermost first, and the variables that have been set so far.
 #[derive(Debug, Clone, Default)]
@@ -48,17 +48,17 @@ impl<'a> Scope<'a> {
     }
 
     pub(super) fn set(&mut self, name: &str, text: &str) {
-        let value = self.constant(text).filter(|value| value.len() < VALUE_MAX);
+        let value = self.constant(text).filter(|value| value.len() < VARIABLE_BYTES_MAX);
         self.variables.push((name.trim_start_matches('$').to_owned(), value));
     }
 
-    fn value(&self, name: &str) -> Option<String> {
+    fn variable_value(&self, name: &str) -> Option<String> {
         self.variables.iter().rev().find(|(known, _)| known == name)?.1.clone()
     }
 
     /// Expands the variables in `text`. Returns `None` if a value is not known at import time.
     pub(super) fn constant(&self, text: &str) -> Option<String> {
-        substitute(text, &mut |name| self.value(name))
+        substitute(text, &mut |name| self.variable_value(name))
     }
 
     /// Converts a redirect target, replacing nginx variables with gogate's placeholders.
@@ -72,7 +72,7 @@ impl<'a> Scope<'a> {
             "uri" | "document_uri" => Some("{path}".to_owned()),
             "args" | "query_string" => Some("{query}".to_owned()),
             "is_args" => Some("?".to_owned()),
-            name => self.value(name),
+            name => self.variable_value(name),
         });
         // Avoid a double slash, because `{uri}` and `{path}` already start with one.
         to.map(|to| to.replace("/{uri}", "{uri}").replace("/{path}", "{path}"))

@@ -98,8 +98,8 @@ pub(super) fn apply(
             return cases;
         }
         "headers" if options.get("allowedHosts").is_none() => {
-            cases = choose(&preflight(options), always(Outcome::status(200)), cases);
-            Some(headers(options))
+            cases = choose(&cors_preflight_condition(options), always(Outcome::status(200)), cases);
+            Some(headers_policy(options))
         }
         "basicauth" => Some(basic_auth(options)),
         "forwardauth" if options.get("authResponseHeadersRegex").is_none() => {
@@ -252,14 +252,14 @@ fn path_start(text: &str) -> usize {
 
 /// Matches the preflight requests that need a route of their own. Traefik answers them if any CORS option is
 /// set, but a `cors` policy exists only if origins are listed.
-fn preflight(options: &Tree) -> Condition {
+fn cors_preflight_condition(options: &Tree) -> Condition {
     let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
     let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
     let header = Condition::field(FieldKind::Header, "Access-Control-Request-Method", "*");
     Condition::All(vec![applies, Condition::methods(["OPTIONS"]), header])
 }
 
-fn headers(options: &Tree) -> PolicySpec {
+fn headers_policy(options: &Tree) -> PolicySpec {
     let (mut request, mut response) = (HeaderChanges::default(), HeaderChanges::default());
     if let Some(seconds) = options.text_at("stsSeconds").filter(|seconds| *seconds != "0") {
         let domains = if options.is_true("stsIncludeSubdomains") { "; includeSubDomains" } else { "" };

@@ -62,7 +62,7 @@ fn translate(root: &mut Tree) -> Translation {
     let mut traefik = TraefikTranslator { output, root };
     traefik.trusted_proxies();
     let points = root.fields_at("entryPoints").iter();
-    let listeners = points.filter_map(|(name, point)| traefik.listener(name, point)).collect();
+    let listeners = points.filter_map(|(name, point)| traefik.translate_entry_point(name, point)).collect();
     let mut output = traefik.output;
     routes::add_listeners(&mut output, listeners, false);
     for (name, router) in root.fields_at("tcp.routers").iter().chain(root.fields_at("udp.routers")) {
@@ -143,7 +143,7 @@ impl<'a> TraefikTranslator<'a> {
     }
 
     /// Translates an entry point with its routers. Returns `None` if the entry point serves no HTTP.
-    fn listener(&mut self, name: &str, point: &Tree) -> Option<(SocketAddr, Listener)> {
+    fn translate_entry_point(&mut self, name: &str, point: &Tree) -> Option<(SocketAddr, Listener)> {
         let address = point.text_at("address").filter(|address| !address.ends_with("/udp"))?;
         let Some(address) = listen(address.trim_end_matches("/tcp")) else {
             self.output.add_note(Note::new(&point.position, address, "gogate listens at IP:PORT"));
@@ -159,7 +159,7 @@ impl<'a> TraefikTranslator<'a> {
         for (name, router) in routers.clone() {
             let own = router.text_at("priority").and_then(|text| text.parse().ok()).filter(|own| *own > 0);
             let priority = own.unwrap_or_else(|| router.text_at("rule").map_or(0, str::len));
-            let cases = self.router(name, router, is_tls, point);
+            let cases = self.translate_router(name, router, is_tls, point);
             listener.sites.push(((priority, 0), rule::condition(router), cases));
         }
         if let Some(redirection) = point.get("http.redirections.entryPoint") {
@@ -177,7 +177,7 @@ impl<'a> TraefikTranslator<'a> {
         (!listener.sites.is_empty()).then_some((address, listener))
     }
 
-    fn router(&mut self, name: &str, router: &'a Tree, is_tls: bool, point: &Tree) -> Cases {
+    fn translate_router(&mut self, name: &str, router: &'a Tree, is_tls: bool, point: &Tree) -> Cases {
         // A router's TLS settings replace those of its entry point.
         let own = if has_tls(router) { (router, "tls.options") } else { (point, "http.tls.options") };
         let own = own.0.text_at(own.1).filter(|own| *own != "default");
@@ -210,8 +210,9 @@ impl<'a> TraefikTranslator<'a> {
         }
         let hint = "it is in another file, or not http://HOST:PORT";
         let note = Note::new(&router.position, &format!("service {service} of router {name}"), hint);
-        let outcome =
-            self.service(&qualified_name(service, name)).unwrap_or_else(|| Outcome::fail_closed(note));
+        let outcome = self
+            .declare_service(&qualified_name(service, name))
+            .unwrap_or_else(|| Outcome::fail_closed(note));
         self.router_cases(name, &names, (router, is_tls), outcome)
     }
 
@@ -230,7 +231,7 @@ impl<'a> TraefikTranslator<'a> {
 
     /// Declares a service and returns the outcome that forwards to it, or `None` if the service is missing or
     /// unsupported.
-    fn service(&mut self, name: &str) -> Option<Outcome> {
+    fn declare_service(&mut self, name: &str) -> Option<Outcome> {
         let balancer = self.find("http.services", name)?.get("loadBalancer")?;
         let urls = balancer.list_at("servers").iter().map(|server| server.text_at("url"));
         let urls = urls.collect::<Option<Vec<_>>>()?;

@@ -39,7 +39,7 @@ pub(super) fn named_hosts(condition: &Condition) -> Vec<String> {
 }
 
 impl RuleParser<'_> {
-    fn take(&mut self, token: &str) -> bool {
+    fn consume_token(&mut self, token: &str) -> bool {
         let rest = self.rest.trim_start().strip_prefix(token);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
@@ -49,9 +49,9 @@ impl RuleParser<'_> {
     fn parse_expression(&mut self) -> Option<Condition> {
         let (mut any, mut all) = (Vec::new(), vec![self.parse_operand()?]);
         loop {
-            if !self.take("&&") {
+            if !self.consume_token("&&") {
                 any.push(Condition::all(std::mem::take(&mut all)));
-                if !self.take("||") {
+                if !self.consume_token("||") {
                     return Some(Condition::Any(any));
                 }
             }
@@ -63,23 +63,23 @@ impl RuleParser<'_> {
         self.depth += 1;
         let condition = if self.depth > DEPTH_MAX {
             return None;
-        } else if self.take("!") {
+        } else if self.consume_token("!") {
             self.parse_operand()?.not()
-        } else if self.take("(") {
-            self.parse_expression().filter(|_| self.take(")"))?
+        } else if self.consume_token("(") {
+            self.parse_expression().filter(|_| self.consume_token(")"))?
         } else {
             let (name, rest) = self.rest.trim_start().split_once('(')?;
             self.rest = rest;
             let mut arguments = Vec::new();
-            while !self.take(")") {
-                let quote = ["`", "\"", "'"].into_iter().find(|quote| self.take(quote))?;
+            while !self.consume_token(")") {
+                let quote = ["`", "\"", "'"].into_iter().find(|quote| self.consume_token(quote))?;
                 let (argument, rest) = self.rest.split_once(quote)?;
                 let is_raw = quote != "\"";
                 arguments.push(if is_raw { argument.into() } else { argument.replace("\\\\", "\\") });
                 self.rest = rest;
-                self.take(",");
+                self.consume_token(",");
             }
-            matcher(&name.trim().to_ascii_lowercase(), &arguments, self.note)
+            translate_matcher(&name.trim().to_ascii_lowercase(), &arguments, self.note)
         };
         self.depth -= 1;
         Some(condition)
@@ -87,11 +87,11 @@ impl RuleParser<'_> {
 }
 
 /// Translates one matcher. As in Traefik 2, several arguments are alternatives.
-fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
+fn translate_matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
     let unknown = || Condition::Unknown(note.clone());
     match name {
         "host" => Condition::any(arguments, Condition::host_of_one_level),
-        "hostregexp" => Condition::any(arguments, |regex| host(regex, note)),
+        "hostregexp" => Condition::any(arguments, |regex| translate_host_regexp(regex, note)),
         // Traefik 2 path templates such as `/users/{id:[0-9]+}` are unsupported.
         "path" | "pathprefix" if arguments.iter().any(|text| text.contains('{')) => unknown(),
         "path" => Condition::any(arguments, |text| Condition::path(Path::Exact(values::path(text)))),
@@ -115,7 +115,7 @@ fn matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
 
 /// Translates `HostRegexp`. The Traefik 2 form `{name:.+}.example.com` is accepted too, because it could
 /// match no host in Traefik 3.
-fn host(regex: &str, note: &Note) -> Condition {
+fn translate_host_regexp(regex: &str, note: &Note) -> Condition {
     let old = regex.strip_prefix('{').and_then(|old| old.split_once(':')?.1.split_once('}'));
     let old = old.map(|(inner, rest)| format!("^({inner}){}$", rest.replace('.', "\\.")));
     let regex = old.as_deref().unwrap_or(regex);
