@@ -38,7 +38,7 @@ use gogate_client::{self as client, Client};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The admin API address used if neither `--admin` nor `GOGATE_ADMIN` is set.
-const ADMIN_DEFAULT: &str = "http://127.0.0.1:7070";
+const DEFAULT_ADMIN_URL: &str = "http://127.0.0.1:7070";
 
 /// The environment variables relevant to gogate, captured at startup.
 pub type Environment = BTreeMap<String, String>;
@@ -300,7 +300,7 @@ impl GlobalOptions {
         let admin = self.admin.as_ref().or_else(|| variable("GOGATE_ADMIN"));
         let token = self.token.as_ref().or_else(|| variable("GOGATE_TOKEN"));
         let token = token.map(|token| token.trim_end().to_owned());
-        let addresses = admin.map_or(ADMIN_DEFAULT, String::as_str).split(',');
+        let addresses = admin.map_or(DEFAULT_ADMIN_URL, String::as_str).split(',');
         let file =
             |own: &Option<PathBuf>, name: &str| own.clone().or_else(|| variable(name).map(PathBuf::from));
         let (cert, key) = (file(&self.cert, "GOGATE_CERT"), file(&self.key, "GOGATE_KEY"));

@@ -7,19 +7,19 @@ use std::{
 
 /// Approximate duration of a measurement round. It is short, so that most rounds are not disturbed by other
 /// processes.
-const ROUND: Duration = Duration::from_millis(5);
-const ROUNDS: usize = 100;
+const ROUND_DURATION: Duration = Duration::from_millis(5);
+const MEASUREMENT_ROUNDS: usize = 100;
 
 /// Prints the median thread CPU time of `call` in nanoseconds.
 pub(crate) fn print<T>(what: &str, mut call: impl FnMut() -> T) {
     let (begin, mut calls) = (Instant::now(), 0_u32);
-    while begin.elapsed() < 10 * ROUND {
+    while begin.elapsed() < 10 * ROUND_DURATION {
         black_box(call());
         calls += 1;
     }
     let calls = (calls / 10).max(1);
-    let mut rounds: Vec<Duration> = Vec::with_capacity(ROUNDS);
-    for _ in 0..ROUNDS {
+    let mut rounds: Vec<Duration> = Vec::with_capacity(MEASUREMENT_ROUNDS);
+    for _ in 0..MEASUREMENT_ROUNDS {
         let begin = thread_cpu_time();
         for _ in 0..calls {
             black_box(call());
@@ -27,7 +27,7 @@ pub(crate) fn print<T>(what: &str, mut call: impl FnMut() -> T) {
         rounds.push(thread_cpu_time() - begin);
     }
     rounds.sort_unstable();
-    println!("{what}: {:.0} ns", rounds[ROUNDS / 2].as_nanos() as f64 / f64::from(calls));
+    println!("{what}: {:.0} ns", rounds[MEASUREMENT_ROUNDS / 2].as_nanos() as f64 / f64::from(calls));
 }
 
 fn thread_cpu_time() -> Duration {

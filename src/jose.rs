@@ -17,7 +17,7 @@ use serde::Deserialize;
 /// Maximum number of keys read from a JWK set. Further keys are ignored.
 const KEYS_MAX: usize = 64;
 /// Maximum number of keys tried for one token, because each try costs a signature verification.
-const CANDIDATES_MAX: usize = 4;
+const KEYS_TRIED_PER_TOKEN_MAX: usize = 4;
 
 /// The verification keys of a JWT policy.
 #[derive(Debug, Clone)]
@@ -138,7 +138,7 @@ impl KeySet {
         let id = id.filter(|_| self.is_jwk_set);
         let fits =
             move |key: &&Key| key.algorithms.contains(&algorithm) && id.is_none_or(|id| key.matches_id(id));
-        self.keys.iter().filter(fits).take(CANDIDATES_MAX)
+        self.keys.iter().filter(fits).take(KEYS_TRIED_PER_TOKEN_MAX)
     }
 }
 

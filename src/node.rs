@@ -81,7 +81,7 @@ pub const BUILD: &str = gogate_cluster::BUILD;
 const BLOCKING_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a temporary node to leave the cluster at shutdown.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
+const LEAVE_CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for stopping the control plane, including closing the store.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -111,8 +111,8 @@ pub fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Resu
     // heartbeats. More threads would cost more in wake-ups than they gain.
     let control =
         Builder::new_multi_thread().worker_threads(1).thread_name("control").enable_all().build()?;
-    // The multi-threaded scheduler would poll Raft's core after each learner's task, and every poll iterates
-    // over all members.
+    // Run consensus on a single-threaded runtime. tokio's multi-threaded scheduler would poll the main Raft
+    // task after each learner's replication task, and every such poll iterates over all members.
     let consensus = Builder::new_current_thread().thread_name("consensus").enable_all().build()?;
     let (runs, ended) = oneshot::channel::<()>();
     let result = thread::scope(|scope| {
@@ -141,7 +141,7 @@ async fn run_lifecycle(
     let is_temporary = config.cluster.as_ref().is_some_and(|cluster| cluster.is_temporary);
     let (wait, deadline) = (config.drain_wait, config.drain_deadline);
     let Some(mut node) = Node::start(config, takes_over, consensus, &mut signals).await? else {
-        info!("stopped before the cluster was formed");
+        info!("node stopped by a signal before the cluster was formed");
         return Ok(());
     };
     let result = tokio::select! {
@@ -171,13 +171,14 @@ async fn run_lifecycle(
     let stop = node.control.stop();
     let stop = tokio::time::timeout(STOP_DEADLINE, stop).map(|stopped| {
         if stopped.is_err() {
-            error!("the store took too long to close; acknowledged writes are on disk");
+            error!("timed out closing the store at shutdown; acknowledged writes are on disk");
         }
     });
     let is_uninterrupted = signals.run_until_stop(stop).await;
     let result = match (result, &binary) {
         (Ok(Some(successor)), Some(binary)) => {
-            // The publisher has stopped, so the set of proxy sockets can no longer change.
+            // Collect the proxy's listening sockets for the new process. They can no longer change, because
+            // the task that activates configurations has stopped.
             node.sockets.extend(node.proxy.sockets().await);
             let handover = is_uninterrupted.then(|| Handover::new(successor, binary));
             hand_over(handover, node.sockets, &node.proxy, &mut signals).await;
@@ -205,7 +206,10 @@ async fn hand_over(
         match successor {
             Some(pid) => {
                 notify_systemd(&[NotifyState::MainPid(pid), NotifyState::Ready]);
-                info!(pid, "a new process serves; this one finishes its requests");
+                info!(
+                    pid,
+                    "a new process serves after the binary upgrade; the old process is draining its requests"
+                );
             }
             None => handover.stop().await,
         }
@@ -274,7 +278,7 @@ impl Node {
         let dns = dns.map(listen_for_dns).transpose()?;
         let serves_peers = listener.is_some();
         let peer = serves_peers.then(|| tracing::field::display(config.peer_listen));
-        info!(node = %config.name, %admin, peer, build = BUILD, "starting");
+        info!(node = %config.name, %admin, peer, build = BUILD, "starting the node");
 
         // Start the admin API early, so that a node waiting for its peers reports alive but not ready.
         let api = AdminApi::start(
@@ -290,7 +294,7 @@ impl Node {
             control.start("ready", notify_when_ready(published.clone(), start.waits_for.subscribe()));
         }
         if is_temporary {
-            let in_use = prepare_temporary(&mut config.data_dir)?;
+            let in_use = prepare_temporary_data_dir(&mut config.data_dir)?;
             control.on_stop(async move { drop(in_use) });
         }
         let cluster = ClusterConfig {
@@ -305,7 +309,7 @@ impl Node {
             started = consensus.spawn(Cluster::start(cluster)) => started.map_err(io::Error::from)??,
             () = signals.stop() => return Ok(None),
         };
-        control.on_stop(leave(cluster.clone(), is_temporary));
+        control.on_stop(shut_down_cluster_member(cluster.clone(), is_temporary));
         warn_of_open_folder(&config.data_dir);
         let proxy = Proxy::start(ProxyConfig {
             workers: config.workers,
@@ -387,7 +391,7 @@ fn start_telemetry(
 
 /// Gives a temporary node an empty data directory. The returned lock file keeps other nodes out, because the
 /// store, which has its own lock, does not exist yet.
-fn prepare_temporary(data_dir: &mut PathBuf) -> io::Result<File> {
+fn prepare_temporary_data_dir(data_dir: &mut PathBuf) -> io::Result<File> {
     std::fs::create_dir_all(&data_dir)?;
     let lock = File::create(data_dir.join("temporary.lock"))?;
     lock.try_lock().map_err(|_| {
@@ -425,11 +429,11 @@ fn cluster_config(config: &NodeConfig, cluster_name: String) -> ClusterConfig {
 }
 
 /// Transfers leadership, removes a temporary node from the cluster, and closes the store.
-async fn leave(cluster: Cluster, is_temporary: bool) {
+async fn shut_down_cluster_member(cluster: Cluster, is_temporary: bool) {
     drain::hand_over(&cluster).await;
     if is_temporary
         && cluster.removed().now_or_never().is_none()
-        && let Err(error) = cluster.remove_member(cluster.node_id(), LEAVE_DEADLINE).await
+        && let Err(error) = cluster.remove_member(cluster.node_id(), LEAVE_CLUSTER_TIMEOUT).await
     {
         warn!(%error, "this node could not leave the cluster, which removes it after ten minutes");
     }

@@ -38,7 +38,7 @@ use tokio::{io::AsyncReadExt, signal};
 use tracing::{error, info};
 
 /// The flag that makes a new process receive listening sockets over its standard input.
-const FLAG: &str = "--take-over";
+const TAKE_OVER_FLAG: &str = "--take-over";
 
 /// The path of the running executable, which works even after its file was replaced or deleted.
 const OWN_BINARY: &str = "/proc/self/exe";
@@ -100,28 +100,28 @@ impl Binary {
         if arguments.iter().any(|argument| argument == "--die-with") {
             return None;
         }
-        // After a takeover, `argv[0]` names the file to watch, even if the old binary was started as a
-        // fallback.
-        let is_successor = arguments.iter().any(|argument| argument == FLAG);
+        // After a binary upgrade, `argv[0]` is the path to check for the next upgrade, even if the old binary
+        // was started as a fallback.
+        let is_successor = arguments.iter().any(|argument| argument == TAKE_OVER_FLAG);
         // If a shell found the program in `PATH`, `argv[0]` is not a usable path.
-        let named = named.filter(|named| is_successor || identity(named) == own_identity());
+        let named = named.filter(|named| is_successor || file_identity(named) == running_binary_identity());
         let file = named.or_else(|| std::env::current_exe().ok())?;
         Some(Self { file, is_followed })
     }
 
     /// Returns whether the file on disk differs from the running executable.
     fn is_replaced(&self) -> bool {
-        identity(&self.file).is_some_and(|there| Some(there) != own_identity())
+        file_identity(&self.file).is_some_and(|there| Some(there) != running_binary_identity())
     }
 }
 
 /// Returns the device, inode and modification time of a file.
-fn identity(file: &Path) -> Option<(u64, u64, i64)> {
+fn file_identity(file: &Path) -> Option<(u64, u64, i64)> {
     std::fs::metadata(file).map(|file| (file.dev(), file.ino(), file.mtime())).ok()
 }
 
-fn own_identity() -> Option<(u64, u64, i64)> {
-    identity(Path::new(OWN_BINARY))
+fn running_binary_identity() -> Option<(u64, u64, i64)> {
+    file_identity(Path::new(OWN_BINARY))
 }
 
 impl Sockets {
@@ -151,7 +151,7 @@ impl Predecessor {
         link.read_exact(&mut count)?;
         let mut sockets = Sockets::default();
         for _ in 0..u32::from_be_bytes(count) {
-            let socket = receive(&link)?;
+            let socket = receive_listener(&link)?;
             sockets.0.entry(socket.local_addr()?).or_default().push(socket);
         }
         Ok((Self(link), sockets))
@@ -164,7 +164,7 @@ impl Predecessor {
     }
 }
 
-fn receive(link: &UnixStream) -> io::Result<TcpListener> {
+fn receive_listener(link: &UnixStream) -> io::Result<TcpListener> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     recvmsg(link, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
@@ -181,9 +181,10 @@ impl Successor {
         while hangup.recv().await.is_some() {
             let Some(binary) = binary.filter(|binary| binary.is_replaced()) else { continue };
             if !binary.is_followed {
-                // The supervisor would treat the exit of this process as the exit of the node.
+                // Do not upgrade in place, because this supervisor would treat the exit of the old process as
+                // the exit of the node.
                 info!(
-                    "the binary was replaced: restart the node to run it (with systemd's Type=notify, SIGHUP does)"
+                    "the binary was replaced: restart the node to run it (with systemd's Type=notify, SIGHUP upgrades in place)"
                 );
                 continue;
             }
@@ -202,11 +203,11 @@ impl Successor {
     /// its node file. Kills the new process if it does not report in time.
     async fn start(program: &Path, binary: &Path) -> io::Result<Self> {
         let (link, theirs) = UnixStream::pair()?;
-        let arguments = std::env::args_os().skip(1).filter(|argument| argument != FLAG);
+        let arguments = std::env::args_os().skip(1).filter(|argument| argument != TAKE_OVER_FLAG);
         let process = Command::new(program)
             .arg0(binary)
             .args(arguments)
-            .arg(FLAG)
+            .arg(TAKE_OVER_FLAG)
             .stdin(Stdio::from(std::os::fd::OwnedFd::from(theirs)))
             .spawn()?;
         let mut successor = Self { process, link };
@@ -247,7 +248,7 @@ impl Successor {
         Ok(())
     }
 
-    /// Waits for the next progress byte from the new process.
+    /// Waits for the byte that the new process sends after each step of its startup.
     async fn wait_for_progress(&self, timeout: Duration) -> io::Result<()> {
         let link = self.link.try_clone()?;
         link.set_nonblocking(true)?;
@@ -283,7 +284,7 @@ impl Successor {
 }
 
 impl<'a> Handover<'a> {
-    /// Begins a handover with `successor` as the first attempt.
+    /// Begins handing the listening sockets over to a new process. `successor` is the first process to try.
     #[must_use]
     pub fn new(successor: Successor, binary: &'a Binary) -> Self {
         Self { binary, successor: Ok(successor) }
@@ -309,7 +310,7 @@ impl<'a> Handover<'a> {
         }
     }
 
-    /// Stops the process of the latest attempt.
+    /// Stops the most recently started replacement process.
     pub async fn stop(&mut self) {
         if let Ok(successor) = &mut self.successor {
             successor.stop().await;

@@ -79,7 +79,7 @@ pub fn listener(
     protocols: &[&str],
 ) -> Result<Arc<ServerConfig>, Refusal> {
     let clients = clients.map(|(cas, is_required)| -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
-        Ok(Arc::new(direct(client_verifier(cas, is_required)?, cas)?))
+        Ok(Arc::new(direct_trust_verifier(client_verifier(cas, is_required)?, cas)?))
     });
     server_config(certificates, clients.transpose()?, is_1_3_only, protocols)
 }
@@ -90,7 +90,7 @@ fn client_verifier(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVer
     verifier.build().map_err(|error| (error.to_string(), None))
 }
 
-fn direct<V: ?Sized>(webpki: Arc<V>, cas: &str) -> Result<DirectTrustVerifier<V>, Refusal> {
+fn direct_trust_verifier<V: ?Sized>(webpki: Arc<V>, cas: &str) -> Result<DirectTrustVerifier<V>, Refusal> {
     let algorithms = provider().signature_verification_algorithms;
     Ok(DirectTrustVerifier { webpki, cas: pem::certificates(cas)?, algorithms })
 }
@@ -131,7 +131,7 @@ pub fn for_service(
 ) -> Result<Arc<ClientConfig>, Refusal> {
     let verifier: Arc<dyn ServerCertVerifier> = match ca {
         _ if !verify => Arc::new(NoVerification(provider())),
-        Some(ca) => Arc::new(direct(server_verifier(Some(ca))?, ca)?),
+        Some(ca) => Arc::new(direct_trust_verifier(server_verifier(Some(ca))?, ca)?),
         None => server_verifier(None)?,
     };
     client_config(verifier, own, protocols)

@@ -282,7 +282,7 @@ impl Client {
         let mut failures = Vec::new();
         let (mut refusal, mut unknown_outcome) = (None, None);
         for (index, node) in self.nodes_by_preference() {
-            match self.attempt(node, call).await {
+            match self.send_to_node(node, call).await {
                 // After a 503 nothing was written, so try another node, which may have a quorum. After a 504
                 // the outcome is unknown, so retry only an idempotent call.
                 Attempt::Responded(reply)
@@ -358,7 +358,7 @@ impl Client {
         (before.len()..).zip(after).chain((0..).zip(before))
     }
 
-    async fn attempt(&self, node: &str, call: &Call) -> Attempt {
+    async fn send_to_node(&self, node: &str, call: &Call) -> Attempt {
         let connected =
             tokio::time::timeout(self.response_timeout, Connection::open(node, self.tls.as_ref())).await;
         let mut connection = match connected {

@@ -54,7 +54,8 @@ pub struct Instance {
     pub metadata: BTreeMap<String, String>,
     /// User-defined tags, by which instances can be filtered.
     pub tags: Vec<String>,
-    /// The cluster index at which the instance was registered. The cluster sets this field.
+    /// Identifies this registration among those with the same id. The cluster sets it to the index of the
+    /// change that registered the instance.
     #[serde(default)]
     pub epoch: u64,
 }

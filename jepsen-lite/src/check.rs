@@ -51,8 +51,8 @@ enum ModelName {
 /// Checks each file, prints its result, and returns the worst verdict.
 pub fn run(arguments: &Arguments) -> Verdict {
     let verdicts = arguments.files.iter().map(|file| match arguments.model {
-        ModelName::Register => check::<Register>(arguments, file),
-        ModelName::Kv => check::<KvModel>(arguments, file),
+        ModelName::Register => check_file::<Register>(arguments, file),
+        ModelName::Kv => check_file::<KvModel>(arguments, file),
     });
     verdicts.fold(Verdict::Valid, worse_verdict)
 }
@@ -65,7 +65,7 @@ fn worse_verdict(one: Verdict, other: Verdict) -> Verdict {
     }
 }
 
-fn check<M: LogModel>(arguments: &Arguments, file: &Path) -> Verdict {
+fn check_file<M: LogModel>(arguments: &Arguments, file: &Path) -> Verdict {
     let limits = Limits::within(Duration::from_secs(arguments.timeout));
     let log = File::open(file).map_err(logs::LogError::Io);
     let mut keys = match log.and_then(|log| logs::read::<M>(arguments.format, BufReader::new(log))) {
@@ -91,7 +91,7 @@ fn check<M: LogModel>(arguments: &Arguments, file: &Path) -> Verdict {
                 SearchResult::Valid => Verdict::Valid,
                 SearchResult::Violated(partial) => {
                     println!("{name}: not linearizable");
-                    print_partial(key_log, &partial);
+                    print_partial_linearization(key_log, &partial);
                     Verdict::Violated
                 }
                 SearchResult::Inconclusive(why) => {
@@ -110,7 +110,7 @@ fn check<M: LogModel>(arguments: &Arguments, file: &Path) -> Verdict {
     verdict
 }
 
-fn print_partial<M: LogModel>(key_log: &KeyLog<M>, partial: &PartialLinearization) {
+fn print_partial_linearization<M: LogModel>(key_log: &KeyLog<M>, partial: &PartialLinearization) {
     let (count, all) = (partial.order.len(), key_log.history.len());
     println!("  the longest valid order has {count} of {all} operations:");
     let hidden = count.saturating_sub(PRINTED_OPERATIONS_MAX);

@@ -3,7 +3,7 @@
 //! Acknowledged writes must be visible, rejected writes must never appear, and the run must contain enough
 //! writes and faults to be conclusive. An operation with an unknown outcome may or may not have taken effect,
 //! so that no false violation is reported. Each submodule contains the rules for one workload or guarantee.
-//! Labels such as P6 refer to the guarantees in gogate's README.
+//! gogate's README lists the guarantees.
 //!
 //! `.ci/run` retries an inconclusive run if all of its doubts begin with "only" and a number, or end with
 //! "had no effect".
@@ -169,7 +169,7 @@ fn check_with_rules(
     leadership::check_one_leader_per_term(&operations, &mut judgement);
     leadership::check_clocks(events, &operations, &mut judgement);
     rules(&operations, &mut judgement);
-    judgement.count(&operations);
+    judgement.count_operations(&operations);
     judgement.flag_unexpected_responses(&operations);
     judgement.flag_insufficient_activity(events, requirements);
     judgement
@@ -195,7 +195,7 @@ impl CheckResult {
         self.violations.push(Violation { rule, text, operations });
     }
 
-    fn count(&mut self, operations: &[Operation]) {
+    fn count_operations(&mut self, operations: &[Operation]) {
         for operation in operations {
             let outcome = match operation.outcome {
                 Outcome::Ok { .. } => "ok",

@@ -30,7 +30,7 @@ use self::{
 use crate::history::{Call, Change, Member, Observation, Outcome, Recorder, WatchEvent, content_hash};
 
 /// Maximum number of payload bytes in one metadata value of an instance.
-const METADATA_BYTES: usize = 240;
+const METADATA_VALUE_BYTES_MAX: usize = 240;
 
 /// The interval at which the member list is polled while a dead node is being replaced.
 const REPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -289,8 +289,8 @@ impl Client {
         outcome
     }
 
-    /// Requests the marker of a proxy's active document. The client must have been created with proxy
-    /// addresses.
+    /// Requests the unique marker string that identifies a proxy's active gateway document. The client must
+    /// have been created with proxy addresses.
     pub fn served_marker(&mut self, node: usize) -> Outcome {
         self.call(node, &Call::Serve, "GET", MARKER_PATH, None, None, |response| {
             Some(Observation::Served { marker: response.text() })
@@ -529,7 +529,7 @@ impl Instance {
     /// Returns the JSON body of the registration. The payload is split over several metadata values, because
     /// their length is limited.
     pub fn body(&self) -> Value {
-        let chunks = self.payload.as_bytes().chunks(METADATA_BYTES).enumerate();
+        let chunks = self.payload.as_bytes().chunks(METADATA_VALUE_BYTES_MAX).enumerate();
         let metadata: BTreeMap<String, Cow<'_, str>> =
             chunks.map(|(number, chunk)| (format!("{number:03}"), String::from_utf8_lossy(chunk))).collect();
         json!({
@@ -655,7 +655,7 @@ mod tests {
             id: "a".to_owned(),
             name: "s".to_owned(),
             address: "127.0.0.1:1".to_owned(),
-            payload: "p".repeat(METADATA_BYTES * 12 + 1),
+            payload: "p".repeat(METADATA_VALUE_BYTES_MAX * 12 + 1),
             ttl_ms: 0,
         };
         let read = parse_instance(&instance.body()).unwrap();

@@ -25,14 +25,14 @@ pub use self::files::LostChanges;
 use self::{files::Files, fuse::Request};
 
 /// The number of unsynced sectors (512 KiB) from which a sync counts as large.
-const LARGE_SECTORS: usize = 1024;
+const LARGE_SYNC_SECTORS_MIN: usize = 1024;
 
 const NOT_POISONED: &str = "no thread panics while it holds a disk";
 
 /// The simulated disk of one node, which persists across restarts.
 #[derive(Default)]
 pub struct Disk {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDisk>,
     server: Option<JoinHandle<()>>,
 }
 
@@ -52,12 +52,12 @@ pub enum SyncFilter {
     All,
     /// Only `fsync` calls, not `fdatasync`.
     Full,
-    /// Only syncs while at least [`LARGE_SECTORS`] sectors are unsynced.
+    /// Only syncs while at least [`LARGE_SYNC_SECTORS_MIN`] sectors are unsynced.
     Large,
 }
 
 #[derive(Default)]
-struct Shared {
+struct SharedDisk {
     drive: Mutex<DiskState>,
     changed: Condvar,
 }
@@ -85,28 +85,28 @@ impl Disk {
     /// Creates a disk with the contents of `directory`, all marked as synced.
     pub fn load(directory: &Path) -> io::Result<Self> {
         let disk = Self::default();
-        disk.shared.drive().files = Files::load(directory)?;
+        disk.shared.lock_state().files = Files::load(directory)?;
         Ok(disk)
     }
 
     /// Copies the current contents of the disk, including unsynced data, into `directory`.
     pub fn store(&self, directory: &Path) -> io::Result<()> {
-        self.shared.drive().files.store(directory)
+        self.shared.lock_state().files.store(directory)
     }
 
     /// Returns the contents of the files in the root directory whose names begin with `prefix`.
     pub fn read_files(&self, prefix: &str) -> io::Result<Vec<Vec<u8>>> {
-        Ok(self.shared.drive().files.read_files(prefix)?)
+        Ok(self.shared.lock_state().files.read_files(prefix)?)
     }
 
     /// Makes every later sync take `delay`.
     pub fn set_sync_delay(&self, delay: Duration) {
-        self.shared.drive().sync_delay = delay;
+        self.shared.lock_state().sync_delay = delay;
     }
 
     /// Returns the number of syncs that have been delayed so far.
     pub fn delayed_syncs(&self) -> u64 {
-        self.shared.drive().delayed_syncs
+        self.shared.lock_state().delayed_syncs
     }
 
     /// Starts a thread that serves FUSE requests until the file system is unmounted.
@@ -118,36 +118,38 @@ impl Disk {
     /// Fails the pending requests of a killed process and waits for the unmount. Unsynced data stays
     /// unsynced.
     pub fn detach(&mut self) -> io::Result<()> {
-        self.shared.drive().power = Power::Off;
+        self.shared.lock_state().power = Power::Off;
         self.shared.changed.notify_all();
         if let Some(server) = self.server.take() {
             server.join().map_err(|_| io::Error::other("the file system of the harness failed"))?;
         }
-        let mut drive = self.shared.drive();
+        let mut drive = self.shared.lock_state();
         drive.files.free_unlinked();
         drive.power = Power::On;
         Ok(())
     }
 
     pub fn stall(&self, stall: StallPlan) {
-        self.shared.drive().power = Power::Failing(stall);
+        self.shared.lock_state().power = Power::Failing(stall);
     }
 
     /// Waits until the disk blocks in a sync, or until `deadline`.
     pub fn await_stall(&self, deadline: Instant) {
         let left = deadline.saturating_duration_since(Instant::now());
         let runs = |drive: &mut DiskState| !matches!(drive.power, Power::Stalled);
-        drop(self.shared.changed.wait_timeout_while(self.shared.drive(), left, runs).expect(NOT_POISONED));
+        drop(
+            self.shared.changed.wait_timeout_while(self.shared.lock_state(), left, runs).expect(NOT_POISONED),
+        );
     }
 
     /// Discards a random part of the unsynced changes. The disk must be detached.
     pub fn cut_power(&self, rng: &mut StdRng) -> LostChanges {
-        self.shared.drive().files.cut_power(rng)
+        self.shared.lock_state().files.cut_power(rng)
     }
 }
 
-impl Shared {
-    fn drive(&self) -> MutexGuard<'_, DiskState> {
+impl SharedDisk {
+    fn lock_state(&self) -> MutexGuard<'_, DiskState> {
         self.drive.lock().expect(NOT_POISONED)
     }
 
@@ -168,7 +170,7 @@ impl Shared {
                 let response = request.response(self.execute(&request));
                 // Ignore a write error, which means that the process has been killed.
                 let mut respond = move || drop(device.write(&response));
-                if request.is_sync() && !self.drive().sync_delay.is_zero() {
+                if request.is_sync() && !self.lock_state().sync_delay.is_zero() {
                     // Delay the response on another thread, because a slow sync does not block the rest of a
                     // real file system.
                     scope.spawn(move || {
@@ -184,21 +186,21 @@ impl Shared {
 
     /// Waits for the delay of a sync. A kill ends the wait, because the process cannot exit before it has the response.
     fn delay_sync(&self) {
-        let mut drive = self.drive();
+        let mut drive = self.lock_state();
         drive.delayed_syncs += 1;
         let (delay, runs) = (drive.sync_delay, |drive: &mut DiskState| !matches!(drive.power, Power::Off));
         drop(self.changed.wait_timeout_while(drive, delay, runs).expect(NOT_POISONED));
     }
 
     fn execute(&self, request: &Request<'_>) -> Result<Vec<u8>, Errno> {
-        let mut drive = self.drive();
+        let mut drive = self.lock_state();
         let DiskState { files, power, .. } = &mut *drive;
         if let Power::Failing(stall) = power
             && request.is_sync()
             && match stall.filter {
                 SyncFilter::All => true,
                 SyncFilter::Full => !request.is_data_sync(),
-                SyncFilter::Large => files.unsynced() >= LARGE_SECTORS,
+                SyncFilter::Large => files.unsynced() >= LARGE_SYNC_SECTORS_MIN,
             }
         {
             match stall.after.checked_sub(1) {

@@ -54,12 +54,12 @@ pub struct PartialLinearization {
 }
 
 /// Memory limit of the search cache. It keeps the whole search below 4 GiB, even while the hash table grows.
-const MEMORY_MAX: usize = 2 << 30;
+const CACHE_BYTES_MAX: usize = 2 << 30;
 
 impl Limits {
     /// Returns limits with a deadline `time` from now and the default memory limit.
     pub fn within(time: Duration) -> Self {
-        Self { deadline: Instant::now() + time, memory_max: MEMORY_MAX }
+        Self { deadline: Instant::now() + time, memory_max: CACHE_BYTES_MAX }
     }
 }
 

@@ -31,7 +31,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// The maximum number of chunks in flight in one direction of a connection.
-const IN_FLIGHT_MAX: usize = 256;
+const CHUNKS_IN_FLIGHT_MAX: usize = 256;
 
 /// One direction of the link between two nodes, as the node indexes `(from, to)`.
 pub type Edge = (usize, usize);
@@ -67,10 +67,10 @@ pub enum HealMode {
 
 /// The relays between the nodes of one cluster. Dropping this value closes them.
 pub struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLinkState>,
 }
 
-struct Shared {
+struct SharedLinkState {
     state: Mutex<LinkState>,
     changed: Condvar,
     unattributed: AtomicU64,
@@ -110,8 +110,11 @@ const NOT_POISONED: &str = "no thread panics while it holds the link state's loc
 impl Links {
     /// Starts a relay for each node, given the node's real peer address and the relay's listener.
     pub fn create(ports: Vec<(SocketAddr, TcpListener)>) -> io::Result<Self> {
-        let shared =
-            Shared { state: Mutex::default(), changed: Condvar::new(), unattributed: AtomicU64::new(0) };
+        let shared = SharedLinkState {
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            unattributed: AtomicU64::new(0),
+        };
         let links = Self { shared: Arc::new(shared) };
         for (node, (peer, listener)) in ports.into_iter().enumerate() {
             links.add(node, peer, listener)?;
@@ -263,7 +266,7 @@ impl LinkState {
     }
 }
 
-impl Shared {
+impl SharedLinkState {
     fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().expect(NOT_POISONED)
     }
@@ -303,7 +306,7 @@ impl Shared {
     /// Forwards bytes in one direction until either end is done. One thread receives and another one delivers, so that
     /// the delays of consecutive chunks overlap.
     fn forward(&self, connection: &Connection, edge: Edge, mut from: &TcpStream, mut to: &TcpStream) {
-        let (sender, in_flight) = mpsc::sync_channel(IN_FLIGHT_MAX);
+        let (sender, in_flight) = mpsc::sync_channel(CHUNKS_IN_FLIGHT_MAX);
         thread::scope(|scope| {
             scope.spawn(move || {
                 let mut chunk = [0; CHUNK_BYTES];
@@ -318,7 +321,8 @@ impl Shared {
                     break;
                 }
             }
-            // The end of a connection is delayed and blocked like its bytes.
+            // Apply the link's latency and partitions to the connection close too, as they would affect a FIN
+            // packet.
             self.deliver(connection, edge, self.transmit(edge, 0));
             for stream in [from, to] {
                 let _ = stream.shutdown(Shutdown::Both);
@@ -359,7 +363,7 @@ impl Shared {
     /// Returns the node whose process owns the remote end of an accepted connection.
     fn connecting_node(&self, accepted: &TcpStream) -> io::Result<Option<usize>> {
         let (theirs, ours) = (accepted.peer_addr()?, accepted.local_addr()?);
-        let Some(inode) = inode_of(theirs, ours)? else { return Ok(None) };
+        let Some(inode) = socket_inode(theirs, ours)? else { return Ok(None) };
         let socket = format!("socket:[{inode}]");
         let pids = self.state().pids.clone();
         Ok(pids.into_iter().find(|(_, pid)| owns_socket(*pid, &socket)).map(|(node, _)| node))
@@ -383,7 +387,7 @@ fn owns_socket(pid: u32, socket: &str) -> bool {
 
 /// Looks up the inode of the socket from `local` to `remote` with sock_diag(7). Reading `/proc/net/tcp` would
 /// be so slow with many connections that nodes would time out and reconnect, making it slower still.
-fn inode_of(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
+fn socket_inode(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
     const NLM_F_REQUEST: [u8; 2] = 1_u16.to_ne_bytes();
     const IPV4_TCP: [u8; 4] = [2, 6, 0, 0];
@@ -414,7 +418,7 @@ mod tests {
     use super::*;
 
     /// Creates links for two nodes. The test process acts as node 1 and connects to node 0.
-    fn links() -> (Links, TcpListener, SocketAddr) {
+    fn two_node_links() -> (Links, TcpListener, SocketAddr) {
         let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
         let (node, relay) = (listen(), listen());
         let (peer, front_address) = (node.local_addr().unwrap(), relay.local_addr().unwrap());
@@ -436,7 +440,7 @@ mod tests {
         Latency { base, jitter: Duration::ZERO, bits_per_second: None }
     }
 
-    fn is_silent(stream: &TcpStream) -> bool {
+    fn receives_no_data(stream: &TcpStream) -> bool {
         stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         let silent = stream.peek(&mut [0]).is_err();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -445,7 +449,7 @@ mod tests {
 
     #[test]
     fn partition_blocks_both_directions_until_it_is_healed() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         let mut bytes = [0; 2];
         dialler.write_all(b"ab").unwrap();
@@ -453,7 +457,7 @@ mod tests {
         links.cut(1);
         dialler.write_all(b"cd").unwrap();
         accepted.write_all(b"ef").unwrap();
-        assert!(is_silent(&accepted) && is_silent(&dialler));
+        assert!(receives_no_data(&accepted) && receives_no_data(&dialler));
         links.heal(1, HealMode::Resume);
         accepted.read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"cd");
@@ -463,11 +467,11 @@ mod tests {
 
     #[test]
     fn healing_with_a_reset_discards_buffered_data() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         links.cut(0);
         dialler.write_all(b"ab").unwrap();
-        assert!(is_silent(&accepted));
+        assert!(receives_no_data(&accepted));
         links.heal(0, HealMode::Reset);
         assert!(!matches!(accepted.read(&mut [0; 2]), Ok(1..)));
         // A new connection works after the reset.
@@ -478,7 +482,7 @@ mod tests {
 
     #[test]
     fn one_way_partition_leaves_the_reverse_direction_open_and_counts_blocked_chunks() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
@@ -487,7 +491,7 @@ mod tests {
         dialler.write_all(b"b").unwrap();
         accepted.write_all(b"c").unwrap();
         dialler.read_exact(&mut [0]).unwrap();
-        assert!(is_silent(&accepted));
+        assert!(receives_no_data(&accepted));
         assert_eq!((links.affected(&[(1, 0)]), links.affected(&[(0, 1)])), (1, 0));
         links.heal_edges(&[(1, 0)], HealMode::Resume);
         accepted.read_exact(&mut [0]).unwrap();
@@ -495,7 +499,7 @@ mod tests {
 
     #[test]
     fn link_reopens_only_after_all_overlapping_partitions_are_healed() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
@@ -503,14 +507,14 @@ mod tests {
         links.cut(1);
         links.heal_edges(&[(1, 0)], HealMode::Resume);
         dialler.write_all(b"b").unwrap();
-        assert!(is_silent(&accepted));
+        assert!(receives_no_data(&accepted));
         links.heal(1, HealMode::Resume);
         accepted.read_exact(&mut [0]).unwrap();
     }
 
     #[test]
     fn slow_link_delays_data_until_the_latency_is_removed() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         let latency = Latency { jitter: Duration::from_millis(10), ..delay(Duration::from_millis(100)) };
         links.slow_down(&[(1, 0)], latency);
@@ -523,14 +527,14 @@ mod tests {
         let endless = Latency { base: Duration::from_secs(3600), ..latency };
         links.slow_down(&[(1, 0)], endless);
         dialler.write_all(b"b").unwrap();
-        assert!(is_silent(&accepted));
+        assert!(receives_no_data(&accepted));
         links.speed_up(&[(1, 0)]);
         accepted.read_exact(&mut [0]).unwrap();
     }
 
     #[test]
     fn delays_of_consecutive_chunks_overlap() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         let (base, chunks) = (Duration::from_millis(200), 40);
         links.slow_down(&[(1, 0)], delay(base));
@@ -542,7 +546,7 @@ mod tests {
 
     #[test]
     fn connections_share_the_bandwidth_of_a_link() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         let mut connections = [connect(&node, relay), connect(&node, relay)];
         links.slow_down(&[(1, 0)], Latency { bits_per_second: Some(800_000), ..delay(Duration::ZERO) });
         let (sent, mut bytes) = (Instant::now(), [0; 10_000]);
@@ -553,7 +557,7 @@ mod tests {
 
     #[test]
     fn a_firewall_blocks_only_the_connections_that_one_node_opens() {
-        let (links, node, relay) = links();
+        let (links, node, relay) = two_node_links();
         links.add_firewall(&[(0, 1)], Firewall::Reject);
         let (mut dialler, mut accepted) = connect(&node, relay);
         accepted.write_all(b"a").unwrap();
@@ -561,7 +565,7 @@ mod tests {
 
         links.add_firewall(&[(1, 0)], Firewall::Drop);
         accepted.write_all(b"b").unwrap();
-        assert!(is_silent(&dialler));
+        assert!(receives_no_data(&dialler));
         links.remove_firewall(&[(1, 0)]);
         dialler.read_exact(&mut [0]).unwrap();
 
@@ -572,7 +576,7 @@ mod tests {
 
     #[test]
     fn connection_from_an_unidentified_process_is_closed() {
-        let (links, _node, relay) = links();
+        let (links, _node, relay) = two_node_links();
         // No process has pid 0, so the relay cannot identify the connecting node.
         links.set_process(1, 0);
         let mut dialler = TcpStream::connect(relay).unwrap();
@@ -587,7 +591,7 @@ mod tests {
         let dialler = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (local, remote) = (dialler.local_addr().unwrap(), dialler.peer_addr().unwrap());
         let inode = rustix::fs::fstat(&dialler).unwrap().st_ino;
-        assert_eq!(inode_of(local, remote).unwrap().map(u64::from), Some(inode));
-        assert_eq!(inode_of(local, local).unwrap(), None);
+        assert_eq!(socket_inode(local, remote).unwrap().map(u64::from), Some(inode));
+        assert_eq!(socket_inode(local, local).unwrap(), None);
     }
 }

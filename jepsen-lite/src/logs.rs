@@ -101,8 +101,8 @@ pub fn read<M: LogModel>(format: Format, log: impl BufRead) -> Result<Vec<KeyLog
     for (number, text) in (1..).zip(log.lines()) {
         let text = text.map_err(LogError::Io)?;
         let line = match format {
-            Format::Jepsen => jepsen_line(&text),
-            Format::Edn => edn_line(&text),
+            Format::Jepsen => parse_jepsen_line(&text),
+            Format::Edn => parse_edn_line(&text),
         };
         line.and_then(|line| line.map_or(Ok(()), |line| reader.add_line(number, line)))
             .map_err(|problem| LogError::Line { number, problem })?;
@@ -114,19 +114,19 @@ pub fn read<M: LogModel>(format: Format, log: impl BufRead) -> Result<Vec<KeyLog
 const JEPSEN_PREFIX: &str = "jepsen.util - ";
 
 /// Jepsen's process that injects faults. It sends no requests.
-const NEMESIS: &str = ":nemesis";
+const NEMESIS_PROCESS_NAME: &str = ":nemesis";
 
-fn jepsen_line(text: &str) -> Result<Option<Line>, String> {
+fn parse_jepsen_line(text: &str) -> Result<Option<Line>, String> {
     let Some((_, text)) = text.split_once(JEPSEN_PREFIX) else { return Ok(None) };
-    let (process, rest) = word(text);
-    if process == NEMESIS {
+    let (process, rest) = split_first_word(text);
+    if process == NEMESIS_PROCESS_NAME {
         return Ok(None);
     }
     if process.is_empty() || !process.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("`{process}` is not the number of a process"));
     }
-    let (kind, rest) = word(rest);
-    let (function, rest) = word(rest);
+    let (kind, rest) = split_first_word(rest);
+    let (function, rest) = split_first_word(rest);
     let function =
         function.strip_prefix(':').ok_or_else(|| format!("`{function}` is not a function like :read"))?;
     let value = edn::read(rest).map_err(|problem| format!("invalid value: {problem}"))?;
@@ -135,12 +135,12 @@ fn jepsen_line(text: &str) -> Result<Option<Line>, String> {
 }
 
 /// Splits `text` into its first word and the rest.
-fn word(text: &str) -> (&str, &str) {
+fn split_first_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     text.split_at(text.find(char::is_whitespace).unwrap_or(text.len()))
 }
 
-fn edn_line(text: &str) -> Result<Option<Line>, String> {
+fn parse_edn_line(text: &str) -> Result<Option<Line>, String> {
     let text = text.trim();
     if text.is_empty() || text.starts_with(';') {
         return Ok(None);
@@ -154,7 +154,7 @@ fn edn_line(text: &str) -> Result<Option<Line>, String> {
         Some(map.swap_remove(index).1)
     };
     let process = field(":process").ok_or("the line has no :process")?.to_string();
-    if process == NEMESIS {
+    if process == NEMESIS_PROCESS_NAME {
         return Ok(None);
     }
     let kind = field(":type").ok_or("the line has no :type")?.to_string();
@@ -270,7 +270,7 @@ impl LogModel for Register {
         called: &Edn,
         returned: Option<&Edn>,
     ) -> Result<Option<RegisterOperation>, String> {
-        let value = |value| Ok::<_, String>(scalar(value)?.map(TextHash::from));
+        let value = |value| Ok::<_, String>(scalar_text(value)?.map(TextHash::from));
         match function {
             "read" => returned.map(|seen| Ok(RegisterOperation::Read(value(seen)?))).transpose(),
             "write" => Ok(Some(RegisterOperation::Write(value(called)?))),
@@ -292,9 +292,9 @@ impl LogModel for KvModel {
         called: &Edn,
         returned: Option<&Edn>,
     ) -> Result<Option<KvOperation>, String> {
-        let put = || Ok::<_, String>(TextHash::from(scalar(called)?.unwrap_or_default()));
+        let put = || Ok::<_, String>(TextHash::from(scalar_text(called)?.unwrap_or_default()));
         match function {
-            "get" => returned.map(|seen| Ok(self.read(scalar(seen)?.unwrap_or_default()))).transpose(),
+            "get" => returned.map(|seen| Ok(self.read(scalar_text(seen)?.unwrap_or_default()))).transpose(),
             "put" => Ok(Some(KvOperation::Put(put()?))),
             "append" => Ok(Some(KvOperation::Append(put()?))),
             _ => Err(format!("the kv model supports :get, :put and :append, not :{function}")),
@@ -303,7 +303,7 @@ impl LogModel for KvModel {
 }
 
 /// Returns the text of a scalar value, or `None` for nil. Fails for a list or map.
-fn scalar(value: &Edn) -> Result<Option<&str>, String> {
+fn scalar_text(value: &Edn) -> Result<Option<&str>, String> {
     match value {
         Edn::Nil => Ok(None),
         Edn::Text(text) | Edn::Word(text) => Ok(Some(text)),

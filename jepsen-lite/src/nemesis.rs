@@ -32,10 +32,10 @@ pub use restores::{FIRST_NODE, grow_from_first, join_first};
 pub use saved_states::SavedStates;
 
 /// Maximum time that a node runs before it is killed.
-const RUNNING_MS_MAX: u64 = 1000;
+const UPTIME_BEFORE_KILL_MS_MAX: u64 = 1000;
 
 /// Maximum delay from a node's start to a kill that is meant to interrupt its startup.
-const STARTING_MS_MAX: u64 = 300;
+const STARTUP_KILL_DELAY_MS_MAX: u64 = 300;
 
 /// On average, one in this many pairs of rounds kills all nodes at once.
 const KILL_ALL_ONE_IN: u32 = 10;
@@ -65,7 +65,7 @@ pub fn plan(rounds: usize, nodes: usize, rng: &mut StdRng) -> Vec<Kill> {
             starting,
             nodes: targets.clone(),
         };
-        plan.extend([kill(false, RUNNING_MS_MAX), kill(true, STARTING_MS_MAX)]);
+        plan.extend([kill(false, UPTIME_BEFORE_KILL_MS_MAX), kill(true, STARTUP_KILL_DELAY_MS_MAX)]);
     }
     plan.truncate(rounds);
     plan

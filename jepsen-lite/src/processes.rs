@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The hidden first argument that makes this program execute a gogate node.
-const AS_CHILD: &str = "--as-child";
+const AS_CHILD_FLAG: &str = "--as-child";
 
 const CLUSTER_NAME: &str = "jepsen-lite";
 
@@ -51,7 +51,7 @@ const TLS_PORT_OFFSET: u16 = 3;
 const BIND_ATTEMPTS_MAX: usize = 100;
 
 /// The paths at which Debian's package `faketime` installs its library.
-const FAKETIME: [&str; 2] = [
+const LIBFAKETIME_PATHS: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
@@ -90,9 +90,9 @@ pub enum LimitedResource {
 /// A copy of a node's disk. Each node can have one of each kind.
 #[derive(Debug, Clone, Copy)]
 pub enum DiskCopy {
-    /// A copy that the current fault has made.
+    /// A disk copy taken during the current fault.
     Recent,
-    /// A copy from the time when the node was a cluster of one.
+    /// A disk copy taken while the node was a single-node cluster.
     Standalone,
 }
 
@@ -186,7 +186,7 @@ impl Processes {
             JoinMode::AsLearner => "join: true, role: learner".to_owned(),
             // List all nodes as peers, so that this node cannot bootstrap a second cluster with a few waiting
             // nodes.
-            JoinMode::Automatic => format!("peers: {:?}", peers(&self.nodes)),
+            JoinMode::Automatic => format!("peers: {:?}", peer_addresses(&self.nodes)),
         };
         node.write_config(&self.secret, &cluster)
     }
@@ -267,12 +267,12 @@ impl Processes {
 
     /// Returns the plaintext proxy address of each node.
     pub fn web(&self) -> Nodes {
-        self.nodes.iter().map(|node| (node.name.clone(), node.listener(WEB_PORT_OFFSET))).collect()
+        self.nodes.iter().map(|node| (node.name.clone(), node.listener_address(WEB_PORT_OFFSET))).collect()
     }
 
     /// Returns the TLS proxy address of each node, for a listener named `secure`.
     pub fn secure(&self) -> Nodes {
-        self.nodes.iter().map(|node| (node.name.clone(), node.listener(TLS_PORT_OFFSET))).collect()
+        self.nodes.iter().map(|node| (node.name.clone(), node.listener_address(TLS_PORT_OFFSET))).collect()
     }
 
     /// Returns a node's real peer address and its advertised address.
@@ -289,13 +289,13 @@ impl Processes {
     /// Saves a copy of the disk of a stopped or paused node.
     pub fn copy_disk(&self, node: usize, copy: DiskCopy) -> io::Result<()> {
         self.nodes[node].store_disk()?;
-        replace_directory(&self.nodes[node].data(), &self.nodes[node].copy(copy))
+        replace_directory(&self.nodes[node].data(), &self.nodes[node].disk_copy_path(copy))
     }
 
     /// Replaces a stopped node's disk with a copy that [`Self::copy_disk`] saved.
     pub fn restore_disk(&mut self, node: usize, copy: DiskCopy) -> io::Result<()> {
         let node = &mut self.nodes[node];
-        let copy = node.copy(copy);
+        let copy = node.disk_copy_path(copy);
         match &mut node.disk {
             Some(disk) => *disk = Disk::load(&copy)?,
             None => replace_directory(&copy, &node.data())?,
@@ -321,7 +321,7 @@ impl Processes {
             clock: None,
             disk: None,
         };
-        replace_directory(&original.copy(DiskCopy::Recent), &clone.data())?;
+        replace_directory(&original.disk_copy_path(DiskCopy::Recent), &clone.data())?;
         clone.write_config(&self.secret, &self.bootstrap_settings())?;
         self.nodes.push(clone);
         Ok(self.nodes.len() - 1)
@@ -347,7 +347,11 @@ impl Processes {
 
     /// Returns the `cluster` settings of an initial member, as YAML.
     fn bootstrap_settings(&self) -> String {
-        format!("expect: {}, peers: {:?}", self.initial_members, peers(&self.nodes[..self.initial_members]))
+        format!(
+            "expect: {}, peers: {:?}",
+            self.initial_members,
+            peer_addresses(&self.nodes[..self.initial_members])
+        )
     }
 
     /// Gives a node a new advertised address from its next start on, without notifying its peers. Returns the
@@ -363,7 +367,7 @@ impl Processes {
     /// Starts a node, appending to its log file, and returns its process id.
     pub fn start(&mut self, node: usize) -> io::Result<u32> {
         let node = &mut self.nodes[node];
-        let log = OpenOptions::new().create(true).append(true).open(node.log())?;
+        let log = OpenOptions::new().create(true).append(true).open(node.log_path())?;
         let harness = std::env::current_exe()?;
         let (mut command, mounted) = match node.disk {
             Some(_) => (mount::in_namespace(&harness), node.data()),
@@ -377,7 +381,7 @@ impl Processes {
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         command
-            .arg(AS_CHILD)
+            .arg(AS_CHILD_FLAG)
             .arg(std::process::id().to_string())
             .arg(mounted)
             .arg(&node.program)
@@ -398,7 +402,7 @@ impl Processes {
     /// Preloads libfaketime at every later start, so that clocks can be skewed. Returns false if the library
     /// is not installed.
     pub fn enable_fake_clocks(&mut self) -> io::Result<bool> {
-        let Some(library) = FAKETIME.iter().map(Path::new).find(|path| path.exists()) else {
+        let Some(library) = LIBFAKETIME_PATHS.iter().map(Path::new).find(|path| path.exists()) else {
             return Ok(false);
         };
         for node in &mut self.nodes {
@@ -527,12 +531,12 @@ impl Drop for Processes {
 }
 
 impl Node {
-    fn log(&self) -> PathBuf {
+    fn log_path(&self) -> PathBuf {
         self.dir.join("log")
     }
 
     fn read_log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.log()).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(self.log_path()).unwrap_or_default()).into_owned()
     }
 
     /// Spawns the node's process and attaches its simulated disk, if it has one.
@@ -560,7 +564,7 @@ impl Node {
         disk.store(&self.data())
     }
 
-    fn listener(&self, port: u16) -> SocketAddr {
+    fn listener_address(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.admin.ip(), self.admin.port() + port)
     }
 
@@ -568,7 +572,7 @@ impl Node {
         self.dir.join("data")
     }
 
-    fn copy(&self, copy: DiskCopy) -> PathBuf {
+    fn disk_copy_path(&self, copy: DiskCopy) -> PathBuf {
         self.dir.join(match copy {
             DiskCopy::Recent => "copy",
             DiskCopy::Standalone => "copy-standalone",
@@ -581,7 +585,7 @@ impl Node {
         let (data, secret) = (self.data(), secret.display());
         // Override the listener addresses with `bind`, because the gateway document has the same addresses
         // for all nodes.
-        let (web, secure) = (self.listener(WEB_PORT_OFFSET), self.listener(TLS_PORT_OFFSET));
+        let (web, secure) = (self.listener_address(WEB_PORT_OFFSET), self.listener_address(TLS_PORT_OFFSET));
         let file = format!(
             "node: {{ name: {name}, data_dir: {data:?} }}\n\
              admin: {{ listen: \"{admin}\" }}\n\
@@ -595,7 +599,7 @@ impl Node {
 }
 
 /// Returns the advertised peer addresses of the nodes.
-fn peers(nodes: &[Node]) -> Vec<String> {
+fn peer_addresses(nodes: &[Node]) -> Vec<String> {
     nodes.iter().map(|node| node.advertise.to_string()).collect()
 }
 
@@ -665,11 +669,11 @@ fn free_addresses(count: u8) -> io::Result<Vec<(SocketAddr, SocketAddr, TcpListe
     Err(io::Error::other("no free loopback addresses (127.x.y.z) were found"))
 }
 
-/// Replaces this process with a gogate node if it was started with [`AS_CHILD`]. Returns `None` otherwise,
+/// Replaces this process with a gogate node if it was started with [`AS_CHILD_FLAG`]. Returns `None` otherwise,
 /// and an error if the node cannot be executed.
 pub fn exec_node_if_child() -> Option<io::Error> {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next()? != AS_CHILD {
+    if arguments.next()? != AS_CHILD_FLAG {
         return None;
     }
     let parent = arguments.next()?.into_string().ok()?.parse::<i32>().ok()?;

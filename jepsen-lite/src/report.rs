@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum number of violations printed per rule. The JSON report contains all of them.
-const SHOWN_PER_RULE: usize = 3;
+const VIOLATIONS_SHOWN_PER_RULE: usize = 3;
 
 /// Faults are printed if they occur within this time before or after a violation's operations.
 const TIMELINE_MARGIN_US: u64 = 5_000_000;
@@ -88,7 +88,7 @@ impl<'a> Report<'a> {
             })
             .collect();
         let (scenario, seed, dir) = (settings.scenario, settings.seed, settings.dir.clone());
-        let mut command = command(settings);
+        let mut command = reproduction_command(settings);
         if strict {
             command.push_str(" --strict");
         }
@@ -170,7 +170,7 @@ impl ClusterReport<'_> {
         }
         for (rule, violations) in by_rule {
             writeln!(f, "\n{rule}: {} times in {}", violations.len(), self.dir.display())?;
-            for violation in violations.iter().take(SHOWN_PER_RULE) {
+            for violation in violations.iter().take(VIOLATIONS_SHOWN_PER_RULE) {
                 writeln!(f, "  {}", violation.text.replace('\n', "\n    "))?;
                 self.fmt_operations(f, &violation.operations)?;
             }
@@ -295,7 +295,7 @@ impl FailoverStats {
 }
 
 /// Returns the command line that repeats a run.
-fn command(settings: &Settings) -> String {
+fn reproduction_command(settings: &Settings) -> String {
     let Settings { program, scenario, rounds, clients, parallel, nodes, faults, seed, .. } = settings;
     let scenario = name(scenario);
     let nemeses: Vec<String> = faults.nemeses.iter().map(name).collect();

@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Timeouts for the final reads, after all faults have ended.
-const FINAL_TIMEOUTS: Timeouts =
+const FINAL_READ_TIMEOUTS: Timeouts =
     Timeouts { server: Some(Duration::from_secs(20)), client: Duration::from_secs(30) };
 
 /// Timeouts for the calls with which the harness checks a node's status.
@@ -39,13 +39,13 @@ const PROBE_TIMEOUTS: Timeouts =
     Timeouts { server: Some(Duration::from_secs(1)), client: Duration::from_secs(2) };
 
 /// A conclusive membership run needs one acknowledged change per this many seconds.
-const SECONDS_PER_CHANGE: usize = 10;
+const SECONDS_PER_MEMBERSHIP_CHANGE: usize = 10;
 
 /// The number of most recent document versions that are read at the end of a run.
-const VERSIONS_READ: u64 = 32;
+const DOCUMENT_VERSIONS_TO_READ: u64 = 32;
 
 /// The number of spare nodes that can join during the membership workload.
-const SPARES: u8 = 2;
+const SPARE_NODE_COUNT: u8 = 2;
 
 /// The name of the history file in each cluster's directory.
 pub const HISTORY_FILE: &str = "history.jsonl";
@@ -133,8 +133,9 @@ struct Testbed {
 impl Scenario {
     pub fn supports(self, nemesis: Nemesis) -> bool {
         match self {
-            // This scenario cannot pause its clients for a forked history, or copy a simulated disk from a
-            // running node for a clone.
+            // The `faults` scenario cannot pause its clients, which faults that fork the Raft history
+            // require. It also cannot copy a running node's simulated disk, which a partitioned clone
+            // requires.
             Self::Faults => !nemesis.forks_history() && nemesis != Nemesis::ClonePartitioned,
             _ => self.fault_weights().iter().any(|(one, _)| *one == nemesis),
         }
@@ -216,7 +217,7 @@ impl Settings {
         let all_must_take_effect = self.scenario == Scenario::Faults;
         let changes_min = match self.scenario {
             Scenario::Faults if self.faults.work == WorkloadKind::Membership => {
-                1 + seconds / SECONDS_PER_CHANGE
+                1 + seconds / SECONDS_PER_MEMBERSHIP_CHANGE
             }
             _ => 0,
         };
@@ -301,7 +302,7 @@ impl Testbed {
     fn create(settings: &Settings, dir: &Path, label: String, links: bool) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let spares = match (settings.scenario, settings.faults.work) {
-            (Scenario::Faults, WorkloadKind::Membership) => SPARES,
+            (Scenario::Faults, WorkloadKind::Membership) => SPARE_NODE_COUNT,
             (Scenario::Upgrade, _) => 1,
             _ => 0,
         };
@@ -401,8 +402,9 @@ impl Testbed {
         thread::sleep(workload::TIMEOUTS.client);
         // Use short timeouts if a node has exited, because the run has already failed.
         let down = self.running().into_iter().any(|node| self.processes.exit_status(node).is_some());
-        let mut client = self.client(FINAL_CLIENT, if down { PROBE_TIMEOUTS } else { FINAL_TIMEOUTS });
-        let newest = self.running().into_iter().map(|node| index_of(&client.list(node, false))).max();
+        let mut client = self.client(FINAL_CLIENT, if down { PROBE_TIMEOUTS } else { FINAL_READ_TIMEOUTS });
+        let newest =
+            self.running().into_iter().map(|node| observed_cluster_index(&client.list(node, false))).max();
         for node in self.running() {
             read_stale(&mut client, node, newest.unwrap_or_default());
             let version = match client.get_config(node, false, None) {
@@ -410,7 +412,7 @@ impl Testbed {
                 _ => 0,
             };
             client.get_config(node, true, None);
-            for version in version.saturating_sub(VERSIONS_READ) + 1..=version {
+            for version in version.saturating_sub(DOCUMENT_VERSIONS_TO_READ) + 1..=version {
                 client.get_config(node, false, Some(version));
             }
         }
@@ -435,12 +437,12 @@ impl Testbed {
 /// Repeats a stale read until the node has reached the index `newest`, for up to 10 s.
 fn read_stale(client: &mut Client, node: usize, newest: u64) {
     let deadline = Instant::now() + Duration::from_secs(10);
-    while index_of(&client.list(node, true)) < newest && Instant::now() < deadline {
+    while observed_cluster_index(&client.list(node, true)) < newest && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(100));
     }
 }
 
-fn index_of(outcome: &Outcome) -> u64 {
+fn observed_cluster_index(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Ok { seen: Observation::Instances { index, .. } } => *index,
         _ => 0,

@@ -42,7 +42,7 @@ const OBSERVER_TIMEOUTS: Timeouts =
     Timeouts { server: Some(Duration::from_millis(400)), client: Duration::from_millis(600) };
 
 /// The pause between two background updates of the gateway document.
-const DOCUMENT_PAUSE: Duration = Duration::from_secs(1);
+const DOCUMENT_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between two polls of the current leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,7 +51,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const UPGRADE_PAUSE_MS_MAX: u64 = 40;
 
 /// The number of instances per client above which it removes more than it adds.
-const OWNED_MAX: usize = 400;
+const INSTANCES_PER_CLIENT_MAX: usize = 400;
 
 /// The payload sizes of instances. Most are small, and a few are large enough to fill a log entry.
 const PAYLOAD_BYTES: [usize; 3] = [16, 2 << 10, 12 << 10];
@@ -112,7 +112,8 @@ struct Writer {
     rng: StdRng,
     owned: Vec<Instance>,
     next: u64,
-    /// The writer's documents have no routes, so it must not write any while other clients use the proxies.
+    /// Whether this client also replaces the gateway document. It must not while other clients use the
+    /// proxies, because its documents have no routes.
     writes_documents: bool,
 }
 
@@ -158,7 +159,7 @@ impl Workload {
             let writer = Writer::new(index, &env.admin, &env.recorder, env.seed);
             Writer { writes_documents: false, ..writer }.into_step(UPGRADE_PAUSE_MS_MAX)
         });
-        Ok(Self::spawn(traffic::clients(env)?.chain(writers).chain([observer(env)])))
+        Ok(Self::spawn(traffic::clients(env)?.chain(writers).chain([leader_polling_client(env)])))
     }
 
     /// Starts the clients of a workload, and one client that polls the current leader.
@@ -173,7 +174,7 @@ impl Workload {
             WorkloadKind::StartFirst => Box::new(start_first::clients(env)),
             WorkloadKind::Watches => Box::new(watches::clients(env)),
         };
-        Ok(Self::spawn(clients.chain(std::iter::once(observer(env)))))
+        Ok(Self::spawn(clients.chain(std::iter::once(leader_polling_client(env)))))
     }
 
     /// Starts one thread per client, which repeats the client's step until the workload stops.
@@ -256,14 +257,14 @@ impl WorkloadEnv {
         let (mut rng, nodes) = (StdRng::seed_from_u64(self.seed), self.admin.len());
         Ok(Box::new(move || {
             replace(rng.random_range(0..nodes));
-            DOCUMENT_PAUSE
+            DOCUMENT_UPDATE_INTERVAL
         }))
     }
 }
 
 /// Returns a client that polls leader and term, which the checker needs for election safety and for expiry
 /// deadlines.
-fn observer(env: &WorkloadEnv) -> Step {
+fn leader_polling_client(env: &WorkloadEnv) -> Step {
     let mut client = env.client("observer", OBSERVER_TIMEOUTS);
     let mut turn = 0;
     Box::new(move || {
@@ -289,7 +290,7 @@ impl Writer {
 
     fn step(&mut self) {
         let node = self.rng.random_range(0..self.client.nodes());
-        let registers = if self.owned.len() < OWNED_MAX { 50 } else { 15 };
+        let registers = if self.owned.len() < INSTANCES_PER_CLIENT_MAX { 50 } else { 15 };
         match self.rng.random_range(0..100) {
             choice if choice < registers => self.register(node),
             50..53 => self.register_invalid(node),
@@ -337,7 +338,7 @@ impl Writer {
 
     /// Registers new content under an existing id.
     fn replace(&mut self, node: usize) {
-        let Some(previous) = self.take_owned() else { return };
+        let Some(previous) = self.take_random_instance() else { return };
         let instance = self.instance(previous.id.clone());
         match self.client.register(node, &instance) {
             Outcome::Ok { .. } => self.owned.push(instance),
@@ -347,7 +348,7 @@ impl Writer {
     }
 
     fn deregister(&mut self, node: usize) {
-        let Some(instance) = self.take_owned() else { return };
+        let Some(instance) = self.take_random_instance() else { return };
         if let Outcome::Fail { status, .. } = self.client.deregister(node, &instance.id)
             && status != Some(404)
         {
@@ -400,13 +401,13 @@ impl Writer {
 
     /// Reads the document and replaces it, as an operator would.
     fn put_config(&mut self, node: usize) {
-        let Some(version) = self.version(node) else { return };
+        let Some(version) = self.read_document_version(node) else { return };
         let marker = format!("{MARKER}{}", self.next_id());
         self.client.put_config(node, &marker, version, None);
     }
 
     fn put_invalid_config(&mut self, node: usize) {
-        let Some(version) = self.version(node) else { return };
+        let Some(version) = self.read_document_version(node) else { return };
         let marker = format!("{MARKER}{}", self.next_id());
         if self.rng.random() {
             self.client.put_config(
@@ -420,7 +421,7 @@ impl Writer {
         }
     }
 
-    fn version(&mut self, node: usize) -> Option<u64> {
+    fn read_document_version(&mut self, node: usize) -> Option<u64> {
         match self.client.get_config(node, false, None) {
             Outcome::Ok { seen: Observation::Document { version, .. } } => Some(version),
             _ => None,
@@ -431,7 +432,7 @@ impl Writer {
         (!self.owned.is_empty()).then(|| self.rng.random_range(0..self.owned.len()))
     }
 
-    fn take_owned(&mut self) -> Option<Instance> {
+    fn take_random_instance(&mut self) -> Option<Instance> {
         self.random_owned_index().map(|index| self.owned.swap_remove(index))
     }
 }

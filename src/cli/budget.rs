@@ -26,36 +26,36 @@ impl Budget {
         match self {
             Self::List => {
                 let (budgets, value) = fetch::<Vec<api::Budget>>(client, &Call::get("/v1/budgets")).await?;
-                show(output, &value, || list(&budgets))
+                show(output, &value, || budgets_table(&budgets))
             }
             Self::Get { name } => {
                 let path = format!("/v1/budgets/{}", encode(&name));
                 let (budget, value) = fetch::<api::Budget>(client, &Call::get(path)).await?;
-                show(output, &value, || nodes(&budget))
+                show(output, &value, || node_shares_table(&budget))
             }
         }
     }
 }
 
-fn list(budgets: &[api::Budget]) -> Table {
+fn budgets_table(budgets: &[api::Budget]) -> Table {
     let mut table = Table::new(&["BUDGET", "RATE", "BURST", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
     for budget in budgets {
         let nodes = || budget.nodes.iter();
         let partitioned = nodes().filter(|node| node.floor_ms.is_some() || is_unreachable(node));
         table.row([
             budget.name.clone(),
-            rate(budget),
+            format_rate(budget),
             budget.burst.to_string(),
             format_amount(budget, nodes().filter_map(|node| node.demand).sum()),
             nodes().filter_map(|node| node.admitted).sum::<u64>().to_string(),
-            refused(budget, nodes().filter_map(|node| node.refused).sum::<u64>().to_string()),
+            format_refused_count(budget, nodes().filter_map(|node| node.refused).sum::<u64>().to_string()),
             text_or_dash(&partitioned.map(|node| node.node.as_str()).collect::<Vec<_>>().join(",")),
         ]);
     }
     table
 }
 
-fn nodes(budget: &api::Budget) -> Table {
+fn node_shares_table(budget: &api::Budget) -> Table {
     let mut table = Table::new(&["NODE", "LEASE", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
     for node in &budget.nodes {
         let number = |rate: Option<f64>| or_dash(&rate.map(|rate| format_amount(budget, rate)));
@@ -69,7 +69,7 @@ fn nodes(budget: &api::Budget) -> Table {
             number(node.lease),
             number(node.demand),
             or_dash(&node.admitted),
-            refused(budget, or_dash(&node.refused)),
+            format_refused_count(budget, or_dash(&node.refused)),
             since,
         ]);
     }
@@ -82,11 +82,11 @@ fn is_unreachable(node: &api::BudgetShare) -> bool {
 }
 
 /// Formats the count of rejected requests. With `enforce: false`, requests over the limit are only counted.
-fn refused(budget: &api::Budget, count: String) -> String {
+fn format_refused_count(budget: &api::Budget, count: String) -> String {
     if budget.enforce { count } else { format!("0 ({count} tolerated)") }
 }
 
-fn rate(budget: &api::Budget) -> String {
+fn format_rate(budget: &api::Budget) -> String {
     if let Some(most) = budget.in_flight {
         return format!("{most} concurrent");
     }

@@ -45,7 +45,7 @@ impl Certificate {
         match self {
             Self::List => {
                 let (certificates, value) = fetch_certificates(client).await?;
-                show(output, &value, || list(&certificates))?;
+                show(output, &value, || certificates_table(&certificates))?;
                 for one in certificates.iter().filter(|_| output == Format::Table) {
                     if let Some(error) = &one.error {
                         print(&format!("\n{}: {error}\n", one.name))?;
@@ -93,10 +93,10 @@ fn show_certificate(output: Format, value: &Value) -> Result<(), CliError> {
         let lines = facts.iter().filter_map(|(label, fact)| Some(format!("{label:<14}{}\n", fact.as_ref()?)));
         print(&(lines.collect::<String>() + "\n"))?;
     }
-    show(output, value, || nodes(&certificate))
+    show(output, value, || node_states_table(&certificate))
 }
 
-fn list(certificates: &[api::Certificate]) -> Table {
+fn certificates_table(certificates: &[api::Certificate]) -> Table {
     let mut table = Table::new(&["CERTIFICATE", "DOMAINS", "NOT AFTER", "SOURCE", "STATE", "PROBLEMS ON"]);
     for api::Certificate { name, domains, not_after, source, state, nodes, .. } in certificates {
         let troubled: Vec<&str> = nodes
@@ -111,7 +111,7 @@ fn list(certificates: &[api::Certificate]) -> Table {
     table
 }
 
-fn nodes(certificate: &api::Certificate) -> Table {
+fn node_states_table(certificate: &api::Certificate) -> Table {
     let mut table = Table::new(&["NODE", "NOT AFTER", "PROBLEM"]);
     for (name, node) in &certificate.nodes {
         table.row([name.clone(), or_dash(&node.not_after), text_or_dash(&node.problem)]);

@@ -20,10 +20,10 @@ use super::{
 use crate::config::{self, certificates::Certified, pem};
 
 /// Maximum directory depth to search. Caddy needs three levels (`certificates/CA/HOST`).
-const DEPTH_MAX: usize = 3;
+const DIRECTORY_DEPTH_MAX: usize = 3;
 
 /// Marker in the CA names of Let's Encrypt's staging environment, which clients do not trust.
-const STAGING: &[u8] = b"(STAGING)";
+const STAGING_CA_MARKER: &[u8] = b"(STAGING)";
 
 struct ImportCandidate {
     /// The certificate's source file, for error messages.
@@ -36,7 +36,7 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
     let found = if path.is_dir() {
         // Make the path absolute, because Caddy's file names derive from the directory name and `.` has no
         // name.
-        scan_directory(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), DEPTH_MAX)
+        scan_directory(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), DIRECTORY_DEPTH_MAX)
     } else {
         read(path).and_then(|text| parse_traefik_store(path, &text))
     };
@@ -75,7 +75,7 @@ fn upload_call(chain: &str, key: &str) -> Result<Call, String> {
     let all = pem::certificates(chain).unwrap_or_default();
     if certified.seconds_left() <= 0 {
         return Err("it has expired".to_owned());
-    } else if all.iter().any(|one| memchr::memmem::find(one, STAGING).is_some()) {
+    } else if all.iter().any(|one| memchr::memmem::find(one, STAGING_CA_MARKER).is_some()) {
         return Err(
             "it was issued by Let's Encrypt's staging environment, which clients do not trust".to_owned()
         );

@@ -15,7 +15,7 @@ use crate::config::{
 };
 
 /// The document sections that contain named entries, as `(plural, singular)`.
-const SECTIONS: [(&str, &str); 6] = [
+const DOCUMENT_SECTIONS: [(&str, &str); 6] = [
     ("listeners", "listener"),
     ("routes", "route"),
     ("services", "service"),
@@ -25,13 +25,14 @@ const SECTIONS: [(&str, &str); 6] = [
 ];
 
 /// Maximum number of names printed in one list.
-const NAMES_MAX: usize = 10;
+const PRINTED_NAMES_MAX: usize = 10;
 
 /// A gateway document as untyped JSON, with its secrets redacted.
 pub(super) struct Outline(Map<String, Value>);
 
 impl Outline {
-    /// Returns `None` if the text is not a YAML or JSON mapping.
+    /// Parses a gateway document and redacts its secrets. Returns `None` if the text is not a YAML or JSON
+    /// mapping.
     pub(super) fn parse(text: &str) -> Option<Self> {
         // Merging an empty patch converts the YAML to JSON.
         let json = config::merge(&config::redact(text), &json!({})).ok()?;
@@ -60,7 +61,7 @@ impl Outline {
     pub(super) fn changes_to(&self, new: &Self) -> String {
         let (mut removed, mut added, mut changed, mut names) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (section, one) in SECTIONS {
+        for (section, one) in DOCUMENT_SECTIONS {
             let (old, new) = (self.entries(section), new.entries(section));
             let count = |count: usize| match count {
                 1 => format!("1 {one}"),
@@ -82,7 +83,7 @@ impl Outline {
             added.extend((more > 0).then(|| count(more)));
             changed.extend((others > 0).then(|| count(others)));
         }
-        let known: BTreeSet<&str> = SECTIONS.iter().map(|(section, _)| *section).collect();
+        let known: BTreeSet<&str> = DOCUMENT_SECTIONS.iter().map(|(section, _)| *section).collect();
         let others: BTreeSet<&String> = self.0.keys().chain(new.0.keys()).collect();
         let is_other =
             |key: &&&String| !known.contains(key.as_str()) && self.0.get(**key) != new.0.get(**key);
@@ -163,9 +164,9 @@ fn describe_routes(names: &[&str]) -> String {
 }
 
 fn join_names(names: &[&str]) -> String {
-    let mut list = names.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
-    if names.len() > NAMES_MAX {
-        list.push_str(&format!(" and {} more", names.len() - NAMES_MAX));
+    let mut list = names.iter().take(PRINTED_NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
+    if names.len() > PRINTED_NAMES_MAX {
+        list.push_str(&format!(" and {} more", names.len() - PRINTED_NAMES_MAX));
     }
     list
 }

@@ -26,7 +26,7 @@ const CHANGE_SERVER_TIMEOUT: &str = "30s";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Polling interval while a new member catches up.
-const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
@@ -112,7 +112,7 @@ impl ClusterCommand {
         match self {
             Self::Status => {
                 let (cluster, value) = fetch::<api::Cluster>(client, &Call::get("/v1/cluster")).await?;
-                show(output, &value, || nodes(&cluster))?;
+                show(output, &value, || nodes_table(&cluster))?;
                 for node in &cluster.nodes {
                     if let Some(error) = &node.config_error {
                         eprintln!("{} cannot run all of {error}", node.name);
@@ -132,7 +132,7 @@ impl ClusterCommand {
                 let path = format!("/v1/cluster/members/{id}/promote?timeout={CHANGE_SERVER_TIMEOUT}");
                 let (member, value) =
                     request_change(client, Call::new(Method::POST, path).repeatable()).await?;
-                show(output, &value, || members(&member))
+                show(output, &value, || member_table(&member))
             }
             Self::Remove { node } => {
                 let id = resolve_node_id(client, &node).await?;
@@ -213,13 +213,14 @@ async fn request_change<T: DeserializeOwned>(client: &Client, call: Call) -> Res
     Ok(fetch(&client.with_timeout(CHANGE_TIMEOUT), &call).await?)
 }
 
-fn nodes(cluster: &api::Cluster) -> Table {
+fn nodes_table(cluster: &api::Cluster) -> Table {
     let mut table =
         Table::new(&["ID", "NAME", "ROLE", "STATE", "ADMIN", "PEER", "LAG", "CONFIG", "BUILD", "FORMAT"]);
     for node in &cluster.nodes {
         let [name, role, admin, peer] = [&node.name, &node.role, &node.admin, &node.peer].map(String::clone);
         let state = format!("{}{}", node.state, if node.draining { ", draining" } else { "" });
-        // A newer build can use its own format only once all nodes support it.
+        // A node may support a newer storage format than the cluster uses, because the format is upgraded
+        // only once all nodes support it.
         let format = match node.format {
             Some(supported) if supported > cluster.format => format!("{} of {supported}", cluster.format),
             supported => or_dash(&supported),
@@ -246,7 +247,7 @@ fn no_leader_message(cluster: &api::Cluster) -> String {
     )
 }
 
-fn members(member: &api::Member) -> Table {
+fn member_table(member: &api::Member) -> Table {
     let mut table = Table::new(&["ID", "NAME", "ROLE", "PEER"]);
     table.row([member.id.to_string(), or_dash(&member.name), or_dash(&member.role), or_dash(&member.peer)]);
     table
@@ -270,9 +271,9 @@ async fn add(client: &Client, output: Format, address: &str, learner: bool) -> R
         }
         value["role"] = node.role.as_str().into();
         member.role = Some(node.role);
-        tokio::time::sleep(PROGRESS_PERIOD).await;
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
     }
-    show(output, &value, || members(&member))
+    show(output, &value, || member_table(&member))
 }
 
 async fn remove(client: &Client, id: u64) -> Result<(), CliError> {
@@ -312,7 +313,7 @@ async fn drain(client: &Client) -> Result<(), CliError> {
     }
 }
 
-const KEY_REQUIRED: &str = "Its certificates are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
+const ENCRYPTION_KEY_NOTICE: &str = "Its certificates are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
     else of `secrets.key` in a node's data folder.";
 
 /// Server-side timeout for a restore. The client waits slightly longer, for both backups and restores.
@@ -328,7 +329,7 @@ async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Re
     let summary = offline::inspect(&reply.body).map_err(unsound)?;
     eprintln!("{BACKUP_EXCLUSIONS_NOTICE}");
     if summary["secrets"] != 0 {
-        eprintln!("{KEY_REQUIRED}");
+        eprintln!("{ENCRYPTION_KEY_NOTICE}");
     }
     if file == Path::new("-") {
         eprintln!(

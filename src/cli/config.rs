@@ -23,11 +23,11 @@ use crate::{
 };
 
 /// Maximum number of attempts for a change that keeps conflicting with concurrent changes.
-const TRIES_MAX: u32 = 20;
+const CONFLICT_ATTEMPTS_MAX: u32 = 20;
 
 /// Documents above this size get a server-side timeout of 30 s and a slightly longer client timeout.
-const LARGE_BYTES: usize = 256 << 10;
-const LARGE_TIMEOUT: Duration = Duration::from_secs(35);
+const LARGE_DOCUMENT_BYTES: usize = 256 << 10;
+const LARGE_DOCUMENT_TIMEOUT: Duration = Duration::from_secs(35);
 
 #[derive(Subcommand)]
 pub(super) enum Config {
@@ -126,7 +126,7 @@ impl Config {
     ) -> Result<(), CliError> {
         match self {
             Self::Get { version, part, secrets, stale } => {
-                let reply = client.call(&get(part.as_deref(), version, secrets, stale)).await?;
+                let reply = client.call(&get_document_call(part.as_deref(), version, secrets, stale)).await?;
                 let text = String::from_utf8_lossy(&reply.body);
                 if output != Format::Json {
                     return print(&text);
@@ -152,12 +152,13 @@ impl Config {
             }
             Self::Remove { part } => print_apply_result(
                 output,
-                &propose(client, &Call::new(Method::DELETE, path(Some(&part))), None).await?,
+                &submit_change(client, &Call::new(Method::DELETE, document_api_path(Some(&part))), None)
+                    .await?,
             ),
             Self::Diff { a, b, part, stale } => diff(client, a, b, part.as_deref(), stale).await,
             Self::Edit => edit(client, output, environment).await,
             Self::Schema => print(&format!("{:#}\n", config::check::schema())),
-            Self::Log { part, stale } => log(client, output, part.as_deref(), stale).await,
+            Self::Log { part, stale } => print_version_history(client, output, part.as_deref(), stale).await,
             Self::Status => {
                 let (status, value) =
                     fetch::<api::DocumentStatus>(client, &Call::get("/v1/config/status")).await?;
@@ -169,23 +170,23 @@ impl Config {
                     }
                     table
                 })?;
-                show_containers(output, status.containers)
+                print_container_problems(output, status.containers)
             }
             Self::Rollback { version: None, part } => {
-                log(client, output, part.as_deref(), false).await?;
+                print_version_history(client, output, part.as_deref(), false).await?;
                 Err(CliError::Usage("specify a version: gogate config rollback N".into()))
             }
             Self::Rollback { version: Some(version), part } => {
                 let body = json!(api::Rollback { version, part });
                 let call = Call::new(Method::POST, "/v1/config/rollback").json(&body);
-                print_apply_result(output, &propose(client, &call, None).await?)
+                print_apply_result(output, &submit_change(client, &call, None).await?)
             }
         }
     }
 }
 
 /// Prints container problems as a second table of `config status`. JSON and YAML output already include them.
-fn show_containers(output: Format, notices: Vec<api::ContainerNotice>) -> Result<(), CliError> {
+fn print_container_problems(output: Format, notices: Vec<api::ContainerNotice>) -> Result<(), CliError> {
     if output != Format::Table || notices.is_empty() {
         return Ok(());
     }
@@ -199,7 +200,12 @@ fn show_containers(output: Format, notices: Vec<api::ContainerNotice>) -> Result
     })
 }
 
-async fn log(client: &Client, output: Format, part: Option<&str>, stale: bool) -> Result<(), CliError> {
+async fn print_version_history(
+    client: &Client,
+    output: Format,
+    part: Option<&str>,
+    stale: bool,
+) -> Result<(), CliError> {
     let part = part.map_or_else(String::new, |part| format!("&part={part}"));
     let (versions, value) =
         fetch::<Vec<api::Version>>(client, &Call::get(format!("/v1/config/versions?stale={stale}{part}")))
@@ -218,13 +224,13 @@ fn part_name(name: &str) -> Result<String, &'static str> {
 }
 
 /// Returns the API path of a part, or of the whole document if `part` is `None`.
-fn path(part: Option<&str>) -> String {
+fn document_api_path(part: Option<&str>) -> String {
     part.map_or_else(|| "/v1/config".to_owned(), |part| format!("/v1/config/parts/{part}"))
 }
 
-fn get(part: Option<&str>, version: Option<u64>, secrets: bool, stale: bool) -> Call {
+fn get_document_call(part: Option<&str>, version: Option<u64>, secrets: bool, stale: bool) -> Call {
     let version = version.map_or_else(String::new, |version| format!("&version={version}"));
-    Call::get(format!("{}?secrets={secrets}&stale={stale}{version}", path(part)))
+    Call::get(format!("{}?secrets={secrets}&stale={stale}{version}", document_api_path(part)))
 }
 
 async fn apply(
@@ -244,7 +250,7 @@ async fn apply(
         Scope::ByFile | Scope::Whole => None,
     };
     // The request fails if no document exists yet. The change summary is then omitted.
-    let before = match client.call(&get(part, None, false, true)).await {
+    let before = match client.call(&get_document_call(part, None, false, true)).await {
         Ok(reply) => Outline::parse(&String::from_utf8_lossy(&reply.body)),
         Err(_) => None,
     };
@@ -259,10 +265,10 @@ async fn apply(
         }
     }
     let changes = before.zip(Outline::parse(&content)).map(|(old, new)| old.changes_to(&new));
-    let value = match put(client, part, &content, dry_run, if_version).await {
+    let value = match put_document(client, part, &content, dry_run, if_version).await {
         // Older releases have no API for parts, so replace the whole document instead.
         Err(client::Error::Refused { status: 404, .. }) if part == Some(DEFAULT_PART) => {
-            put(client, None, &content, dry_run, if_version).await
+            put_document(client, None, &content, dry_run, if_version).await
         }
         value => value,
     }?;
@@ -278,26 +284,26 @@ async fn apply(
     }
 }
 
-async fn put(
+async fn put_document(
     client: &Client,
     part: Option<&str>,
     content: &str,
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<Value, client::Error> {
-    let is_large = content.len() > LARGE_BYTES;
-    let client = &if is_large { client.with_timeout(LARGE_TIMEOUT) } else { client.clone() };
+    let is_large = content.len() > LARGE_DOCUMENT_BYTES;
+    let client = &if is_large { client.with_timeout(LARGE_DOCUMENT_TIMEOUT) } else { client.clone() };
     let query = match (dry_run, is_large) {
         (false, false) => "",
         (true, false) => "?dry_run",
         (false, true) => "?timeout=30s",
         (true, true) => "?dry_run&timeout=30s",
     };
-    let mut call = Call::new(Method::PUT, format!("{}{query}", path(part)));
+    let mut call = Call::new(Method::PUT, format!("{}{query}", document_api_path(part)));
     call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
     call.body = content.to_owned().into();
     if !dry_run {
-        return propose(client, &call, if_version).await;
+        return submit_change(client, &call, if_version).await;
     }
     let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
     client.call(&call).await?.json()
@@ -320,7 +326,11 @@ async fn warn_of_certificates(client: &Client) {
 ///
 /// A paused node might process the request much later. The request is therefore conditional on `if_version`,
 /// or by default on the version that is current when it is sent.
-async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Result<Value, client::Error> {
+async fn submit_change(
+    client: &Client,
+    call: &Call,
+    if_version: Option<u64>,
+) -> Result<Value, client::Error> {
     let mut tries = 0;
     loop {
         let version = match if_version {
@@ -330,13 +340,14 @@ async fn propose(client: &Client, call: &Call, if_version: Option<u64>) -> Resul
         tries += 1;
         match client.call(&call.clone().once().if_version(version)).await {
             // A concurrent change was applied first. Retry on top of the new version.
-            Err(client::Error::Refused { status: 412, .. }) if if_version.is_none() && tries < TRIES_MAX => {}
+            Err(client::Error::Refused { status: 412, .. })
+                if if_version.is_none() && tries < CONFLICT_ATTEMPTS_MAX => {}
             reply => return reply?.json(),
         }
     }
 }
 
-/// Returns `None` if no document has been applied yet.
+/// Returns the current version of the gateway document, or `None` if no document has been applied yet.
 async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
     let versions: Vec<api::Version> = fetch::get(client, "/v1/config/versions").await?;
     Ok(versions.first().map(|newest| newest.version))
@@ -402,7 +413,7 @@ async fn load_diff_side(
             }
         },
     };
-    let reply = match client.call(&get(None, version, false, stale)).await {
+    let reply = match client.call(&get_document_call(None, version, false, stale)).await {
         // No document exists yet, so compare with an empty file.
         Err(client::Error::Refused { status: 404, .. }) if version.is_none() => {
             return Ok(("/dev/null".into(), String::new()));
@@ -422,9 +433,9 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
         version.ok_or_else(|| CliError::Failed("there is no gateway document yet: apply one".into()))?;
     // A user who may not read secrets edits the redacted document. A redaction placeholder that is left in
     // place keeps the stored secret.
-    let reply = match client.call(&get(None, Some(version), true, false)).await {
+    let reply = match client.call(&get_document_call(None, Some(version), true, false)).await {
         Ok(reply) => reply,
-        Err(_) => client.call(&get(None, Some(version), false, false)).await?,
+        Err(_) => client.call(&get_document_call(None, Some(version), false, false)).await?,
     };
     let mut file = tempfile::Builder::new()
         .prefix("gogate-")

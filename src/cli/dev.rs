@@ -38,18 +38,18 @@ const SAMPLE_PORT: u16 = 9101;
 const EXTRA_SAMPLE_PORT: u16 = 9105;
 
 /// The service name of each sample instance.
-const SAMPLES: [&str; 3] = ["hello", "hello", "time"];
+const SAMPLE_SERVICE_NAMES: [&str; 3] = ["hello", "hello", "time"];
 
 /// Maximum time for the cluster to become ready.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Interval between readiness checks.
-const POLL: Duration = Duration::from_millis(50);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Grace period between SIGTERM and SIGKILL.
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
 
-const GATEWAY: &str = "\
+const SAMPLE_GATEWAY_DOCUMENT: &str = "\
 # The gateway document: one for the whole cluster. Change it, then: gogate config apply FILE
 listeners:
   web: { address: \"127.0.0.1:8080\" }   # each node of `gogate dev` opens the address in its own node file instead
@@ -121,7 +121,7 @@ impl Dev {
             }
         }?;
         let dir = dir.canonicalize().map_err(|error| directory_error(&dir, &error))?;
-        let _lock = lock(&dir)?;
+        let _lock = lock_directory(&dir)?;
 
         let (end, ended) = mpsc::channel(16);
         let mut processes = Processes { running: Vec::new(), ended, end };
@@ -150,7 +150,7 @@ impl Dev {
         processes: &mut Processes,
     ) -> Result<(), CliError> {
         let mut ports = PortAllocator::default();
-        let nodes = self.nodes(dir, &mut ports)?;
+        let nodes = self.load_or_create_nodes(dir, &mut ports)?;
         if let Some(first) = nodes.first() {
             print_line(&format!("web console: http://{}/", first.admin));
         }
@@ -163,7 +163,7 @@ impl Dev {
         }
         let admin: Vec<String> = nodes.iter().map(|node| format!("http://{}", node.admin)).collect();
         let admin = admin.join(",");
-        for (index, name) in SAMPLES.iter().enumerate() {
+        for (index, name) in SAMPLE_SERVICE_NAMES.iter().enumerate() {
             let listen = format!("127.0.0.1:{}", ports.allocate(SAMPLE_PORT)?);
             let args = ["sample", "--name", name, "--listen", &listen, "--admin", &admin].map(String::from);
             processes.start(&format!("{name}-{}", index + 1), &args, dir, environment, false)?;
@@ -172,7 +172,7 @@ impl Dev {
         let secure = secure_port(&admin).await;
         print_line(&format!(
             "\n{}",
-            guide(&nodes, processes, &admin, ports.allocate(EXTRA_SAMPLE_PORT)?, secure)?
+            startup_guide(&nodes, processes, &admin, ports.allocate(EXTRA_SAMPLE_PORT)?, secure)?
         ));
         loop {
             let (running, status) = processes.next_exit().await;
@@ -181,7 +181,7 @@ impl Dev {
     }
 
     /// Loads the node files in `dir`, or creates them if any is missing.
-    fn nodes(&self, dir: &Path, ports: &mut PortAllocator) -> Result<Vec<Node>, CliError> {
+    fn load_or_create_nodes(&self, dir: &Path, ports: &mut PortAllocator) -> Result<Vec<Node>, CliError> {
         let names: Vec<String> = (1..=self.nodes).map(|number| format!("n{number}")).collect();
         let file = |name: &str| dir.join(name).join("node.yaml");
         if names.iter().all(|name| file(name).exists()) {
@@ -189,8 +189,11 @@ impl Dev {
         }
         let gateway = dir.join("gateway.yaml");
         if !gateway.exists() {
-            std::fs::write(&gateway, GATEWAY.replace("SECURE", &ports.allocate(HTTPS_PORT)?.to_string()))
-                .map_err(|error| directory_error(&gateway, &error))?;
+            std::fs::write(
+                &gateway,
+                SAMPLE_GATEWAY_DOCUMENT.replace("SECURE", &ports.allocate(HTTPS_PORT)?.to_string()),
+            )
+            .map_err(|error| directory_error(&gateway, &error))?;
         }
         let mut nodes = Vec::new();
         for (name, number) in names.into_iter().zip(0..) {
@@ -236,7 +239,7 @@ impl Dev {
                             node.name
                         )));
                     }
-                    tokio::time::sleep(POLL).await;
+                    tokio::time::sleep(READINESS_POLL_INTERVAL).await;
                 }
             }
         }
@@ -257,7 +260,7 @@ async fn secure_port(admin: &str) -> Option<u16> {
         if all.iter().find(|one| one.name == "local")?.state == "active" {
             return Some(port);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(READINESS_POLL_INTERVAL).await;
     }
     None
 }
@@ -274,7 +277,7 @@ fn create_private_dir(dir: &Path) -> std::io::Result<()> {
 }
 
 /// Locks the directory until the returned file is dropped, so that two clusters cannot share ports and data.
-fn lock(dir: &Path) -> Result<File, CliError> {
+fn lock_directory(dir: &Path) -> Result<File, CliError> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
     let file = file.map_err(|error| directory_error(&path, &error))?;
@@ -298,19 +301,19 @@ fn exit_message(running: &ChildProcess, status: Option<ExitStatus>, nodes: &[Nod
     match nodes.iter().find(|node| node.name == *name) {
         None => format!("{name} (pid {pid}) {how}"),
         Some(node) => {
-            let back = format!("{} serve --config {}", program(), node.file.display());
+            let back = format!("{} serve --config {}", executable_path(), node.file.display());
             format!("{name} (pid {pid}) {how}; the others keep running. To restart it: {back}")
         }
     }
 }
 
 /// Returns the path of this executable, for use in suggested shell commands.
-fn program() -> String {
+fn executable_path() -> String {
     std::env::current_exe().map_or_else(|_| "gogate".into(), |path| path.display().to_string())
 }
 
 /// Builds the startup guide, with the node addresses and five example commands.
-fn guide(
+fn startup_guide(
     nodes: &[Node],
     processes: &Processes,
     admin: &str,
@@ -321,7 +324,7 @@ fn guide(
         return Err(CliError::Usage("--nodes is at least 1".into()));
     };
     let second = nodes.get(1).unwrap_or(first);
-    let gogate = program();
+    let gogate = executable_path();
     let mut text = format!(
         "See it in a browser: http://{}/\n\n{:<6}{:<9}{:<25}{:<25}{}\n",
         first.admin, "node", "pid", "web", "admin", "peer"
@@ -432,19 +435,19 @@ impl Processes {
         loop {
             // This struct holds a sender itself, so the channel is never closed.
             let Some((pid, status)) = self.ended.recv().await else { std::future::pending().await };
-            if let Some(running) = self.forget(pid) {
+            if let Some(running) = self.remove_child(pid) {
                 return (running, status);
             }
         }
     }
 
-    fn forget(&mut self, pid: i32) -> Option<ChildProcess> {
+    fn remove_child(&mut self, pid: i32) -> Option<ChildProcess> {
         let index = self.running.iter().position(|running| running.pid == pid)?;
         Some(self.running.remove(index))
     }
 
     fn early_exit_error(&mut self, pid: i32, status: Option<ExitStatus>, node: &Node) -> CliError {
-        let name = self.forget(pid).map_or_else(|| pid.to_string(), |running| running.name);
+        let name = self.remove_child(pid).map_or_else(|| pid.to_string(), |running| running.name);
         let how = status.map_or_else(String::new, |status| format!(" ({status})"));
         let dir = node.file.parent().and_then(Path::parent).unwrap_or(Path::new("."));
         let log = dir.join(format!("{name}.log"));

@@ -62,12 +62,12 @@ fn steps_table(explained: &api::Explanation) -> Table {
     for (step, result) in [
         ("listener", format!("{} ({})", explained.listener, explained.address)),
         ("route", explained.route.clone().unwrap_or_default()),
-        ("policies", explained.steps.iter().map(step).collect::<Vec<_>>().join(", ")),
+        ("policies", explained.steps.iter().map(format_policy_step).collect::<Vec<_>>().join(", ")),
         ("of listener", explained.listener_policies.join(", ")),
         ("without", explained.without.join(", ")),
         ("service", service),
         ("path", explained.path.clone().unwrap_or_default()),
-        ("response", explained.response.as_ref().map(response).unwrap_or_default()),
+        ("response", explained.response.as_ref().map(format_response).unwrap_or_default()),
     ] {
         if !result.is_empty() {
             table.row([step.into(), result]);
@@ -77,12 +77,12 @@ fn steps_table(explained: &api::Explanation) -> Table {
 }
 
 /// Formats a policy step, such as `login.jwt` or `inside.any_of(office | login)`.
-fn step(api::PolicyStep { policy, kind, members, .. }: &api::PolicyStep) -> String {
+fn format_policy_step(api::PolicyStep { policy, kind, members, .. }: &api::PolicyStep) -> String {
     let members = if members.is_empty() { String::new() } else { format!("({})", members.join(" | ")) };
     format!("{policy}.{kind}{members}")
 }
 
-fn response(response: &api::OwnResponse) -> String {
+fn format_response(response: &api::OwnResponse) -> String {
     let mut text = format!("{}: {}", response.status, response.detail);
     for (value, word) in [(&response.allow, "allowed"), (&response.location, "to")] {
         if let Some(value) = value {

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The maximum number of files that one glob pattern expands to.
-const FILES_MAX: usize = 1000;
+const GLOB_MATCHES_MAX: usize = 1000;
 
 #[derive(Args)]
 pub(super) struct Import {
@@ -96,7 +96,7 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
         let mut next = Vec::new();
         for directory in &paths {
             let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
-            for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(FILES_MAX) {
+            for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(GLOB_MATCHES_MAX) {
                 let name = entry.file_name();
                 let is_hidden = name.as_encoded_bytes().starts_with(b".");
                 if !is_hidden && glob_matches(text.as_bytes(), name.as_encoded_bytes()) {
@@ -105,7 +105,7 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
             }
         }
         next.sort();
-        next.truncate(FILES_MAX);
+        next.truncate(GLOB_MATCHES_MAX);
         paths = next;
     }
     paths.retain(|path| path.is_file());

@@ -19,7 +19,8 @@ pub(super) fn local_node_client(environment: &Environment) -> Result<Client, Cli
     if !url.starts_with("https:") {
         return Ok(Client::new([url], None)?);
     }
-    // Skip verification, because the node's certificate covers only its external name. No secret is sent.
+    // Skip TLS certificate verification, because the node's certificate covers only its external name. No
+    // secret is sent.
     let tls = tls::for_service(false, None, None, &["http/1.1"]);
     Ok(Client::with_tls([url], None, tls.map_err(|(problem, _)| CliError::Failed(problem))?)?)
 }
@@ -30,7 +31,8 @@ pub(super) async fn ready(client: &Client) -> Result<(), CliError> {
     if reply.status.is_success() {
         return Ok(());
     }
-    // Request the reasons only after a failure, because the verbose check is slower.
+    // Request the reasons why the node is not ready only after a failure, because the verbose readiness check
+    // is slower.
     let reply = client.send(&Call::get("/readyz?verbose")).await?;
     Err(CliError::Failed(String::from_utf8_lossy(&reply.body).trim().to_owned()))
 }

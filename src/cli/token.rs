@@ -19,7 +19,7 @@ use crate::config::{
 };
 
 /// Prefix that lets users and secret scanners recognize a gogate token.
-const PREFIX: &str = "ggt_";
+const TOKEN_PREFIX: &str = "ggt_";
 
 #[derive(Subcommand)]
 pub(super) enum Token {
@@ -64,7 +64,7 @@ impl Token {
         if let Some(wrong) = services.iter().find(|text| ServicePattern::new(text).is_none()) {
             return Err(CliError::Usage(format!("--service {wrong}: `*` is only allowed at the end")));
         }
-        let token = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
+        let token = format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
         let sha256 = sha256_hex(&token);
         let mut entry = format!("- {{ name: {name}, sha256: \"{sha256}\", role: {role}");
         let lists = [("services", services), ("hosts", hosts), ("endpoints", endpoints)];

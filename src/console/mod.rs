@@ -20,9 +20,9 @@ pub struct File {
     pub content: &'static [u8],
 }
 
-const HTML: &str = "text/html; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const STYLE: &str = "text/css; charset=utf-8";
+const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
+const SCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
+const STYLE_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 
 macro_rules! files {
     ($($kind:ident $name:literal,)*) => {
@@ -31,31 +31,31 @@ macro_rules! files {
 }
 
 const FILES: &[File] = files![
-    HTML "index.html",
-    STYLE "style.css",
-    SCRIPT "api.js",
-    SCRIPT "app.js",
-    SCRIPT "budgets.js",
-    SCRIPT "certificates.js",
-    SCRIPT "compare.js",
-    SCRIPT "configuration.js",
-    SCRIPT "diff.js",
-    SCRIPT "dom.js",
-    SCRIPT "draft.js",
-    SCRIPT "editor.js",
-    SCRIPT "events.js",
-    SCRIPT "explain.js",
-    SCRIPT "failures.js",
-    SCRIPT "history.js",
-    SCRIPT "overlaps.js",
-    SCRIPT "overview.js",
-    SCRIPT "parts.js",
-    SCRIPT "routes.js",
-    SCRIPT "services.js",
-    SCRIPT "session.js",
-    SCRIPT "table.js",
-    SCRIPT "text.js",
-    SCRIPT "traffic.js",
+    HTML_CONTENT_TYPE "index.html",
+    STYLE_CONTENT_TYPE "style.css",
+    SCRIPT_CONTENT_TYPE "api.js",
+    SCRIPT_CONTENT_TYPE "app.js",
+    SCRIPT_CONTENT_TYPE "budgets.js",
+    SCRIPT_CONTENT_TYPE "certificates.js",
+    SCRIPT_CONTENT_TYPE "compare.js",
+    SCRIPT_CONTENT_TYPE "configuration.js",
+    SCRIPT_CONTENT_TYPE "diff.js",
+    SCRIPT_CONTENT_TYPE "dom.js",
+    SCRIPT_CONTENT_TYPE "draft.js",
+    SCRIPT_CONTENT_TYPE "editor.js",
+    SCRIPT_CONTENT_TYPE "events.js",
+    SCRIPT_CONTENT_TYPE "explain.js",
+    SCRIPT_CONTENT_TYPE "failures.js",
+    SCRIPT_CONTENT_TYPE "history.js",
+    SCRIPT_CONTENT_TYPE "overlaps.js",
+    SCRIPT_CONTENT_TYPE "overview.js",
+    SCRIPT_CONTENT_TYPE "parts.js",
+    SCRIPT_CONTENT_TYPE "routes.js",
+    SCRIPT_CONTENT_TYPE "services.js",
+    SCRIPT_CONTENT_TYPE "session.js",
+    SCRIPT_CONTENT_TYPE "table.js",
+    SCRIPT_CONTENT_TYPE "text.js",
+    SCRIPT_CONTENT_TYPE "traffic.js",
 ];
 
 /// Looks up an embedded file by name.

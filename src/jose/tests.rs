@@ -11,7 +11,7 @@ fn all_algorithms() -> Vec<Algorithm> {
     ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect()
 }
 
-fn set(keys: &serde_json::Value, algorithms: &[Algorithm]) -> Result<KeySet, Refusal> {
+fn parse_key_set(keys: &serde_json::Value, algorithms: &[Algorithm]) -> Result<KeySet, Refusal> {
     KeySet::of_jwks(serde_json::json!({ "keys": [keys] }).to_string().as_bytes(), algorithms)
 }
 
@@ -23,14 +23,14 @@ fn the_signatures_of_rfc_7515_and_7520_verify_with_their_own_algorithm_alone() {
         let name = vector["name"].as_str().unwrap();
         if vector["applies"] == false {
             assert!(
-                set(&vector["key"], &all_algorithms()).is_err(),
+                parse_key_set(&vector["key"], &all_algorithms()).is_err(),
                 "{name}: a key for an unsupported algorithm must be rejected"
             );
             continue;
         }
         let expected = algorithm(vector["algorithm"].as_str().unwrap()).unwrap();
         let (message, signature) = vector["token"].as_str().unwrap().rsplit_once('.').unwrap();
-        let keys = set(&vector["key"], &all_algorithms()).unwrap();
+        let keys = parse_key_set(&vector["key"], &all_algorithms()).unwrap();
         for algorithm in all_algorithms() {
             let verifies = keys
                 .candidates(vector["key"]["kid"].as_str(), algorithm)
@@ -46,16 +46,16 @@ fn the_signatures_of_rfc_7515_and_7520_verify_with_their_own_algorithm_alone() {
 fn a_key_is_bound_to_the_policys_algorithms_and_its_own() {
     let vectors: serde_json::Value = serde_json::from_str(VECTORS).unwrap();
     let mut key = vectors["vectors"][1]["key"].clone();
-    let keys = set(&key, &[Algorithm::PS256]).unwrap();
+    let keys = parse_key_set(&key, &[Algorithm::PS256]).unwrap();
     assert_eq!(keys.candidates(None, Algorithm::RS256).count(), 0);
     assert_eq!(keys.candidates(None, Algorithm::PS256).count(), 1);
     key["alg"] = "RS512".into();
-    let (problem, why) = set(&key, &[Algorithm::PS256]).unwrap_err();
+    let (problem, why) = parse_key_set(&key, &[Algorithm::PS256]).unwrap_err();
     assert_eq!(problem, "the JWK set has no key for PS256");
     assert_eq!(why.as_deref(), Some("its first key: it is for other algorithms, RS512"));
     key["alg"] = "RS256".into();
     key["use"] = "enc".into();
-    assert!(set(&key, &all_algorithms()).is_err());
+    assert!(parse_key_set(&key, &all_algorithms()).is_err());
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn unusable_jwks_keys_are_ignored_with_a_reason() {
         ),
         (serde_json::json!(7), "it is not a JWK"),
     ] {
-        let (_, why) = set(&key, &all_algorithms()).unwrap_err();
+        let (_, why) = parse_key_set(&key, &all_algorithms()).unwrap_err();
         assert_eq!(why.unwrap(), format!("its first key: {expected}"), "{key}");
     }
     assert_eq!(KeySet::of_jwks(b"{}", &all_algorithms()).unwrap_err().0, "this is not a JWK set");
@@ -96,7 +96,7 @@ fn unusable_jwks_keys_are_ignored_with_a_reason() {
 fn ed25519_is_accepted_as_an_alias_of_eddsa() {
     let key = serde_json::json!({"kty": "OKP", "crv": "Ed25519", "alg": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"});
     assert_eq!(algorithm("Ed25519"), Some(Algorithm::EdDSA));
-    assert_eq!(set(&key, &all_algorithms()).unwrap().candidates(None, Algorithm::EdDSA).count(), 1);
+    assert_eq!(parse_key_set(&key, &all_algorithms()).unwrap().candidates(None, Algorithm::EdDSA).count(), 1);
 }
 
 #[test]
@@ -121,18 +121,21 @@ fn the_key_id_selects_keys_only_in_a_jwk_set() {
 
 #[test]
 fn a_pem_must_be_a_public_key_that_the_algorithms_can_use() {
-    const PRIVATE: &str = include_str!("../../tests/data/rsa.private.pem");
-    const RSA: &str = include_str!("../../tests/data/rsa.public.pem");
-    const EC: &str = include_str!("../../tests/data/ec.public.pem");
-    const ED: &str = include_str!("../../tests/data/ed25519.public.pem");
-    for (pem, algorithm) in
-        [(RSA, Algorithm::RS256), (RSA, Algorithm::PS512), (EC, Algorithm::ES256), (ED, Algorithm::EdDSA)]
-    {
+    const RSA_PRIVATE_PEM: &str = include_str!("../../tests/data/rsa.private.pem");
+    const RSA_PUBLIC_PEM: &str = include_str!("../../tests/data/rsa.public.pem");
+    const EC_PUBLIC_PEM: &str = include_str!("../../tests/data/ec.public.pem");
+    const ED25519_PUBLIC_PEM: &str = include_str!("../../tests/data/ed25519.public.pem");
+    for (pem, algorithm) in [
+        (RSA_PUBLIC_PEM, Algorithm::RS256),
+        (RSA_PUBLIC_PEM, Algorithm::PS512),
+        (EC_PUBLIC_PEM, Algorithm::ES256),
+        (ED25519_PUBLIC_PEM, Algorithm::EdDSA),
+    ] {
         let keys = KeySet::of_pem(pem, &[algorithm]).unwrap();
         assert_eq!(keys.candidates(Some("any"), algorithm).count(), 1);
     }
     for (pem, algorithms, expected) in [
-        (PRIVATE, all_algorithms(), "this is a private key, which only the issuer may have"),
+        (RSA_PRIVATE_PEM, all_algorithms(), "this is a private key, which only the issuer may have"),
         (
             "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----",
             all_algorithms(),
@@ -144,8 +147,16 @@ fn a_pem_must_be_a_public_key_that_the_algorithms_can_use() {
             all_algorithms(),
             "this PEM holds no RSA, EC or Ed25519 public key",
         ),
-        (EC, vec![Algorithm::RS256], "none of the policy's algorithms can be verified with this key"),
-        (RSA, vec![Algorithm::HS256], "none of the policy's algorithms can be verified with this key"),
+        (
+            EC_PUBLIC_PEM,
+            vec![Algorithm::RS256],
+            "none of the policy's algorithms can be verified with this key",
+        ),
+        (
+            RSA_PUBLIC_PEM,
+            vec![Algorithm::HS256],
+            "none of the policy's algorithms can be verified with this key",
+        ),
     ] {
         assert_eq!(KeySet::of_pem(pem, &algorithms).unwrap_err().0, expected);
     }

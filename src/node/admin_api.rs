@@ -53,7 +53,8 @@ impl AdminApi {
         Ok(Self { start, stop, ended })
     }
 
-    /// Enables all calls. The API is stopped before the components that its handlers use.
+    /// Makes the admin API serve all calls once startup is complete. At shutdown, the API stops before the
+    /// components that its handlers use.
     pub(super) fn open(mut self, context: Context, watches: Arc<Watches>, components: &mut Components) {
         let _ = self.start.context.set(context);
         components.on_stop(async move {

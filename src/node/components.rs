@@ -9,10 +9,10 @@ use tokio::task::{Id, JoinSet};
 pub(super) struct Components {
     tasks: JoinSet<()>,
     names: HashMap<Id, &'static str>,
-    stops: Vec<Stop>,
+    stops: Vec<ShutdownAction>,
 }
 
-type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
+type ShutdownAction = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Components {
     /// Spawns a task that must run as long as the node, and is aborted at shutdown.

@@ -34,10 +34,10 @@ use crate::{
 };
 
 /// Interval and timeout of the quorum check.
-const QUORUM_PERIOD: Duration = Duration::from_secs(2);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Retry interval of the quorum check until it first succeeds.
-const QUORUM_RETRY: Duration = Duration::from_millis(50);
+const QUORUM_CHECK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The dependencies that the control plane's components share.
 pub(super) struct ControlPlane {
@@ -173,9 +173,9 @@ async fn notify_watchers(cluster: Cluster, watches: Arc<Watches>, changes: Chang
     }
 }
 
-/// Waits until this process can replace the old one, which means that it runs a document or the cluster has
-/// none. A temporary node starts empty and must catch up first. If this takes too long, the old process kills
-/// this one.
+/// During a binary upgrade, waits until this process has activated the gateway document, or the cluster has
+/// no document. A temporary node starts empty and must catch up first. If this takes too long, the old
+/// process kills the new process.
 async fn wait_until_serving(
     cluster: &Cluster,
     published: &Published,
@@ -189,24 +189,24 @@ async fn wait_until_serving(
         if (runs && !is_temporary) || (is_caught_up && (runs || is_empty())) {
             return;
         }
-        tokio::time::sleep(QUORUM_RETRY).await;
+        tokio::time::sleep(QUORUM_CHECK_RETRY_DELAY).await;
     }
 }
 
 /// Signals when this node has first caught up with the cluster, and then logs each loss and recovery of the
 /// quorum.
 async fn watch_quorum(cluster: Cluster, caught_up: watch::Sender<bool>) {
-    while cluster.linearizable(QUORUM_PERIOD).await.is_err() {
-        tokio::time::sleep(QUORUM_RETRY).await;
+    while cluster.linearizable(QUORUM_CHECK_INTERVAL).await.is_err() {
+        tokio::time::sleep(QUORUM_CHECK_RETRY_DELAY).await;
     }
     caught_up.send_replace(true);
     let mut reachable = true;
     loop {
         let before = cluster.applied();
-        tokio::time::sleep(QUORUM_PERIOD).await;
+        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
         // Newly committed entries prove that there is a quorum, without a call to the leader.
         let has_progressed = reachable && cluster.applied() > before && cluster.leader().is_some();
-        match if has_progressed { Ok(()) } else { cluster.linearizable(QUORUM_PERIOD).await } {
+        match if has_progressed { Ok(()) } else { cluster.linearizable(QUORUM_CHECK_INTERVAL).await } {
             Ok(()) if !reachable => info!("quorum restored"),
             Err(error) if reachable => {
                 warn!(reason = %error.reason, "no quorum: this node serves its last known state");

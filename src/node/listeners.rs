@@ -21,7 +21,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The file in the data directory that stores the admin API's URL. A container health check needs it, because
 /// the check sees the node's environment but not its flags.
-const ADMIN_URL: &str = "admin-url";
+const ADMIN_URL_FILE: &str = "admin-url";
 
 /// Listens on `address`, reusing a socket inherited from the previous process if there is one.
 pub(super) fn listen(
@@ -94,7 +94,7 @@ pub(super) async fn own_address(config: &NodeConfig) -> String {
         if let Some(own) = named.find(|own| !own.ip().is_loopback()) {
             return own.to_string();
         }
-        warn!("peer.advertise is not set, and no name in cluster.peers is known yet: waiting for DNS");
+        warn!("peer.advertise is not set, and no name in cluster.peers resolves yet: waiting for DNS");
         sleep(LOOKUP_TIMEOUT).await;
     }
 }
@@ -103,7 +103,7 @@ pub(super) async fn own_address(config: &NodeConfig) -> String {
 pub async fn own_ip(others: &[String]) -> Option<IpAddr> {
     for other in others {
         let found = timeout(LOOKUP_TIMEOUT, lookup_host(other)).await;
-        let own = found.into_iter().flatten().flatten().find_map(|other| address_towards(other).ok());
+        let own = found.into_iter().flatten().flatten().find_map(|other| source_ip_for_peer(other).ok());
         if own.is_some() {
             return own;
         }
@@ -112,7 +112,7 @@ pub async fn own_ip(others: &[String]) -> Option<IpAddr> {
 }
 
 /// Returns the source address of the route to `peer`, without sending a packet.
-fn address_towards(peer: SocketAddr) -> io::Result<IpAddr> {
+fn source_ip_for_peer(peer: SocketAddr) -> io::Result<IpAddr> {
     let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(peer)?;
@@ -121,18 +121,18 @@ fn address_towards(peer: SocketAddr) -> io::Result<IpAddr> {
 
 /// Saves the local URL of the admin API in the data directory.
 pub(super) fn write_admin_url(data_dir: &Path, listen: SocketAddr, has_tls: bool) -> io::Result<()> {
-    fs::write(data_dir.join(ADMIN_URL), url(listen, has_tls))
+    fs::write(data_dir.join(ADMIN_URL_FILE), local_url(listen, has_tls))
 }
 
 /// Returns the local URL of the node's admin API. The URL that the node saved takes precedence, because flags
 /// may have overridden `config`.
 #[must_use]
 pub fn admin_url(config: &NodeConfig) -> String {
-    let written = fs::read_to_string(config.data_dir.join(ADMIN_URL));
-    written.unwrap_or_else(|_| url(config.admin_listen, config.admin_tls.is_some()))
+    let written = fs::read_to_string(config.data_dir.join(ADMIN_URL_FILE));
+    written.unwrap_or_else(|_| local_url(config.admin_listen, config.admin_tls.is_some()))
 }
 
-fn url(mut listen: SocketAddr, has_tls: bool) -> String {
+fn local_url(mut listen: SocketAddr, has_tls: bool) -> String {
     match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),

@@ -36,9 +36,9 @@ use crate::config::node::{AccessTarget, LogConfig};
 /// A batch is sent to the writer when it reaches this size, or at the worker's next tick.
 const BATCH_BYTES: usize = 32 << 10;
 /// Extra batch capacity for the line that crosses `BATCH_BYTES`.
-const BATCH_SLACK: usize = 4 << 10;
+const BATCH_HEADROOM_BYTES: usize = 4 << 10;
 /// Capacity of the writer's queue. When it is full, a worker fills its current batch and then drops lines.
-const QUEUE_BATCHES: usize = 64;
+const QUEUED_BATCHES_MAX: usize = 64;
 /// Timeout for the final flush, so that a blocked pipe cannot delay the exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The file is not world-readable, because it contains client addresses.
@@ -55,7 +55,7 @@ pub struct AccessLog {
 #[derive(Debug, Clone)]
 pub struct Handle {
     queue: SyncSender<Message>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedWriterState>,
     format: Format,
 }
 
@@ -73,7 +73,7 @@ struct Batch {
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedWriterState {
     dropped: AtomicU64,
     reopen: AtomicBool,
     closing: AtomicBool,
@@ -82,7 +82,7 @@ struct Shared {
 #[derive(Debug)]
 enum Message {
     Lines(Vec<u8>),
-    /// Wakes the writer so that it checks the flags in [`Shared`].
+    /// Wakes the writer so that it checks the flags in [`SharedWriterState`].
     Wake,
 }
 
@@ -91,7 +91,7 @@ struct Writer {
     file: File,
     /// The log file's path, or `None` for standard output.
     path: Option<PathBuf>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedWriterState>,
     /// The number of bytes to leave free on the disk, or `None` if the output is not a regular file.
     disk_reserve: Option<u64>,
     losses: LossReports,
@@ -116,8 +116,8 @@ impl AccessLog {
     }
 
     fn start(file: File, path: Option<PathBuf>, config: &LogConfig) -> io::Result<AccessLog> {
-        let (queue, messages) = sync_channel(QUEUE_BATCHES);
-        let shared = Arc::new(Shared::default());
+        let (queue, messages) = sync_channel(QUEUED_BATCHES_MAX);
+        let shared = Arc::new(SharedWriterState::default());
         let (end, ended) = oneshot::channel();
         // The disk reserve applies to any regular file, including a redirected standard output.
         let disk_reserve = file.metadata()?.is_file().then_some(config.disk_reserve);
@@ -174,7 +174,8 @@ impl Handle {
     }
 
     fn wake(&self) {
-        // If the queue is full, the writer checks the flags anyway when it takes the next message.
+        // Ignore a full queue, because the writer thread checks for reopen and close requests whenever it
+        // takes a message.
         let _ = self.queue.try_send(Message::Wake);
     }
 }
@@ -188,7 +189,7 @@ impl Lines {
             return;
         }
         if batch.bytes.capacity() == 0 {
-            batch.bytes.reserve(BATCH_BYTES + BATCH_SLACK);
+            batch.bytes.reserve(BATCH_BYTES + BATCH_HEADROOM_BYTES);
         }
         line::write(&mut batch.bytes, &mut batch.clock, self.handle.format, SystemTime::now(), entry);
     }

@@ -90,7 +90,7 @@ impl Histogram {
 }
 
 impl StreamDurations {
-    /// Counts one stream.
+    /// Records the duration of one finished stream.
     pub fn observe(&mut self, duration: Duration) {
         let seconds = duration.as_secs_f64();
         self.buckets[STREAM_BUCKETS.partition_point(|bound| *bound < seconds)] += 1;

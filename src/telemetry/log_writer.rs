@@ -25,23 +25,23 @@ use tracing_subscriber::fmt::MakeWriter;
 pub const AUDIT: &str = "audit";
 
 /// Maximum number of buffered log bytes.
-const BYTES_MAX: usize = 1 << 20;
+const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// The higher buffer limit for audit lines and panics, so that they are dropped last.
-const AUDIT_BYTES_MAX: usize = 2 * BYTES_MAX;
+const AUDIT_BYTES_MAX: usize = 2 * BUFFER_BYTES_MAX;
 
 /// Timeout for the final flush, so that a blocked pipe cannot delay the exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The number of log lines that this process has dropped.
-static DROPPED: AtomicU64 = AtomicU64::new(0);
+static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// A handle to the log's buffer and writer thread.
 #[derive(Clone, Default)]
-pub struct LogWriter(Arc<Shared>);
+pub struct LogWriter(Arc<SharedLogBuffer>);
 
 #[derive(Default)]
-struct Shared {
+struct SharedLogBuffer {
     waiting: Mutex<LineBuffer>,
     changed: Condvar,
 }
@@ -57,14 +57,14 @@ struct LineBuffer {
 
 /// The writer for a single log event.
 pub struct Line<'a> {
-    shared: &'a Shared,
+    shared: &'a SharedLogBuffer,
     bytes_max: usize,
 }
 
 /// Returns the number of log lines that were dropped because the buffer was full.
 #[must_use]
 pub fn dropped() -> u64 {
-    DROPPED.load(Ordering::Relaxed)
+    DROPPED_LINES.load(Ordering::Relaxed)
 }
 
 impl LogWriter {
@@ -74,7 +74,7 @@ impl LogWriter {
         let shared = Arc::clone(&log.0);
         thread::Builder::new().name("log".to_owned()).spawn(move || shared.write_to(&mut stderr()))?;
         let shared = Arc::clone(&log.0);
-        panic::set_hook(Box::new(move |panic| shared.add(report(panic).as_bytes(), AUDIT_BYTES_MAX)));
+        panic::set_hook(Box::new(move |panic| shared.add(format_panic(panic).as_bytes(), AUDIT_BYTES_MAX)));
         Ok(log)
     }
 
@@ -89,17 +89,17 @@ impl<'a> MakeWriter<'a> for LogWriter {
     type Writer = Line<'a>;
 
     fn make_writer(&'a self) -> Line<'a> {
-        Line { shared: &self.0, bytes_max: BYTES_MAX }
+        Line { shared: &self.0, bytes_max: BUFFER_BYTES_MAX }
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> Line<'a> {
-        let bytes_max = if event.target() == AUDIT { AUDIT_BYTES_MAX } else { BYTES_MAX };
+        let bytes_max = if event.target() == AUDIT { AUDIT_BYTES_MAX } else { BUFFER_BYTES_MAX };
         Line { shared: &self.0, bytes_max }
     }
 }
 
 /// Formats a panic like the standard library's default hook.
-fn report(panic: &PanicHookInfo<'_>) -> String {
+fn format_panic(panic: &PanicHookInfo<'_>) -> String {
     let thread = thread::current();
     let backtrace = Backtrace::capture();
     let mut report = format!("\nthread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
@@ -109,7 +109,7 @@ fn report(panic: &PanicHookInfo<'_>) -> String {
     report
 }
 
-impl Shared {
+impl SharedLogBuffer {
     fn lock(&self) -> MutexGuard<'_, LineBuffer> {
         self.waiting.lock()
     }
@@ -118,7 +118,7 @@ impl Shared {
         let mut waiting = self.lock();
         if waiting.lines.len() + line.len() > bytes_max {
             waiting.lost += 1;
-            DROPPED.fetch_add(1, Ordering::Relaxed);
+            DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
             return;
         }
         waiting.lines.extend_from_slice(line);
@@ -138,7 +138,7 @@ impl Shared {
             // Ignore write errors, such as a full disk, because there is nowhere else to report them.
             let _ = output.write_all(&lines);
             lines.clear();
-            lines.shrink_to(BYTES_MAX / 16);
+            lines.shrink_to(BUFFER_BYTES_MAX / 16);
             let mut waiting = self.lock();
             waiting.is_writing = false;
             let lost = std::mem::take(&mut waiting.lost);

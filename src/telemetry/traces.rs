@@ -34,13 +34,13 @@ use crate::{
     tls,
 };
 
-/// A batch is sent to the exporter when it has this many spans, or after `BATCH_AGE`.
-const BATCH_SPANS: usize = 256;
-const BATCH_AGE: Duration = Duration::from_secs(1);
+/// A batch is sent to the exporter when it has this many spans, or after `BATCH_AGE_MAX`.
+const SPANS_PER_BATCH: usize = 256;
+const BATCH_AGE_MAX: Duration = Duration::from_secs(1);
 /// Capacity of the exporter's queue. When it is full, a worker fills its current batch and then drops spans.
-const QUEUE_BATCHES: usize = 32;
+const QUEUED_BATCHES_MAX: usize = 32;
 /// Queued batches are merged into one export until it has at least this many spans.
-const EXPORT_SPANS: usize = 512;
+const SPANS_PER_EXPORT: usize = 512;
 /// Overall timeout for one export. The timeout from the `OTEL_` variables applies to each try within it.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the final export, so that an unreachable collector cannot delay the exit.
@@ -101,7 +101,7 @@ impl Traces {
             }
         };
         exporter.set_resource(&resource(node, build));
-        let (queue, batches) = mpsc::channel(QUEUE_BATCHES);
+        let (queue, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
         let (close, closing) = oneshot::channel();
         let (end, ended) = oneshot::channel();
         let dropped = Arc::new(AtomicU64::new(0));
@@ -128,7 +128,7 @@ impl Traces {
         // Sending fails only if the thread has already stopped.
         let _ = self.close.send(());
         if tokio::time::timeout(CLOSE_TIMEOUT, self.ended).await.is_err() {
-            warn!("the last traces could not be sent in time");
+            warn!("timed out exporting the remaining trace spans at shutdown");
         }
     }
 }
@@ -194,7 +194,7 @@ impl Spans {
     /// Adds a request's spans, or drops them when the collector is behind.
     pub fn add(&self, spans: Vec<SpanData>) {
         let batch = &mut *self.batch.borrow_mut();
-        if batch.len() >= BATCH_SPANS && !self.try_send_batch(batch) {
+        if batch.len() >= SPANS_PER_BATCH && !self.try_send_batch(batch) {
             self.handle.dropped.fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
@@ -204,7 +204,7 @@ impl Spans {
     /// Sends the current batch to the exporter if it is old enough. Workers call this at every tick.
     pub fn flush(&self) {
         let batch = &mut *self.batch.borrow_mut();
-        if !batch.is_empty() && self.last_sent.borrow().elapsed() >= BATCH_AGE {
+        if !batch.is_empty() && self.last_sent.borrow().elapsed() >= BATCH_AGE_MAX {
             self.try_send_batch(batch);
         }
     }
@@ -243,7 +243,7 @@ impl Sender {
                 }
             };
             let Some(mut spans) = batch else { return };
-            while spans.len() < EXPORT_SPANS
+            while spans.len() < SPANS_PER_EXPORT
                 && let Ok(more) = batches.try_recv()
             {
                 spans.extend(more);

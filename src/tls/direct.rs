@@ -97,8 +97,8 @@ impl<V: ?Sized> DirectTrustVerifier<V> {
     }
 }
 
-/// Other extensions may restrict a certificate, for example to client authentication, and would not be
-/// enforced here.
+/// Returns whether the certificate has no extensions except key identifiers. Other extensions may restrict
+/// its use, and this verifier would not enforce them.
 fn has_only_key_id_extensions(certificate: &X509Certificate<'_>) -> bool {
     let keys = [OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, OID_X509_EXT_SUBJECT_KEY_IDENTIFIER];
     certificate.extensions().iter().all(|extension| keys.contains(&extension.oid))

@@ -10,14 +10,14 @@ use tokio_rustls::rustls::{
 };
 
 /// The common name of a placeholder certificate, which browsers display in their warning.
-const PLACEHOLDER: &str = "gogate: self-signed until the CA has issued a certificate";
+const PLACEHOLDER_COMMON_NAME: &str = "gogate: self-signed until the CA has issued a certificate";
 
 /// Creates the certificate that is served until the CA has issued the real one.
 ///
 /// # Errors
 /// Fails if a domain is not valid in a certificate.
 pub fn placeholder(domains: &[String]) -> Result<Arc<CertifiedKey>, String> {
-    generate_certificate(domains, PLACEHOLDER, Vec::new())
+    generate_certificate(domains, PLACEHOLDER_COMMON_NAME, Vec::new())
 }
 
 /// Creates the certificate that answers a tls-alpn-01 challenge (RFC 8737, section 3).

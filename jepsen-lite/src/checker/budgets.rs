@@ -1,5 +1,5 @@
-//! Checks cluster-wide rate limits (guarantee P9). No time window may admit more requests than rate and burst
-//! allow, and the rate must be almost fully used while there are no faults.
+//! Checks cluster-wide rate limits (guarantee P9 in the README). No time window may admit more requests than
+//! rate and burst allow, and the rate must be almost fully used while there are no faults.
 //!
 //! A request is admitted at some moment between its start and its end. The check counts only requests that
 //! lie entirely within a window, so it needs no tolerance.
@@ -14,15 +14,15 @@ use crate::{
 const REQUEST_COST: i64 = 1_000_000;
 
 /// Minimum percentage of the rate limit that must be admitted in the median fault-free second.
-const USED_PERCENT_MIN: usize = 95;
+const UTILIZATION_PERCENT_MIN: usize = 95;
 
 /// Minimum number of fault-free seconds with enough demand for a conclusive utilization check.
-const QUIET_SECONDS_MIN: usize = 8;
+const FAULT_FREE_SECONDS_MIN: usize = 8;
 
 pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let requests = || operations.iter().filter(|operation| operation.call == Call::Request);
     let admitted: Vec<&Operation> = requests().filter(|request| is_admitted(request)).collect();
-    if let Some(Window { first, last, excess }) = worst_window(&admitted) {
+    if let Some(Window { first, last, excess }) = window_with_largest_excess(&admitted) {
         let time_us = ended_us(last) - first.invoked_us;
         let refilled = i64::from(RATE) * saturating_i64(time_us);
         let text = format!(
@@ -60,7 +60,7 @@ struct Window<'a> {
 }
 
 /// Returns the window in which admissions exceed the rate the most. `admitted` must be sorted by start time.
-fn worst_window<'a>(admitted: &[&'a Operation]) -> Option<Window<'a>> {
+fn window_with_largest_excess<'a>(admitted: &[&'a Operation]) -> Option<Window<'a>> {
     let mut by_end: Vec<usize> = (0..admitted.len()).collect();
     by_end.sort_by_key(|at| ended_us(admitted[*at]));
     let mut end_ranks = vec![0; admitted.len()];
@@ -150,9 +150,9 @@ fn check_utilization<'a>(
     let mut admitted: Vec<usize> = calm.map(|(_, (_, admitted))| admitted).collect();
     admitted.sort_unstable();
     let count = admitted.len();
-    if count < QUIET_SECONDS_MIN {
+    if count < FAULT_FREE_SECONDS_MIN {
         let text = format!(
-            "only {count} seconds without faults had enough demand; {QUIET_SECONDS_MIN} are required"
+            "only {count} seconds without faults had enough demand; {FAULT_FREE_SECONDS_MIN} are required"
         );
         judgement.doubts.push(text);
         return;
@@ -160,7 +160,7 @@ fn check_utilization<'a>(
     let median = admitted[count / 2];
     let text =
         format!("{median} of {rate} requests were admitted in the median of {count} seconds without faults");
-    if median * 100 < rate * USED_PERCENT_MIN {
+    if median * 100 < rate * UTILIZATION_PERCENT_MIN {
         judgement.violation("a budget is underused", text.clone(), Vec::new());
     }
     judgement.figures.push(text);

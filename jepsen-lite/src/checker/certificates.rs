@@ -10,7 +10,7 @@ use super::{CheckResult, FINAL_CLIENT};
 use crate::history::{Call, Observation, Operation, Outcome};
 
 /// Minimum number of distinct certificates per host for a conclusive run.
-const CERTIFICATES_MIN: usize = 3;
+const CERTIFICATES_PER_HOST_MIN: usize = 3;
 
 /// A successful TLS handshake.
 struct ObservedHandshake<'a> {
@@ -42,11 +42,11 @@ pub(super) fn check(operations: &[Operation], nodes: &[String], judgement: &mut 
         judgement.doubts.push("only 0 handshakes were tried".to_owned());
     }
     for (host, handshakes) in &hosts {
-        check_order(host, handshakes, judgement);
+        check_no_certificate_rollback(host, handshakes, judgement);
         check_final_state(host, operations, handshakes, nodes, judgement);
         let count = handshakes.iter().filter_map(|handshake| handshake.issued).collect::<BTreeSet<_>>().len();
         judgement.figures.push(format!("{host}: {count} certificates in {} handshakes", handshakes.len()));
-        if count < CERTIFICATES_MIN {
+        if count < CERTIFICATES_PER_HOST_MIN {
             judgement.doubts.push(format!("only {count} certificates were seen for {host}"));
         }
     }
@@ -54,7 +54,11 @@ pub(super) fn check(operations: &[Operation], nodes: &[String], judgement: &mut 
 
 /// Checks that no node reverts to an older certificate. The handshakes with a node are sequential, because
 /// only one client connects to it.
-fn check_order(host: &str, handshakes: &[ObservedHandshake<'_>], judgement: &mut CheckResult) {
+fn check_no_certificate_rollback(
+    host: &str,
+    handshakes: &[ObservedHandshake<'_>],
+    judgement: &mut CheckResult,
+) {
     let mut last: BTreeMap<&str, &ObservedHandshake<'_>> = BTreeMap::new();
     let mut successors = Successors::new();
     for handshake in handshakes {

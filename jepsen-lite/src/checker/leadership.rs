@@ -22,7 +22,8 @@ pub struct Failover {
     pub took_us: Option<u64>,
 }
 
-/// The period from partitioning a follower until the observation after its return ends.
+/// The period in which the leader must not change. It starts when a follower is partitioned, and ends shortly
+/// after that follower has rejoined.
 struct PartitionWindow<'a> {
     cut: &'a str,
     from_us: u64,

@@ -1,4 +1,4 @@
-//! Checks that instances expire neither early nor late (guarantee P6).
+//! Checks that registered service instances expire neither early nor late (guarantee P6 in the README).
 //!
 //! An instance must appear in every linearizable read for one TTL after its last acknowledged heartbeat or
 //! registration was *sent*. It must be gone one TTL after the *response* to its last heartbeat, plus 1.5 s, 2
@@ -14,10 +14,10 @@ use crate::history::{Call, Event, Observation, Operation, Outcome};
 const EXPIRY_DELAY_US: u64 = 1_500_000;
 
 /// The additional expiry delay allowed for each election.
-const ELECTION_US: u64 = 2_000_000;
+const EXPIRY_DELAY_PER_ELECTION_US: u64 = 2_000_000;
 
 /// The additional expiry delay allowed for scheduling, because the harness and the nodes may share two cores.
-const SLACK_US: u64 = 1_000_000;
+const SCHEDULING_SLACK_US: u64 = 1_000_000;
 
 /// The expiry state of one registered instance.
 struct Lease<'a> {
@@ -73,10 +73,13 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
         for (id, lease) in leases.iter().filter(|(id, _)| instances.contains_key(**id)) {
             let Some(since_us) = lease.silent_since_us else { continue };
             let at_us = operation.invoked_us;
-            let elections = elections(&first_seen_terms, since_us, at_us);
+            let elections = count_elections(&first_seen_terms, since_us, at_us);
             let without_quorum_us = timeline::time_under_fault_us(&fault_periods, since_us, at_us);
-            let allowed_us =
-                lease.ttl_us + EXPIRY_DELAY_US + elections * ELECTION_US + without_quorum_us + SLACK_US;
+            let allowed_us = lease.ttl_us
+                + EXPIRY_DELAY_US
+                + elections * EXPIRY_DELAY_PER_ELECTION_US
+                + without_quorum_us
+                + SCHEDULING_SLACK_US;
             if at_us > since_us.saturating_add(allowed_us) {
                 let text = format!(
                     "`{id}` was last renewed {:.3} s earlier; {:.3} s are allowed ({elections} elections, disturbed for {:.3} s)",
@@ -138,7 +141,7 @@ fn first_seen_terms(operations: &[Operation]) -> BTreeMap<u64, u64> {
 }
 
 /// Estimates the number of elections between two times from the increase of the term.
-fn elections(first_seen_terms: &BTreeMap<u64, u64>, from_us: u64, to_us: u64) -> u64 {
+fn count_elections(first_seen_terms: &BTreeMap<u64, u64>, from_us: u64, to_us: u64) -> u64 {
     let at = |at_us: u64| {
         first_seen_terms.iter().rev().find(|(_, first_us)| **first_us <= at_us).map(|(term, _)| *term)
     };

@@ -111,7 +111,7 @@ fn reflects_change(members: &Members, change: &Change, id: u64, node: &str) -> b
         Change::Replace { name, dead } => {
             members.get(&id).is_some_and(|member| member.name == *name) && !members.contains_key(dead)
         }
-        // A transfer cannot be verified, because another node may have become leader since.
+        // A leadership transfer cannot be verified, because another node may have become leader since.
         Change::Transfer { .. } => true,
     }
 }

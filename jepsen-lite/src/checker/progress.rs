@@ -1,12 +1,13 @@
 //! Checks that a connected majority keeps acknowledging writes while links or disks are impaired (guarantee
-//! P10).
+//! P10 in the README).
 
 use std::time::Duration;
 
 use super::{CheckResult, seconds};
 use crate::history::{Call, Event, Fault, FaultKind, Operation};
 
-/// The client whose writes show progress. It has one registration in flight at each node.
+/// The name of the test client whose writes show that the cluster is available. It has one registration in
+/// flight at each node.
 pub const PROGRESS_CLIENT: &str = "progress";
 
 /// A node makes progress when it acknowledges this many writes in a row. A single write would also succeed between two
@@ -69,7 +70,8 @@ fn check_impairment(fault: &Fault, from_us: u64, writes: &[&Operation], judgemen
     }
 }
 
-/// Returns the longest time since `from_us` in which one node made no progress, or `None` if its last writes show none.
+/// Returns the longest time since `from_us` that one node needed to acknowledge [`WRITES_IN_A_ROW`]
+/// consecutive writes. Returns `None` if the node was still stalled at the end.
 fn longest_stall_us(from_us: u64, writes: &[&Operation]) -> Option<u64> {
     let (mut in_a_row, mut progress_us, mut longest_us) = (0, from_us, 0);
     for write in writes {

@@ -42,7 +42,7 @@ pub(super) fn check(operations: &[Operation], requirements: &Requirements, judge
                 .push(format!("`{id}` was written by two clients concurrently: the harness is broken"));
         }
         states.busy_until_us = operation.ended_us.unwrap_or(u64::MAX);
-        states.step(id, operation, judgement);
+        states.apply_operation(id, operation, judgement);
     }
     let reads = final_reads(operations, requirements, judgement);
     for read in &reads {
@@ -68,7 +68,7 @@ impl<'a> PossibleStates<'a> {
         self.acknowledged.is_some() || self.pending.iter().any(|(pending, _)| pending.is_some())
     }
 
-    fn step(&mut self, id: &str, operation: &'a Operation, judgement: &mut CheckResult) {
+    fn apply_operation(&mut self, id: &str, operation: &'a Operation, judgement: &mut CheckResult) {
         match (&operation.call, &operation.outcome) {
             (Call::Register { content, flaw: Some(flaw), .. }, outcome) => {
                 self.sent.push((content, operation));

@@ -10,13 +10,13 @@ use super::{
 use crate::history::{Call, Event, Observation, Operation, Outcome};
 
 pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
-    let versions = versions(operations);
+    let versions = versions_by_marker(operations);
     let probes: Vec<(&Operation, &str)> =
         operations.iter().filter_map(|probe| Some((probe, served_marker(probe)?))).collect();
     if probes.is_empty() {
         return;
     }
-    check_origins(operations, &probes, judgement);
+    check_served_documents_were_accepted(operations, &probes, judgement);
     check_version_order(&versions, &probes, judgement);
     check_served_after_acknowledgement(events, operations, &versions, &probes, judgement);
     check_final_state(&versions, &probes, judgement);
@@ -29,8 +29,9 @@ fn served_marker(operation: &Operation) -> Option<&str> {
     }
 }
 
-/// Maps each document marker to its version, where a response revealed the version.
-fn versions(operations: &[Operation]) -> BTreeMap<&str, u64> {
+/// Maps the unique marker string of each gateway document to the document's version, if a response revealed
+/// that version.
+fn versions_by_marker(operations: &[Operation]) -> BTreeMap<&str, u64> {
     let pairs = operations.iter().filter_map(|operation| match (&operation.call, &operation.outcome) {
         (Call::PutConfig { marker, .. }, Outcome::Ok { seen: Observation::Version { version } }) => {
             Some((marker.as_str(), *version))
@@ -44,7 +45,11 @@ fn versions(operations: &[Operation]) -> BTreeMap<&str, u64> {
 }
 
 /// Checks that every served document was written by a client and not rejected.
-fn check_origins(operations: &[Operation], probes: &[(&Operation, &str)], judgement: &mut CheckResult) {
+fn check_served_documents_were_accepted(
+    operations: &[Operation],
+    probes: &[(&Operation, &str)],
+    judgement: &mut CheckResult,
+) {
     let mut writes: BTreeMap<&str, &Operation> = BTreeMap::new();
     for operation in operations {
         if let Call::PutConfig { marker, .. } = &operation.call {

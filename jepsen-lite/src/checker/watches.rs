@@ -27,7 +27,7 @@ struct WatchSegment<'a> {
 }
 
 pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
-    let segments = segments(events, judgement);
+    let segments = split_at_snapshots(events, judgement);
     let mut known = acknowledged_changes(operations);
     for segment in &segments {
         let mut before = (segment.snapshot.0, BTreeSet::new());
@@ -59,7 +59,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
 }
 
 /// Splits each watcher's events into segments that start with a snapshot.
-fn segments<'a>(events: &'a [Event], judgement: &mut CheckResult) -> Vec<WatchSegment<'a>> {
+fn split_at_snapshots<'a>(events: &'a [Event], judgement: &mut CheckResult) -> Vec<WatchSegment<'a>> {
     let mut open: BTreeMap<&str, WatchSegment<'_>> = BTreeMap::new();
     let mut segments = Vec::new();
     for event in events {
@@ -241,7 +241,7 @@ fn check_long_polls(segments: &[WatchSegment<'_>], operations: &[Operation], jud
             }
             *compared = true;
             let wanted = state.iter().filter(|(id, _)| matches_service(polled.service, id));
-            if !wanted.map(|(id, content)| (*id, *content)).eq(pairs(polled.instances)) {
+            if !wanted.map(|(id, content)| (*id, *content)).eq(id_content_pairs(polled.instances)) {
                 let text = format!(
                     "a long poll returned {:?} at index {}, but the changes result in {state:?}",
                     polled.instances, polled.index
@@ -255,7 +255,7 @@ fn check_long_polls(segments: &[WatchSegment<'_>], operations: &[Operation], jud
     }
 }
 
-fn pairs(instances: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
+fn id_content_pairs(instances: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
     instances.iter().map(|(id, content)| (id.as_str(), content.as_str()))
 }
 

@@ -39,7 +39,7 @@ impl EventStream {
     pub fn next(&mut self) -> Option<ServerEvent> {
         let mut event = ServerEvent::default();
         loop {
-            let line = self.line()?;
+            let line = self.read_line()?;
             match line.split_once(": ") {
                 Some(("id", id)) => event.id = id.parse().ok(),
                 Some(("event", name)) => name.clone_into(&mut event.name),
@@ -51,7 +51,7 @@ impl EventStream {
         }
     }
 
-    fn line(&mut self) -> Option<String> {
+    fn read_line(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self.body.iter().position(|byte| *byte == b'\n') {
                 let line = String::from_utf8_lossy(&self.body[..end]).into_owned();

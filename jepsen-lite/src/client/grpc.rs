@@ -50,8 +50,8 @@ impl GrpcEventStream {
     /// Returns the next event, or `None` at the end of the stream or at the deadline.
     pub fn next(&mut self) -> Option<GrpcEvent> {
         loop {
-            let message = self.message()?;
-            if let Some(event) = self.event(&message)? {
+            let message = self.read_message()?;
+            if let Some(event) = self.decode_event(&message)? {
                 return Some(event);
             }
         }
@@ -59,9 +59,9 @@ impl GrpcEventStream {
 
     /// Decodes a `WatchEvent` message. Returns `None` if it is malformed, and `Some(None)` if a snapshot
     /// continues in the next message.
-    fn event(&mut self, message: &[u8]) -> Option<Option<GrpcEvent>> {
+    fn decode_event(&mut self, message: &[u8]) -> Option<Option<GrpcEvent>> {
         let (mut index, mut event) = (0, None);
-        for (number, field) in fields(message)? {
+        for (number, field) in decode_fields(message)? {
             match (number, field) {
                 (1, Field::Number(number)) => index = number,
                 (2, Field::Bytes(bytes)) => {
@@ -87,7 +87,7 @@ impl GrpcEventStream {
     /// message.
     fn extend_snapshot(&mut self, bytes: &[u8]) -> Option<bool> {
         let mut more = false;
-        for (number, field) in fields(bytes)? {
+        for (number, field) in decode_fields(bytes)? {
             match (number, field) {
                 (1, Field::Bytes(bytes)) => self.snapshot.extend([decode_instance(bytes)?]),
                 (3, Field::Number(number)) => more = number != 0,
@@ -98,7 +98,7 @@ impl GrpcEventStream {
     }
 
     /// Reads the next gRPC message and strips its five-byte prefix (compression flag and length).
-    fn message(&mut self) -> Option<Vec<u8>> {
+    fn read_message(&mut self) -> Option<Vec<u8>> {
         loop {
             if let Some((&[0, a, b, c, d], rest)) = self.body.split_first_chunk::<5>() {
                 let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).ok()?;
@@ -152,14 +152,14 @@ enum Field<'a> {
 }
 
 /// Decodes a protobuf message into field numbers and values. Returns `None` if it is malformed.
-fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Field<'_>)>> {
+fn decode_fields(mut bytes: &[u8]) -> Option<Vec<(u64, Field<'_>)>> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
+        let tag = decode_varint(&mut bytes)?;
         let field = match tag & 7 {
-            0 => Field::Number(varint(&mut bytes)?),
+            0 => Field::Number(decode_varint(&mut bytes)?),
             2 => {
-                let length = usize::try_from(varint(&mut bytes)?).ok()?;
+                let length = usize::try_from(decode_varint(&mut bytes)?).ok()?;
                 let (field, rest) = bytes.split_at_checked(length)?;
                 bytes = rest;
                 Field::Bytes(field)
@@ -171,7 +171,7 @@ fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Field<'_>)>> {
     Some(fields)
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn decode_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
@@ -189,14 +189,14 @@ fn decode_instance(bytes: &[u8]) -> Option<(String, String)> {
     let (mut id, mut name, mut address) = (String::new(), String::new(), String::new());
     let mut metadata = BTreeMap::new();
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
-    for (number, field) in fields(bytes)? {
+    for (number, field) in decode_fields(bytes)? {
         match (number, field) {
             (1, Field::Bytes(bytes)) => id = text(bytes)?,
             (2, Field::Bytes(bytes)) => name = text(bytes)?,
             (3, Field::Bytes(bytes)) => address = text(bytes)?,
             (6, Field::Bytes(bytes)) => {
                 let (mut key, mut value) = (String::new(), String::new());
-                for entry in fields(bytes)? {
+                for entry in decode_fields(bytes)? {
                     match entry {
                         (1, Field::Bytes(bytes)) => key = text(bytes)?,
                         (2, Field::Bytes(bytes)) => value = text(bytes)?,
@@ -222,10 +222,10 @@ mod tests {
         assert_eq!(encode_watch_request(None), [0, 0, 0, 0, 0]);
         for number in [0, 1, 127, 128, 300, u64::MAX] {
             let framed = encode_watch_request(Some(number));
-            assert_eq!(fields(&framed[5..]), Some(vec![(2, Field::Number(number))]));
+            assert_eq!(decode_fields(&framed[5..]), Some(vec![(2, Field::Number(number))]));
         }
-        assert_eq!(fields(&[0x10, 0x80]), None, "a truncated message must be rejected");
-        assert_eq!(fields(&[0x0a, 5, 1]), None, "a truncated message must be rejected");
+        assert_eq!(decode_fields(&[0x10, 0x80]), None, "a truncated message must be rejected");
+        assert_eq!(decode_fields(&[0x0a, 5, 1]), None, "a truncated message must be rejected");
     }
 
     #[test]

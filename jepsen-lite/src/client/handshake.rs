@@ -22,7 +22,7 @@ use rustls::{
 use crate::history::{Observation, Outcome, content_hash};
 
 /// Part of the name of the cluster's internal CA, which appears in every certificate that this CA issues.
-const ISSUER: &[u8] = b"gogate internal CA";
+const INTERNAL_CA_NAME: &[u8] = b"gogate internal CA";
 
 /// Verifies the host name and the handshake signature. It ignores the issuer, and also the validity period
 /// because a node's clock may be wrong.
@@ -58,7 +58,7 @@ fn fetch_certificate(address: SocketAddr, host: &str, timeout: Duration) -> io::
         .and_then(<[_]>::first)
         .expect("a completed handshake has a server certificate");
     let hex: String = leaf.iter().map(|byte| format!("{byte:02x}")).collect();
-    let is_issued = leaf.windows(ISSUER.len()).any(|bytes| bytes == ISSUER);
+    let is_issued = leaf.windows(INTERNAL_CA_NAME.len()).any(|bytes| bytes == INTERNAL_CA_NAME);
     Ok(Observation::Certificate { fingerprint: content_hash([&*hex]), is_issued })
 }
 

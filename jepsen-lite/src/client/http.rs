@@ -108,7 +108,7 @@ impl Connection {
             body.len(),
         );
         self.send(request.as_bytes(), deadline)
-            .and_then(|()| self.response(deadline))
+            .and_then(|()| self.read_response(deadline))
             .map_err(|error| HttpError::Lost(error.to_string()))
     }
 
@@ -136,7 +136,7 @@ impl Connection {
         Ok(())
     }
 
-    fn response(&mut self, deadline: Instant) -> io::Result<Response> {
+    fn read_response(&mut self, deadline: Instant) -> io::Result<Response> {
         let head = self.read_head_lines(deadline)?;
         let (status, headers) = parse_head(&head)?;
         let mut response = Response { status, headers, body: Vec::new(), closes: false };
@@ -146,7 +146,7 @@ impl Connection {
             return Ok(response);
         }
         if response.header("transfer-encoding").is_some_and(|value| value.eq_ignore_ascii_case("chunked")) {
-            response.body = self.chunks(deadline)?;
+            response.body = self.read_chunked_body(deadline)?;
         } else if let Some(length) = response.header("content-length") {
             let length = length.parse().map_err(io::Error::other)?;
             response.body = self.take(length, deadline)?;
@@ -156,7 +156,7 @@ impl Connection {
         Ok(response)
     }
 
-    fn chunks(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
+    fn read_chunked_body(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         loop {
             let chunk = self.chunk(deadline)?;
@@ -172,10 +172,10 @@ impl Connection {
 
     /// Reads the next chunk of a chunked body. An empty chunk marks the end.
     pub fn chunk(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
-        let line = self.line(deadline)?;
+        let line = self.read_line(deadline)?;
         let length = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
         let chunk = self.take(length, deadline)?;
-        self.line(deadline)?;
+        self.read_line(deadline)?;
         Ok(chunk)
     }
 
@@ -183,7 +183,7 @@ impl Connection {
     fn read_head_lines(&mut self, deadline: Instant) -> io::Result<Vec<String>> {
         let mut lines = Vec::new();
         loop {
-            let line = self.line(deadline)?;
+            let line = self.read_line(deadline)?;
             if line.is_empty() {
                 return Ok(lines);
             }
@@ -191,7 +191,7 @@ impl Connection {
         }
     }
 
-    fn line(&mut self, deadline: Instant) -> io::Result<String> {
+    fn read_line(&mut self, deadline: Instant) -> io::Result<String> {
         loop {
             if let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\r\n") {
                 let line = String::from_utf8_lossy(&self.buffer[..end]).into_owned();

@@ -32,7 +32,7 @@ const WINDOW_MAX: u32 = (1 << 31) - 1;
 const WINDOW_DEFAULT: u32 = 65_535;
 
 /// The HPACK encoding of `:status: 200` (RFC 7541, appendix A).
-const STATUS_200: u8 = 0x80 | 8;
+const HPACK_STATUS_200: u8 = 0x80 | 8;
 
 pub struct Http2 {
     connection: Connection,
@@ -55,8 +55,8 @@ impl Http2 {
         let mut bytes = PREFACE.to_vec();
         let mut settings = INITIAL_WINDOW_SIZE.to_be_bytes().to_vec();
         settings.extend(WINDOW_MAX.to_be_bytes());
-        bytes.extend(frame(SETTINGS, 0, 0, &settings));
-        bytes.extend(frame(WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - WINDOW_DEFAULT).to_be_bytes()));
+        bytes.extend(encode_frame(SETTINGS, 0, 0, &settings));
+        bytes.extend(encode_frame(WINDOW_UPDATE, 0, 0, &(WINDOW_MAX - WINDOW_DEFAULT).to_be_bytes()));
         connection.send(&bytes, deadline).map_err(|error| HttpError::NotSent(error.to_string()))?;
         Ok(Self { connection, stream: 1 })
     }
@@ -75,7 +75,7 @@ impl Http2 {
         loop {
             let received = self.next_frame(deadline).map_err(lost)?;
             if received.is_headers {
-                is_200 |= received.bytes.first() == Some(&STATUS_200);
+                is_200 |= received.bytes.first() == Some(&HPACK_STATUS_200);
             } else {
                 body.extend(received.bytes);
             }
@@ -94,9 +94,9 @@ impl Http2 {
         let head = encode_headers(
             [(":scheme", self.connection.scheme()), (":authority", "localhost")].iter().chain(fields),
         );
-        let mut bytes = frame(HEADERS, END_HEADERS | end, self.stream, &head);
+        let mut bytes = encode_frame(HEADERS, END_HEADERS | end, self.stream, &head);
         if !body.is_empty() {
-            bytes.extend(frame(DATA, END_STREAM, self.stream, body));
+            bytes.extend(encode_frame(DATA, END_STREAM, self.stream, body));
         }
         self.stream += 2;
         self.connection.send(&bytes, deadline)
@@ -128,7 +128,7 @@ impl Http2 {
                 }
                 SETTINGS | PING if flags & ACK == 0 => {
                     let bytes = if kind == PING { &*bytes } else { &[] };
-                    self.connection.send(&frame(kind, ACK, 0, bytes), deadline)?;
+                    self.connection.send(&encode_frame(kind, ACK, 0, bytes), deadline)?;
                 }
                 _ => {}
             }
@@ -136,7 +136,7 @@ impl Http2 {
     }
 }
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+fn encode_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("the frame length fits in a u32").to_be_bytes();
     let mut frame = vec![length[1], length[2], length[3], kind, flags];
     frame.extend(stream.to_be_bytes());
@@ -175,12 +175,12 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let node = thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            for (id, status) in [(1, STATUS_200), (3, STATUS_200 + 5)] {
-                stream.write_all(&frame(SETTINGS, 0, 0, &[])).unwrap();
-                stream.write_all(&frame(PING, 0, 0, b"12345678")).unwrap();
-                stream.write_all(&frame(HEADERS, END_HEADERS, id, &[status])).unwrap();
-                stream.write_all(&frame(DATA, 0, id, b"ser")).unwrap();
-                stream.write_all(&frame(DATA, END_STREAM, id, b"ved")).unwrap();
+            for (id, status) in [(1, HPACK_STATUS_200), (3, HPACK_STATUS_200 + 5)] {
+                stream.write_all(&encode_frame(SETTINGS, 0, 0, &[])).unwrap();
+                stream.write_all(&encode_frame(PING, 0, 0, b"12345678")).unwrap();
+                stream.write_all(&encode_frame(HEADERS, END_HEADERS, id, &[status])).unwrap();
+                stream.write_all(&encode_frame(DATA, 0, id, b"ser")).unwrap();
+                stream.write_all(&encode_frame(DATA, END_STREAM, id, b"ved")).unwrap();
             }
             let mut received = Vec::new();
             stream.read_to_end(&mut received).unwrap();
@@ -197,7 +197,7 @@ mod tests {
         drop(connection);
         let received = node.join().unwrap();
         assert!(received.starts_with(PREFACE));
-        let pong = frame(PING, ACK, 0, b"12345678");
+        let pong = encode_frame(PING, ACK, 0, b"12345678");
         assert!(received.windows(pong.len()).any(|part| part == pong), "a ping is answered");
     }
 }

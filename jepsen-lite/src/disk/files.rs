@@ -20,7 +20,7 @@ pub(super) type Inode = u64;
 type DirectoryEntries = BTreeMap<OsString, Inode>;
 
 /// The inode number of the root directory in FUSE.
-const ROOT: Inode = 1;
+const ROOT_INODE: Inode = 1;
 
 const SECTOR_BYTES: usize = 512;
 
@@ -70,14 +70,18 @@ struct Directory {
 
 impl Default for Files {
     fn default() -> Self {
-        Self { files: BTreeMap::new(), directories: [(ROOT, Directory::default())].into(), last: ROOT }
+        Self {
+            files: BTreeMap::new(),
+            directories: [(ROOT_INODE, Directory::default())].into(),
+            last: ROOT_INODE,
+        }
     }
 }
 
 impl Files {
     pub(super) fn load(path: &Path) -> io::Result<Self> {
         let mut files = Self::default();
-        let mut directories = vec![(ROOT, path.to_owned())];
+        let mut directories = vec![(ROOT_INODE, path.to_owned())];
         while let Some((directory, path)) = directories.pop() {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
@@ -96,7 +100,7 @@ impl Files {
     }
 
     pub(super) fn store(&self, path: &Path) -> io::Result<()> {
-        let mut left = vec![(ROOT, path.to_owned())];
+        let mut left = vec![(ROOT_INODE, path.to_owned())];
         while let Some((inode, path)) = left.pop() {
             if let Some(file) = self.files.get(&inode) {
                 fs::write(path, &file.current)?;
@@ -109,7 +113,8 @@ impl Files {
     }
 
     pub(super) fn read_files(&self, prefix: &str) -> Result<Vec<Vec<u8>>, Errno> {
-        let named = self.names(ROOT)?.iter().filter(|(name, _)| name.to_string_lossy().starts_with(prefix));
+        let named =
+            self.names(ROOT_INODE)?.iter().filter(|(name, _)| name.to_string_lossy().starts_with(prefix));
         named.map(|(_, inode)| self.read(*inode, 0, usize::MAX).map(<[u8]>::to_vec)).collect()
     }
 
@@ -125,7 +130,7 @@ impl Files {
     pub(super) fn create(&mut self, directory: Inode, name: &OsStr, kind: Kind) -> Result<Inode, Errno> {
         self.last += 1;
         let inode = self.last;
-        self.change_names(directory)?.insert(name.to_owned(), inode);
+        self.directory_entries_mut(directory)?.insert(name.to_owned(), inode);
         match kind {
             Kind::File => drop(self.files.insert(inode, File::default())),
             Kind::Directory => drop(self.directories.insert(inode, Directory::default())),
@@ -135,7 +140,7 @@ impl Files {
 
     pub(super) fn remove(&mut self, directory: Inode, name: &OsStr) -> Result<(), Errno> {
         self.check_empty(self.find(directory, name)?)?;
-        self.change_names(directory)?.remove(name);
+        self.directory_entries_mut(directory)?.remove(name);
         Ok(())
     }
 
@@ -144,7 +149,7 @@ impl Files {
         if let Ok(replaced) = self.find(directory, to) {
             self.check_empty(replaced)?;
         }
-        let names = self.change_names(directory)?;
+        let names = self.directory_entries_mut(directory)?;
         names.remove(from);
         names.insert(to.to_owned(), inode);
         Ok(())
@@ -162,7 +167,8 @@ impl Files {
     pub(super) fn write(&mut self, inode: Inode, offset: usize, bytes: &[u8]) -> Result<(), Errno> {
         let end = offset + bytes.len();
         if end > self.size(inode)? {
-            // The length may survive without the content, which then reads as zeros.
+            // Record the new file length as a separate change, because a power cut may keep the length but
+            // lose the data, which then reads as zeros.
             self.resize(inode, end)?;
         }
         let File { current, unsynced, .. } = self.file(inode)?;
@@ -203,7 +209,7 @@ impl Files {
 
     /// Frees unlinked inodes that a power cut cannot bring back. No file may be open.
     pub(super) fn free_unlinked(&mut self) {
-        let (mut named, mut left) = (BTreeSet::new(), vec![ROOT]);
+        let (mut named, mut left) = (BTreeSet::new(), vec![ROOT_INODE]);
         while let Some(inode) = left.pop() {
             if named.insert(inode)
                 && let Some(Directory { current, earlier }) = self.directories.get(&inode)
@@ -219,7 +225,7 @@ impl Files {
         self.files.get_mut(&inode).ok_or(Errno::ISDIR)
     }
 
-    fn change_names(&mut self, directory: Inode) -> Result<&mut DirectoryEntries, Errno> {
+    fn directory_entries_mut(&mut self, directory: Inode) -> Result<&mut DirectoryEntries, Errno> {
         let directory = self.directories.get_mut(&directory).ok_or(Errno::NOTDIR)?;
         directory.earlier.push(directory.current.clone());
         Ok(&mut directory.current)
@@ -279,36 +285,41 @@ mod tests {
 
     /// Runs `act` on a synced file `a` with the content `oo`, and asserts the set of contents that a power
     /// cut can leave. Each letter represents one sector.
-    fn check(act: impl Fn(&mut Files, Inode), expected: &[&str]) {
+    fn assert_contents_after_power_cut(act: impl Fn(&mut Files, Inode), expected: &[&str]) {
         let outcome = |seed| {
             let mut files = Files::default();
             let file = create(&mut files, "a", "oo");
-            files.sync(file).and_then(|()| files.sync(ROOT)).unwrap();
+            files.sync(file).and_then(|()| files.sync(ROOT_INODE)).unwrap();
             act(&mut files, file);
             files.free_unlinked();
             files.cut_power(&mut StdRng::seed_from_u64(seed));
-            let content = files.read(files.find(ROOT, "a".as_ref()).ok()?, 0, usize::MAX).unwrap();
+            let content = files.read(files.find(ROOT_INODE, "a".as_ref()).ok()?, 0, usize::MAX).unwrap();
             Some(content.chunks(SECTOR_BYTES).map(|sector| char::from(sector[0])).collect::<String>())
         };
         let outcomes: BTreeSet<_> = (0..300).map(|seed| outcome(seed).unwrap_or("missing".into())).collect();
         assert_eq!(outcomes, expected.iter().map(|text| (*text).to_owned()).collect());
     }
 
-    fn sectors(letters: &str) -> Vec<u8> {
+    fn sectors_from_letters(letters: &str) -> Vec<u8> {
         letters.bytes().flat_map(|letter| [letter; SECTOR_BYTES]).collect()
     }
 
     fn create(files: &mut Files, name: &str, letters: &str) -> Inode {
-        let file = files.create(ROOT, name.as_ref(), Kind::File).unwrap();
-        files.write(file, 0, &sectors(letters)).unwrap();
+        let file = files.create(ROOT_INODE, name.as_ref(), Kind::File).unwrap();
+        files.write(file, 0, &sectors_from_letters(letters)).unwrap();
         file
     }
 
     #[test]
     fn a_write_is_lost_torn_or_reordered_until_it_is_synced() {
-        check(|files, file| files.write(file, 0, &sectors("nn")).unwrap(), &["oo", "no", "on", "nn"]);
-        check(
-            |files, file| files.write(file, 0, &sectors("nn")).and_then(|()| files.sync(file)).unwrap(),
+        assert_contents_after_power_cut(
+            |files, file| files.write(file, 0, &sectors_from_letters("nn")).unwrap(),
+            &["oo", "no", "on", "nn"],
+        );
+        assert_contents_after_power_cut(
+            |files, file| {
+                files.write(file, 0, &sectors_from_letters("nn")).and_then(|()| files.sync(file)).unwrap()
+            },
             &["nn"],
         );
     }
@@ -321,25 +332,25 @@ mod tests {
                 if syncs_file {
                     files.sync(new).unwrap();
                 }
-                files.rename(ROOT, "b".as_ref(), "a".as_ref()).unwrap();
+                files.rename(ROOT_INODE, "b".as_ref(), "a".as_ref()).unwrap();
                 if syncs_directory {
-                    files.sync(ROOT).unwrap();
+                    files.sync(ROOT_INODE).unwrap();
                 }
             }
         };
-        check(replace(true, true), &["n"]);
-        check(replace(true, false), &["oo", "n"]);
-        check(replace(false, true), &["", "\0", "n"]);
+        assert_contents_after_power_cut(replace(true, true), &["n"]);
+        assert_contents_after_power_cut(replace(true, false), &["oo", "n"]);
+        assert_contents_after_power_cut(replace(false, true), &["", "\0", "n"]);
     }
 
     #[test]
     fn power_cut_may_undo_an_unsynced_removal_and_creation() {
         let recreate = |files: &mut Files, _| {
-            files.remove(ROOT, "a".as_ref()).unwrap();
+            files.remove(ROOT_INODE, "a".as_ref()).unwrap();
             let new = create(files, "a", "n");
             files.sync(new).unwrap();
         };
-        check(recreate, &["oo", "missing", "n"]);
+        assert_contents_after_power_cut(recreate, &["oo", "missing", "n"]);
     }
 
     #[test]

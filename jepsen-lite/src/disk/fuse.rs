@@ -89,20 +89,20 @@ impl<'a> Request<'a> {
         let empty = |()| Vec::new();
         match self.opcode {
             INIT => Ok(encode_struct(&[], &[7, 31, WRITE_BYTES_MAX, FUSE_BIG_WRITES, 0, WRITE_BYTES_MAX])),
-            LOOKUP => entry(files, files.find(inode, name_at(body, 0))?),
+            LOOKUP => encode_entry(files, files.find(inode, name_at(body, 0))?),
             GETATTR | SETATTR => {
                 if self.opcode == SETATTR && u32_at(body, 0) & FATTR_SIZE != 0 {
                     files.resize(inode, u64_at(body, 16) as usize)?;
                 }
-                Ok([encode_struct(&[CACHE_TTL_S], &[0, 0]), attributes(files, inode)?].concat())
+                Ok([encode_struct(&[CACHE_TTL_S], &[0, 0]), encode_attributes(files, inode)?].concat())
             }
             MKDIR => {
                 let directory = files.create(inode, name_at(body, 8), Kind::Directory)?;
-                entry(files, directory)
+                encode_entry(files, directory)
             }
             CREATE => {
                 let file = files.create(inode, name_at(body, 16), Kind::File)?;
-                Ok([&entry(files, file)?[..], &OPEN_REPLY].concat())
+                Ok([&encode_entry(files, file)?[..], &OPEN_REPLY].concat())
             }
             UNLINK | RMDIR => files.remove(inode, name_at(body, 0)).map(empty),
             // Renames across directories are unsupported, because gogate does not use them.
@@ -117,7 +117,7 @@ impl<'a> Request<'a> {
             WRITE => {
                 files.write(inode, offset() as usize, &body[40..]).map(|()| encode_struct(&[], &[size(), 0]))
             }
-            READDIR => listing(files, inode, offset(), size() as usize),
+            READDIR => encode_directory_entries(files, inode, offset(), size() as usize),
             FSYNC | FSYNCDIR => files.sync(inode).map(empty),
             // Return a `fuse_kstatfs` for a disk that is never full.
             STATFS => Ok(encode_struct(&[1 << 30; 5], &[4096, 255, 4096, 0, 0, 0, 0, 0, 0, 0])),
@@ -135,12 +135,13 @@ impl<'a> Request<'a> {
 }
 
 /// Encodes the `fuse_entry_out` of an inode.
-fn entry(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
-    Ok([encode_struct(&[inode, 0, CACHE_TTL_S, CACHE_TTL_S], &[0, 0]), attributes(files, inode)?].concat())
+fn encode_entry(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
+    Ok([encode_struct(&[inode, 0, CACHE_TTL_S, CACHE_TTL_S], &[0, 0]), encode_attributes(files, inode)?]
+        .concat())
 }
 
 /// Encodes the `fuse_attr` of an inode, with root as the owner and all timestamps zero.
-fn attributes(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
+fn encode_attributes(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
     let (mode, size) = match files.size(inode) {
         Err(Errno::ISDIR) => (0o040_700, 0),
         size => (0o100_600, size? as u64),
@@ -150,7 +151,12 @@ fn attributes(files: &Files, inode: Inode) -> Result<Vec<u8>, Errno> {
 
 /// Encodes a `fuse_dirent` for each entry after the offset `after`. Inode numbers serve as offsets, because
 /// they stay valid when other entries are removed.
-fn listing(files: &Files, directory: Inode, after: u64, bytes_max: usize) -> Result<Vec<u8>, Errno> {
+fn encode_directory_entries(
+    files: &Files,
+    directory: Inode,
+    after: u64,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Errno> {
     let mut names: Vec<_> = files.names(directory)?.iter().filter(|(_, inode)| **inode > after).collect();
     names.sort_by_key(|(_, inode)| **inode);
     let mut listing = Vec::new();

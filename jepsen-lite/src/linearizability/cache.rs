@@ -34,7 +34,7 @@ pub(super) struct VisitedStates {
 const ENTRY_BYTES: usize = 80;
 
 /// The estimated overhead of one stored set in addition to its counters, including allocator overhead.
-const SET_BYTES: usize = 64;
+const SET_OVERHEAD_BYTES: usize = 64;
 
 /// A hasher for keys that are already 128-bit hashes. It XORs their two halves.
 #[derive(Default)]
@@ -73,7 +73,7 @@ impl UnknownOperationSet {
     }
 
     fn bytes(&self) -> usize {
-        SET_BYTES + size_of_val(&*self.in_group)
+        SET_OVERHEAD_BYTES + size_of_val(&*self.in_group)
     }
 
     fn is_subset_of(&self, other: &Self) -> bool {
@@ -103,7 +103,8 @@ impl VisitedStates {
                 if used.total > 0 {
                     sets.push(used.clone());
                 }
-                // All sets occupy the same number of bytes.
+                // Update the memory estimate from the number of stored operation sets, which all have the
+                // same size.
                 self.set_bytes = self.set_bytes + sets.len() * used.bytes() - before * used.bytes();
                 true
             }
@@ -137,7 +138,7 @@ impl Hasher for FoldingHasher {
 mod tests {
     use super::*;
 
-    fn used(groups: &[usize]) -> UnknownOperationSet {
+    fn operation_set(groups: &[usize]) -> UnknownOperationSet {
         let mut used = UnknownOperationSet::empty(100);
         for group in groups {
             used.add(*group);
@@ -148,19 +149,23 @@ mod tests {
     #[test]
     fn state_is_skipped_if_already_reached_with_a_subset_of_the_operations() {
         let mut visited = VisitedStates::default();
-        assert!(visited.insert(1, &used(&[3, 70])));
-        assert!(!visited.insert(1, &used(&[3, 70])));
-        assert!(!visited.insert(1, &used(&[3, 4, 70])));
-        assert!(!visited.insert(1, &used(&[3, 70, 70])));
-        assert!(visited.insert(1, &used(&[4])));
-        assert!(visited.insert(1, &used(&[70])));
-        assert!(!visited.insert(1, &used(&[3, 70])));
-        assert_eq!(visited.bytes(), ENTRY_BYTES + 2 * used(&[]).bytes(), "expected one entry with two sets");
-        assert!(visited.insert(1, &used(&[])));
-        assert!(!visited.insert(1, &used(&[])));
-        assert!(!visited.insert(1, &used(&[4])));
+        assert!(visited.insert(1, &operation_set(&[3, 70])));
+        assert!(!visited.insert(1, &operation_set(&[3, 70])));
+        assert!(!visited.insert(1, &operation_set(&[3, 4, 70])));
+        assert!(!visited.insert(1, &operation_set(&[3, 70, 70])));
+        assert!(visited.insert(1, &operation_set(&[4])));
+        assert!(visited.insert(1, &operation_set(&[70])));
+        assert!(!visited.insert(1, &operation_set(&[3, 70])));
+        assert_eq!(
+            visited.bytes(),
+            ENTRY_BYTES + 2 * operation_set(&[]).bytes(),
+            "expected one entry with two sets"
+        );
+        assert!(visited.insert(1, &operation_set(&[])));
+        assert!(!visited.insert(1, &operation_set(&[])));
+        assert!(!visited.insert(1, &operation_set(&[4])));
         assert_eq!(visited.bytes(), ENTRY_BYTES);
-        assert!(visited.insert(2, &used(&[4])));
+        assert!(visited.insert(2, &operation_set(&[4])));
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub fn search<M: Model>(model: &M, history: &[Interval<M::Operation>], limits: L
         if search.visited.bytes() > limits.memory_max {
             return SearchResult::Inconclusive("the search exceeded its memory limit");
         }
-        match search.candidate() {
+        match search.next_candidate() {
             Some(candidate) => search.try_candidate(candidate),
             None if search.backtrack() => {}
             None => return SearchResult::Violated(search.longest.partial),
@@ -62,8 +62,8 @@ struct Search<'a, M: Model> {
     /// The number of returned operations that have not been linearized yet.
     remaining: usize,
     /// The stack of choices that led to the current state, for backtracking.
-    choices: Vec<Choice<M::State>>,
-    /// The position of the next candidate to try.
+    choices: Vec<BacktrackPoint<M::State>>,
+    /// The position of the next operation that the search tries to linearize.
     cursor: Cursor,
 
     visited: VisitedStates,
@@ -76,7 +76,7 @@ struct OperationGroup {
     members: Vec<(usize, usize)>,
 }
 
-struct Choice<S> {
+struct BacktrackPoint<S> {
     candidate: Candidate,
     operation: usize,
     /// The cursor before this choice, which backtracking restores together with `state`.
@@ -146,7 +146,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     /// Advances the cursor to the next operation that may be linearized, and returns it.
-    fn candidate(&mut self) -> Option<Candidate> {
+    fn next_candidate(&mut self) -> Option<Candidate> {
         loop {
             let entry = self.cursor.entry;
             let at = &self.timeline.entries[entry];
@@ -198,7 +198,7 @@ impl<'a, M: Model> Search<'a, M> {
             return self.advance();
         }
         let state = std::mem::replace(&mut self.state, state);
-        self.choices.push(Choice { candidate, operation, cursor: self.cursor, state });
+        self.choices.push(BacktrackPoint { candidate, operation, cursor: self.cursor, state });
         if let Candidate::Returned { entry } = candidate {
             self.timeline.unlink(entry);
             self.remaining -= 1;
@@ -209,7 +209,7 @@ impl<'a, M: Model> Search<'a, M> {
     /// Returns whether an operation with an unknown outcome can be skipped. That is the case if the resulting
     /// `state` allows no new continuation, or is also reached without the preceding unknown operation.
     fn is_redundant(&self, operation: usize, state: &M::State) -> bool {
-        let alone = |last: &Choice<M::State>| {
+        let alone = |last: &BacktrackPoint<M::State>| {
             matches!(last.candidate, Candidate::Unknown { .. })
                 && self.model.step(&last.state, &self.history[operation].operation).as_ref() == Some(state)
         };
@@ -219,8 +219,8 @@ impl<'a, M: Model> Search<'a, M> {
     /// Undoes choices up to the latest one that has alternatives, and moves to its next alternative. Returns
     /// false if the search is exhausted.
     fn backtrack(&mut self) -> bool {
-        self.update_longest();
-        while let Some(Choice { candidate, cursor, state, .. }) = self.choices.pop() {
+        self.update_longest_order();
+        while let Some(BacktrackPoint { candidate, cursor, state, .. }) = self.choices.pop() {
             self.longest.common = self.longest.common.min(self.choices.len());
             self.set_linearized(candidate, false);
             if let Candidate::Returned { entry } = candidate {
@@ -258,7 +258,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     /// At a dead end, saves the current order if it is the longest so far.
-    fn update_longest(&mut self) {
+    fn update_longest_order(&mut self) {
         let known = self.longest.partial.order.len();
         if known > 0 && self.choices.len() <= known {
             return;
@@ -281,12 +281,12 @@ impl Cursor {
 /// Calls and returns in time order, as a circular doubly linked list. The index `entries.len()` is the
 /// sentinel.
 struct Timeline {
-    entries: Vec<Entry>,
+    entries: Vec<TimelineEntry>,
     next: Vec<usize>,
     previous: Vec<usize>,
 }
 
-struct Entry {
+struct TimelineEntry {
     operation: usize,
     at: u64,
     is_call: bool,
@@ -300,7 +300,7 @@ impl Timeline {
         for (operation, interval) in history.iter().enumerate() {
             if let Some(returned) = interval.returned {
                 for (at, is_call) in [(interval.called, true), (returned, false)] {
-                    entries.push(Entry { operation, at, is_call, returns: 0 });
+                    entries.push(TimelineEntry { operation, at, is_call, returns: 0 });
                 }
             }
         }

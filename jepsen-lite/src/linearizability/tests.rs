@@ -5,7 +5,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use super::*;
 use crate::model::{Register, RegisterOperation, TextHash};
 
-fn number(number: u64) -> Option<TextHash> {
+fn register_value(number: u64) -> Option<TextHash> {
     Some(TextHash::from(&*number.to_string()))
 }
 
@@ -22,7 +22,7 @@ fn search_agrees_with_brute_force_on_small_histories() {
             .map(|_| {
                 let called = rng.random_range(0..12);
                 let value = |rng: &mut StdRng| {
-                    Some(rng.random_range(0..3)).filter(|value| *value > 0).and_then(number)
+                    Some(rng.random_range(0..3)).filter(|value| *value > 0).and_then(register_value)
                 };
                 let operation = match rng.random_range(0..3) {
                     0 => RegisterOperation::Read(value(&mut rng)),
@@ -33,7 +33,7 @@ fn search_agrees_with_brute_force_on_small_histories() {
                 Interval { operation, called, returned }
             })
             .collect();
-        let expected = has_order(&history, &mut Vec::new(), None);
+        let expected = is_linearizable_by_brute_force(&history, &mut Vec::new(), None);
         valid += usize::from(expected);
         match check_register(&history) {
             SearchResult::Valid => assert!(expected, "round {round}: {history:?}"),
@@ -48,7 +48,7 @@ fn search_agrees_with_brute_force_on_small_histories() {
 }
 
 /// Checks by brute force whether the prefix `order` can be extended to a linearization.
-fn has_order(
+fn is_linearizable_by_brute_force(
     history: &[Interval<RegisterOperation>],
     order: &mut Vec<usize>,
     state: Option<TextHash>,
@@ -59,18 +59,18 @@ fn has_order(
     left.into_iter().filter(|operation| history[*operation].called <= first_return).any(|operation| {
         let Some(state) = Register.step(&state, &history[operation].operation) else { return false };
         order.push(operation);
-        let found = has_order(history, order, state);
+        let found = is_linearizable_by_brute_force(history, order, state);
         order.pop();
         found
     })
 }
 
 fn write(value: u64, called: u64) -> Interval<RegisterOperation> {
-    Interval { operation: RegisterOperation::Write(number(value)), called, returned: None }
+    Interval { operation: RegisterOperation::Write(register_value(value)), called, returned: None }
 }
 
 fn read(value: u64, called: u64) -> Interval<RegisterOperation> {
-    Interval { operation: RegisterOperation::Read(number(value)), called, returned: Some(called + 1) }
+    Interval { operation: RegisterOperation::Read(register_value(value)), called, returned: Some(called + 1) }
 }
 
 #[test]

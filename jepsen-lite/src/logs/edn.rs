@@ -25,7 +25,7 @@ pub enum Edn {
 /// Parses a string that contains exactly one EDN value.
 pub fn read(text: &str) -> Result<Edn, String> {
     let mut reader = Reader { text, chars: text.char_indices().peekable() };
-    let value = reader.value(0)?;
+    let value = reader.parse_value(0)?;
     match reader.next_token() {
         None => Ok(value),
         Some((at, _)) => Err(format!("`{}` follows the value", &text[at..])),
@@ -44,19 +44,19 @@ impl Reader<'_> {
         self.chars.peek().copied()
     }
 
-    fn value(&mut self, depth: usize) -> Result<Edn, String> {
+    fn parse_value(&mut self, depth: usize) -> Result<Edn, String> {
         if depth > DEPTH_MAX {
             return Err("the value is nested too deeply".to_owned());
         }
         let (start, first) = self.next_token().ok_or("a value is missing")?;
         match first {
-            '"' => self.string(),
-            '[' => self.list(']', depth),
-            '(' => self.list(')', depth),
+            '"' => self.parse_string(),
+            '[' => self.parse_list(']', depth),
+            '(' => self.parse_list(')', depth),
             '{' => self.map(depth),
             '#' if self.text[start..].starts_with("#{") => {
                 self.chars.next();
-                self.list('}', depth)
+                self.parse_list('}', depth)
             }
             ']' | ')' | '}' => Err(format!("unmatched `{first}`")),
             _ => Ok(self.word(start)),
@@ -73,7 +73,7 @@ impl Reader<'_> {
         }
     }
 
-    fn string(&mut self) -> Result<Edn, String> {
+    fn parse_string(&mut self) -> Result<Edn, String> {
         self.chars.next();
         let mut string = String::new();
         loop {
@@ -92,7 +92,7 @@ impl Reader<'_> {
         }
     }
 
-    fn list(&mut self, close: char, depth: usize) -> Result<Edn, String> {
+    fn parse_list(&mut self, close: char, depth: usize) -> Result<Edn, String> {
         self.chars.next();
         let mut list = Vec::new();
         loop {
@@ -102,13 +102,15 @@ impl Reader<'_> {
                     self.chars.next();
                     return Ok(Edn::List(list));
                 }
-                Some(_) => list.push(self.value(depth + 1)?),
+                Some(_) => list.push(self.parse_value(depth + 1)?),
             }
         }
     }
 
     fn map(&mut self, depth: usize) -> Result<Edn, String> {
-        let Edn::List(list) = self.list('}', depth)? else { unreachable!("`list` always returns a list") };
+        let Edn::List(list) = self.parse_list('}', depth)? else {
+            unreachable!("`list` always returns a list")
+        };
         let mut list = list.into_iter();
         let mut map = Vec::new();
         while let Some(key) = list.next() {

@@ -8,7 +8,7 @@
 const PRIME: u64 = (1 << 61) - 1;
 
 /// The two points at which the polynomial is evaluated, chosen arbitrarily below the modulus.
-const POINTS: [u64; 2] = [0x0c35_8a1f_97e2_b46d, 0x13f0_6d5b_284c_e917];
+const EVALUATION_POINTS: [u64; 2] = [0x0c35_8a1f_97e2_b46d, 0x13f0_6d5b_284c_e917];
 
 /// The polynomial hash of a string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -34,7 +34,7 @@ impl TextHash {
 
 impl From<&[u8]> for TextHash {
     fn from(bytes: &[u8]) -> Self {
-        Self(POINTS.map(|point| {
+        Self(EVALUATION_POINTS.map(|point| {
             bytes.iter().fold(Self::EMPTY.0[0], |polynomial, byte| {
                 // Add 1 to each byte, so that leading NUL bytes change the hash.
                 polynomial.concat(Polynomial { value: u64::from(*byte) + 1, power: point })
@@ -51,21 +51,24 @@ impl From<&str> for TextHash {
 
 impl Polynomial {
     fn concat(self, other: Self) -> Self {
-        let moved = multiply(self.value, other.power);
-        Self { value: reduce(moved + other.value), power: multiply(self.power, other.power) }
+        let moved = multiply_mod_prime(self.value, other.power);
+        Self {
+            value: reduce_mod_prime(moved + other.value),
+            power: multiply_mod_prime(self.power, other.power),
+        }
     }
 }
 
 /// Multiplies two numbers below [`PRIME`], modulo that prime.
-fn multiply(left: u64, right: u64) -> u64 {
+fn multiply_mod_prime(left: u64, right: u64) -> u64 {
     let product = u128::from(left) * u128::from(right);
     let low = u64::try_from(product & u128::from(PRIME)).expect("61 bits fit");
     let high = u64::try_from(product >> 61).expect("the product has 122 bits");
-    reduce(low + high)
+    reduce_mod_prime(low + high)
 }
 
 /// Reduces a number below twice [`PRIME`], modulo that prime.
-fn reduce(number: u64) -> u64 {
+fn reduce_mod_prime(number: u64) -> u64 {
     if number >= PRIME { number - PRIME } else { number }
 }
 

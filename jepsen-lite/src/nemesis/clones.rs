@@ -1,5 +1,5 @@
 //! Runs a clone of a node, made from a copy of its disk, at another address while the original is running. A
-//! clone must never vote (guarantee P2).
+//! clone must never vote in Raft elections (guarantee P2 in the README).
 
 use std::{
     io, thread,
@@ -17,12 +17,13 @@ use crate::{
     processes::DiskCopy,
 };
 
-/// How long a clone is watched in each situation. It is long enough for several elections.
+/// How long a cloned node is observed to verify that it does not vote. It is long enough for several
+/// elections.
 const OBSERVATION_TIME: Duration = Duration::from_millis(1500);
 
 /// How often the clone is started in the minority partition. A clone is most likely to vote just after its
 /// start, before it has loaded the members' addresses.
-const CLONE_STARTS: usize = 2;
+const CLONE_START_COUNT: usize = 2;
 
 /// Runs a clone concurrently with `original` while the other nodes restart. The restart forces an election
 /// unless the original is the leader.
@@ -36,7 +37,7 @@ pub(super) fn run_beside_original(context: &mut FaultContext<'_>, original: usiz
     if context.await_serving(&all) {
         let clone = add_clone(context, original)?;
         context.links.set_process(clone, context.processes.start(clone)?);
-        watch_beside_original(context, original, clone)?;
+        verify_clone_does_not_vote(context, original, clone)?;
         context.processes.remove_clone()?;
     }
     Ok(all)
@@ -57,7 +58,7 @@ pub(super) fn run_beside_minority(
     let note = format!("with a clone of {}", context.processes.name(original));
     context.record(FaultKind::Partition, minority, true, note.clone());
     context.links.cut_edges(&edges);
-    for start in 0..CLONE_STARTS {
+    for start in 0..CLONE_START_COUNT {
         if start > 0 {
             context.processes.remove_clone()?;
         }
@@ -68,21 +69,22 @@ pub(super) fn run_beside_minority(
         context.processes.pause(original, false)?;
         add_clone(context, original)?;
         context.links.set_process(clone, context.processes.start(clone)?);
-        watch_beside_minority(context, &side, clone);
+        verify_clone_gives_minority_no_quorum(context, &side, clone);
     }
     context.write(original);
     let took_effect = context.links.affected(&edges) > affected_before;
     context.links.heal_edges(&edges, heal);
     context.record(FaultKind::Rejoin, minority, took_effect, note);
     thread::sleep(OBSERVATION_TIME);
-    if context.await_serving(shuffled) && is_displaced(context, original) {
+    if context.await_serving(shuffled) && original_lost_address_or_vote(context, original) {
         context.record_violation(clone, "the clone displaced the original member");
     }
     context.processes.remove_clone()?;
     Ok(shuffled.to_vec())
 }
 
-/// Adds a clone that has the recent copy of the disk of `original`, and links of its own.
+/// Adds a node that starts from the latest disk copy of `original` and has its own network relay. Returns the
+/// new node's index.
 fn add_clone(context: &mut FaultContext<'_>, original: usize) -> io::Result<usize> {
     let clone = context.processes.add_clone(original)?;
     context.links.add(clone, context.processes.peer(clone).0, context.processes.link(clone)?)?;
@@ -90,7 +92,7 @@ fn add_clone(context: &mut FaultContext<'_>, original: usize) -> io::Result<usiz
 }
 
 /// Checks that the clone serves its own state, and that no node on its `side` of the partition acknowledges a write.
-fn watch_beside_minority(context: &FaultContext<'_>, side: &[usize], clone: usize) {
+fn verify_clone_gives_minority_no_quorum(context: &FaultContext<'_>, side: &[usize], clone: usize) {
     let mut probe = context.probe();
     context.wait_for(clone, "the clone serves no stale reads", || {
         probe.probe(clone, "/v1/services?stale&name=none")
@@ -117,7 +119,11 @@ fn watch_beside_minority(context: &FaultContext<'_>, side: &[usize], clone: usiz
     });
 }
 
-fn watch_beside_original(context: &mut FaultContext<'_>, original: usize, clone: usize) -> io::Result<()> {
+fn verify_clone_does_not_vote(
+    context: &mut FaultContext<'_>,
+    original: usize,
+    clone: usize,
+) -> io::Result<()> {
     let mut probe = context.probe();
     let address = context.processes.peer(original).1.to_string();
     let reports_original =
@@ -128,7 +134,8 @@ fn watch_beside_original(context: &mut FaultContext<'_>, original: usize, clone:
     if !reports_original {
         return Ok(());
     }
-    // A node that votes or campaigns enters a new term.
+    // Read the clone's Raft position, because a higher term would show that the clone voted or started an
+    // election.
     let position = |probe: &mut Client| {
         let status = probe.json(clone, "GET", "/v1/cluster?timeout=100ms");
         status["term"].as_u64().zip(status["applied"].as_u64())
@@ -149,7 +156,7 @@ fn watch_beside_original(context: &mut FaultContext<'_>, original: usize, clone:
         if position(&mut probe).is_some_and(|now| Some(now) != first) {
             return Some("the clone voted or followed a leader");
         }
-        is_displaced(context, original).then_some("the clone displaced the original member")
+        original_lost_address_or_vote(context, original).then_some("the clone displaced the original member")
     };
     let others = context.others(original);
     kill_each(context, &others, "to leave only the clone and its original running")?;
@@ -162,7 +169,7 @@ fn watch_beside_original(context: &mut FaultContext<'_>, original: usize, clone:
 }
 
 /// Returns whether the cluster lists `original` with another address than its own, or without a vote.
-fn is_displaced(context: &FaultContext<'_>, original: usize) -> bool {
+fn original_lost_address_or_vote(context: &FaultContext<'_>, original: usize) -> bool {
     let address = context.processes.peer(original).1.to_string();
     let member = context.probe().member(original, context.processes.name(original));
     member.is_object() && (member["peer"] != *address || member["role"] != "voter")

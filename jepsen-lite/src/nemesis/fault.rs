@@ -105,13 +105,13 @@ enum UndoAction {
     Limit(LimitedResource, Rlimit),
 }
 
-/// The number of kills in the `kill_repeatedly` fault, and the maximum pause between them.
-const STORM_KILLS: usize = 6;
+/// The number of kills in the `storm` fault, and the maximum pause between them.
+const KILLS_PER_STORM: usize = 6;
 const STORM_PAUSE_MS: u64 = 400;
 
 /// The number of partitions in the `flapping` fault, and the maximum duration of each partition and each
 /// pause.
-const FLAPS: usize = 5;
+const FLAPPING_PARTITION_COUNT: usize = 5;
 const FLAP_MS_MAX: u64 = 700;
 
 /// The base latencies of the `delay` fault. They give round trips both below and above the election timeout.
@@ -124,11 +124,11 @@ const CLOCK_SKEW_S_MAX: i64 = 3600;
 const CLOCK_SKEW_S_MIN: i64 = 60;
 
 /// The age of a disk copy when it is restored.
-const DISK_AGE_MS: std::ops::RangeInclusive<u64> = 100..=3000;
+const RESTORED_DISK_AGE_MS: std::ops::RangeInclusive<u64> = 100..=3000;
 
 /// The pause between two clock jumps. It spans several Raft heartbeats, and a node's two pauses together
 /// exceed one leader tick.
-const JUMP_PAUSE: Duration = Duration::from_millis(700);
+const CLOCK_JUMP_INTERVAL: Duration = Duration::from_millis(700);
 
 impl Nemesis {
     /// Returns whether the fault skews a clock, which requires libfaketime.
@@ -177,8 +177,8 @@ impl Nemesis {
             Self::PauseLeader => return pause(self, context, &[leader]),
             Self::PauseMajority => return pause(self, context, &all[..=count / 2]),
             Self::Storm => return kill_repeatedly(context, &all, rng),
-            Self::Flapping => return flapping(context, one, rng),
-            Self::Delay => return Ok(delay(context, rng)),
+            Self::Flapping => return inject_flapping_partition(context, one, rng),
+            Self::Delay => return Ok(inject_latency(context, rng)),
             Self::Clock => return set_clock(context, one, rng),
             Self::ClockLeader => return set_clock(context, leader, rng),
             Self::Hour => return jump_clocks(context, leader),
@@ -267,14 +267,18 @@ fn partition(
     ActiveFault { undo, nodes, note, took_effect: true }
 }
 
-fn flapping(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
+fn inject_flapping_partition(
+    context: &mut FaultContext<'_>,
+    node: usize,
+    rng: &mut StdRng,
+) -> io::Result<ActiveFault> {
     let edges = edges_between(&[node], &context.others(node));
     let nemesis = Nemesis::Flapping;
-    for flap in 1..=FLAPS {
+    for flap in 1..=FLAPPING_PARTITION_COUNT {
         let fault = partition(nemesis, context, edges.clone(), vec![node], HealMode::Resume);
         thread::sleep(Duration::from_millis(rng.random_range(FLAP_MS_MAX / 2..=FLAP_MS_MAX)));
         // Leave the last partition active for the caller to undo.
-        if flap == FLAPS {
+        if flap == FLAPPING_PARTITION_COUNT {
             return Ok(fault);
         }
         fault.undo(context)?;
@@ -283,7 +287,7 @@ fn flapping(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io
     unreachable!("the last flap returns")
 }
 
-fn delay(context: &mut FaultContext<'_>, rng: &mut StdRng) -> ActiveFault {
+fn inject_latency(context: &mut FaultContext<'_>, rng: &mut StdRng) -> ActiveFault {
     let all = context.nodes.clone();
     let edges = edges_between(&all, &all);
     let base = Duration::from_millis(LATENCIES_MS[rng.random_range(0..LATENCIES_MS.len())]);
@@ -331,7 +335,7 @@ fn jump_clocks(context: &mut FaultContext<'_>, leader: usize) -> io::Result<Acti
     for node in &nodes {
         for offset_s in [CLOCK_SKEW_S_MAX, -CLOCK_SKEW_S_MAX] {
             context.processes.set_clock(*node, offset_s)?;
-            thread::sleep(JUMP_PAUSE);
+            thread::sleep(CLOCK_JUMP_INTERVAL);
         }
     }
     Ok(ActiveFault { undo: UndoAction::SetClock, nodes, note, took_effect: true })
@@ -345,7 +349,7 @@ fn kill_repeatedly(
     rng: &mut StdRng,
 ) -> io::Result<ActiveFault> {
     let nodes = &nodes[..=nodes.len() / 2];
-    for number in 0..STORM_KILLS {
+    for number in 0..KILLS_PER_STORM {
         let node = [nodes[number % nodes.len()]];
         kill(context.processes, context.recorder, &node, "storm")?;
         start_with_links(context, &node)?;
@@ -358,7 +362,7 @@ fn restore_disk(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -
     kill(context.processes, context.recorder, &[node], "the node's disk is copied")?;
     context.processes.copy_disk(node, DiskCopy::Recent)?;
     start_with_links(context, &[node])?;
-    thread::sleep(Duration::from_millis(rng.random_range(DISK_AGE_MS)));
+    thread::sleep(Duration::from_millis(rng.random_range(RESTORED_DISK_AGE_MS)));
     kill(context.processes, context.recorder, &[node], "the node's disk is restored")?;
     // Wait until the other nodes have caught up. Otherwise the restored node and a lagging node could form a
     // quorum that lacks an acknowledged write.

@@ -1,4 +1,5 @@
-//! Faults of links and disks that leave a majority able to work, which must therefore keep acknowledging writes (P10).
+//! Faults of links and disks that leave a majority of nodes able to work. That majority must keep
+//! acknowledging writes (guarantee P10 in the README).
 
 use std::{fmt, io, time::Duration};
 
@@ -13,7 +14,7 @@ use crate::{
 
 const SYNC_DELAY: Duration = Duration::from_millis(400);
 
-const THIN_BITS_PER_SECOND: u32 = 2_000_000;
+const THROTTLED_LINK_BITS_PER_SECOND: u32 = 2_000_000;
 
 /// A link or disk fault that leaves a working majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -89,7 +90,7 @@ impl Impairment {
         Duration::from_secs(if is_slow { 8 } else { 2 })
     }
 
-    /// Impairs the cluster that `leader` leads.
+    /// Injects this link or disk fault. `leader` is the index of the current leader.
     pub fn inject(
         self,
         context: &mut FaultContext<'_>,
@@ -126,7 +127,8 @@ impl Impairment {
             Self::SlowLinks => (Effect::Slow(all_edges, round_trip(120)), all),
             Self::FarLinks | Self::FarLinksKill => (Effect::Slow(all_edges, round_trip(300)), all),
             Self::ThinLinks => {
-                let latency = Latency { bits_per_second: Some(THIN_BITS_PER_SECOND), ..round_trip(20) };
+                let latency =
+                    Latency { bits_per_second: Some(THROTTLED_LINK_BITS_PER_SECOND), ..round_trip(20) };
                 (Effect::Slow(all_edges, latency), all)
             }
             Self::FirewallReject => (Effect::Firewall(to(leader), Firewall::Reject), followers.to_vec()),

@@ -19,8 +19,9 @@ const RUNNING_STALL_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long to wait for a starting node to reach the selected sync before cutting the power anyway.
 const STARTUP_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Slightly more than the number of syncs during a node's startup.
-const STARTING_SYNCS_MAX: usize = 12;
+/// Upper bound for choosing the fsync at which a starting node loses power. A startup makes slightly fewer
+/// fsync calls than this.
+const FSYNCS_DURING_STARTUP_MAX: usize = 12;
 
 /// A document size that the node's storage must split over several writes.
 const LARGE_DOCUMENT_BYTES: usize = 900_000;
@@ -59,7 +60,7 @@ pub(super) fn cut_power(
     cut_power_after_stall(context, nodes, RUNNING_STALL_TIMEOUT, rng)?;
     if rng.random() {
         for node in nodes {
-            let after = rng.random_range(0..=STARTING_SYNCS_MAX);
+            let after = rng.random_range(0..=FSYNCS_DURING_STARTUP_MAX);
             context.processes.disk(*node)?.stall(StallPlan { after, filter: SyncFilter::All });
         }
         start_with_links(context, nodes)?;

@@ -1,5 +1,5 @@
 //! Faults in which nodes with restored disks vote before they have caught up, so that the cluster's history
-//! forks (guarantee P2).
+//! forks (guarantee P2 in the README).
 //!
 //! The majority's branch must survive, so its writes are recorded as usual. The other branch is discarded,
 //! and the node that has its writes must save them to a file. These "doomed" writes are not recorded, so that
@@ -21,15 +21,16 @@ use crate::{
     processes::{DiskCopy, JoinMode},
 };
 
-/// The node from which [`grow_from_first`] grows a cluster.
+/// The index of the node that starts as a single-node cluster, which the other nodes then join.
 pub const FIRST_NODE: usize = 0;
 
-/// The maximum number of writes in one batch. The number is random, so that either branch can have the longer log.
-const WRITES_MAX: usize = 20;
+/// The maximum number of writes in one batch. The number is random, so that either side of a forked Raft
+/// history can have the longer log.
+const WRITES_PER_BATCH_MAX: usize = 20;
 
 /// The maximum number of leadership transfers. They give the history that will be discarded a higher term
 /// than the majority's.
-const TRANSFERS_MAX: usize = 3;
+const LEADERSHIP_TRANSFERS_MAX: usize = 3;
 
 /// The maximum time for which a restored node stays partitioned after its last write. A random time varies
 /// which side reconnects first.
@@ -73,8 +74,9 @@ pub(super) fn restore_majority(
     kill_each(context, &all, "the disks of a majority are copied")?;
     others.iter().try_for_each(|node| context.processes.copy_disk(*node, DiskCopy::Recent))?;
     start_with_links(context, &all)?;
-    let mut doomed = write_doomed(context, newest, rng.random_range(1..=WRITES_MAX));
-    for _ in 0..rng.random_range(0..=TRANSFERS_MAX) {
+    let mut doomed =
+        register_instances_to_be_discarded(context, newest, rng.random_range(1..=WRITES_PER_BATCH_MAX));
+    for _ in 0..rng.random_range(0..=LEADERSHIP_TRANSFERS_MAX) {
         probe.send_unrecorded(newest, "POST", "/v1/cluster/transfer-leader", None);
     }
     if rng.random() {
@@ -83,14 +85,14 @@ pub(super) fn restore_majority(
     // With a bare majority left, an acknowledgement proves that `newest` has this write and all earlier ones on its disk.
     let (minority, rest) = others.split_at((all.len() - 1) / 2);
     kill_each(context, minority, "the node's disk is restored")?;
-    doomed.extend(write_doomed(context, newest, 1));
+    doomed.extend(register_instances_to_be_discarded(context, newest, 1));
     let applied = probe.json(newest, "GET", "/v1/cluster?timeout=50ms")["applied"].as_u64();
     kill_each(context, &[newest], "the disks of the others are restored")?;
     kill_each(context, rest, "the node's disk is restored")?;
     others.iter().try_for_each(|node| context.processes.restore_disk(*node, DiskCopy::Recent))?;
     start_with_links(context, &others)?;
     let saved = SavedStates::of(context.processes, newest)?;
-    let surviving = write_surviving(context, others[0], rng);
+    let surviving = register_instances_that_must_survive(context, others[0], rng);
     start_with_links(context, &[newest])?;
     if await_rejoin(context, newest, surviving, applied) {
         saved.expect_saved(context, &doomed)?;
@@ -111,10 +113,10 @@ pub(super) fn restore_first_node(
     context.links.cut(first);
     context.processes.restore_disk(first, DiskCopy::Standalone)?;
     let saved = SavedStates::of(context.processes, first)?;
-    let surviving = write_surviving(context, healthy, rng);
+    let surviving = register_instances_that_must_survive(context, healthy, rng);
     raise_term(context, healthy)?;
-    let writes = if rng.random() { rng.random_range(1..=WRITES_MAX) } else { 0 };
-    let doomed = write_doomed(context, first, writes);
+    let writes = if rng.random() { rng.random_range(1..=WRITES_PER_BATCH_MAX) } else { 0 };
+    let doomed = register_instances_to_be_discarded(context, first, writes);
     thread::sleep(Duration::from_millis(rng.random_range(0..=PARTITIONED_MS_MAX)));
     let applied = context.probe().json(first, "GET", "/v1/cluster")["applied"].as_u64();
     context.links.heal(first, heal);
@@ -141,14 +143,19 @@ fn raise_term(context: &mut FaultContext<'_>, healthy: usize) -> io::Result<()> 
         }
         previous = current;
         kill_each(context, &[FIRST_NODE], "the node restarts as a cluster of one")?;
-        // The next round continues from this term, because it would otherwise need ever more restarts.
+        // Save the disk with its raised Raft term, because each later round would otherwise need more
+        // restarts to exceed the cluster's term.
         context.processes.copy_disk(FIRST_NODE, DiskCopy::Standalone)?;
     }
 }
 
 /// Registers `count` instances at `node` that the cluster will later discard, and returns them. They are not
 /// recorded in the history.
-fn write_doomed(context: &FaultContext<'_>, node: usize, count: usize) -> Vec<Instance> {
+fn register_instances_to_be_discarded(
+    context: &FaultContext<'_>,
+    node: usize,
+    count: usize,
+) -> Vec<Instance> {
     let mut probe = context.probe();
     let write = |instance: Instance| {
         let body = instance.body().to_string();
@@ -161,8 +168,12 @@ fn write_doomed(context: &FaultContext<'_>, node: usize, count: usize) -> Vec<In
 }
 
 /// Registers a batch of instances at `node` that must survive the fault, and returns the last one.
-fn write_surviving(context: &FaultContext<'_>, node: usize, rng: &mut StdRng) -> Option<Instance> {
-    (0..rng.random_range(1..=WRITES_MAX)).map_while(|_| context.write(node)).last()
+fn register_instances_that_must_survive(
+    context: &FaultContext<'_>,
+    node: usize,
+    rng: &mut StdRng,
+) -> Option<Instance> {
+    (0..rng.random_range(1..=WRITES_PER_BATCH_MAX)).map_while(|_| context.write(node)).last()
 }
 
 /// Waits until `node` serves the write `surviving` of the majority, and returns whether it does.

@@ -1,5 +1,5 @@
 //! Checks the files to which a diverged node saves its state before adopting the majority's state (guarantee
-//! P2).
+//! P2 in the README).
 
 use std::{collections::BTreeMap, fs, io};
 
@@ -15,12 +15,14 @@ const FILE_PREFIX: &str = "set-aside";
 /// The file name prefix of saved uncommitted writes. Raft may overwrite such writes after any failover.
 const UNCOMMITTED_PREFIX: &str = "set-aside-uncommitted";
 
-const METRIC: &str = "\ngogate_replica_differences_total ";
+const REPLICA_DIFFERENCES_METRIC: &str = "\ngogate_replica_differences_total ";
 
-/// The saved states that one node had at a certain moment.
+/// The backup files that one node has written so far, each before discarding a state that diverged from the
+/// majority.
 pub struct SavedStates {
     node: usize,
-    /// Files are compared by content, because a node whose disk was restored uses a name a second time.
+    /// The contents of the saved state files. Names cannot identify the files, because a node whose disk was
+    /// restored reuses file names.
     files: Vec<Vec<u8>>,
     times_logged: usize,
 }
@@ -68,7 +70,7 @@ impl SavedStates {
         });
         context.wait_for(node, "the node's metrics report no divergence", || {
             let (_, metrics) = probe.send_unrecorded(node, "GET", "/metrics", None).unwrap_or_default();
-            metrics.split_once(METRIC).is_some_and(|(_, value)| !value.starts_with('0'))
+            metrics.split_once(REPLICA_DIFFERENCES_METRIC).is_some_and(|(_, value)| !value.starts_with('0'))
         });
         context.wait_for(node, "the cluster status reports no divergence", || {
             probe.member(context.others(node)[0], name)["difference"].is_string()

@@ -30,7 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum time for which the clients write before the leader is killed.
-const WRITING_MS_MAX: u64 = 500;
+const LOAD_BEFORE_KILL_MS_MAX: u64 = 500;
 
 pub(super) fn run(mut testbed: Testbed, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
@@ -41,22 +41,27 @@ pub(super) fn run(mut testbed: Testbed, seed: u64, rounds: usize) -> io::Result<
         }
         thread::sleep(SETTLE_TIME);
         let Some(leader) = testbed.leader() else { break };
-        let writing = Duration::from_millis(rng.random_range(0..=WRITING_MS_MAX));
-        is_healthy = self::round(&mut testbed, round, leader, writing)?;
+        let writing = Duration::from_millis(rng.random_range(0..=LOAD_BEFORE_KILL_MS_MAX));
+        is_healthy = kill_and_restart_leader(&mut testbed, round, leader, writing)?;
         testbed.print_progress(&format!("round {}/{rounds}", round + 1));
     }
     testbed.finish()
 }
 
 /// Kills and restarts the leader once. Returns false if the cluster does not recover.
-fn round(testbed: &mut Testbed, round: usize, leader: usize, writing: Duration) -> io::Result<bool> {
+fn kill_and_restart_leader(
+    testbed: &mut Testbed,
+    round: usize,
+    leader: usize,
+    writing: Duration,
+) -> io::Result<bool> {
     let killed = Arc::new(AtomicBool::new(false));
     let survivors = testbed.running().into_iter().filter(|node| *node != leader);
     let writers: Vec<_> = survivors
         .map(|node| {
             let client = testbed.client(&format!("w{node}-{round}"), ATTEMPT_TIMEOUTS);
             let killed = killed.clone();
-            (node, thread::spawn(move || write(client, node, &killed)))
+            (node, thread::spawn(move || write_until_failover(client, node, &killed)))
         })
         .collect();
     thread::sleep(writing);
@@ -76,7 +81,7 @@ fn round(testbed: &mut Testbed, round: usize, leader: usize, writing: Duration) 
 }
 
 /// Writes continuously until a write that started after the kill is acknowledged. Returns false on a timeout.
-fn write(mut client: Client, node: usize, killed: &AtomicBool) -> bool {
+fn write_until_failover(mut client: Client, node: usize, killed: &AtomicBool) -> bool {
     let mut deadline = None;
     for number in 0_u64.. {
         let begins_after = killed.load(Ordering::Relaxed);

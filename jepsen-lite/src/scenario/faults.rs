@@ -12,7 +12,7 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::{
-    FINAL_TIMEOUTS, FaultSettings, Testbed,
+    FINAL_READ_TIMEOUTS, FaultSettings, Testbed,
     membership::{MembershipDriver, current_leader},
 };
 use crate::{
@@ -35,10 +35,10 @@ pub(super) const COUNTED_FAULT_KINDS: [FaultKind; 6] = [
 ];
 
 /// The duration of a fault, which may be shorter or longer than an election or an instance's TTL.
-const FAULT_MS: std::ops::RangeInclusive<u64> = 1000..=5000;
+const FAULT_DURATION_MS: std::ops::RangeInclusive<u64> = 1000..=5000;
 
 /// The duration of the quiet period after a fault.
-const QUIET_MS: std::ops::RangeInclusive<u64> = 500..=3000;
+const PAUSE_BETWEEN_FAULTS_MS: std::ops::RangeInclusive<u64> = 500..=3000;
 
 /// Minimum number of members for injecting a fault, so that losing one node leaves a majority.
 const NODES_MIN: usize = 3;
@@ -111,7 +111,7 @@ pub(super) fn run(
         if !inject(&mut testbed, &links, &mut members, &chosen, &mut rng)? {
             break;
         }
-        let quiet = Duration::from_millis(rng.random_range(QUIET_MS));
+        let quiet = Duration::from_millis(rng.random_range(PAUSE_BETWEEN_FAULTS_MS));
         wait_while_changing_members(&mut testbed, &links, &mut members, &[], quiet)?;
     }
     wait_while_changing_members(&mut testbed, &links, &mut members, &[], faults.work.quiet_period())?;
@@ -174,7 +174,7 @@ fn inject(
         links,
         members,
         &held,
-        Duration::from_millis(rng.random_range(FAULT_MS)),
+        Duration::from_millis(rng.random_range(FAULT_DURATION_MS)),
     )?;
     let mut killed = Vec::new();
     for fault in faults {
@@ -216,7 +216,8 @@ pub(super) fn fault_context<'a>(
 /// Polls all proxies until they serve the same document, or until a timeout.
 fn await_same_document(testbed: &Testbed, env: &WorkloadEnv) {
     let nodes = env.web.clone();
-    let mut client = Client::new(FINAL_CLIENT.to_owned(), nodes, testbed.recorder.clone(), FINAL_TIMEOUTS);
+    let mut client =
+        Client::new(FINAL_CLIENT.to_owned(), nodes, testbed.recorder.clone(), FINAL_READ_TIMEOUTS);
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
         let outcomes: Vec<Outcome> =

@@ -16,10 +16,10 @@ use crate::{
 };
 
 /// Maximum pause between a client's operations. It gives about 100,000 writes in 200 rounds.
-const PAUSE_MS_MAX: u64 = 20;
+const CLIENT_PAUSE_MS_MAX: u64 = 20;
 
 /// The number of rounds between two progress lines.
-const PROGRESS_ROUNDS: usize = 10;
+const ROUNDS_PER_PROGRESS_LINE: usize = 10;
 
 pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
     let all = testbed.processes.initial_members();
@@ -27,13 +27,13 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
         return testbed.finish();
     }
     let nodes = testbed.processes.admin();
-    let workload = Workload::start(clients, PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
+    let workload = Workload::start(clients, CLIENT_PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
     let plan = nemesis::plan(rounds, all.len(), &mut StdRng::seed_from_u64(seed));
     let mut is_healthy = true;
     for (round, kill) in plan.iter().enumerate() {
         let starts_next = plan.get(round + 1).is_some_and(|next| next.starting);
-        is_healthy = self::round(&mut testbed, kill, starts_next)?;
-        if (round + 1) % PROGRESS_ROUNDS == 0 || !is_healthy {
+        is_healthy = kill_and_restart(&mut testbed, kill, starts_next)?;
+        if (round + 1) % ROUNDS_PER_PROGRESS_LINE == 0 || !is_healthy {
             testbed.print_progress(&format!("round {}/{rounds}", round + 1));
         }
         if !is_healthy {
@@ -53,7 +53,7 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
 
 /// Kills and restarts nodes. Unless the next kill is to interrupt their startup, waits until they serve, and
 /// returns false if they do not.
-fn round(testbed: &mut Testbed, kill: &Kill, starts_next: bool) -> io::Result<bool> {
+fn kill_and_restart(testbed: &mut Testbed, kill: &Kill, starts_next: bool) -> io::Result<bool> {
     thread::sleep(kill.after);
     let note = match (kill.starting, kill.nodes.len()) {
         (true, _) => format!("{} ms after its start", kill.after.as_millis()),

@@ -13,7 +13,7 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-use super::{FINAL_TIMEOUTS, PROBE_TIMEOUTS, Testbed};
+use super::{FINAL_READ_TIMEOUTS, PROBE_TIMEOUTS, Testbed};
 use crate::{
     checker::{FINAL_CLIENT, MEMBERSHIP_CLIENT},
     client::{Client, Timeouts},
@@ -31,7 +31,7 @@ const CHANGE_TIMEOUTS: Timeouts =
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The pause between two changes.
-const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=500;
+const PAUSE_BETWEEN_CHANGES_MS: std::ops::RangeInclusive<u64> = 50..=500;
 
 /// How long to wait for a new process to respond to `/livez`.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -135,7 +135,7 @@ impl MembershipDriver {
             if let Some(((change, node), is_retry)) = begun {
                 self.execute(testbed, change, node, is_retry);
             }
-            let pause = Duration::from_millis(self.rng.random_range(PAUSE_MS));
+            let pause = Duration::from_millis(self.rng.random_range(PAUSE_BETWEEN_CHANGES_MS));
             thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
         }
         Ok(())
@@ -162,7 +162,7 @@ impl MembershipDriver {
             )?;
         }
         let member_nodes = self.member_nodes();
-        let mut client = testbed.client(FINAL_CLIENT, FINAL_TIMEOUTS);
+        let mut client = testbed.client(FINAL_CLIENT, FINAL_READ_TIMEOUTS);
         loop {
             let reported: Vec<Outcome> = member_nodes.iter().map(|node| client.members(*node)).collect();
             let alike = reported.iter().all(|reported| self.matches_reported_members(testbed, reported));
@@ -184,7 +184,7 @@ impl MembershipDriver {
             })
     }
 
-    fn voters(&self) -> usize {
+    fn voter_count(&self) -> usize {
         self.states.iter().filter(|state| matches!(state, MemberState::Voter(_))).count()
     }
 
@@ -201,7 +201,7 @@ impl MembershipDriver {
         }
         let leader = current_leader(testbed);
         for at in 0..self.bag.len() {
-            if let Some(chosen) = self.prepare(self.bag[at], testbed, links, held, leader)? {
+            if let Some(chosen) = self.prepare_change(self.bag[at], testbed, links, held, leader)? {
                 self.bag.remove(at);
                 return Ok(Some(chosen));
             }
@@ -210,7 +210,7 @@ impl MembershipDriver {
         Ok(None)
     }
 
-    fn prepare(
+    fn prepare_change(
         &mut self,
         kind: ChangeKind,
         testbed: &mut Testbed,
@@ -218,7 +218,7 @@ impl MembershipDriver {
         held: &[usize],
         leader: Option<usize>,
     ) -> io::Result<Option<(Change, usize)>> {
-        let spare_voter = self.voters() > VOTERS_MIN;
+        let spare_voter = self.voter_count() > VOTERS_MIN;
         let suits = |node: &usize| {
             let (is_leader, is_held) = (leader == Some(*node), held.contains(node));
             match (kind, self.states[*node]) {
@@ -268,7 +268,7 @@ impl MembershipDriver {
     fn execute(&mut self, testbed: &Testbed, change: Change, node: usize, is_retry: bool) {
         testbed.print_progress(&format!("{change:?}"));
         if is_retry && matches!(change, Change::Replace { .. }) {
-            self.confirm_moves(testbed);
+            self.confirm_address_changes(testbed);
         }
         let before = self.states[node];
         if !matches!(change, Change::Transfer { .. }) {
@@ -301,7 +301,7 @@ impl MembershipDriver {
 
     /// Confirms the new addresses of moved voters. While another voter is dead, a move needs the operator's
     /// confirmation (docs/design/consensus.md).
-    fn confirm_moves(&self, testbed: &Testbed) {
+    fn confirm_address_changes(&self, testbed: &Testbed) {
         for (node, first) in self.first_addresses.iter().enumerate() {
             if matches!(self.states[node], MemberState::Voter(_)) && testbed.processes.peer(node).1 != *first
             {

@@ -1,7 +1,8 @@
 //! Impairs links or disks, and writes at the nodes of the healthy majority while the impairment lasts.
 //!
-//! Each round lasts for a minimum time, and then until every such node makes progress or the bound for that has passed.
-//! The clients of `kill` run in the background, so that their rules find lost writes.
+//! Each round lasts for a minimum time, and then until every such node acknowledges writes or a timeout
+//! expires. The workload of the `kill` scenario runs in the background, so that the checker also detects lost
+//! writes.
 
 use std::{
     io, thread,
@@ -20,8 +21,8 @@ use crate::{
     workload::Workload,
 };
 
-/// The longest pause of a background client.
-const PAUSE_MS_MAX: u64 = 100;
+/// Maximum pause between two operations of a background client.
+const CLIENT_PAUSE_MS_MAX: u64 = 100;
 
 /// The pause between two writes at one node.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
@@ -45,12 +46,12 @@ pub(super) fn run(
         return testbed.finish();
     }
     let workload =
-        Workload::start(clients, PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
+        Workload::start(clients, CLIENT_PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
     for &impairment in plan {
         // Pause the background clients, because their small documents would always win the race against the
         // large document.
         let _pause = (impairment == Impairment::ThinLinks).then(|| workload.pause());
-        if !round(&mut testbed, &links, impairment, duration_min, &mut rng)? {
+        if !run_impairment_round(&mut testbed, &links, impairment, duration_min, &mut rng)? {
             break;
         }
     }
@@ -61,7 +62,7 @@ pub(super) fn run(
 }
 
 /// Runs one impairment. Returns false if the cluster does not recover after the repair.
-fn round(
+fn run_impairment_round(
     testbed: &mut Testbed,
     links: &Links,
     impairment: Impairment,
@@ -80,7 +81,8 @@ fn round(
         if impairment == Impairment::ThinLinks {
             let (client, node) = (client(), all[rng.random_range(0..all.len())]);
             scope.spawn(move || write_large_document(client, node));
-            // The document needs this time to reach the leader and then the followers.
+            // Allow 3 s for the large document to reach the leader and then the followers over the slow
+            // links.
             duration_min = duration_min.max(Duration::from_secs(3));
         }
         for &node in &active.writable {

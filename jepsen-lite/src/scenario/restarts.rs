@@ -34,14 +34,14 @@ pub const RESTORES: [FaultWeight; 3] =
 
 pub const CLONES: [FaultWeight; 1] = [(Nemesis::ClonePartitioned, 20)];
 
-/// The longest pause of a client.
-const PAUSE_MS_MAX: u64 = 20;
+/// Maximum pause between two operations of a client.
+const CLIENT_PAUSE_MS_MAX: u64 = 20;
 
 /// The pause between two faults.
-const QUIET_MS: std::ops::RangeInclusive<u64> = 200..=600;
+const PAUSE_BETWEEN_FAULTS_MS: std::ops::RangeInclusive<u64> = 200..=600;
 
 /// The number of rounds between two progress lines.
-const PROGRESS_ROUNDS: usize = 10;
+const ROUNDS_PER_PROGRESS_LINE: usize = 10;
 
 pub(super) fn run(
     mut testbed: Testbed,
@@ -52,7 +52,7 @@ pub(super) fn run(
     rounds: usize,
 ) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut plan = plan(fault_weights, nemeses, rounds);
+    let mut plan = plan_faults(fault_weights, nemeses, rounds);
     plan.shuffle(&mut rng);
     if nemeses.iter().any(|nemesis| nemesis.cuts_power()) {
         testbed.processes.enable_simulated_disks();
@@ -70,14 +70,14 @@ pub(super) fn run(
         return testbed.finish();
     }
     let workload =
-        Workload::start(clients, PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
+        Workload::start(clients, CLIENT_PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
     let mut done: BTreeMap<Nemesis, usize> = BTreeMap::new();
     for (nemesis, number) in plan.into_iter().zip(1..) {
-        thread::sleep(Duration::from_millis(rng.random_range(QUIET_MS)));
+        thread::sleep(Duration::from_millis(rng.random_range(PAUSE_BETWEEN_FAULTS_MS)));
         let _pause = nemesis.forks_history().then(|| workload.pause());
-        let is_healthy = round(&mut testbed, &links, nemesis, &mut rng)?;
+        let is_healthy = run_fault_round(&mut testbed, &links, nemesis, &mut rng)?;
         *done.entry(nemesis).or_default() += 1;
-        if number % PROGRESS_ROUNDS == 0 || number == rounds || !is_healthy {
+        if number % ROUNDS_PER_PROGRESS_LINE == 0 || number == rounds || !is_healthy {
             testbed.print_progress(&format!("round {number}/{rounds} {done:?}"));
         }
         if !is_healthy {
@@ -91,7 +91,7 @@ pub(super) fn run(
 }
 
 /// Plans `rounds` faults: each of `nemeses` once, and the rest in proportion to their default counts.
-fn plan(fault_weights: &[FaultWeight], nemeses: &[Nemesis], rounds: usize) -> Vec<Nemesis> {
+fn plan_faults(fault_weights: &[FaultWeight], nemeses: &[Nemesis], rounds: usize) -> Vec<Nemesis> {
     let fault_weights = fault_weights.iter().copied().filter(|(nemesis, _)| nemeses.contains(nemesis));
     let mut turns: Vec<_> = fault_weights
         .flat_map(|(nemesis, weight)| (0..rounds).map(move |turn| (turn * 1000 / weight, nemesis)))
@@ -101,11 +101,16 @@ fn plan(fault_weights: &[FaultWeight], nemeses: &[Nemesis], rounds: usize) -> Ve
 }
 
 /// Injects one fault. Returns false if the cluster does not recover.
-fn round(testbed: &mut Testbed, links: &Links, nemesis: Nemesis, rng: &mut StdRng) -> io::Result<bool> {
+fn run_fault_round(
+    testbed: &mut Testbed,
+    links: &Links,
+    nemesis: Nemesis,
+    rng: &mut StdRng,
+) -> io::Result<bool> {
     let (all, leader) = (testbed.running(), current_leader(testbed));
     let saved = all.iter().map(|node| SavedStates::of(&testbed.processes, *node));
     let saved = saved.collect::<io::Result<Vec<_>>>()?;
-    // None of these faults leaves anything to undo.
+    // The fault needs no `undo` call, because the faults of this scenario are over when `inject` returns.
     let fault = nemesis.inject(
         &mut FaultContext {
             may_replace_document: true,
@@ -137,8 +142,8 @@ mod tests {
         let all = RESTARTS.map(|(nemesis, _)| nemesis);
         let counts =
             |plan: Vec<Nemesis>| all.map(|nemesis| plan.iter().filter(|one| **one == nemesis).count());
-        assert_eq!(counts(plan(&RESTARTS, &all, 6)), [1; 6]);
-        assert_eq!(counts(plan(&RESTARTS, &all, 311)), RESTARTS.map(|(_, weight)| weight));
-        assert_eq!(plan(&RESTARTS, &[Nemesis::Clone], 2), [Nemesis::Clone; 2]);
+        assert_eq!(counts(plan_faults(&RESTARTS, &all, 6)), [1; 6]);
+        assert_eq!(counts(plan_faults(&RESTARTS, &all, 311)), RESTARTS.map(|(_, weight)| weight));
+        assert_eq!(plan_faults(&RESTARTS, &[Nemesis::Clone], 2), [Nemesis::Clone; 2]);
     }
 }

@@ -31,7 +31,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum pause between a client's operations. The load is low, because ten clusters share the machine and
 /// this scenario tests leadership.
-const PAUSE_MS_MAX: u64 = 200;
+const CLIENT_PAUSE_MS_MAX: u64 = 200;
 
 /// The result of polling each node's status once.
 struct NodeStatuses {
@@ -47,12 +47,12 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
         return testbed.finish();
     }
     let nodes = testbed.processes.admin();
-    let workload = Workload::start(clients, PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
+    let workload = Workload::start(clients, CLIENT_PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
     for round in 0..rounds {
         let Some(leader) = testbed.leader() else { break };
         let cut = (leader + rng.random_range(1..all.len())) % all.len();
         let heal = if rng.random() { HealMode::Resume } else { HealMode::Reset };
-        let caught_up = self::round(&mut testbed, &links, leader, cut, heal);
+        let caught_up = partition_and_reconnect_follower(&mut testbed, &links, leader, cut, heal);
         let unattributed = links.unattributed();
         testbed.print_progress(&format!(
             "round {}/{rounds} ({unattributed} connections from unidentified processes)",
@@ -68,7 +68,13 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
 }
 
 /// Partitions and reconnects one follower. Returns false if it does not catch up.
-fn round(testbed: &mut Testbed, links: &Links, leader: usize, cut: usize, heal: HealMode) -> bool {
+fn partition_and_reconnect_follower(
+    testbed: &mut Testbed,
+    links: &Links,
+    leader: usize,
+    cut: usize,
+    heal: HealMode,
+) -> bool {
     let mut client = testbed.client("observer", PROBE_TIMEOUTS);
     let fault = |kind, status, note: String| Fault {
         kind,

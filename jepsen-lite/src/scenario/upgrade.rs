@@ -1,4 +1,4 @@
-//! A rolling upgrade of three nodes from an older release, while clients write and send requests through the proxies (P14).
+//! A rolling upgrade of three nodes from an older release, while clients write and send requests through the proxies (guarantee P14 in the README).
 //!
 //! With one node upgraded, and again with two, one node is the only voter of its version. That node becomes the leader and
 //! sends a snapshot to a new node of the other version. Then it loses the leadership by a transfer, by a planned stop and by
@@ -20,7 +20,7 @@ use crate::{
 const LOAD_TIME_PER_LEADER: Duration = Duration::from_millis(500);
 
 /// The index of the node that joins to receive a snapshot.
-const SPARE: usize = 3;
+const SPARE_NODE_INDEX: usize = 3;
 
 /// The steps of an upgrade. Each returns false if the cluster failed it, after recording a violation.
 struct Upgrade<'a> {
@@ -39,14 +39,14 @@ pub(super) fn run(
     let new = testbed.processes.program(FIRST_NODE).to_owned();
     all.iter().for_each(|node| testbed.processes.set_program(*node, old));
     let links = testbed.links()?;
-    if !form_recovered(&mut fault_context(&mut testbed, &links, &all, None, false))? {
+    if !form_cluster_with_truncated_log(&mut fault_context(&mut testbed, &links, &all, None, false))? {
         return testbed.finish();
     }
     testbed.print_progress("the old release serves");
     let workload = Workload::start_for_upgrade(&WorkloadEnv {
-        admin: testbed.processes.admin()[..SPARE].into(),
-        web: testbed.processes.web()[..SPARE].into(),
-        secure: testbed.processes.secure()[..SPARE].into(),
+        admin: testbed.processes.admin()[..SPARE_NODE_INDEX].into(),
+        web: testbed.processes.web()[..SPARE_NODE_INDEX].into(),
+        secure: testbed.processes.secure()[..SPARE_NODE_INDEX].into(),
         recorder: testbed.recorder.clone(),
         seed,
         clients,
@@ -69,7 +69,7 @@ pub(super) fn run(
         return Err(io::Error::other("a workload client panicked"));
     }
     if is_healthy {
-        // The final reads then show what the new build loads from the disks.
+        // Kill and restart all nodes, so that the final reads show what the new build loads from disk.
         nemesis::kill(&mut testbed.processes, &testbed.recorder, &all, "all at once, at the end")?;
         start_with_links(&mut fault_context(&mut testbed, &links, &all, None, false), &all)?;
         testbed.await_serving(&all);
@@ -77,9 +77,10 @@ pub(super) fn run(
     testbed.finish()
 }
 
-/// Forms a cluster whose log lacks its beginning, so that every node that joins needs a snapshot. Otherwise a leader sends a
-/// snapshot only after 100,000 entries. Only a cluster of several nodes can be recovered.
-fn form_recovered(cluster: &mut FaultContext<'_>) -> io::Result<bool> {
+/// Forms a cluster through `gogate cluster recover`, which truncates the Raft log, so that every joining node
+/// needs a snapshot. Otherwise a leader sends a snapshot only after 100,000 entries. Only a cluster of
+/// several nodes can be recovered.
+fn form_cluster_with_truncated_log(cluster: &mut FaultContext<'_>) -> io::Result<bool> {
     if !grow_from_first(cluster, |_| Ok(()))? {
         return Ok(false);
     }
@@ -139,32 +140,34 @@ impl Upgrade<'_> {
     /// Adds an empty learner that runs the build of `other`, compares its state with the leader's, and removes it.
     fn send_snapshot(&mut self, leader: usize, other: usize) -> io::Result<bool> {
         let program = self.cluster.processes.program(other).to_owned();
-        self.cluster.processes.set_program(SPARE, &program);
-        self.cluster.processes.reset_node(SPARE, JoinMode::AsLearner)?;
-        start_with_links(&mut self.cluster, &[SPARE])?;
+        self.cluster.processes.set_program(SPARE_NODE_INDEX, &program);
+        self.cluster.processes.reset_node(SPARE_NODE_INDEX, JoinMode::AsLearner)?;
+        start_with_links(&mut self.cluster, &[SPARE_NODE_INDEX])?;
         let (cluster, mut probe) = (&self.cluster, self.cluster.probe());
-        let (name, address) = (cluster.processes.name(SPARE), cluster.processes.peer(SPARE).1);
+        let (name, address) =
+            (cluster.processes.name(SPARE_NODE_INDEX), cluster.processes.peer(SPARE_NODE_INDEX).1);
         // Take a new snapshot, because the leader might otherwise send one that the other version wrote.
         let received = cluster.wait_for(leader, "the node took no snapshot", || {
             probe.json(leader, "POST", "/v1/cluster/snapshot")["nodes"][cluster.processes.name(leader)]
                 .is_u64()
-        }) && cluster.wait_for(SPARE, "the node was not added", || {
+        }) && cluster.wait_for(SPARE_NODE_INDEX, "the node was not added", || {
             probe.member(leader, name).is_object() || probe.add(leader, name, address, true).is_ok()
+        }) && cluster.wait_for(SPARE_NODE_INDEX, "the node received no snapshot", || {
+            cluster.processes.has_snapshot(SPARE_NODE_INDEX)
         }) && cluster
-            .wait_for(SPARE, "the node received no snapshot", || cluster.processes.has_snapshot(SPARE))
-            && cluster.wait_for(SPARE, "the node is not ready", || probe.probe(SPARE, "/readyz"))
-            && cluster.wait_for(SPARE, "the node's instances differ from the leader's", || {
+            .wait_for(SPARE_NODE_INDEX, "the node is not ready", || probe.probe(SPARE_NODE_INDEX, "/readyz"))
+            && cluster.wait_for(SPARE_NODE_INDEX, "the node's instances differ from the leader's", || {
                 let _pause = self.workload.pause();
-                probe.instances(SPARE).is_some_and(|own| Some(own) == probe.instances(leader))
+                probe.instances(SPARE_NODE_INDEX).is_some_and(|own| Some(own) == probe.instances(leader))
             });
         let removed = received
-            && cluster.wait_for(SPARE, "the node was not removed", || {
+            && cluster.wait_for(SPARE_NODE_INDEX, "the node was not removed", || {
                 probe.member(leader, name)["id"].as_u64().is_none_or(|id| probe.remove(leader, id).is_ok())
             });
         nemesis::kill(
             self.cluster.processes,
             self.cluster.recorder,
-            &[SPARE],
+            &[SPARE_NODE_INDEX],
             "the node is no longer needed",
         )?;
         Ok(removed && self.cluster.await_all_voters())

@@ -21,7 +21,7 @@ pub const RATE: u32 = 200;
 pub const BURST: u32 = 20;
 
 /// The offered load, in requests per second.
-const DEMAND: u32 = 3 * RATE;
+const OFFERED_REQUESTS_PER_SECOND: u32 = 3 * RATE;
 
 /// How long all load goes to a single node. The load is then spread evenly for twice this time, which
 /// outlasts a lease and so exposes any use of an expired lease.
@@ -42,7 +42,8 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
     });
     let document_updater = env.document_updater(document, "/limited")?;
     let (clients, nodes, began) = (env.clients, env.web.len(), Instant::now());
-    let period = Duration::from_secs(1) * u32::try_from(clients).unwrap_or(u32::MAX) / DEMAND;
+    let period =
+        Duration::from_secs(1) * u32::try_from(clients).unwrap_or(u32::MAX) / OFFERED_REQUESTS_PER_SECOND;
     let requests = (0..clients).map(move |index| {
         let mut client = env.web_client(&format!("r{index}"), REQUEST_TIMEOUTS);
         let mut due =

@@ -20,10 +20,10 @@ const HOSTS: [&str; 2] = ["a.test", "b.test"];
 
 /// The number of renewing clients. It exceeds the number of certificates, so that renewals of one certificate
 /// overlap.
-const RENEWERS: usize = 3;
+const RENEWING_CLIENT_COUNT: usize = 3;
 
 /// Maximum pause between a client's renewals.
-const PAUSE_MS_MAX: u64 = 600;
+const RENEWAL_PAUSE_MS_MAX: u64 = 600;
 
 /// The pause between two handshakes with a proxy.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(25);
@@ -50,12 +50,12 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
         "routes": routes.into_iter().chain([probe]).collect::<Vec<_>>(),
     });
     let document_updater = env.document_updater(document, "/probe")?;
-    let renewers = (0..RENEWERS).map(|index| {
+    let renewers = (0..RENEWING_CLIENT_COUNT).map(|index| {
         let mut client = env.client(&format!("renew{index}"), RENEW_TIMEOUTS);
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         Box::new(move || {
             client.renew(rng.random_range(0..client.nodes()), HOSTS[rng.random_range(0..HOSTS.len())]);
-            Duration::from_millis(rng.random_range(0..=PAUSE_MS_MAX))
+            Duration::from_millis(rng.random_range(0..=RENEWAL_PAUSE_MS_MAX))
         }) as Step
     });
     let probes = (0..env.secure.len()).map(|node| {

@@ -13,10 +13,10 @@ use crate::client::{Client, Instance};
 pub(super) const SERVICE: &str = "shared";
 
 /// The number of shared instances. It is small, so that each has concurrent writers.
-const INSTANCES: usize = 5;
+const SHARED_INSTANCE_COUNT: usize = 5;
 
 /// Maximum pause between a client's operations. It gives dozens of operations per second on each instance.
-const PAUSE_MS_MAX: u64 = 40;
+const CLIENT_PAUSE_MS_MAX: u64 = 40;
 
 pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
     (0..env.clients).map(|index| {
@@ -25,15 +25,15 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
         let mut number = 0;
         Box::new(move || {
             number += 1;
-            step(&mut client, &mut rng, number);
-            Duration::from_millis(rng.random_range(0..=PAUSE_MS_MAX))
+            send_random_operation(&mut client, &mut rng, number);
+            Duration::from_millis(rng.random_range(0..=CLIENT_PAUSE_MS_MAX))
         }) as Step
     })
 }
 
-fn step(client: &mut Client, rng: &mut StdRng, number: u64) {
+fn send_random_operation(client: &mut Client, rng: &mut StdRng, number: u64) {
     let node = rng.random_range(0..client.nodes());
-    let id = format!("{SERVICE}-{}", rng.random_range(0..INSTANCES));
+    let id = format!("{SERVICE}-{}", rng.random_range(0..SHARED_INSTANCE_COUNT));
     match rng.random_range(0..100) {
         0..40 => {
             let payload = format!("{}-{number}", client.name());

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Maximum pause between a client's writes. It is long, because applying a document is expensive.
-const PAUSE_MS_MAX: u64 = 400;
+const WRITE_PAUSE_MS_MAX: u64 = 400;
 
 /// The pause between two requests for a proxy's active document.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -32,8 +32,8 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
         let mut number = 0;
         Box::new(move || {
             number += 1;
-            replace(&mut client, &mut rng, number);
-            Duration::from_millis(rng.random_range(0..=PAUSE_MS_MAX))
+            replace_document(&mut client, &mut rng, number);
+            Duration::from_millis(rng.random_range(0..=WRITE_PAUSE_MS_MAX))
         }) as Step
     });
     let pollers = (0..env.web.len()).map(|node| {
@@ -46,7 +46,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
     writers.chain(pollers)
 }
 
-fn replace(client: &mut Client, rng: &mut StdRng, number: u64) {
+fn replace_document(client: &mut Client, rng: &mut StdRng, number: u64) {
     let node = rng.random_range(0..client.nodes());
     let Outcome::Ok { seen: Observation::Document { version, .. } } = client.get_config(node, false, None)
     else {

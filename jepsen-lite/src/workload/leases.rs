@@ -66,7 +66,7 @@ fn instance(id: String) -> Instance {
     Instance { payload: id.clone(), id, name: "lease".into(), address, ttl_ms }
 }
 
-fn pause(rng: &mut StdRng, ms: std::ops::RangeInclusive<u64>) -> Duration {
+fn random_pause(rng: &mut StdRng, ms: std::ops::RangeInclusive<u64>) -> Duration {
     Duration::from_millis(rng.random_range(ms))
 }
 
@@ -81,7 +81,7 @@ fn heartbeat_client(mut client: Client, mut rng: StdRng) -> Step {
         } else {
             registered = matches!(client.register(node, &instance), Outcome::Ok { .. });
         }
-        pause(&mut rng, HEARTBEAT_PAUSE_MS)
+        random_pause(&mut rng, HEARTBEAT_PAUSE_MS)
     })
 }
 
@@ -93,11 +93,11 @@ fn expiring_client(mut client: Client, mut rng: StdRng) -> Step {
         let mut node = rng.random_range(0..client.nodes());
         client.register(node, &instance);
         for _ in 0..rng.random_range(0..3) {
-            std::thread::sleep(pause(&mut rng, HEARTBEAT_PAUSE_MS));
+            std::thread::sleep(random_pause(&mut rng, HEARTBEAT_PAUSE_MS));
             node = rng.random_range(0..client.nodes());
             client.heartbeat(node, &instance.id);
         }
-        pause(&mut rng, REGISTRATION_PAUSE_MS)
+        random_pause(&mut rng, REGISTRATION_PAUSE_MS)
     })
 }
 
@@ -105,6 +105,6 @@ fn listing_client(mut client: Client, mut rng: StdRng) -> Step {
     Box::new(move || {
         let node = rng.random_range(0..client.nodes());
         client.list(node, false);
-        pause(&mut rng, LIST_PAUSE_MS)
+        random_pause(&mut rng, LIST_PAUSE_MS)
     })
 }

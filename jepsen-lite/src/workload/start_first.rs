@@ -17,8 +17,8 @@ use crate::{
 /// A TTL longer than any fault, so that a missing instance must have been deregistered.
 const TTL_MS: u64 = 3_600_000;
 
-/// The longest pause between two replacements.
-const PAUSE_MS_MAX: u64 = 200;
+/// Maximum pause before a client simulates the next redeployment of its instance.
+const REDEPLOY_PAUSE_MS_MAX: u64 = 200;
 
 pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
     (0..env.clients).map(|index| {
@@ -45,7 +45,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
                 Outcome::Fail { .. } => {}
                 Outcome::Ok { .. } | Outcome::Unknown { .. } => (given_up, running) = (given_up + 1, None),
             }
-            Duration::from_millis(rng.random_range(0..=PAUSE_MS_MAX))
+            Duration::from_millis(rng.random_range(0..=REDEPLOY_PAUSE_MS_MAX))
         }) as Step
     })
 }

@@ -22,10 +22,10 @@ use crate::client::{Client, Protocol, Timeouts};
 const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(5) };
 
 /// The pause between two requests of a client.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_BETWEEN_REQUESTS: Duration = Duration::from_millis(10);
 
 /// The backend's response body.
-const BODY: &str = "served";
+const BACKEND_RESPONSE_BODY: &str = "served";
 
 /// Waits until the route is active on every node, and returns the clients, which are spread evenly over the
 /// nodes.
@@ -49,8 +49,8 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
         let mut clients = client_per_protocol(env, index, &roots);
         Box::new(move || {
             clients.rotate_left(1);
-            clients[0].request(node, "/traffic", BODY);
-            PAUSE
+            clients[0].request(node, "/traffic", BACKEND_RESPONSE_BODY);
+            PAUSE_BETWEEN_REQUESTS
         }) as Step
     });
     Ok(requests.chain(std::iter::once(document_updater)))
@@ -72,7 +72,7 @@ fn client_per_protocol(env: &WorkloadEnv, index: usize, roots: &RootCertStore) -
     clients
 }
 
-/// Starts a backend that responds to every request with [`BODY`], until this process exits.
+/// Starts a backend that responds to every request with [`BACKEND_RESPONSE_BODY`], until this process exits.
 fn start_backend() -> io::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -89,8 +89,8 @@ fn respond_to_all(mut stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     for line in BufReader::new(stream).lines() {
         if line?.is_empty() {
-            let length = BODY.len();
-            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{BODY}")?;
+            let length = BACKEND_RESPONSE_BODY.len();
+            write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{BACKEND_RESPONSE_BODY}")?;
         }
     }
     Ok(())

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// How long a watcher stays connected to one node.
-const CONNECTION_MS: std::ops::RangeInclusive<u64> = 500..=4000;
+const CONNECTION_DURATION_MS: std::ops::RangeInclusive<u64> = 500..=4000;
 
 /// The wait time of a long poll. It must be shorter than the client's timeout.
 const LONG_POLL_MS: std::ops::RangeInclusive<u64> = 100..=1500;
@@ -23,7 +23,7 @@ const LONG_POLL_MS: std::ops::RangeInclusive<u64> = 100..=1500;
 const LONG_POLL_FILTERS: [Option<&str>; 2] = [None, Some(contended::SERVICE)];
 
 /// The pause before a watcher connects to the next node.
-const PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns writers, clients whose instances expire, one SSE and one gRPC watcher per node, and long-polling
 /// clients.
@@ -36,9 +36,9 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
         let mut last = None;
         Box::new(move || {
             let node = rng.random_range(0..client.nodes());
-            let until = Instant::now() + Duration::from_millis(rng.random_range(CONNECTION_MS));
+            let until = Instant::now() + Duration::from_millis(rng.random_range(CONNECTION_DURATION_MS));
             last = watch(&mut client, node, last, until);
-            PAUSE
+            RECONNECT_DELAY
         }) as Step
     });
     let waiting = LONG_POLL_FILTERS.into_iter().enumerate().map(|(index, service)| {
@@ -53,7 +53,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
             {
                 last = Some(index);
             }
-            PAUSE
+            RECONNECT_DELAY
         }) as Step
     });
     contended::clients(env).chain(leases::expiring_clients(env, 2)).chain(watchers).chain(waiting)

@@ -44,30 +44,32 @@ pub(super) fn draw((width, height): (u16, u16), state: &TopState, styles: Styles
     let (list, selected) = state.list();
     let has_more = list.rows.len() >= available;
     let position = if has_more { format!("{}/{}", selected + 1, list.rows.len()) } else { String::new() };
-    let mut lines = vec![summary(width, state, styles), tabs(width, state, &position)];
+    let mut lines = vec![render_summary(width, state, styles), render_tabs(width, state, &position)];
     if state.is_help {
-        lines.extend(HELP.iter().take(available).map(|line| plain(width, line)));
+        lines.extend(HELP.iter().take(available).map(|line| unstyled_line(width, line)));
     } else if let (None, Some(problem)) = (&state.snapshot, &state.problem) {
         // Wrap the error instead of truncating it, because the advice comes at the end of the message.
         let message: Vec<char> = problem.message.chars().collect();
         let broken = message.split(|character| *character == '\n');
         let broken = broken.flat_map(|line| line.chunks(usize::from(width).max(1)));
-        lines.extend(broken.take(available).map(|line| plain(width, &line.iter().collect::<String>())));
+        lines.extend(
+            broken.take(available).map(|line| unstyled_line(width, &line.iter().collect::<String>())),
+        );
     } else if list.rows.is_empty() {
-        lines.push(plain(width, &state.empty_message()));
+        lines.push(unstyled_line(width, &state.empty_message()));
     } else {
-        lines.extend(rows(width, available, &list, selected, styles));
+        lines.extend(render_rows(width, available, &list, selected, styles));
     }
     if height > 3 {
         lines.resize(height - 1, String::new());
-        lines.push(footer(width, state, list.is_sortable, styles));
+        lines.push(render_footer(width, state, list.is_sortable, styles));
     }
     lines.truncate(height);
     lines
 }
 
 /// Renders the top line, which summarizes the health of the cluster.
-fn summary(width: u16, state: &TopState, styles: Styles) -> String {
+fn render_summary(width: u16, state: &TopState, styles: Styles) -> String {
     let mut line = Line::new(width, PLAIN);
     if let Some(problem) = &state.problem {
         line.write(&format!("{}, trying again", problem.title()), styles.bad());
@@ -76,8 +78,8 @@ fn summary(width: u16, state: &TopState, styles: Styles) -> String {
         }
         return line.finish();
     }
-    let Some(snapshot) = &state.snapshot else { return plain(width, "connecting ...") };
-    let mut indicators = indicators(snapshot);
+    let Some(snapshot) = &state.snapshot else { return unstyled_line(width, "connecting ...") };
+    let mut indicators = health_indicators(snapshot);
     // Sort problems first, so that a narrow terminal drops the healthy indicators instead.
     indicators.sort_by_key(|(_, is_bad)| !is_bad);
     if indicators[0].1 {
@@ -95,7 +97,7 @@ fn summary(width: u16, state: &TopState, styles: Styles) -> String {
 }
 
 /// Returns the health indicators of the summary line as `(text, is_problem)`.
-fn indicators(snapshot: &Snapshot) -> Vec<(String, bool)> {
+fn health_indicators(snapshot: &Snapshot) -> Vec<(String, bool)> {
     let nodes = &snapshot.cluster.nodes;
     let up = nodes.iter().filter(|node| !is_unreachable(node, snapshot)).count();
     let leader = nodes.iter().find(|node| Some(node.id) == snapshot.cluster.leader);
@@ -127,7 +129,7 @@ fn indicators(snapshot: &Snapshot) -> Vec<(String, bool)> {
 
 /// Renders the tab bar, or breadcrumbs in a detail view. The scroll position and the time of the snapshot
 /// appear on the right.
-fn tabs(width: u16, state: &TopState, position: &str) -> String {
+fn render_tabs(width: u16, state: &TopState, position: &str) -> String {
     let mut line = Line::new(width, PLAIN);
     let opened = &state.path[1..];
     if opened.is_empty() {
@@ -154,9 +156,9 @@ fn tabs(width: u16, state: &TopState, position: &str) -> String {
 }
 
 /// Renders the table header and as many rows around the selection as fit.
-fn rows(width: u16, available: usize, list: &List, selected: usize, styles: Styles) -> Vec<String> {
+fn render_rows(width: u16, available: usize, list: &List, selected: usize, styles: Styles) -> Vec<String> {
     let Some(available) = available.checked_sub(1) else { return Vec::new() };
-    let widths = widths(list, width);
+    let widths = column_widths(list, width);
     let mut head = Line::new(width, PLAIN);
     for (column, width) in list.columns.iter().zip(&widths) {
         head.cell(column.head(), *width, column.is_number(), BOLD);
@@ -173,7 +175,7 @@ fn rows(width: u16, available: usize, list: &List, selected: usize, styles: Styl
 }
 
 /// Returns the widths of the columns that fit. Text columns share the space left by the numeric columns.
-fn widths(list: &List, available: u16) -> Vec<u16> {
+fn column_widths(list: &List, available: u16) -> Vec<u16> {
     let wanted = |(index, column): (usize, &Column)| {
         let cells = list.rows.iter().filter_map(|row| row.cells.get(index)).map(|cell| columns(&cell.text));
         let widest = cells.max().unwrap_or(0).max(columns(column.head()));
@@ -199,7 +201,7 @@ fn widths(list: &List, available: u16) -> Vec<u16> {
 }
 
 /// Renders the bottom line, which shows the filter being typed, the latest error or the key hints.
-fn footer(width: u16, state: &TopState, is_sortable: bool, styles: Styles) -> String {
+fn render_footer(width: u16, state: &TopState, is_sortable: bool, styles: Styles) -> String {
     let mut line = Line::new(width, PLAIN);
     let filter = &state.current().filter;
     if state.is_typing {
@@ -220,7 +222,7 @@ fn footer(width: u16, state: &TopState, is_sortable: bool, styles: Styles) -> St
     line.finish()
 }
 
-fn plain(width: u16, text: &str) -> String {
+fn unstyled_line(width: u16, text: &str) -> String {
     let mut line = Line::new(width, PLAIN);
     line.write(&printable(text), PLAIN);
     line.finish()

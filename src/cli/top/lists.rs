@@ -38,11 +38,11 @@ impl List {
     pub(super) fn new(view: &View, snapshot: &Snapshot) -> Self {
         let with_traffic = |own: &[Column]| [own, &TRAFFIC].concat();
         let (columns, rows) = match view {
-            View::Routes => (with_traffic(&[Text("ROUTE")]), routes(&snapshot.stats)),
-            View::Route(name) => (with_traffic(&[Text("SERVICE")]), route(&snapshot.stats, name)),
-            View::Services => (with_traffic(&[Text("SERVICE"), Number("UP")]), services(snapshot)),
+            View::Routes => (with_traffic(&[Text("ROUTE")]), route_rows(&snapshot.stats)),
+            View::Route(name) => (with_traffic(&[Text("SERVICE")]), route_detail_rows(&snapshot.stats, name)),
+            View::Services => (with_traffic(&[Text("SERVICE"), Number("UP")]), service_rows(snapshot)),
             View::Service(name) => {
-                (with_traffic(&[Text("ENDPOINT"), Text("HEALTH")]), endpoints(snapshot, name))
+                (with_traffic(&[Text("ENDPOINT"), Text("HEALTH")]), endpoint_rows(snapshot, name))
             }
             View::Endpoint { service, address } => {
                 let columns = ["NODE", "HEALTH", "BREAKER", "SINCE", "LAST ERROR"].map(Text);
@@ -50,12 +50,14 @@ impl List {
             }
             View::Nodes => {
                 let own = [Text("NODE"), Text("STATE"), Number("LAG"), Number("CONFIG"), Number("CONNS")];
-                (with_traffic(&own), nodes(snapshot))
+                (with_traffic(&own), node_rows(snapshot))
             }
-            View::Node(name) => (vec![Text("COUNT"), Number("VALUE")], node(&snapshot.stats, name)),
+            View::Node(name) => {
+                (vec![Text("COUNT"), Number("VALUE")], node_detail_rows(&snapshot.stats, name))
+            }
             View::Failures => {
                 let columns = ["TIME", "CODE", "REASON", "REQUEST", "ROUTE", "NODE"].map(Text);
-                (columns.into(), failures(snapshot.failures.as_ref()))
+                (columns.into(), failure_rows(snapshot.failures.as_ref()))
             }
             View::FailedRequest(failure) => (["FIELD", "VALUE"].map(Text).into(), failure_fields(failure)),
         };
@@ -65,7 +67,7 @@ impl List {
     }
 }
 
-fn routes(stats: &Stats) -> Vec<Row> {
+fn route_rows(stats: &Stats) -> Vec<Row> {
     let row = |route: &RouteStats| {
         let name = if route.name.is_empty() { NO_ROUTE } else { &route.name };
         let detail = (!route.services.is_empty()).then(|| View::Route(route.name.clone()));
@@ -74,7 +76,7 @@ fn routes(stats: &Stats) -> Vec<Row> {
     stats.routes.iter().map(row).collect()
 }
 
-fn route(stats: &Stats, name: &str) -> Vec<Row> {
+fn route_detail_rows(stats: &Stats, name: &str) -> Vec<Row> {
     let services = stats.routes.iter().filter(|route| route.name == name).flat_map(|route| &route.services);
     let row = |service: &RouteServiceStats| {
         let detail = View::Service(service.name.clone());
@@ -84,7 +86,7 @@ fn route(stats: &Stats, name: &str) -> Vec<Row> {
 }
 
 /// Returns a row for each service that is configured or appears in the traffic statistics.
-fn services(snapshot: &Snapshot) -> Vec<Row> {
+fn service_rows(snapshot: &Snapshot) -> Vec<Row> {
     let known: BTreeMap<&str, &Service> =
         snapshot.backends.services.iter().map(|service| (service.name.as_str(), service)).collect();
     let traffic: BTreeMap<&str, &Totals> =
@@ -102,7 +104,7 @@ fn services(snapshot: &Snapshot) -> Vec<Row> {
 }
 
 /// Returns a row for each endpoint of `service`, including removed endpoints that still have statistics.
-fn endpoints(snapshot: &Snapshot, service: &str) -> Vec<Row> {
+fn endpoint_rows(snapshot: &Snapshot, service: &str) -> Vec<Row> {
     let services = snapshot.backends.services.iter().filter(|known| known.name == service);
     let states: BTreeMap<&str, &Endpoint> = services
         .flat_map(|service| &service.endpoints)
@@ -116,7 +118,7 @@ fn endpoints(snapshot: &Snapshot, service: &str) -> Vec<Row> {
     let addresses: BTreeSet<&str> = states.keys().chain(traffic.keys()).copied().collect();
     let absent = if omitted(&snapshot.backends, service) > 0 { "not listed" } else { "gone" };
     let row = |address: &str| {
-        let health = states.get(address).map_or_else(|| absent.into(), |endpoint| health(endpoint));
+        let health = states.get(address).map_or_else(|| absent.into(), |endpoint| health_cell(endpoint));
         let detail = View::Endpoint { service: service.to_owned(), address: address.to_owned() };
         let detail = states.contains_key(address).then_some(detail);
         Row::new(address, [address.into(), health], detail).traffic(traffic.get(address).copied())
@@ -132,7 +134,7 @@ pub(super) fn omitted(backends: &Backends, name: &str) -> usize {
 
 /// Formats the worst reported state of an endpoint. If the nodes disagree, names those that report that
 /// state.
-fn health(endpoint: &Endpoint) -> Cell {
+fn health_cell(endpoint: &Endpoint) -> Cell {
     let groups = endpoint.state_groups();
     let Some(worst) = groups.first() else { return Cell::none() };
     let mut text = worst.state.health();
@@ -158,7 +160,7 @@ fn endpoint_states_by_node(backends: &Backends, service: &str, address: &str) ->
     endpoints.filter(|endpoint| endpoint.address == address).flat_map(|one| &one.nodes).map(row).collect()
 }
 
-fn nodes(snapshot: &Snapshot) -> Vec<Row> {
+fn node_rows(snapshot: &Snapshot) -> Vec<Row> {
     let row = |node: &ClusterNode| {
         let mut state = node.state.clone();
         let is_bad = is_unreachable(node, snapshot);
@@ -182,7 +184,7 @@ pub(super) fn is_unreachable(node: &ClusterNode, snapshot: &Snapshot) -> bool {
     node.state == "unreachable" || snapshot.stats.missing.contains(&node.name)
 }
 
-fn node(stats: &Stats, name: &str) -> Vec<Row> {
+fn node_detail_rows(stats: &Stats, name: &str) -> Vec<Row> {
     let Some(node) = stats.nodes.iter().find(|node| node.name == name) else { return Vec::new() };
     let row = |what: String, value: u64| {
         let cells = [what.as_str().into(), value.to_string().into()];
@@ -200,7 +202,7 @@ fn node(stats: &Stats, name: &str) -> Vec<Row> {
     rows
 }
 
-fn failures(failures: Option<&Failures>) -> Vec<Row> {
+fn failure_rows(failures: Option<&Failures>) -> Vec<Row> {
     let row = |failure: &FailedRequest| {
         // Include the request id and endpoint in the row id, because the filter also searches row ids.
         let (request_id, endpoint) = (&failure.request_id, failure.endpoint.as_deref().unwrap_or("-"));
@@ -222,7 +224,7 @@ fn failures(failures: Option<&Failures>) -> Vec<Row> {
 }
 
 /// Number of characters after which a field value wraps to the next row.
-const VALUE_CHARS: usize = 60;
+const VALUE_WRAP_WIDTH: usize = 60;
 
 fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
     let fields = [
@@ -244,7 +246,7 @@ fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
     for (name, value) in fields {
         let Some(value) = value else { continue };
         let characters: Vec<char> = printable(&value).chars().collect();
-        for (index, line) in characters.chunks(VALUE_CHARS).enumerate() {
+        for (index, line) in characters.chunks(VALUE_WRAP_WIDTH).enumerate() {
             let name = if index == 0 { name } else { "" };
             let cells = [name.into(), line.iter().collect::<String>().into()];
             rows.push(Row::new(&format!("{name} {index}"), cells, None));

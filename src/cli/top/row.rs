@@ -68,7 +68,7 @@ pub(super) const TRAFFIC: [Column; 6] = [
 ];
 
 /// Formats a request count compactly, such as `250k` or `1.2M`.
-fn count(count: u64) -> String {
+fn format_count(count: u64) -> String {
     match count {
         0..100_000 => count.to_string(),
         100_000..1_000_000 => format!("{}k", count / 1000),
@@ -149,7 +149,7 @@ impl Row {
         let errors = Cell::from(rate(totals.error_rate)).bad(totals.error_rate > 0.0);
         self.cells.extend([rate(totals.rate).into(), errors]);
         self.cells.extend([p99, p95, p50].map(|latency| Cell::from(&latency.map(milliseconds))));
-        self.cells.push(count(totals.requests).into());
+        self.cells.push(format_count(totals.requests).into());
         self
     }
 

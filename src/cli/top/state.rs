@@ -7,10 +7,10 @@ use super::{
 };
 
 /// Maximum length of the filter, in characters.
-const FILTER_MAX: usize = 64;
+const FILTER_CHARS_MAX: usize = 64;
 
 /// Number of rows that PageUp and PageDown move the selection.
-const PAGE: isize = 10;
+const ROWS_PER_PAGE: isize = 10;
 
 /// The top-level views, selected by the keys 1 to 4.
 pub(super) const TABS: [(&str, View); 4] = [
@@ -147,7 +147,7 @@ impl TopState {
             return character != 'c';
         }
         if self.is_typing {
-            self.type_filter(key);
+            self.edit_filter(key);
             return true;
         }
         if std::mem::take(&mut self.is_help) {
@@ -162,12 +162,12 @@ impl TopState {
             Key::Character(digit @ '1'..='4') => self.open_tab(digit as usize - '1' as usize),
             Key::Tab | Key::Right => self.open_tab(self.tab() + 1),
             Key::BackTab | Key::Left => self.open_tab(self.tab() + TABS.len() - 1),
-            Key::Up | Key::Character('k') => self.select(-1),
-            Key::Down | Key::Character('j') => self.select(1),
-            Key::PageUp => self.select(-PAGE),
-            Key::PageDown => self.select(PAGE),
-            Key::Home => self.select(isize::MIN),
-            Key::End => self.select(isize::MAX),
+            Key::Up | Key::Character('k') => self.move_selection(-1),
+            Key::Down | Key::Character('j') => self.move_selection(1),
+            Key::PageUp => self.move_selection(-ROWS_PER_PAGE),
+            Key::PageDown => self.move_selection(ROWS_PER_PAGE),
+            Key::Home => self.move_selection(isize::MIN),
+            Key::End => self.move_selection(isize::MAX),
             Key::Enter => self.open_selected(),
             Key::Escape | Key::Backspace => self.back(),
             _ => {}
@@ -184,7 +184,7 @@ impl TopState {
         self.path = vec![ViewState::new(TABS[tab % TABS.len()].1.clone())];
     }
 
-    fn select(&mut self, by: isize) {
+    fn move_selection(&mut self, by: isize) {
         let (list, selected) = self.list();
         let last = list.rows.len().saturating_sub(1);
         let selected = selected.saturating_add_signed(by).min(last);
@@ -210,10 +210,10 @@ impl TopState {
         }
     }
 
-    fn type_filter(&mut self, key: Key) {
+    fn edit_filter(&mut self, key: Key) {
         let filter = &mut self.current_mut().filter;
         match key {
-            Key::Character(character) if filter.chars().count() < FILTER_MAX => filter.push(character),
+            Key::Character(character) if filter.chars().count() < FILTER_CHARS_MAX => filter.push(character),
             Key::Backspace => drop(filter.pop()),
             Key::Enter => self.is_typing = false,
             Key::Escape => {

@@ -16,7 +16,7 @@ const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[0m\x1b[?25h\x1b[?1049l";
 
 /// Capacity of the key queue. Further input stays in the terminal's buffer.
-const KEYS_MAX: usize = 16;
+const KEY_QUEUE_CAPACITY: usize = 16;
 
 /// The size assumed if the terminal does not report one.
 const DEFAULT_SIZE: (u16, u16) = (80, 24);
@@ -113,12 +113,10 @@ fn write(text: &str) -> io::Result<()> {
     stdout.flush()
 }
 
-// === keys ===
-
 /// Spawns a thread that reads key presses. The thread may live until the process exits, because its blocking
 /// read cannot be cancelled.
 pub(super) fn keys() -> mpsc::Receiver<Key> {
-    let (sender, receiver) = mpsc::channel(KEYS_MAX);
+    let (sender, receiver) = mpsc::channel(KEY_QUEUE_CAPACITY);
     std::thread::spawn(move || {
         let (mut bytes, mut buffer) = (Vec::new(), [0; 256]);
         while let Ok(length @ 1..) = stdin().read(&mut buffer) {
@@ -187,7 +185,7 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(bytes: &[u8], expected: &[Key]) {
+    fn assert_decodes_to(bytes: &[u8], expected: &[Key]) {
         let (mut keys, mut rest) = (Vec::new(), bytes);
         while let Some((key, length)) = decode_key(rest) {
             keys.extend(key);
@@ -198,19 +196,19 @@ mod tests {
 
     #[test]
     fn terminal_input_is_decoded_into_keys() {
-        check(b"q\x03", &[Key::Character('q'), Key::Control('c')]);
-        check(
+        assert_decodes_to(b"q\x03", &[Key::Character('q'), Key::Control('c')]);
+        assert_decodes_to(
             b"\x1b[A\x1bOB\x1b[5~\x1b[6~\x1b[1;5C",
             &[Key::Up, Key::Down, Key::PageUp, Key::PageDown, Key::Right],
         );
-        check(
+        assert_decodes_to(
             b"\x1b[H\x1b[4~\x1b[Z\r\t\x7f",
             &[Key::Home, Key::End, Key::BackTab, Key::Enter, Key::Tab, Key::Backspace],
         );
-        check("é界".as_bytes(), &[Key::Character('é'), Key::Character('界')]);
-        check(b"\x1b", &[Key::Escape]);
-        check(b"\x1b1", &[Key::Escape, Key::Character('1')]);
-        check(b"\xff\x1b[15~a", &[Key::Character('a')]);
+        assert_decodes_to("é界".as_bytes(), &[Key::Character('é'), Key::Character('界')]);
+        assert_decodes_to(b"\x1b", &[Key::Escape]);
+        assert_decodes_to(b"\x1b1", &[Key::Escape, Key::Character('1')]);
+        assert_decodes_to(b"\xff\x1b[15~a", &[Key::Character('a')]);
     }
 
     #[test]

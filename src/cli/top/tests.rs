@@ -13,7 +13,7 @@ use super::{
 const STYLES: Styles = Styles { has_colours: true };
 
 /// Renders the screen at the given size as plain text.
-fn screen(state: &TopState, width: u16, height: u16) -> String {
+fn render_screen(state: &TopState, width: u16, height: u16) -> String {
     let mut text = String::new();
     for line in draw((width, height), state, STYLES) {
         // Strip the style sequences, which run from `ESC [` to the next `m`.
@@ -43,22 +43,22 @@ fn totals(name: &str, rate: f64, errors: f64, p99: f64) -> Value {
     json!({ "name": name, "address": name, "requests": 1234, "rate": rate, "error_rate": errors, "latency_ms": latency })
 }
 
-fn with(mut object: Value, key: &str, value: Value) -> Value {
+fn with_field(mut object: Value, key: &str, value: Value) -> Value {
     object[key] = value;
     object
 }
 
 /// Returns a snapshot of three nodes in which n3 is unreachable and n2 reports an unhealthy endpoint.
 fn degraded_cluster() -> Snapshot {
-    let service = with(
+    let service = with_field(
         totals("api", 90.0, 0.5, 9.1),
         "endpoints",
         json!([totals("10.0.0.1:9000", 45.0, 0.5, 9.1), totals("10.0.0.2:9000", 45.0, 0.0, 8.0)]),
     );
     let canary = totals("api-canary", 10.0, 0.0, 1200.0);
     let stats = json!({
-        "nodes": [totals("n1", 60.0, 0.5, 9.1), with(totals("n2", 40.0, 0.0, 1200.0), "rejections", json!({ "no_route": 3 }))],
-        "routes": [with(totals("api", 100.0, 0.5, 9.1), "services", json!([service, canary])), totals("", 2.0, 0.0, 0.2)],
+        "nodes": [totals("n1", 60.0, 0.5, 9.1), with_field(totals("n2", 40.0, 0.0, 1200.0), "rejections", json!({ "no_route": 3 }))],
+        "routes": [with_field(totals("api", 100.0, 0.5, 9.1), "services", json!([service, canary])), totals("", 2.0, 0.0, 0.2)],
         "services": [service, canary],
         "missing": ["n3"],
     });
@@ -95,7 +95,7 @@ fn state_with(snapshot: Snapshot) -> TopState {
 
 #[track_caller]
 fn assert_shows(state: &TopState, texts: &[&str]) {
-    let screen = screen(state, 80, 24);
+    let screen = render_screen(state, 80, 24);
     for text in texts {
         assert!(screen.contains(text), "`{text}` is missing:\n{screen}");
     }
@@ -203,7 +203,7 @@ fn control_characters_are_escaped_and_every_terminal_size_renders() {
     snapshot.stats.services[0].name.clone_from(&name);
     snapshot.cluster.nodes[0].name.clone_from(&name);
     let mut state = state_with(snapshot);
-    let shown = screen(&state, 80, 24);
+    let shown = render_screen(&state, 80, 24);
     assert!(shown.contains("\\u{1b}[2J\\n\\u{202e}界") && !shown.contains('\x1b'), "{shown}");
     for keys in ["1", "\n", "2", "\n", "\n", "3", "4", "\n", "?", "?/x", "\n"] {
         press(&mut state, keys);
@@ -216,7 +216,7 @@ fn control_characters_are_escaped_and_every_terminal_size_renders() {
 
 #[test]
 fn a_small_terminal_shows_the_most_important_columns() {
-    let shown = screen(&state_with(degraded_cluster()), 40, 10);
+    let shown = render_screen(&state_with(degraded_cluster()), 40, 10);
     assert!(shown.contains("REQ/S") && shown.contains("P99") && !shown.contains("TOTAL"), "{shown}");
 }
 

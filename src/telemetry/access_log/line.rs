@@ -101,8 +101,6 @@ struct Time<'a> {
     millis: u32,
 }
 
-// === the two formats ===
-
 fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
     time.write(out);
     out.push(b' ');
@@ -118,7 +116,7 @@ fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
     out.extend_from_slice(entry.protocol.as_bytes());
     out.extend_from_slice(b"\" ");
     match entry.status {
-        Some(status) => decimal(out, u64::from(status)),
+        Some(status) => write_decimal(out, u64::from(status)),
         None => out.push(b'-'),
     }
     let words = [
@@ -134,20 +132,20 @@ fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
         write_value(out, value);
     }
     out.extend_from_slice(b" attempts=");
-    decimal(out, u64::from(entry.attempts));
-    for (key, value) in entry.times() {
+    write_decimal(out, u64::from(entry.attempts));
+    for (key, value) in entry.timing_fields() {
         out.push(b' ');
         out.extend_from_slice(key.as_bytes());
         out.push(b'=');
         match value {
-            Some(value) => millis(out, value),
+            Some(value) => write_millis(out, value),
             None => out.push(b'-'),
         }
     }
     out.extend_from_slice(b" request_bytes=");
-    decimal(out, entry.request_bytes);
+    write_decimal(out, entry.request_bytes);
     out.extend_from_slice(b" response_bytes=");
-    decimal(out, entry.response_bytes);
+    write_decimal(out, entry.response_bytes);
     let words = [
         (" reason=", Some(entry.reason.as_bytes())),
         (" request_id=", entry.request_id),
@@ -175,11 +173,11 @@ fn json(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
         ("protocol", Some(entry.protocol.as_bytes()), TEXT_BYTES_MAX),
     ];
     for (key, value, bytes_max) in texts {
-        json_text(out, key, value, bytes_max);
+        write_json_string_field(out, key, value, bytes_max);
     }
-    json_key(out, "status");
+    write_json_key(out, "status");
     match entry.status {
-        Some(status) => decimal(out, u64::from(status)),
+        Some(status) => write_decimal(out, u64::from(status)),
         None => out.extend_from_slice(b"null"),
     }
     let texts = [
@@ -191,21 +189,21 @@ fn json(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
         ("endpoint", entry.endpoint.map(str::as_bytes)),
     ];
     for (key, value) in texts {
-        json_text(out, key, value, TEXT_BYTES_MAX);
+        write_json_string_field(out, key, value, TEXT_BYTES_MAX);
     }
-    json_key(out, "attempts");
-    decimal(out, u64::from(entry.attempts));
-    for (key, value) in entry.times() {
-        json_key(out, key);
+    write_json_key(out, "attempts");
+    write_decimal(out, u64::from(entry.attempts));
+    for (key, value) in entry.timing_fields() {
+        write_json_key(out, key);
         match value {
-            Some(value) => millis(out, value),
+            Some(value) => write_millis(out, value),
             None => out.extend_from_slice(b"null"),
         }
     }
-    json_key(out, "request_bytes");
-    decimal(out, entry.request_bytes);
-    json_key(out, "response_bytes");
-    decimal(out, entry.response_bytes);
+    write_json_key(out, "request_bytes");
+    write_decimal(out, entry.request_bytes);
+    write_json_key(out, "response_bytes");
+    write_decimal(out, entry.response_bytes);
     let texts = [
         ("reason", Some(entry.reason.as_bytes())),
         ("request_id", entry.request_id),
@@ -213,27 +211,27 @@ fn json(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
         ("user_agent", entry.user_agent),
     ];
     for (key, value) in texts {
-        json_text(out, key, value, TEXT_BYTES_MAX);
+        write_json_string_field(out, key, value, TEXT_BYTES_MAX);
     }
     out.push(b'}');
 }
 
-fn json_key(out: &mut Vec<u8>, key: &str) {
+fn write_json_key(out: &mut Vec<u8>, key: &str) {
     out.extend_from_slice(b",\"");
     out.extend_from_slice(key.as_bytes());
     out.extend_from_slice(b"\":");
 }
 
-fn json_text(out: &mut Vec<u8>, key: &str, value: Option<&[u8]>, bytes_max: usize) {
-    json_key(out, key);
+fn write_json_string_field(out: &mut Vec<u8>, key: &str, value: Option<&[u8]>, bytes_max: usize) {
+    write_json_key(out, key);
     let Some(value) = value else { return out.extend_from_slice(b"null") };
     let (value, is_cut) = truncate(value, bytes_max);
     out.push(b'"');
-    if value.iter().all(|byte| is_plain(*byte)) {
+    if value.iter().all(|byte| needs_no_escaping(*byte)) {
         out.extend_from_slice(value);
     } else {
         for character in String::from_utf8_lossy(value).chars() {
-            json_character(out, character);
+            write_json_character(out, character);
         }
     }
     if is_cut {
@@ -242,10 +240,10 @@ fn json_text(out: &mut Vec<u8>, key: &str, value: Option<&[u8]>, bytes_max: usiz
     out.push(b'"');
 }
 
-fn json_character(out: &mut Vec<u8>, character: char) {
+fn write_json_character(out: &mut Vec<u8>, character: char) {
     match u8::try_from(character) {
         Ok(byte @ (b'"' | b'\\')) => out.extend_from_slice(&[b'\\', byte]),
-        Ok(byte) if is_plain(byte) => out.push(byte),
+        Ok(byte) if needs_no_escaping(byte) => out.push(byte),
         Ok(_) | Err(_) => {
             for unit in character.encode_utf16(&mut [0; 2]) {
                 let [high, low] = unit.to_be_bytes();
@@ -256,8 +254,6 @@ fn json_character(out: &mut Vec<u8>, character: char) {
         }
     }
 }
-
-// === values ===
 
 /// Writes a value of the text format, quoted if it contains a space.
 fn write_value(out: &mut Vec<u8>, value: Option<&[u8]>) {
@@ -285,7 +281,7 @@ fn write_truncated(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
 
 fn escape(out: &mut Vec<u8>, value: &[u8]) {
     let mut rest = value;
-    while let Some(index) = rest.iter().position(|byte| !is_plain(*byte)) {
+    while let Some(index) = rest.iter().position(|byte| !needs_no_escaping(*byte)) {
         out.extend_from_slice(&rest[..index]);
         match rest[index] {
             byte @ (b'"' | b'\\') => out.extend_from_slice(&[b'\\', byte]),
@@ -300,7 +296,7 @@ fn escape(out: &mut Vec<u8>, value: &[u8]) {
 }
 
 /// Returns whether a byte needs no escaping in either format.
-fn is_plain(byte: u8) -> bool {
+fn needs_no_escaping(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\'
 }
 
@@ -315,25 +311,25 @@ fn hex(byte: u8) -> [u8; 2] {
     [HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]
 }
 
-fn decimal(out: &mut Vec<u8>, value: u64) {
+fn write_decimal(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
 /// Writes a number below 1000, padded with zeros.
-fn three_digits(out: &mut Vec<u8>, value: u64) {
+fn write_three_digits(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&itoa::Buffer::new().format(1000 + value).as_bytes()[1..]);
 }
 
 /// Writes a duration in milliseconds with three decimals, such as `12.345`.
-fn millis(out: &mut Vec<u8>, duration: Duration) {
+fn write_millis(out: &mut Vec<u8>, duration: Duration) {
     let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-    decimal(out, us / 1000);
+    write_decimal(out, us / 1000);
     out.push(b'.');
-    three_digits(out, us % 1000);
+    write_three_digits(out, us % 1000);
 }
 
 impl Entry<'_> {
-    fn times(&self) -> [(&'static str, Option<Duration>); 4] {
+    fn timing_fields(&self) -> [(&'static str, Option<Duration>); 4] {
         [
             ("queue_ms", self.queue),
             ("connect_ms", self.connect),
@@ -348,7 +344,7 @@ impl Time<'_> {
     fn write(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.second.as_bytes());
         out.push(b'.');
-        three_digits(out, self.millis.into());
+        write_three_digits(out, self.millis.into());
         out.push(b'Z');
     }
 }

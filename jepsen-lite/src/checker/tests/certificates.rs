@@ -6,7 +6,7 @@ use super::*;
 /// certificate `a`, `1-` a self-signed certificate, and `1!` a wrong key. `r` is an acknowledged renewal. The
 /// last two steps are the final reads.
 #[track_caller]
-fn check(steps: &str, expected: &[&str]) {
+fn assert_steps_violate(steps: &str, expected: &[&str]) {
     let (mut history, steps) = (History::default(), steps.split(' ').collect::<Vec<_>>());
     for (index, step) in steps.iter().enumerate() {
         let seen = match step.split_at(1) {
@@ -27,21 +27,21 @@ fn check(steps: &str, expected: &[&str]) {
 
 #[test]
 fn node_may_lag_and_skip_certificates() {
-    check("1- 2- 1a r 1c 2- 2b r 2d 1d 2d", &[]);
+    assert_steps_violate("1- 2- 1a r 1c 2- 2b r 2d 1d 2d", &[]);
 }
 
 #[test]
 fn reverting_to_an_older_certificate_is_a_violation() {
     let older = ["an older certificate is served"];
-    check("1a 1b 1a 1c 2c", &older);
-    check("1a 1- 1a 2a", &older);
+    assert_steps_violate("1a 1b 1a 1c 2c", &older);
+    assert_steps_violate("1a 1- 1a 2a", &older);
     // Only the handshakes with node 1 show that `a` is older than `c`.
-    check("1a 1b 1c 2c 2a 1d 2d", &older);
+    assert_steps_violate("1a 1b 1c 2c 2a 1d 2d", &older);
 }
 
 #[test]
 fn wrong_key_lost_renewal_and_final_disagreement_are_violations() {
-    check("1a 1! 1a 2a", &["a certificate's key or host name does not match"]);
-    check("1a r 1a 2a", &["an acknowledged renewal is missing"]);
-    check("1a 1b 2a", &["nodes disagree at the end"]);
+    assert_steps_violate("1a 1! 1a 2a", &["a certificate's key or host name does not match"]);
+    assert_steps_violate("1a r 1a 2a", &["an acknowledged renewal is missing"]);
+    assert_steps_violate("1a 1b 2a", &["nodes disagree at the end"]);
 }

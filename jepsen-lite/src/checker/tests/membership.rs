@@ -35,7 +35,7 @@ fn history_with_initial_members() -> History {
     history
 }
 
-fn node(id: u64) -> Outcome {
+fn ok_with_node_id(id: u64) -> Outcome {
     ok_with(Observation::Node { id })
 }
 
@@ -50,18 +50,18 @@ fn replace(name: &str, dead: u64) -> Change {
 #[test]
 fn membership_that_reflects_all_acknowledged_changes_is_valid() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", add("n4"), node(4));
+    history.change_members("n1", add("n4"), ok_with_node_id(4));
     history.members(
         MEMBERSHIP_CLIENT,
         "n1",
         &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", false)],
     );
-    history.change_members("n2", Change::Promote { id: 4 }, node(4));
-    history.change_members("n3", Change::Remove { id: 3 }, node(3));
+    history.change_members("n2", Change::Promote { id: 4 }, ok_with_node_id(4));
+    history.change_members("n3", Change::Remove { id: 3 }, ok_with_node_id(3));
     // The removed node still reports the old members, because it no longer receives log entries.
     history.members(MEMBERSHIP_CLIENT, "n3", INITIAL_MEMBERS);
-    history.change_members("n1", replace("n2", 2), node(5));
-    history.change_members("n1", Change::Transfer { to: Some(4) }, node(4));
+    history.change_members("n1", replace("n2", 2), ok_with_node_id(5));
+    history.change_members("n1", Change::Transfer { to: Some(4) }, ok_with_node_id(4));
     history.ends_with_members(&[(1, "n1", true), (4, "n4", true), (5, "n2", true)], &[]);
 }
 
@@ -100,7 +100,7 @@ fn removal_counts_as_applied_when_its_retry_returns_404() {
 #[test]
 fn change_missing_on_the_node_that_acknowledged_it_is_a_violation() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", Change::Remove { id: 3 }, node(3));
+    history.change_members("n1", Change::Remove { id: 3 }, ok_with_node_id(3));
     history.members(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
     history
         .ends_with_members(&[(1, "n1", true), (2, "n2", true)], &["an acknowledged change is not in effect"]);
@@ -109,7 +109,7 @@ fn change_missing_on_the_node_that_acknowledged_it_is_a_violation() {
 #[test]
 fn added_voter_that_ends_as_a_learner_is_a_violation() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", add("n4"), node(4));
+    history.change_members("n1", add("n4"), ok_with_node_id(4));
     let members = &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", false)];
     history.ends_with_members(members, &["the members are not those that were acknowledged"]);
 }
@@ -117,8 +117,8 @@ fn added_voter_that_ends_as_a_learner_is_a_violation() {
 #[test]
 fn reused_node_id_is_a_violation() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", Change::Remove { id: 3 }, node(3));
-    history.change_members("n1", add("n3"), node(3));
+    history.change_members("n1", Change::Remove { id: 3 }, ok_with_node_id(3));
+    history.change_members("n1", add("n3"), ok_with_node_id(3));
     history.ends_with_members(INITIAL_MEMBERS, &["an id is used twice"]);
 }
 

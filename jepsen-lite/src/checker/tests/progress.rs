@@ -2,7 +2,7 @@
 
 use super::*;
 
-const RULE: &str = "a healthy majority makes no progress";
+const NO_PROGRESS_RULE: &str = "a healthy majority makes no progress";
 
 /// Checks an impairment that n1 must survive. In `script`, `+` is an acknowledged write at n1, `?` a write with an unknown
 /// outcome, `2` an acknowledged write at n2, `d` a document with an unknown outcome, `.` a pause of 20 s, and `|` the repair.
@@ -25,29 +25,29 @@ fn check_script(script: &str) -> CheckResult {
 }
 
 #[test]
-fn writes_that_resume_within_the_bound_are_progress() {
+fn writes_that_resume_before_the_timeout_count_as_progress() {
     assert_valid(&check_script("?.+++.?+++|"));
 }
 
 #[test]
 fn writes_after_the_repair_or_at_another_node_are_no_progress() {
-    assert_violates(&check_script("?|+++"), RULE);
-    assert_violates(&check_script("222|"), RULE);
+    assert_violates(&check_script("?|+++"), NO_PROGRESS_RULE);
+    assert_violates(&check_script("222|"), NO_PROGRESS_RULE);
 }
 
 #[test]
-fn occasional_writes_are_no_progress() {
-    assert_violates(&check_script("++?++?++|"), RULE);
+fn isolated_successful_writes_do_not_count_as_progress() {
+    assert_violates(&check_script("++?++?++|"), NO_PROGRESS_RULE);
 }
 
 #[test]
 fn a_stall_is_reported_wherever_it_occurs() {
     for script in ["..+++|", "+++.?.+++|", "+++?|"] {
-        assert_violates(&check_script(script), RULE);
+        assert_violates(&check_script(script), NO_PROGRESS_RULE);
     }
 }
 
 #[test]
 fn a_large_document_must_be_acknowledged() {
-    assert_violates(&check_script("d+++|"), RULE);
+    assert_violates(&check_script("d+++|"), NO_PROGRESS_RULE);
 }

@@ -2,8 +2,9 @@
 
 use super::*;
 
-/// Checks the rules that one call breaks after `a` was registered with the epochs 1 and 2.
-fn check(call: Call, outcome: Outcome, expected: &[&str]) {
+/// Registers the instance `a` twice (epochs 1 and 2), records `call`, and asserts that the checker reports
+/// the `expected` violations.
+fn assert_call_violates(call: Call, outcome: Outcome, expected: &[&str]) {
     let mut history = History::default();
     for epoch in [1, 2] {
         let call = Call::Register { id: "a".into(), content: "x".into(), ttl_ms: 0, flaw: None };
@@ -14,7 +15,7 @@ fn check(call: Call, outcome: Outcome, expected: &[&str]) {
     assert_eq!(judgement.violations.iter().map(|violation| violation.rule).collect::<Vec<_>>(), expected);
 }
 
-fn status(status: u16) -> Outcome {
+fn outcome_with_status(status: u16) -> Outcome {
     Outcome::Fail { status: Some(status), reason: String::new() }
 }
 
@@ -24,19 +25,19 @@ fn calls_with_an_outdated_epoch_must_be_rejected() {
         Call::HeartbeatEpoch { id: "a".into(), epoch: 1 },
         Call::DeregisterEpoch { id: "a".into(), epoch: 1 },
     ] {
-        check(call.clone(), status(409), &[]);
-        check(call.clone(), status(503), &[]);
-        check(call, ok(), &["a call of a replaced process is acknowledged"]);
+        assert_call_violates(call.clone(), outcome_with_status(409), &[]);
+        assert_call_violates(call.clone(), outcome_with_status(503), &[]);
+        assert_call_violates(call, ok(), &["a call of a replaced process is acknowledged"]);
     }
 }
 
 #[test]
 fn losing_the_newer_registration_is_a_violation() {
     let gone = ["the new registration is gone"];
-    check(Call::HeartbeatEpoch { id: "a".into(), epoch: 2 }, ok(), &[]);
-    check(Call::HeartbeatEpoch { id: "a".into(), epoch: 2 }, status(409), &gone);
-    check(Call::Get { id: "a".into() }, status(404), &gone);
-    check(
+    assert_call_violates(Call::HeartbeatEpoch { id: "a".into(), epoch: 2 }, ok(), &[]);
+    assert_call_violates(Call::HeartbeatEpoch { id: "a".into(), epoch: 2 }, outcome_with_status(409), &gone);
+    assert_call_violates(Call::Get { id: "a".into() }, outcome_with_status(404), &gone);
+    assert_call_violates(
         Call::Get { id: "a".into() },
         ok_with(Observation::Instance { content: "x".into(), epoch: 1 }),
         &gone,

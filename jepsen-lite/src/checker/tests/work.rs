@@ -97,7 +97,7 @@ fn registration_applied_twice_is_a_violation_even_if_linearizable() {
     history.assert_violations(WorkloadKind::Registry, &["a registration is applied twice"]);
 }
 
-fn lease(id: &str) -> Call {
+fn register_with_ttl(id: &str) -> Call {
     Call::Register { id: id.to_owned(), content: "1".to_owned(), ttl_ms: 3000, flaw: None }
 }
 
@@ -110,7 +110,7 @@ fn heartbeat(id: &str) -> Call {
 fn lease_history(beat_after_ms: u64, list_after_ms: u64, is_listed: bool) -> History {
     let mut history = History::default();
     history.status("n1", Some("n1"), 1);
-    history.write(lease("a"), registered(true, 1));
+    history.write(register_with_ttl("a"), registered(true, 1));
     history.clock_us += beat_after_ms * 1000;
     history.write(heartbeat("a"), ok());
     history.clock_us += list_after_ms * 1000;
@@ -130,7 +130,7 @@ fn expiry_shortly_after_the_ttl_is_valid() {
 fn early_expiry_is_a_violation() {
     lease_history(2000, 2900, false).assert_violations(WorkloadKind::Leases, &["an instance expires early"]);
     let mut history = History::default();
-    history.write(lease("a"), registered(true, 1));
+    history.write(register_with_ttl("a"), registered(true, 1));
     history.write(heartbeat("a"), fail(404));
     history.assert_violations(WorkloadKind::Leases, &["an instance expires early"]);
 }
@@ -158,13 +158,13 @@ fn late_expiry_is_a_violation_unless_elections_or_faults_explain_it() {
 #[test]
 fn instance_may_outlive_its_ttl_after_a_registration_with_an_unknown_outcome() {
     let mut history = lease_history(0, 0, true);
-    history.write(lease("a"), unknown());
+    history.write(register_with_ttl("a"), unknown());
     history.clock_us += 20_000_000;
     history.call("c2", "n2", Call::List { stale: false }, ok_with(list(&[("a", "1")])));
     history.assert_violations(WorkloadKind::Leases, &[]);
 }
 
-fn served(marker: &str) -> Outcome {
+fn ok_with_served_marker(marker: &str) -> Outcome {
     ok_with(Observation::Served { marker: marker.to_owned() })
 }
 
@@ -191,13 +191,13 @@ fn versions_may_have_gaps() {
 fn proxy_reverting_to_an_older_document_is_a_violation() {
     let mut history = History::default();
     let one = history.begin("c1", "n1", put_config("m1", 0));
-    history.call("look", "n1", Call::Serve, served("m1"));
+    history.call("look", "n1", Call::Serve, ok_with_served_marker("m1"));
     history.end(one, version(1));
     let other = history.begin("c1", "n1", put_config("m2", 1));
-    history.call("look", "n1", Call::Serve, served("m2"));
+    history.call("look", "n1", Call::Serve, ok_with_served_marker("m2"));
     // Another proxy may still serve the old document until the write is acknowledged.
-    history.call("look", "n2", Call::Serve, served("m1"));
-    history.call("look", "n1", Call::Serve, served("m1"));
+    history.call("look", "n2", Call::Serve, ok_with_served_marker("m1"));
+    history.call("look", "n1", Call::Serve, ok_with_served_marker("m1"));
     history.end(other, version(2));
     history.assert_violations(WorkloadKind::Documents, &["a proxy reverts to an older document"]);
 }
@@ -207,14 +207,14 @@ fn acknowledged_document_must_be_served_by_all_nodes_unless_a_fault_is_active() 
     let mut history = History::default();
     history.write(put_config("m1", 0), version(1));
     history.write(put_config("m2", 1), version(2));
-    history.call("look", "n2", Call::Serve, served("m1"));
+    history.call("look", "n2", Call::Serve, ok_with_served_marker("m1"));
     history.assert_violations(WorkloadKind::Documents, &["an acknowledged document is not served"]);
 
     let mut history = History::default();
     history.write(put_config("m1", 0), version(1));
     history.fault(FaultKind::Partition, "n2");
     history.write(put_config("m2", 1), version(2));
-    history.call("look", "n2", Call::Serve, served("m1"));
+    history.call("look", "n2", Call::Serve, ok_with_served_marker("m1"));
     history.fault(FaultKind::Rejoin, "n2");
     history.assert_violations(WorkloadKind::Documents, &[]);
 }
@@ -223,8 +223,8 @@ fn acknowledged_document_must_be_served_by_all_nodes_unless_a_fault_is_active() 
 fn serving_a_rejected_document_is_a_violation() {
     let mut history = History::default();
     history.write(put_config("m1", 0), fail(409));
-    history.call("look", "n1", Call::Serve, served("m1"));
-    history.call("look", "n1", Call::Serve, served("m9"));
+    history.call("look", "n1", Call::Serve, ok_with_served_marker("m1"));
+    history.call("look", "n1", Call::Serve, ok_with_served_marker("m9"));
     history.assert_violations(
         WorkloadKind::Documents,
         &["a refused document is served", "data appears that no client wrote"],
@@ -237,8 +237,8 @@ fn proxy_with_an_outdated_final_document_is_a_violation() {
     history.fault(FaultKind::Partition, "n2");
     history.write(put_config("m1", 0), version(1));
     history.write(put_config("m2", 1), version(2));
-    history.call(FINAL_CLIENT, "n1", Call::Serve, served("m2"));
-    history.call(FINAL_CLIENT, "n2", Call::Serve, served("m1"));
+    history.call(FINAL_CLIENT, "n1", Call::Serve, ok_with_served_marker("m2"));
+    history.call(FINAL_CLIENT, "n2", Call::Serve, ok_with_served_marker("m1"));
     history.assert_violations(WorkloadKind::Documents, &["nodes disagree at the end"]);
 }
 
