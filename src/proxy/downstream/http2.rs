@@ -86,8 +86,9 @@ struct Streams<'a, F> {
 pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first: Bytes, permit: Permit) {
     // Ignore a failure to set TCP_NOTSENT_LOWAT, because the connection still works with a longer kernel send
     // queue.
-    let _ = SockRef::from(io.tcp()).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX.min(memory::waiting_max()));
-    let now = client.worker.deadlines.ticked();
+    let _ = SockRef::from(io.tcp())
+        .set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX.min(memory::output_buffer_bytes_max()));
+    let now = client.worker.deadlines.last_tick_time();
     let session = Rc::new(RefCell::new(Session::new(Arc::clone(&limits), now)));
     let wire = SessionIo { client: &client, io: &io, session: &session };
     wire.receive(&first);
@@ -120,7 +121,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
 /// client is idle.
 async fn flush_and_close(client: &Client, io: &Io) {
     client.deadline.mark_idle();
-    client.deadline.within(client.keep_alive, socket::all_sent(io.tcp())).await;
+    client.deadline.within(client.keep_alive, socket::wait_until_sent(io.tcp())).await;
     Linger::DOWNLOAD.close(client, io).await;
 }
 
@@ -139,7 +140,7 @@ impl SessionIo<'_> {
     /// registered.
     fn read(self, cx: &mut Context<'_>) -> bool {
         let mut left = READ_BYTES_PER_POLL;
-        while left > 0 && self.session.borrow().takes_input() {
+        while left > 0 && self.session.borrow().can_accept_input() {
             match self.client.worker.buffers.poll_read_with(self.io, cx, left, |bytes| self.receive(bytes)) {
                 Poll::Ready(Ok(read @ 1..)) => left -= read,
                 Poll::Ready(_) => _ = self.session.borrow_mut().fail(None),
@@ -152,7 +153,7 @@ impl SessionIo<'_> {
     fn receive(self, bytes: &[u8]) {
         let worker = &self.client.worker;
         let mut session = self.session.borrow_mut();
-        if session.receive(bytes, worker.deadlines.ticked()) == Err(Code::EnhanceYourCalm) {
+        if session.receive(bytes, worker.deadlines.last_tick_time()) == Err(Code::EnhanceYourCalm) {
             worker.metrics.reject(FRAME_FLOOD_REASON);
         }
         for _ in 0..session.take_shed_streams() {
@@ -166,7 +167,7 @@ impl SessionIo<'_> {
         let mut session = self.session.borrow_mut();
         while let bytes @ [_, ..] = session.unsent() {
             let written = self.io.poll_write(cx, bytes);
-            let now = self.client.worker.deadlines.ticked();
+            let now = self.client.worker.deadlines.last_tick_time();
             if self.io.made_progress() || written.is_ready() {
                 *made_progress = true;
                 session.sent(0, now);
@@ -208,10 +209,10 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
             self.poll_streams(cx);
             return Poll::Ready(());
         }
-        if has_more && session.borrow().takes_input() {
+        if has_more && session.borrow().can_accept_input() {
             cx.waker().wake_by_ref();
         }
-        session.borrow_mut().end_turn();
+        session.borrow_mut().release_unused_buffers();
         if !self.in_flight.is_empty() {
             deadline.mark_busy();
             self.is_busy = true;
@@ -244,7 +245,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
         while let Some(request) = session.borrow_mut().next_request() {
             self.in_flight.push(pin_large(|| begin(request)));
             if self.in_flight.len() >= self.streams_max as usize {
-                client.listener.filled_connection();
+                client.listener.count_stream_limit_hit();
             }
         }
         self.in_flight.len() > before
@@ -269,7 +270,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
 
     fn count_rapid_reset(&mut self) {
         let SessionIo { client, session, .. } = self.wire;
-        let now = client.worker.deadlines.ticked();
+        let now = client.worker.deadlines.last_tick_time();
         if now.saturating_duration_since(self.resets_since) >= RAPID_RESET_WINDOW {
             (self.resets, self.resets_since) = (0, now);
         }

@@ -73,7 +73,7 @@ pub(super) async fn exchange(
     let _open = (OpenStream::new(&client.listener), StreamGuard(session, id));
     let began = client.worker.deadlines.coarse_now();
     let cancel_outcome = || {
-        let has_waited = client.worker.deadlines.ticked() >= began + RAPID_RESET_THRESHOLD;
+        let has_waited = client.worker.deadlines.last_tick_time() >= began + RAPID_RESET_THRESHOLD;
         if has_waited && session.borrow().is_cancelled(id) {
             StreamOutcome::Cancelled
         } else {
@@ -244,7 +244,8 @@ async fn send_chunk(
 /// can take minutes, and the client is not idle as long as it reads the other responses.
 fn remaining_timeout(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
     let now = client.worker.deadlines.now();
-    let time = patience.time.saturating_sub(now.saturating_duration_since(stream.queue_moved_at()?));
+    let time =
+        patience.time.saturating_sub(now.saturating_duration_since(stream.send_queue_progressed_at()?));
     let is_over =
         time.is_zero() || patience.until.is_some_and(|until| until <= now) || client.deadline.is_evicted();
     (!is_over).then_some(Limit { time, ..patience })

@@ -109,7 +109,7 @@ impl BoundSockets {
         for socket in &self.sockets {
             // Accepted connections inherit these socket options.
             socket.set_tcp_keepalive(&KEEPALIVE)?;
-            socket.set_tcp_notsent_lowat(memory::waiting_max())?;
+            socket.set_tcp_notsent_lowat(memory::output_buffer_bytes_max())?;
             socket.listen(BACKLOG)?;
         }
         Ok(self.sockets.into_iter().map(StdListener::from).collect())

@@ -91,7 +91,7 @@ impl Permit {
             }
             worker.is_evicting.set(true);
             worker.metrics.reject(EVICTION_REASON);
-            if Descriptors::are_spent() || memory::is_spent() {
+            if Descriptors::are_exhausted() || memory::is_spent() {
                 return Err(ProxyError::TooManyConnections);
             }
         }

@@ -134,7 +134,7 @@ impl PendingStream {
         let (endpoint, slot) = self.connect_to_endpoint(upstream, is_postgres).await?;
         let idle = settings.idle.unwrap_or(upstream.plan.service.timeouts.stream);
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
-        relay.send_first(first);
+        relay.queue_for_endpoint(first);
         if let Some(record) = self.record {
             relay.report_stats_to(Rc::clone(&record.carried));
         }
@@ -200,7 +200,7 @@ impl PendingStream {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {
-                    selected.succeeded(self.worker.deadlines.ticked());
+                    selected.succeeded(self.worker.deadlines.last_tick_time());
                     return Ok((endpoint, EndpointGuard { _slot: slot, _picked: selected }));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),

@@ -161,8 +161,8 @@ fn run(
                     if let Some(spans) = &worker.spans {
                         spans.flush();
                     }
-                    if worker.deadlines.ticked() >= swept + IDLE_CONNECTION_SWEEP_PERIOD {
-                        swept = worker.deadlines.ticked();
+                    if worker.deadlines.last_tick_time() >= swept + IDLE_CONNECTION_SWEEP_PERIOD {
+                        swept = worker.deadlines.last_tick_time();
                         thread.sweep_connections_and_listeners();
                     }
                     if deadline.is_none() && thread.is_idle() && worker.deadlines.pause() {
@@ -320,7 +320,7 @@ impl WorkerThread {
             sum.total += total;
             sum.active += active;
             sum.streams += listener.state.streams();
-            sum.filled += listener.state.filled_connections();
+            sum.filled += listener.state.stream_limit_hits();
             sum.stream_bytes_in += listener.state.bytes_in.get();
             sum.stream_bytes_out += listener.state.bytes_out.get();
             let name = listener.state.name.borrow();

@@ -94,7 +94,8 @@ impl Client {
 
     /// Returns whether the connection should be closed after the next response.
     pub(crate) fn should_close(&self) -> bool {
-        self.worker.is_draining() || self.retires_at.is_some_and(|at| at <= self.worker.deadlines.ticked())
+        self.worker.is_draining()
+            || self.retires_at.is_some_and(|at| at <= self.worker.deadlines.last_tick_time())
     }
 
     /// Queues an endpoint's early hints for the client.

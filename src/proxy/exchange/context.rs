@@ -13,7 +13,7 @@ use crate::proxy::{
     head::{grpc, headers::RequestId},
     policy::ResponsePolicies,
     routing::view::View,
-    worker::html::wants_page,
+    worker::html::prefers_html,
 };
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(crate) struct RequestContext {
     /// The gRPC-Web encoding, if the client uses gRPC-Web.
     pub(super) web: Option<GrpcWeb>,
     /// Whether errors should be rendered as HTML for a browser.
-    pub(super) wants_page: bool,
+    pub(super) prefers_html: bool,
     /// The request's policy state, or `None` if the route has no policies.
     pub(super) policies: Option<Box<ResponsePolicies>>,
 }
@@ -44,7 +44,7 @@ impl RequestContext {
             record,
             is_grpc,
             web: None,
-            wants_page: wants_page(&parts.headers),
+            prefers_html: prefers_html(&parts.headers),
             policies: None,
         }
     }

@@ -167,7 +167,7 @@ pub(crate) async fn forward(
             (AttemptResult::Responded(head), Some(pooled)) => {
                 let status = if options.is_grpc { grpc::status(&head.headers) } else { None };
                 let reason = status.map_or(RetryReason::Status(head.status), RetryReason::Grpc);
-                report_health(&selected, reason, client.worker.deadlines.ticked());
+                report_health(&selected, reason, client.worker.deadlines.last_tick_time());
                 if head.status.is_server_error() {
                     record.record_failed_endpoint(address);
                 }
@@ -375,13 +375,13 @@ impl<'a> RetryState<'a> {
 }
 
 /// Reports a response to passive health checking. Only gateway errors and UNAVAILABLE count as failures.
-fn report_health(selected: &SelectedEndpoint, status: RetryReason, ticked: Instant) {
+fn report_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
     match status {
         RetryReason::Status(StatusCode::BAD_GATEWAY) => selected.failed("it responded with 502"),
         RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => selected.failed("it responded with 503"),
         RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => selected.failed("it responded with 504"),
         RetryReason::Grpc(grpc::UNAVAILABLE) => selected.failed("it responded with grpc-status 14"),
-        _ => selected.succeeded(ticked),
+        _ => selected.succeeded(last_tick_time),
     }
 }
 

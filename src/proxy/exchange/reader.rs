@@ -124,7 +124,7 @@ impl Reader {
     pub(crate) fn skip_body(&self) -> bool {
         let mut input = self.input.borrow_mut();
         let Input { framing, read } = &mut *input;
-        while !framing.has_ended() && matches!(framing.next_of_body(read), Ok(Some(_))) {}
+        while !framing.has_ended() && matches!(framing.next_body_frame(read), Ok(Some(_))) {}
         framing.has_ended()
     }
 
@@ -176,7 +176,7 @@ impl Reader {
         let mut input = self.input.borrow_mut();
         let Input { framing, read } = &mut *input;
         loop {
-            match framing.next_of_body(read) {
+            match framing.next_body_frame(read) {
                 Ok(None) if !framing.has_ended() => {}
                 part => return Poll::Ready(part.transpose()),
             }

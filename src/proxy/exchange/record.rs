@@ -283,7 +283,7 @@ impl Record {
     /// listed with the path that the endpoint received.
     pub(crate) fn note_failure(&mut self, request_id: &HeaderValue, target: Target<'_>, status: StatusCode) {
         let worker = &self.client.worker;
-        if self.failure.is_none() && worker.failures.wants(status, worker.deadlines.ticked()) {
+        if self.failure.is_none() && worker.failures.wants(status, worker.deadlines.last_tick_time()) {
             let (host, path) = (truncate(target.host).into(), truncate(target.path).into());
             self.failure = Some(Box::new(FailureNote { request_id: request_id.clone(), host, path }));
         }
@@ -476,7 +476,7 @@ impl LogFields {
             request_bytes: self.request_bytes.get(),
             response_bytes: record.response_bytes,
             reason: match record.reason {
-                CLIENT_LEFT_REASON if client.worker.is_cut() => DRAIN_TIMEOUT_REASON,
+                CLIENT_LEFT_REASON if client.worker.is_past_drain_deadline() => DRAIN_TIMEOUT_REASON,
                 reason => reason,
             },
             request_id: Some(self.request_id.as_bytes()),
@@ -607,7 +607,7 @@ pub(crate) fn report_early_rejection(
     let row = refusal.row();
     worker.metrics.reject(row.reason);
     let id = RequestId::of(&HeaderMap::new(), || worker.random(), |_| false).id;
-    if worker.failures.wants(row.status, worker.deadlines.ticked()) {
+    if worker.failures.wants(row.status, worker.deadlines.last_tick_time()) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         worker.failures.add(FailedRequest {
             at_ms: wall_clock_ms(),

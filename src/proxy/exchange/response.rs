@@ -184,7 +184,7 @@ impl RequestContext {
         self.count_failure(client, error, request);
         let mut response = if self.is_grpc {
             error.grpc_response(self.id()).map(LocalBody::Full)
-        } else if self.wants_page {
+        } else if self.prefers_html {
             let mut page = error.page(self.id()).map(LocalBody::Full);
             if let Some(policies) = &self.policies {
                 policies.apply_error_page(&mut page, error, self.id());

@@ -184,7 +184,7 @@ impl ResponseBody {
         {
             match self.client.private_connections() {
                 Some(own) => {
-                    if let Some(private) = pooled.keep_private() {
+                    if let Some(private) = pooled.release_unless_client_bound() {
                         own.put(selected.endpoint(), private);
                     }
                 }

@@ -51,8 +51,8 @@ impl ClientStream {
 
     /// Returns when the connection last sent response data, if this stream is only queued behind other
     /// streams.
-    pub(crate) fn queue_moved_at(&self) -> Option<Instant> {
-        self.session.borrow().queue_moved_at(self.id)
+    pub(crate) fn send_queue_progressed_at(&self) -> Option<Instant> {
+        self.session.borrow().send_queue_progressed_at(self.id)
     }
 
     /// Returns whether the client cancelled the stream before its body was consumed.

@@ -159,8 +159,8 @@ pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: 
     let UpgradedConnection { endpoint, early, exchange, idle, .. } = opened;
     let (worker, listener) = (Rc::clone(&client.worker), Rc::clone(&client.listener));
     let mut relay = Relay::new(worker, listener, Rc::clone(&client.deadline), idle, io, endpoint);
-    relay.send_first(first.into());
-    relay.send_back_first(early.into());
+    relay.queue_for_endpoint(first.into());
+    relay.queue_for_client(early.into());
     let carried = Rc::new(RelayStats::default());
     relay.report_stats_to(Rc::clone(&carried));
     let ended = relay.run().await;

@@ -114,7 +114,7 @@ impl RequestFraming {
 
     /// Consumes and returns the next body frame. Returns `None` if the body has ended or more input is
     /// needed.
-    pub(crate) fn next_of_body(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
+    pub(crate) fn next_body_frame(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
         self.body.next(bytes).map_err(ProxyError::from)
     }
 }
@@ -132,7 +132,7 @@ pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, limits: Limits) -> R
                 let head = framing.next_head(&mut bytes);
                 head.map(|head| head.is_some()).inspect(|is_whole| requests += u64::from(*is_whole))
             } else {
-                framing.next_of_body(&mut bytes).map(|part| part.is_some() || framing.has_ended())
+                framing.next_body_frame(&mut bytes).map(|part| part.is_some() || framing.has_ended())
             };
             if !more.map_err(|error| error.row().status.as_u16())? {
                 break;

@@ -145,12 +145,12 @@ impl Relay {
     }
 
     /// Queues `bytes` for the endpoint, ahead of the client's data.
-    pub(crate) fn send_first(&mut self, bytes: Vec<u8>) {
+    pub(crate) fn queue_for_endpoint(&mut self, bytes: Vec<u8>) {
         self.state.up.set_pending_bytes(bytes);
     }
 
     /// Queues `bytes` for the client, ahead of the endpoint's data.
-    pub(crate) fn send_back_first(&mut self, bytes: Vec<u8>) {
+    pub(crate) fn queue_for_client(&mut self, bytes: Vec<u8>) {
         self.state.down.set_pending_bytes(bytes);
     }
 

@@ -203,7 +203,7 @@ fn poll_send(
 
 /// Waits until the kernel has sent all written data or the connection fails. Returns immediately if file
 /// descriptors are scarce. Use this only before closing, because later writes are slow.
-pub(crate) async fn all_sent(tcp: &TcpStream) {
+pub(crate) async fn wait_until_sent(tcp: &TcpStream) {
     if Descriptors::are_scarce() {
         return;
     }
@@ -246,12 +246,12 @@ mod tests {
         sender.writable().await.unwrap();
         // This exceeds the receive buffer, but fits into the send buffer.
         let written = sender.try_write(&[0; 64 << 10]).unwrap();
-        let mut all_sent = pin!(all_sent(&sender));
+        let mut wait_until_sent = pin!(wait_until_sent(&sender));
         for _ in 0..10 {
-            assert!(all_sent.as_mut().now_or_never().is_none());
+            assert!(wait_until_sent.as_mut().now_or_never().is_none());
             tokio::task::yield_now().await;
         }
         receiver.read_exact(&mut vec![0; written]).await.unwrap();
-        all_sent.await;
+        wait_until_sent.await;
     }
 }

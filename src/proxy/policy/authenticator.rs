@@ -138,7 +138,7 @@ impl Authenticator {
             }
         }
         for other in &others {
-            denied.error.offer_schemes_of(other);
+            denied.error.merge_auth_challenges(other);
         }
         Err(denied)
     }

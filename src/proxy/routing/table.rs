@@ -215,7 +215,7 @@ impl RoutingTable {
             let kept =
                 before.filter(|before| !registered.contains_key(name) && before.is_up_to_date(service));
             if kept.is_none()
-                && let Some(bad) = Upstream::bad_address(service)
+                && let Some(bad) = Upstream::find_invalid_address(service)
             {
                 let (service, address) = (name.clone(), bad.to_owned());
                 return Err(CompileError::Endpoint { service, address });

@@ -49,8 +49,8 @@ impl View {
                 .unwrap_or_else(|| worker.metrics.take_route(route, service))
         });
         let metrics = metrics.collect();
-        routes.values().for_each(|gone| worker.metrics.keep_route(gone, since));
-        worker.metrics.follow_budgets(&table.routing.budgets, since);
+        routes.values().for_each(|gone| worker.metrics.retain_removed_route(gone, since));
+        worker.metrics.update_configured_budgets(&table.routing.budgets, since);
         Self { metrics, upstreams, table }
     }
 }

@@ -56,7 +56,7 @@ impl CoalescingWriter {
         Self(Rc::new(Inner {
             io,
             buffered: RefCell::default(),
-            buffered_max: BUFFERED_BYTES_MAX.min(memory::waiting_max() as usize),
+            buffered_max: BUFFERED_BYTES_MAX.min(memory::output_buffer_bytes_max() as usize),
             speaks_http1: Cell::new(None),
             read: Cell::new(0),
             _memory: UsedMemory::new(CONNECTION_MEMORY_BYTES),

@@ -198,7 +198,7 @@ impl Drop for Session {
 
 /// Returns how much of a body `h2` buffers for one stream, in each direction.
 fn stream_window() -> u32 {
-    STREAM_WINDOW.min(memory::waiting_max())
+    STREAM_WINDOW.min(memory::output_buffer_bytes_max())
 }
 
 /// Drives the connection's I/O until it closes.

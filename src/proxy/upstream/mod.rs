@@ -239,16 +239,16 @@ impl SelectedEndpoint {
         self.selector.upgrade().map_or(0, |selector| selector.borrow().plan.pin(self.id()))
     }
 
-    /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `ticked` is
+    /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `last_tick_time` is
     /// the worker's cached time.
-    pub(crate) fn succeeded(&self, ticked: Instant) {
+    pub(crate) fn succeeded(&self, last_tick_time: Instant) {
         self.stop_waiting(true);
         let Some(selector) = self.selector.upgrade() else { return };
         let mut selector = selector.borrow_mut();
         selector.record_answered_request(self.since);
         let service = &*selector.plan.service;
         if let Some(breaker) = &service.circuit_breaker {
-            self.endpoint.successes().count(ms(ticked), breaker);
+            self.endpoint.successes().count(ms(last_tick_time), breaker);
         }
         self.endpoint.state.succeeded(service, self.probe.take());
         if service.balance == Balance::PeakEwma {

@@ -79,7 +79,7 @@ const REMOVED_ENDPOINTS_MAX: usize = 1000;
 
 impl Upstream {
     /// Returns the first declared endpoint address that cannot be parsed.
-    pub(crate) fn bad_address(service: &Service) -> Option<&str> {
+    pub(crate) fn find_invalid_address(service: &Service) -> Option<&str> {
         let bad = service.endpoints.iter().find(|endpoint| Target::new(endpoint).is_none());
         bad.map(|endpoint| endpoint.address.as_str())
     }

@@ -397,7 +397,7 @@ impl PooledConnection {
 
     /// Finishes a request. Returns the connection if authentication has bound it to the client, and otherwise
     /// releases it to the pool.
-    pub(crate) fn keep_private(mut self) -> Option<Self> {
+    pub(crate) fn release_unless_client_bound(mut self) -> Option<Self> {
         let is_kept = |connection: &&mut Box<Connection>| {
             connection.is_private() && connection.is_usable() && !self.pool.is_closed.get()
         };

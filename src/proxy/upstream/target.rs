@@ -96,7 +96,7 @@ impl Target {
 
     /// Opens a connection for client traffic. The caller must hold a pool slot and apply a timeout.
     pub(crate) async fn open(&self, forbidden: &Forbidden) -> Result<TcpStream, ProxyError> {
-        if Descriptors::are_spent() {
+        if Descriptors::are_exhausted() {
             return Err(ProxyError::TooManyConnections);
         }
         self.connect(forbidden).await.map_err(|error| match error {

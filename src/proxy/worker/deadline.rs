@@ -69,7 +69,7 @@ enum Activity {
 #[derive(Debug)]
 pub(crate) struct Deadlines {
     wheel: Rc<Wheel>,
-    ticked: Cell<Instant>,
+    last_tick_time: Cell<Instant>,
     /// The eviction candidates from the last scan for idle connections, as (idle since, slab index), with the
     /// longest idle last.
     idle: RefCell<Vec<(Instant, usize)>>,
@@ -226,7 +226,7 @@ impl Deadlines {
         let (is_paused, resumed) = (Cell::new(false), Notify::new());
         Self {
             wheel,
-            ticked: Cell::new(now),
+            last_tick_time: Cell::new(now),
             idle: RefCell::default(),
             scanned: Cell::new(0),
             is_paused,
@@ -264,14 +264,14 @@ impl Deadlines {
     }
 
     /// Returns the time of the last tick.
-    pub(crate) fn ticked(&self) -> Instant {
-        self.ticked.get()
+    pub(crate) fn last_tick_time(&self) -> Instant {
+        self.last_tick_time.get()
     }
 
     /// Advances the wheel and wakes the tasks whose timeouts have expired.
     pub(crate) fn tick(&self) {
         let now = self.now();
-        self.ticked.set(now);
+        self.last_tick_time.set(now);
         self.scanned.set(0);
         self.wheel.advance(now);
     }

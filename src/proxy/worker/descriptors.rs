@@ -119,7 +119,7 @@ impl Descriptors {
     }
 
     /// Returns whether the proxy has exceeded its descriptor limit.
-    pub(crate) fn are_spent() -> bool {
+    pub(crate) fn are_exhausted() -> bool {
         USED_DESCRIPTORS.load(Ordering::Relaxed) > Self::get().proxy_max
     }
 

@@ -170,7 +170,7 @@ impl ProxyError {
     }
 
     /// Adds the authentication schemes of `other`, if both errors are `Unauthorized`.
-    pub(crate) fn offer_schemes_of(&mut self, other: &ProxyError) {
+    pub(crate) fn merge_auth_challenges(&mut self, other: &ProxyError) {
         let (Self::Unauthorized(own), Self::Unauthorized(other)) = (self, other) else { return };
         let scheme =
             |challenge: &HeaderValue| challenge.as_bytes().split(|byte| *byte == b' ').next().map(Vec::from);

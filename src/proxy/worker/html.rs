@@ -8,7 +8,7 @@ const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:36rem;mar
     @media(prefers-color-scheme:dark){body{color:#edeef0;background:#111113}small,code{color:#b0b4ba}}";
 
 /// Returns whether the Accept header lists HTML before JSON, as a navigating browser does.
-pub(crate) fn wants_page(headers: &HeaderMap) -> bool {
+pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
     let Some(accept) = headers.get(header::ACCEPT) else { return false };
     let offset_of = |word: &[u8]| memchr::memmem::find(accept.as_bytes(), word);
     offset_of(b"text/html").is_some_and(|html| offset_of(b"json").is_none_or(|json| html < json))
@@ -50,13 +50,13 @@ mod tests {
     #[test]
     fn html_is_chosen_only_if_accepted_before_json() {
         let accepts =
-            |value: &str| wants_page(&HeaderMap::from_iter([(header::ACCEPT, value.parse().unwrap())]));
+            |value: &str| prefers_html(&HeaderMap::from_iter([(header::ACCEPT, value.parse().unwrap())]));
         assert!(accepts("text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"));
         assert!(accepts("text/html, application/json"));
         for value in ["*/*", "application/json, text/html", "application/problem+json", "text/plain"] {
             assert!(!accepts(value), "{value}");
         }
-        assert!(!wants_page(&HeaderMap::new()));
+        assert!(!prefers_html(&HeaderMap::new()));
     }
 
     #[test]

@@ -71,12 +71,12 @@ impl ListenerState {
     }
 
     /// Records that an HTTP/2 connection reached its stream limit.
-    pub(crate) fn filled_connection(&self) {
+    pub(crate) fn count_stream_limit_hit(&self) {
         self.filled.add(1);
     }
 
     /// Returns how often an HTTP/2 connection reached its stream limit.
-    pub(crate) fn filled_connections(&self) -> u64 {
+    pub(crate) fn stream_limit_hits(&self) -> u64 {
         self.filled.get()
     }
 

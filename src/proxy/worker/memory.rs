@@ -96,7 +96,7 @@ pub(crate) fn read_max() -> usize {
 }
 
 /// Returns the maximum size of one output buffer for a slow peer.
-pub(crate) fn waiting_max() -> u32 {
+pub(crate) fn output_buffer_bytes_max() -> u32 {
     u32::try_from(read_size_for_usage(connection_memory_max(), 0)).unwrap_or(u32::MAX)
 }
 

@@ -121,7 +121,7 @@ impl WorkerMetrics {
     }
 
     /// Updates the set of configured budgets, and retains the counters of those removed at `since`.
-    pub(crate) fn follow_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
+    pub(crate) fn update_configured_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
         let (mut budgets, mut gone) = (self.budgets.borrow_mut(), self.gone.borrow_mut());
         for (name, metrics) in std::mem::take(&mut *budgets) {
             gone.put(MetricsOwner::Budget(name), since, Counters::Budget(metrics));
@@ -134,7 +134,7 @@ impl WorkerMetrics {
     }
 
     /// Retains the counters of a route that was removed at `since`.
-    pub(crate) fn keep_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
+    pub(crate) fn retain_removed_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
         // Another reference means that a request in flight may still update the counters.
         if metrics.durations.borrow().count() > 0 || Rc::strong_count(metrics) > 1 {
             let subject = MetricsOwner::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));

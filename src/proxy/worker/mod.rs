@@ -100,7 +100,7 @@ impl Worker {
     }
 
     /// Returns whether the drain deadline has passed, so that remaining requests are aborted.
-    pub(crate) fn is_cut(&self) -> bool {
+    pub(crate) fn is_past_drain_deadline(&self) -> bool {
         self.cut.get()
     }
 

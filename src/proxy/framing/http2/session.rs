@@ -167,7 +167,7 @@ impl Session {
     }
 
     /// Returns whether to read more from the client. A full output buffer pauses reading, as backpressure.
-    pub(crate) fn takes_input(&self) -> bool {
+    pub(crate) fn can_accept_input(&self) -> bool {
         !self.output.is_full() && !self.has_failed()
     }
 
@@ -206,7 +206,7 @@ impl Session {
     }
 
     /// Frees unused buffers and updates the memory accounting. Call this at the end of each poll.
-    pub(crate) fn end_turn(&mut self) {
+    pub(crate) fn release_unused_buffers(&mut self) {
         if self.streams.is_empty() {
             (self.streams, self.requests, self.queue) = Default::default();
         }
@@ -329,7 +329,7 @@ impl Session {
 
     /// Returns when the connection last sent response data, if this stream is queued behind other streams.
     /// Returns `None` if the stream is blocked by its own flow-control window.
-    pub(crate) fn queue_moved_at(&self, id: u32) -> Option<Instant> {
+    pub(crate) fn send_queue_progressed_at(&self, id: u32) -> Option<Instant> {
         self.streams.get(&id).filter(|stream| stream.can_send()).map(|_| self.data_sent_at)
     }
 

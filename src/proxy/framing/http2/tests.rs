@@ -111,7 +111,7 @@ impl TestConnection {
             }
             frames.push((kind, flags, id, payload));
         }
-        self.session.end_turn();
+        self.session.release_unused_buffers();
         frames
     }
 
@@ -268,12 +268,12 @@ fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() 
     }
     pair.now += minute;
     pair.read_frames();
-    assert_eq!(pair.session.queue_moved_at(1), None, "its own window is closed");
-    assert_eq!(pair.session.queue_moved_at(3), Some(start + minute));
+    assert_eq!(pair.session.send_queue_progressed_at(1), None, "its own window is closed");
+    assert_eq!(pair.session.send_queue_progressed_at(3), Some(start + minute));
     pair.now += minute;
     pair.send(PING, 0, 0, &[0; 8]).unwrap();
     pair.read_frames();
-    assert_eq!(pair.session.queue_moved_at(3), Some(start + minute));
+    assert_eq!(pair.session.send_queue_progressed_at(3), Some(start + minute));
 }
 
 #[test]
@@ -392,11 +392,11 @@ fn early_hints_do_not_accumulate_for_a_client_that_does_not_read() {
 #[test]
 fn input_pauses_while_the_client_does_not_read() {
     let mut pair = TestConnection::new(10);
-    while pair.session.takes_input() {
+    while pair.session.can_accept_input() {
         pair.send(PING, 0, 0, &[0; 8]).unwrap();
     }
     assert!(pair.read_frames().len() < 10_000);
-    assert!(pair.session.takes_input());
+    assert!(pair.session.can_accept_input());
 }
 
 #[test]
