@@ -57,6 +57,9 @@ pub(crate) async fn check_grpc_health(
         read_grpc_response(response).await
     })
     .await?;
+    if message.len() > GRPC_RESPONSE_BYTES_MAX {
+        return Err("the gRPC health response is too long".to_owned());
+    }
     match (status.as_deref(), service) {
         (Some("0"), _) if message == GRPC_SERVING_MESSAGE => Ok(()),
         (Some("0"), _) => Err("the gRPC health status is not SERVING".to_owned()),
@@ -67,15 +70,17 @@ pub(crate) async fn check_grpc_health(
     }
 }
 
-/// Reads the message and the `grpc-status` of a response.
+/// Reads the message and the `grpc-status` of a response. Returns without a status once the message exceeds
+/// `GRPC_RESPONSE_BYTES_MAX`, because trailers are available only after all data has been read.
 async fn read_grpc_response(response: ResponseFuture) -> Result<(Vec<u8>, Option<String>), h2::Error> {
     let status = |fields: &HeaderMap| Some(fields.get("grpc-status")?.to_str().ok()?.to_owned());
     let (head, mut body) = response.await?.into_parts();
     let mut message = Vec::new();
-    while message.len() < GRPC_RESPONSE_BYTES_MAX
-        && let Some(data) = body.data().await
-    {
+    while let Some(data) = body.data().await {
         message.extend_from_slice(&data?);
+        if message.len() > GRPC_RESPONSE_BYTES_MAX {
+            return Ok((message, None));
+        }
     }
     let trailers = body.trailers().await?;
     Ok((message, trailers.as_ref().and_then(status).or_else(|| status(&head.headers))))
@@ -99,5 +104,31 @@ async fn with_connection<T>(
         ended = connection => {
             Err(ended.map_or_else(failed, |()| "the connection was closed before a response".to_owned()))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_grpc_probe_rejects_a_long_response_without_waiting_for_trailers() {
+        let (client, server) = tokio::io::duplex(4096);
+        tokio::spawn(async move {
+            let mut connection = h2::server::handshake(server).await.unwrap();
+            let (_request, mut respond) = connection.accept().await.unwrap().unwrap();
+            let mut body = respond.send_response(http::Response::new(()), false).unwrap();
+            for _ in 0..3 {
+                body.send_data(Bytes::from(vec![0_u8; GRPC_RESPONSE_BYTES_MAX]), false).unwrap();
+            }
+            // Drive the connection until the probe closes it.
+            let _ = connection.accept().await;
+        });
+        let headers = HeaderMap::new();
+        let probe = check_grpc_health(client, "http", "service.test", None, &headers);
+        let result = tokio::time::timeout(Duration::from_secs(30), probe).await.unwrap();
+        assert_eq!(result.unwrap_err(), "the gRPC health response is too long");
     }
 }
