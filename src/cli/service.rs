@@ -9,7 +9,7 @@ use super::{
     CliError, Format,
     client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
     fetch::fetch,
-    output::{Table, or_dash, print, print_chunk, show, time_of_day, yaml},
+    output::{Table, or_dash, print, print_chunk, printable, show, time_of_day, yaml},
     stop::StopSignal,
 };
 
@@ -274,6 +274,7 @@ async fn watch(client: &Client, output: Format, name: Option<&str>) -> Result<()
 fn format_event(event: &Event, time: &str) -> String {
     let line = |what: &str, instance: &Instance| {
         let Instance { id, name, address, .. } = instance;
+        let (id, name, address) = (printable(id), printable(name), printable(address));
         format!("{time}  {what:<12}  {id:<28}  {name:<16}  {address}\n")
     };
     match event {
@@ -326,4 +327,17 @@ fn table<'a>(instances: impl IntoIterator<Item = &'a api::Instance<'a>>) -> Tabl
         ]);
     }
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watch_lines_escape_control_and_bidirectional_characters() {
+        let instance = Instance::new("a\u{202e}", "b\u{1b}");
+        let line = format_event(&Event::Registered { index: 1, instance }, "12:00:00Z");
+        let columns: Vec<_> = line.split_whitespace().collect();
+        assert_eq!(columns, ["12:00:00Z", "registered", r"a\u{202e}-b\u{1b}", r"a\u{202e}", r"b\u{1b}"]);
+    }
 }
