@@ -18,7 +18,7 @@ use super::{
     response::{Body, Response},
 };
 
-/// Size in bytes at which the list of problems in a status message is truncated. Clients accept 8 KiB of
+/// Size in bytes at which a status message is truncated. Clients accept 8 KiB of
 /// trailers, and percent-encoding can triple the size.
 const STATUS_MESSAGE_BYTES_MAX: usize = 2048;
 
@@ -115,6 +115,11 @@ fn grpc_code_and_message(error: &ApiError) -> (Code, HeaderValue) {
         _ => Code::Unknown,
     };
     let mut detail = error.to_string();
+    if detail.len() > STATUS_MESSAGE_BYTES_MAX {
+        let end = (0..=STATUS_MESSAGE_BYTES_MAX).rev().find(|end| detail.is_char_boundary(*end));
+        detail.truncate(end.unwrap_or(0));
+        detail.push_str("...");
+    }
     if let ApiError::Invalid(problems) = error {
         for problem in problems {
             let problem = problem.to_string();
@@ -151,6 +156,13 @@ pub(crate) fn instance_to_proto(instance: &Instance, expires_in_ms: Option<u64>)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_status_message_is_truncated_at_a_character_boundary() {
+        let (_, message) = grpc_code_and_message(&ApiError::NotFound("€".repeat(10_000)));
+        let expected = format!("{}...", "%E2%82%AC".repeat(STATUS_MESSAGE_BYTES_MAX / 3));
+        assert_eq!(message.to_str().unwrap(), expected);
+    }
 
     #[test]
     fn a_body_must_contain_exactly_one_uncompressed_message() {
