@@ -318,7 +318,7 @@ mod tests {
         );
         assert_contents_after_power_cut(
             |files, file| {
-                files.write(file, 0, &sectors_from_letters("nn")).and_then(|()| files.sync(file)).unwrap()
+                files.write(file, 0, &sectors_from_letters("nn")).and_then(|()| files.sync(file)).unwrap();
             },
             &["nn"],
         );

@@ -247,7 +247,7 @@ mod tests {
         ] {
             let mut response = HeaderMap::new();
             response.extend(granted.map(|granted| (header::UPGRADE, HeaderValue::from_static(granted))));
-            let protocols = crate::proxy::exchange::upgrade::accepted_protocols(&response, &requested);
+            let protocols = accepted_protocols(&response, &requested);
             assert_eq!(protocols.is_some(), expected, "{granted:?}");
         }
     }

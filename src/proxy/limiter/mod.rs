@@ -171,7 +171,7 @@ impl Limiter {
         let burst = (interval * u128::from(budget.burst.max(1))).min(BUCKET_FILL_NS_MAX);
         let (interval, burst) = budget.in_flight.map_or((interval, burst), |most| (1, most.into()));
         let ns = |ns: u128| u64::try_from(ns).unwrap_or(u64::MAX);
-        let (interval_ns, burst_ns) = (nanos_since_epoch(interval), nanos_since_epoch(burst));
+        let (interval_ns, burst_ns) = (ns(interval), ns(burst));
         let none = Refill { part: 0, burst: 0 };
         let nothing_yet = || RefillSchedule {
             from_ns: 0,

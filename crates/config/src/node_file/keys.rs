@@ -252,7 +252,7 @@ pub(crate) fn settings() -> Vec<Setting> {
             let path = format!("{path}.{}", key.name);
             match key.inside {
                 Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => {
-                    collect_settings(&path, keys, found)
+                    collect_settings(&path, keys, found);
                 }
                 None => found.push(Setting { path, is_list: key.schema["type"] == "array" }),
             }
