@@ -176,7 +176,7 @@ fn parse_request_strictly(bytes: &[u8]) -> Result<Option<(Request, usize)>, Stri
             }
             let size = usize::from_str_radix(&size, 16).map_err(|error| error.to_string())?;
             if size == 0 {
-                let Some(trailers) = self::parse_headers(bytes, &mut at)? else { return Ok(None) };
+                let Some(trailers) = parse_headers(bytes, &mut at)? else { return Ok(None) };
                 fields.extend(trailers);
                 break;
             }

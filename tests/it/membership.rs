@@ -183,7 +183,7 @@ fn node_is_added_serves_and_reports_its_removal() {
             (_, _, error) => Err(error),
         }
     });
-    assert_eq!(self::member_id(&cluster, 0, fourth), id + 1);
+    assert_eq!(member_id(&cluster, 0, fourth), id + 1);
 }
 
 #[test]

@@ -283,7 +283,7 @@ fn write_response_head(
     }
     match end {
         BodyDelimiter::Length(length) => {
-            field("content-length", itoa::Buffer::new().format(length).as_bytes())
+            field("content-length", itoa::Buffer::new().format(length).as_bytes());
         }
         BodyDelimiter::Chunks => field("transfer-encoding", b"chunked"),
         BodyDelimiter::Head | BodyDelimiter::Connection => {}

@@ -180,7 +180,7 @@ impl Head {
             }
             14 if name.eq_ignore_ascii_case(b"content-length") => self.validate_content_length(value)?,
             17 if name.eq_ignore_ascii_case(b"transfer-encoding") => {
-                self.validate_transfer_encoding(value)?
+                self.validate_transfer_encoding(value)?;
             }
             _ => {}
         }

@@ -426,7 +426,7 @@ mod tests {
     #[test]
     fn response_boundaries_follow_status_length_and_chunks() {
         let ends = |response: &str, data: &str| {
-            assert_parse_result(response.as_bytes(), ResponseKind::Response, Ok(Some(data)))
+            assert_parse_result(response.as_bytes(), ResponseKind::Response, Ok(Some(data)));
         };
         ends("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", "abc");
         ends("HTTP/1.1 200\r\nContent-Length: 0\r\n\r\n", "");

@@ -203,7 +203,7 @@ impl LabelParser {
                 self.parse_middleware_label(key, &document_name(name), option, value);
             }
             ["http", "services", name, option] => {
-                self.parse_service_label(key, &document_name(name), option, value)
+                self.parse_service_label(key, &document_name(name), option, value);
             }
             ["tcp", "routers", name, option] => {
                 let router = self.reading.labels.streams.entry(document_name(name)).or_default();
