@@ -3,11 +3,8 @@
 
 use std::{fs, net::TcpListener, time::Duration};
 
-use tonic_health::pb::health_check_response::ServingStatus;
-
 use crate::{
     auth::BCRYPT_HASH,
-    grpc,
     harness::{TestCluster, eventually, free_address, get, has_metric},
 };
 
@@ -91,28 +88,4 @@ fn a_listener_whose_port_is_taken_opens_once_it_is_free() {
         Ok(response) if response.text() == "hello" => Ok(()),
         other => Err(format!("{other:?}")),
     });
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grpc_health_matches_readyz_when_only_peers_run_the_complete_document() {
-    let mut cluster = TestCluster::start(3);
-    let users = cluster.dir.path().join("users");
-    fs::write(&users, format!("a:{BCRYPT_HASH}\n")).unwrap();
-    let document = format!(
-        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n\
-         policies: {{ login: {{ basic_auth: {{ users_file: {} }} }} }}\n\
-         routes: [{{ name: all, respond: {{ body: hello }}, policies: [login] }}]\n",
-        users.display()
-    );
-    cluster.apply(0, &document);
-    // The other nodes have already loaded the file, so only the restarted node lacks it.
-    cluster.stop(2);
-    fs::remove_file(&users).unwrap();
-    cluster.start_node(2);
-    eventually(TIMEOUT, "the node defers to its peers", || match get(cluster.admin(2), "/readyz?verbose") {
-        Ok(response) if response.status == 503 && response.text().contains("another node runs all") => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-    assert_eq!(grpc::health(cluster.admin(2), "").await, Ok(ServingStatus::NotServing));
-    assert_eq!(grpc::health(cluster.admin(0), "").await, Ok(ServingStatus::Serving));
 }

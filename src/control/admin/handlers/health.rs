@@ -41,10 +41,6 @@ struct ReadinessConditions {
     has_cluster_state: bool,
     /// Whether this node runs a document, or no document is expected yet.
     is_serving: bool,
-    /// Whether some of the document cannot run on this node.
-    has_failed_parts: bool,
-    /// Whether another node runs the complete document while this node does not.
-    has_better_peer: bool,
     version: u64,
     /// The reason why this node does not run the current document.
     error: String,
@@ -54,8 +50,11 @@ struct ReadinessConditions {
 
 /// `GET /readyz`
 pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let conditions = ReadinessConditions::from_context(context).await;
-    let is_ready = conditions.are_met();
+    let conditions = ReadinessConditions::from_context(context);
+    let failed_parts = context.published.failed_parts();
+    let has_better_peer =
+        !failed_parts.is_empty() && peer_runs_complete_document(context, conditions.version).await;
+    let is_ready = conditions.are_met() && !has_better_peer;
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !query.flag("verbose")? {
         return Ok(text(status, if is_ready { "ok\n" } else { "not ready\n" }));
@@ -67,8 +66,6 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
         copied,
         has_cluster_state,
         is_serving,
-        has_failed_parts,
-        has_better_peer,
         version,
         error,
         file_error,
@@ -98,7 +95,7 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
             (0, "") => "there is no gateway document yet".to_owned(),
             (_, "") => format!("version {version} runs"),
             (0, error) => format!("nothing runs: {error}"),
-            (_, error) if has_failed_parts => {
+            (_, error) if !failed_parts.is_empty() => {
                 let advice =
                     if has_better_peer { "another node runs all of it" } else { "the rest is served" };
                 format!("not all can run on this node, {advice}; {error}")
@@ -124,16 +121,14 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     Ok(text(status, lines))
 }
 
-/// Returns whether this node should receive traffic, as `/readyz` reports it.
-pub(crate) async fn is_ready(context: &Context) -> bool {
-    ReadinessConditions::from_context(context).await.are_met()
+/// Returns whether this node should receive traffic, judging by its own state only.
+pub(crate) fn is_ready(context: &Context) -> bool {
+    ReadinessConditions::from_context(context).are_met()
 }
 
 impl ReadinessConditions {
-    async fn from_context(context: &Context) -> Self {
+    fn from_context(context: &Context) -> Self {
         let (version, error) = (context.published.version(), context.published.error());
-        let has_failed_parts = !context.published.failed_parts().is_empty();
-        let has_better_peer = has_failed_parts && peer_runs_complete_document(context, version).await;
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
         Self {
             is_draining: context.proxy.is_draining() || context.drain.has_begun(),
@@ -144,8 +139,6 @@ impl ReadinessConditions {
             // A node without a document is ready, so that the first document can be applied through it. A
             // node that has a gateway file is ready only once some document is active.
             is_serving: version > 0 || (error.is_empty() && file_error.is_none()),
-            has_failed_parts,
-            has_better_peer,
             version,
             error,
             file_error: file_error.unwrap_or_default(),
@@ -154,7 +147,7 @@ impl ReadinessConditions {
 
     fn are_met(&self) -> bool {
         let is_member = !self.is_removed && self.copied.is_none() && !self.is_outdated;
-        self.has_cluster_state && self.is_serving && !self.is_draining && is_member && !self.has_better_peer
+        self.has_cluster_state && self.is_serving && !self.is_draining && is_member
     }
 }
 

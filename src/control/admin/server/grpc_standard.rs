@@ -1,7 +1,7 @@
 //! The standard gRPC services for health checking and reflection.
 //!
 //! Health checks have the access rules of `/readyz`, and reflection has those of `/`. A health check
-//! evaluates the same conditions as `/readyz`.
+//! evaluates the same local conditions as `/readyz`, but does not compare this node with its peers.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -75,7 +75,7 @@ impl StandardCall {
             Self::Check if !is_known => {
                 Err(ApiError::NotFound(format!("there is no service `{}`", shown(&service))))
             }
-            Self::Check => Ok(reply(&health_message(status(start).await))),
+            Self::Check => Ok(reply(&health_message(status(start)))),
             _ => stream_health_status(start.clone(), is_known),
         }
     }
@@ -105,9 +105,9 @@ async fn reflect(request: Request<Incoming>) -> Response {
     })
 }
 
-async fn status(start: &Starting) -> ServingStatus {
-    let Some(context) = start.context.get() else { return ServingStatus::NotServing };
-    if health::is_ready(context).await { ServingStatus::Serving } else { ServingStatus::NotServing }
+fn status(start: &Starting) -> ServingStatus {
+    let is_ready = start.context.get().is_some_and(health::is_ready);
+    if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
 fn health_message(status: ServingStatus) -> HealthCheckResponse {
@@ -123,7 +123,7 @@ fn stream_health_status(start: Starting, is_known: bool) -> Result<Response, Api
     };
     let changes = stream::unfold((start, permit, None), move |(start, permit, last_sent)| async move {
         loop {
-            let status = if is_known { status(&start).await } else { ServingStatus::ServiceUnknown };
+            let status = if is_known { status(&start) } else { ServingStatus::ServiceUnknown };
             if last_sent != Some(status) {
                 let mut message = BytesMut::new();
                 encode_with_prefix(&health_message(status), &mut message);
