@@ -64,11 +64,11 @@ use self::{
     },
     exchange::{
         explain::explain,
-        find_listener::{BoundListener, listener_of},
+        find_listener::{BoundListener, find_listener_for_url},
         server::NodeState,
     },
-    policy::{Passwords, refresher::FileRefresher},
-    routing::tickets::SharedKeys,
+    policy::{PasswordVerifier, refresher::FileRefresher},
+    routing::tickets::SharedTicketKeys,
     upstream::{backends, health::Prober},
     worker::gone::RetainedMetrics,
 };
@@ -104,7 +104,7 @@ pub use self::{
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
 };
 pub(crate) use self::{
-    head::grpc::timeout as grpc_timeout, limiter::client_rates::ClientRates,
+    head::grpc::parse_timeout as grpc_timeout, limiter::client_rates::ClientRates,
     upstream::health::http2::check_grpc_health,
 };
 
@@ -126,7 +126,7 @@ pub struct ProxyConfig {
     pub drain_deadline: Duration,
     /// Whether other processes of the same user may listen on the same ports.
     pub shares_ports: bool,
-    /// Whether callers with restricted permissions may register instances on loopback addresses.
+    /// Whether API callers with restricted permissions may register service instances on loopback addresses.
     pub allows_loopback: bool,
     /// The ports on which this process listens in addition to the proxy's listeners.
     pub own_ports: Vec<u16>,
@@ -144,7 +144,7 @@ pub struct Proxy {
     workers: Vec<WorkerHandle>,
     prober: Prober,
     open: Mutex<Vec<OpenListener>>,
-    /// Serializes table updates. Unlike `open`, this lock is held across awaits.
+    /// Serializes updates of the routing table. It is an async mutex, because it is held across awaits.
     publishing: tokio::sync::Mutex<()>,
     next_listener: AtomicUsize,
     /// The background thread that reloads files and JWKS URLs. It starts when a routing table first needs it.
@@ -152,7 +152,7 @@ pub struct Proxy {
     draining: AtomicBool,
     /// The listening sockets inherited from the previous process.
     taken_over: Mutex<Sockets>,
-    ticket_keys: SharedKeys,
+    ticket_keys: SharedTicketKeys,
 }
 
 /// A routing table could not be activated because a listener failed to open.
@@ -202,7 +202,7 @@ impl Proxy {
         let shared = Arc::new(NodeState {
             table: ArcSwap::from_pointee(RoutingTable::default()),
             connections: Arc::default(),
-            passwords: Passwords::default(),
+            passwords: PasswordVerifier::default(),
             forbidden: Arc::new(Forbidden::new(config.allows_loopback, config.own_ports.clone())),
         });
         let workers = (0..config.workers.max(1))
@@ -227,7 +227,7 @@ impl Proxy {
             refresher: Mutex::default(),
             draining: AtomicBool::new(false),
             taken_over: Mutex::default(),
-            ticket_keys: SharedKeys::default(),
+            ticket_keys: SharedTicketKeys::default(),
         })
     }
 
@@ -257,8 +257,8 @@ impl Proxy {
             return Ok(reserved);
         }
         let open: HashSet<ListenerKey> =
-            self.open_listeners().iter().map(|open| listener_key(&open.name, open.requested)).collect();
-        for (name, address) in self.listeners(table) {
+            self.lock_open_listeners().iter().map(|open| listener_key(&open.name, open.requested)).collect();
+        for (name, address) in self.listener_addresses(table) {
             let port = listener_key(name, address);
             if !open.contains(&port) {
                 reserved.ports.insert(port, self.bind(name, address)?);
@@ -282,22 +282,22 @@ impl Proxy {
         let _one_at_a_time = self.publishing.lock().await;
         if self.is_draining() {
             table.assign_listener_ids(
-                self.open_listeners().iter().map(|listener| (listener.id, &*listener.name)),
+                self.lock_open_listeners().iter().map(|listener| (listener.id, &*listener.name)),
             );
-            self.activate(table);
+            self.activate_table(table);
             return Ok(());
         }
         let mut plan = self.plan_listener_changes(&table, reserved)?;
         table.assign_listener_ids(plan.next.iter().map(|listener| (listener.id, &*listener.name)));
         for listener in &plan.next {
             if let Some(tls) = table.listener(listener.id).and_then(|compiled| compiled.tls.as_ref()) {
-                tls.share_sessions(&listener.name, &self.ticket_keys);
+                tls.enable_cluster_session_tickets(&listener.name, &self.ticket_keys);
             }
         }
         table.set_bound_ports(
             plan.next.iter().map(|listener| (Arc::clone(&listener.name), listener.node.address.port())),
         );
-        self.activate(table);
+        self.activate_table(table);
         for (number, worker) in self.workers.iter().enumerate() {
             let new = plan.new.iter_mut().filter_map(|(listener, sockets)| {
                 let socket = sockets.pop()?;
@@ -317,7 +317,7 @@ impl Proxy {
                 }
             }
         }
-        *self.open_listeners() = plan.next;
+        *self.lock_open_listeners() = plan.next;
         self.wait_for_workers().await;
         Ok(())
     }
@@ -325,7 +325,7 @@ impl Proxy {
     /// Updates the endpoints of the active table, leaving its listeners and routes unchanged.
     pub async fn publish_endpoints(&self, change: impl FnOnce(RoutingTable) -> RoutingTable) {
         let _one_at_a_time = self.publishing.lock().await;
-        self.swap(change(RoutingTable::clone(&self.table())));
+        self.swap_table(change(RoutingTable::clone(&self.table())));
         self.wait_for_workers().await;
     }
 
@@ -339,12 +339,12 @@ impl Proxy {
         self.table().routing.listeners.values().any(|listener| listener.tls.is_some())
     }
 
-    fn activate(&self, table: RoutingTable) {
+    fn activate_table(&self, table: RoutingTable) {
         self.update_refresher(&table);
-        self.swap(table);
+        self.swap_table(table);
     }
 
-    fn swap(&self, mut table: RoutingTable) {
+    fn swap_table(&self, mut table: RoutingTable) {
         table.since = Some(Instant::now());
         let table = Arc::new(table);
         self.shared.table.store(Arc::clone(&table));
@@ -389,7 +389,7 @@ impl Proxy {
     /// The addresses that listeners are really bound to, by name.
     #[must_use]
     pub fn addresses(&self) -> BTreeMap<String, SocketAddr> {
-        self.open_listeners()
+        self.lock_open_listeners()
             .iter()
             .map(|listener| (listener.name.to_string(), listener.node.address))
             .collect()
@@ -402,7 +402,8 @@ impl Proxy {
         sum
     }
 
-    /// Returns a few traffic totals. This is much cheaper than [`Proxy::traffic`].
+    /// Returns the traffic totals of this node. This is much cheaper than the full metrics of
+    /// [`Proxy::traffic`].
     pub async fn activity(&self) -> Activity {
         let mut sum = Activity::default();
         self.query_workers(Command::Activity, |own| sum.add(own)).await;
@@ -455,7 +456,7 @@ impl Proxy {
         let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
         families.extend(backends::families(&self.backends(), &routed));
         families.extend(routing.certificates.expiry_metric_family());
-        // The current runtime is the control plane's, so this counts the control plane's tasks.
+        // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [
             ("proxy", sum.tasks),
@@ -494,7 +495,7 @@ impl Proxy {
         request: &Parts,
         listener: Option<&str>,
     ) -> Result<Explanation, String> {
-        let open = self.open_listeners().clone();
+        let open = self.lock_open_listeners().clone();
         let bound = |name, address| {
             let same = open
                 .iter()
@@ -502,8 +503,8 @@ impl Proxy {
             BoundListener { name, address: same.map_or(address, |open| open.node.address) }
         };
         let listeners: Vec<BoundListener<'_>> =
-            self.listeners(table).map(|(name, address)| bound(name, address)).collect();
-        let at = listener_of(document, &listeners, &request.uri, listener)?;
+            self.listener_addresses(table).map(|(name, address)| bound(name, address)).collect();
+        let at = find_listener_for_url(document, &listeners, &request.uri, listener)?;
         Ok(explain(document, table, at, request))
     }
 
@@ -527,14 +528,14 @@ impl Proxy {
             let _no_publication = self.publishing.lock().await;
             let deadline = Instant::now() + self.config.drain_deadline;
             for worker in &self.workers {
-                // A worker that has ended has nothing to drain.
+                // Ignore a send error, which means that the worker has exited already.
                 let _ = worker.commands.send(Command::Drain(deadline)).await;
             }
         }
         for worker in &self.workers {
             let mut ended = worker.ended.lock().await;
             if !ended.is_terminated() {
-                // An error also means that the thread has exited.
+                // Wait for the worker thread to exit. A closed channel also means that it has exited.
                 let _ = (&mut *ended).await;
             }
         }
@@ -545,18 +546,22 @@ impl Proxy {
         for worker in &self.workers {
             let (reply, settled) = oneshot::channel();
             if worker.commands.send(Command::Settle(reply)).await.is_ok() {
-                // An error means that the worker has exited.
+                // Wait for the worker's acknowledgement. The channel closes without one if the worker has
+                // exited.
                 let _ = settled.await;
             }
         }
     }
 
-    fn open_listeners(&self) -> parking_lot::MutexGuard<'_, Vec<OpenListener>> {
+    fn lock_open_listeners(&self) -> parking_lot::MutexGuard<'_, Vec<OpenListener>> {
         self.open.lock()
     }
 
     /// Returns the name and address of each listener, after applying this node's overrides.
-    fn listeners<'a>(&'a self, table: &'a RoutingTable) -> impl Iterator<Item = (&'a str, SocketAddr)> {
+    fn listener_addresses<'a>(
+        &'a self,
+        table: &'a RoutingTable,
+    ) -> impl Iterator<Item = (&'a str, SocketAddr)> {
         table.routing.listeners.iter().map(|(name, listener)| {
             let mut address = listener.address;
             if let Some(bound) = self.config.bind.get(name) {
@@ -584,13 +589,13 @@ impl Proxy {
         table: &RoutingTable,
         mut reserved: Reserved,
     ) -> Result<ListenerChanges, PublishError> {
-        let open = self.open_listeners().clone();
+        let open = self.lock_open_listeners().clone();
         let mut kept: HashMap<ListenerKey, OpenListener> = open
             .into_iter()
             .map(|listener| (listener_key(&listener.name, listener.requested), listener))
             .collect();
         let mut plan = ListenerChanges::default();
-        for (name, address) in self.listeners(table) {
+        for (name, address) in self.listener_addresses(table) {
             let name_shared: Arc<str> = name.into();
             let port = listener_key(name, address);
             if let Some(mut same) = kept.remove(&port) {
@@ -623,11 +628,11 @@ fn listener_key(name: &str, address: SocketAddr) -> ListenerKey {
 
 impl PublishError {
     fn new(listener: &str, address: SocketAddr, error: &io::Error) -> Self {
-        Self { listener: listener.to_owned(), address, reason: reason(error) }
+        Self { listener: listener.to_owned(), address, reason: describe_bind_error(error) }
     }
 }
 
-fn reason(error: &io::Error) -> String {
+fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
             "the port is in use; stop what listens there or choose another port; several nodes on one machine need one each: `bind` in their node files".to_owned()

@@ -21,7 +21,7 @@ use hyper::ext::ReasonPhrase;
 use crate::{
     config::document::Limits,
     proxy::{
-        downstream::{http2, large::pin_large, linger::Linger, permit::Permit},
+        downstream::{http2, large::box_pin_in_place, linger::Linger, permit::Permit},
         exchange::{
             client::Client,
             reader::{ClientBody, Reader},
@@ -44,11 +44,10 @@ use crate::{
 /// Timeout for writing the error response to a rejected request head.
 const ERROR_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// For how long an idle connection stays open after the drain began.
+/// How long an idle connection stays open after graceful shutdown has begun.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state of the connection after a response.
-enum AfterResponse {
+enum ActionAfterResponse {
     Request,
     /// Close the connection, because keep-alive is off or the client has disconnected.
     Close,
@@ -58,7 +57,7 @@ enum AfterResponse {
 }
 
 /// The properties of a request that determine the framing of its response.
-struct RequestInfo {
+struct RequestFramingInfo {
     version: Version,
     is_head: bool,
     takes_trailers: bool,
@@ -84,9 +83,10 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
     let mut idle_timeout = limits.header_timeout;
     let refusal = loop {
         let exchange = match read_next_request_head(&client, &reader, idle_timeout, &limits).await {
-            Ok(Some(head)) => pin_large(|| handle_request(&client, &reader, head)),
+            Ok(Some(head)) => box_pin_in_place(|| handle_request(&client, &reader, head)),
             Ok(None) if reader.speaks_http2() => {
-                // This is the only reference to the reader, because no request has been read.
+                // Hand the socket over to the HTTP/2 server. `Rc::into_inner` succeeds, because no request
+                // body holds a reference to the reader yet.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
                     tokio::task::spawn_local(http2::serve(client, limits, io, first, permit));
                 }
@@ -96,12 +96,12 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
             Err(refusal) => break Some(refusal),
         };
         match exchange.await {
-            AfterResponse::Request => idle_timeout = limits.keep_alive,
-            AfterResponse::Close => return,
-            AfterResponse::Linger => break None,
-            AfterResponse::Tunnel(tunnel) => {
-                // This is the only reference to the reader, because the upgrade request has been sent
-                // completely.
+            ActionAfterResponse::Request => idle_timeout = limits.keep_alive,
+            ActionAfterResponse::Close => return,
+            ActionAfterResponse::Linger => break None,
+            ActionAfterResponse::Tunnel(tunnel) => {
+                // Hand the socket over to the tunnel. `Rc::into_inner` succeeds, because the upgrade request
+                // has been forwarded completely and no longer references the reader.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
                     Box::pin(upgrade::relay_tunnel(&client, io, first, tunnel)).await;
                 }
@@ -137,8 +137,8 @@ async fn read_next_request_head(
             (has_begun, limit) = (true, limits.header_timeout);
             wait.restart();
         } else if !has_begun && limit > DRAIN_IDLE_TIMEOUT && client.worker.is_draining() {
-            // A request may already be in transit. Wait briefly, so that it gets a response before the
-            // connection closes.
+            // The node is shutting down, so shorten the idle timeout. Do not close immediately, because the
+            // client's next request may already be in transit.
             limit = DRAIN_IDLE_TIMEOUT;
             wait.restart();
         }
@@ -151,16 +151,20 @@ async fn read_next_request_head(
 }
 
 /// Handles one request and writes its response.
-async fn handle_request(client: &Rc<Client>, reader: &Rc<Reader>, mut head: RequestHead) -> AfterResponse {
+async fn handle_request(
+    client: &Rc<Client>,
+    reader: &Rc<Reader>,
+    mut head: RequestHead,
+) -> ActionAfterResponse {
     let RequestHead { parts, keep_alive, .. } = &mut head;
-    let request = RequestInfo {
+    let request = RequestFramingInfo {
         version: parts.version,
         is_head: parts.method == Method::HEAD,
-        takes_trailers: headers::takes_trailers(&parts.headers),
+        takes_trailers: headers::accepts_trailers(&parts.headers),
     };
     let mut watch = DisconnectWatch::new(reader.io.tcp());
     let responded = {
-        let mut respond = pin!(respond(client, parts, ClientBody::of(reader)));
+        let mut respond = pin!(respond(client, parts, ClientBody::from_http1_reader(reader)));
         poll_fn(|cx| match respond.as_mut().poll(cx) {
             Poll::Ready(responded) => Poll::Ready(Some(responded)),
             Poll::Pending if reader.poll_disconnected(cx, &mut watch) => Poll::Ready(None),
@@ -168,15 +172,15 @@ async fn handle_request(client: &Rc<Client>, reader: &Rc<Reader>, mut head: Requ
         })
         .await
     };
-    let Some((response, tunnel)) = responded else { return AfterResponse::Close };
+    let Some((response, tunnel)) = responded else { return ActionAfterResponse::Close };
     let (head, mut body) = response.into_parts();
-    let end = BodyDelimiter::of(head.status, &request, body.size_hint().exact());
+    let end = BodyDelimiter::for_response(head.status, &request, body.size_hint().exact());
     let closes = head.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
     let stays_open = *keep_alive && !closes && end != BodyDelimiter::Connection && reader.skip_body();
     let buffers = &client.worker.buffers;
     let bytes = {
         let mut out = buffers.scratch.borrow_empty();
-        out.extend_from_slice(reader.take_unsent_continue());
+        out.extend_from_slice(reader.take_unsent_100_continue());
         write_response_head(&mut out, &head, body.lines.take(), &request, end, stays_open, &buffers.date);
         Rc::from(&out[..])
     };
@@ -197,7 +201,7 @@ async fn handle_request(client: &Rc<Client>, reader: &Rc<Reader>, mut head: Requ
         if !sending.is_blocked() || sending.has_progressed() {
             wait.restart();
         }
-        // Disconnect a client that reads nothing for the idle timeout of the body.
+        // Disconnect the client if it has stopped reading the response for longer than the idle timeout.
         if sending.is_blocked() && wait.is_over(&client.deadline, cx, idle_timeout) {
             return Poll::Ready(false);
         }
@@ -205,17 +209,18 @@ async fn handle_request(client: &Rc<Client>, reader: &Rc<Reader>, mut head: Requ
     })
     .await;
     if !is_sent && end == BodyDelimiter::Connection {
-        // Without a length or chunks, only a TCP reset shows the client that the response is truncated.
+        // Abort with a TCP reset, because this response is delimited by closing the connection, and a normal
+        // close would make the truncated body look complete.
         let _ = reader.io.tcp().set_zero_linger();
     } else if !stays_open && tunnel.is_none() {
         reader.io.send_close_notify();
     }
     match tunnel {
-        _ if !is_sent => AfterResponse::Close,
-        Some(tunnel) => AfterResponse::Tunnel(tunnel),
-        None if stays_open => AfterResponse::Request,
-        None if reader.has_pending_input() => AfterResponse::Linger,
-        None => AfterResponse::Close,
+        _ if !is_sent => ActionAfterResponse::Close,
+        Some(tunnel) => ActionAfterResponse::Tunnel(tunnel),
+        None if stays_open => ActionAfterResponse::Request,
+        None if reader.has_pending_input() => ActionAfterResponse::Linger,
+        None => ActionAfterResponse::Close,
     }
 }
 
@@ -230,7 +235,7 @@ enum BodyDelimiter {
 }
 
 impl BodyDelimiter {
-    fn of(status: StatusCode, request: &RequestInfo, length: Option<u64>) -> Self {
+    fn for_response(status: StatusCode, request: &RequestFramingInfo, length: Option<u64>) -> Self {
         match length {
             _ if request.is_head || status.is_informational() => Self::Head,
             _ if matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) => Self::Head,
@@ -247,7 +252,7 @@ fn write_response_head(
     out: &mut Vec<u8>,
     head: &response::Parts,
     lines: Option<FieldLines>,
-    request: &RequestInfo,
+    request: &RequestFramingInfo,
     end: BodyDelimiter,
     stays_open: bool,
     date: &Date,
@@ -264,7 +269,8 @@ fn write_response_head(
         has_date = lines.has_date;
     }
     let mut field = |name: &str, value: &[u8]| write_field(out, name, value);
-    // A response to HEAD has the length that one to GET would have; 1xx and 204 never have one.
+    // Keep the endpoint's `Content-Length` on a bodiless response, such as a response to HEAD, where it gives
+    // the size that a GET would return. 1xx and 204 responses must not have the header.
     let keeps_content_length = end == BodyDelimiter::Head
         && !head.status.is_informational()
         && head.status != StatusCode::NO_CONTENT;
@@ -323,8 +329,9 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             return;
         }
     }
-    // Allow the lingering connection to be evicted for a new client.
+    // Mark the connection as idle while its input is discarded, so that it can be evicted at the connection
+    // limit.
     client.deadline.mark_idle();
-    let linger = if refusal.is_some() { Linger::BRIEF } else { Linger::UPLOAD };
+    let linger = if refusal.is_some() { Linger::BRIEF } else { Linger::AFTER_REJECTED_UPLOAD };
     linger.close(client, io).await;
 }

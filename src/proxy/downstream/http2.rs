@@ -22,8 +22,8 @@ use crate::{
     config::document::Limits,
     proxy::{
         downstream::{
-            http2_stream::{StreamOutcome, exchange},
-            large::pin_large,
+            http2_stream::{StreamOutcome, serve_stream},
+            large::box_pin_in_place,
             linger::Linger,
             permit::Permit,
         },
@@ -48,8 +48,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum bytes read in one poll, so that the worker's other connections are not starved.
 const READ_BYTES_PER_POLL: usize = 32 << 10;
 
-/// Maximum number of unsent bytes in the kernel. Every frame waits behind them, so on a slow link a longer queue would delay
-/// window updates and the turns of other streams by minutes.
+/// Maximum number of unsent bytes in the socket's kernel buffer. On a slow link, a larger buffer would delay
+/// window updates and the frames of other streams by minutes.
 const KERNEL_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// The `gogate_rejections_total` reasons for connections closed because of rapid resets or a frame flood.
@@ -65,7 +65,7 @@ struct SessionIo<'a> {
 }
 
 /// The active streams and the shutdown state of a connection.
-struct Streams<'a, F> {
+struct ActiveStreams<'a, F> {
     wire: SessionIo<'a>,
     /// The futures are boxed because `FuturesUnordered` always allocates one spare node, even when it is
     /// empty.
@@ -91,13 +91,13 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     let now = client.worker.deadlines.last_tick_time();
     let session = Rc::new(RefCell::new(Session::new(Arc::clone(&limits), now)));
     let wire = SessionIo { client: &client, io: &io, session: &session };
-    wire.receive(&first);
+    wire.feed_session(&first);
     drop(first);
     client.deadline.mark_idle();
     if client.deadline.within(limits.header_timeout, poll_fn(|cx| wire.poll_preface(cx))).await.is_none() {
         return;
     }
-    let mut streams = Streams {
+    let mut streams = ActiveStreams {
         wire,
         in_flight: FuturesUnordered::new(),
         resets: 0,
@@ -107,7 +107,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
         is_busy: false,
         is_closing: false,
     };
-    let begin = |request| exchange(client.clone_for_stream(), &session, &permit, request);
+    let begin = |request| serve_stream(client.clone_for_stream(), &session, &permit, request);
     poll_fn(|cx| streams.poll(cx, &begin)).await;
     if session.borrow().has_failed() {
         let _ = io.end();
@@ -122,15 +122,15 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
 async fn flush_and_close(client: &Client, io: &Io) {
     client.deadline.mark_idle();
     client.deadline.within(client.keep_alive, socket::wait_until_sent(io.tcp())).await;
-    Linger::DOWNLOAD.close(client, io).await;
+    Linger::DURING_DOWNLOAD.close(client, io).await;
 }
 
 impl SessionIo<'_> {
     /// Returns `Ready` once the client has sent its preface or the session has failed.
     fn poll_preface(self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.session.borrow().has_received_preface() {
-            self.read(cx);
-            let _ = self.poll_send(cx, &mut false);
+            self.read_from_socket(cx);
+            let _ = self.poll_send_frames(cx, &mut false);
         }
         let session = self.session.borrow();
         if session.has_received_preface() || session.has_failed() { Poll::Ready(()) } else { Poll::Pending }
@@ -138,10 +138,15 @@ impl SessionIo<'_> {
 
     /// Reads up to [`READ_BYTES_PER_POLL`]. Returns `true` if data may remain, in which case no waker is
     /// registered.
-    fn read(self, cx: &mut Context<'_>) -> bool {
+    fn read_from_socket(self, cx: &mut Context<'_>) -> bool {
         let mut left = READ_BYTES_PER_POLL;
         while left > 0 && self.session.borrow().can_accept_input() {
-            match self.client.worker.buffers.poll_read_with(self.io, cx, left, |bytes| self.receive(bytes)) {
+            match self
+                .client
+                .worker
+                .buffers
+                .poll_read_with(self.io, cx, left, |bytes| self.feed_session(bytes))
+            {
                 Poll::Ready(Ok(read @ 1..)) => left -= read,
                 Poll::Ready(_) => _ = self.session.borrow_mut().fail(None),
                 Poll::Pending => return false,
@@ -150,7 +155,7 @@ impl SessionIo<'_> {
         true
     }
 
-    fn receive(self, bytes: &[u8]) {
+    fn feed_session(self, bytes: &[u8]) {
         let worker = &self.client.worker;
         let mut session = self.session.borrow_mut();
         if session.receive(bytes, worker.deadlines.last_tick_time()) == Err(Code::EnhanceYourCalm) {
@@ -163,7 +168,7 @@ impl SessionIo<'_> {
 
     /// Writes pending frames until none are left or the client disconnects. Sets `made_progress` if any bytes
     /// were written.
-    fn poll_send(self, cx: &mut Context<'_>, made_progress: &mut bool) -> Poll<()> {
+    fn poll_send_frames(self, cx: &mut Context<'_>, made_progress: &mut bool) -> Poll<()> {
         let mut session = self.session.borrow_mut();
         while let bytes @ [_, ..] = session.unsent() {
             let written = self.io.poll_write(cx, bytes);
@@ -184,28 +189,29 @@ impl SessionIo<'_> {
     }
 }
 
-impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
+impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
     /// Reads frames, advances the streams and writes their output. Returns `Ready` when the connection is
     /// finished.
     fn poll(&mut self, cx: &mut Context<'_>, begin: &impl Fn(Request) -> F) -> Poll<()> {
         let SessionIo { client, session, .. } = self.wire;
         let deadline = &client.deadline;
         deadline.set_waker(cx.waker());
-        // Check for eviction before accepting streams. GOAWAY names the last accepted stream, so that the
-        // client can retry the others.
+        // If the connection was evicted to make room for another client, close it before accepting new
+        // streams. GOAWAY names the last accepted stream, so that the client can retry later streams.
         if deadline.is_evicted() {
             session.borrow_mut().fail(Some(Code::NoError));
         }
-        let has_more = self.wire.read(cx);
+        let has_more = self.wire.read_from_socket(cx);
         let has_worked = self.accept_streams(begin) | self.poll_streams(cx);
         if client.worker.is_draining() || client.retires_at.is_some_and(|at| deadline.is_reached(at, cx)) {
-            self.close();
+            self.begin_graceful_shutdown();
         }
         let mut made_progress = false;
-        // The end of a response may still be on its way to a slow client.
-        let is_sending = self.wire.poll_send(cx, &mut made_progress).is_pending();
+        // Write pending frames. With a slow client, frames can remain unsent after their stream has finished.
+        let is_sending = self.wire.poll_send_frames(cx, &mut made_progress).is_pending();
         if session.borrow().is_over() {
-            // Poll the streams once more, so that the requests of a failed connection record their outcome.
+            // The HTTP/2 session has ended. Poll the streams a last time, so that their requests record an
+            // outcome for logs and metrics.
             self.poll_streams(cx);
             return Poll::Ready(());
         }
@@ -230,7 +236,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
             if self.is_closing {
                 return Poll::Ready(());
             }
-            self.close();
+            self.begin_graceful_shutdown();
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -243,7 +249,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
         (0..early_resets).for_each(|_| self.count_rapid_reset());
         let before = self.in_flight.len();
         while let Some(request) = session.borrow_mut().next_request() {
-            self.in_flight.push(pin_large(|| begin(request)));
+            self.in_flight.push(box_pin_in_place(|| begin(request)));
             if self.in_flight.len() >= self.streams_max as usize {
                 client.listener.count_stream_limit_hit();
             }
@@ -285,7 +291,7 @@ impl<F: Future<Output = StreamOutcome>> Streams<'_, F> {
     }
 
     /// Starts a graceful shutdown, which lets in-flight requests finish.
-    fn close(&mut self) {
+    fn begin_graceful_shutdown(&mut self) {
         if !std::mem::replace(&mut self.is_closing, true) {
             self.wire.session.borrow_mut().close();
             self.wait.restart();

@@ -1,7 +1,7 @@
 //! Handles one request of a client's HTTP/2 connection.
 //!
 //! Each stream has its own deadlines, and sends the response as fast as the client reads it. The stream is
-//! removed from the session when [`exchange`] completes or is dropped.
+//! removed from the session when [`serve_stream`] completes or is dropped.
 
 use std::{
     cell::RefCell,
@@ -50,27 +50,27 @@ pub(super) enum StreamOutcome {
     Reset,
 }
 
-/// A cancellation after this delay does not count as a rapid reset. A client that waits this long can cancel
-/// at most ten times `limits.streams` requests per second.
+/// A stream that the client cancels after this delay does not count as a rapid reset attack. Such
+/// cancellations are bounded anyway, to ten per second for each allowed concurrent stream.
 const RAPID_RESET_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Removes a stream from its session on drop.
-struct StreamGuard<'a>(&'a RefCell<Session>, u32);
+struct StreamRemovalGuard<'a>(&'a RefCell<Session>, u32);
 
-impl Drop for StreamGuard<'_> {
+impl Drop for StreamRemovalGuard<'_> {
     fn drop(&mut self) {
         self.0.borrow_mut().finish(self.1);
     }
 }
 
-pub(super) async fn exchange(
+pub(super) async fn serve_stream(
     client: Rc<Client>,
     session: &Rc<RefCell<Session>>,
     permit: &Permit,
     mut request: Request,
 ) -> StreamOutcome {
     let Request { id, is_head, ref mut head } = request;
-    let _open = (OpenStream::new(&client.listener), StreamGuard(session, id));
+    let _open = (OpenStream::new(&client.listener), StreamRemovalGuard(session, id));
     let began = client.worker.deadlines.coarse_now();
     let cancel_outcome = || {
         let has_waited = client.worker.deadlines.last_tick_time() >= began + RAPID_RESET_THRESHOLD;
@@ -83,7 +83,8 @@ pub(super) async fn exchange(
     let (length, expects) = head.as_ref().map_or((None, false), |head| (head.length, head.expects_continue));
     let stream = Rc::new(ClientStream::new(Rc::clone(session), id, length, expects));
     let admitted = head.as_mut().map_err(|refusal| refusal.clone()).and_then(|head| {
-        // A tunnel counts against the connection limits, because it needs its own upstream connection.
+        // Acquire a connection permit for a WebSocket tunnel, because the tunnel needs its own upstream
+        // connection.
         let tunnel_permit =
             head.opens_websocket.then(|| permit.acquire_for_tunnel(&client.server)).transpose()?;
         Ok((&mut head.parts, tunnel_permit))
@@ -99,13 +100,13 @@ pub(super) async fn exchange(
         upgrade::convert_extended_connect(&mut parts.headers);
         None
     } else {
-        ClientBody::of_stream(&stream)
+        ClientBody::from_http2_stream(&stream)
     };
     let responded = {
         let mut respond = pin!(respond(&client, parts, body));
         poll_fn(|cx| {
-            // Check for cancellation first, because the truncated body would otherwise be logged as a
-            // malformed request.
+            // Stop if the client has cancelled the stream during its upload. Polling the handler first would
+            // log the truncated request body as malformed.
             if stream.is_upload_cancelled() {
                 return Poll::Ready(None);
             }
@@ -127,8 +128,9 @@ pub(super) async fn exchange(
         Box::pin(serve_websocket(&client, &stream, response, tunnel)).await;
         return StreamOutcome::Responded;
     }
-    // After a successful response the client should have little left to send, so free the stream quickly.
-    let linger = if response.status().is_success() { Linger::BRIEF } else { Linger::UPLOAD };
+    // Choose how long unread request data is discarded after the response. A short time suffices after a 2xx
+    // response, because the client should have little left to send.
+    let linger = if response.status().is_success() { Linger::BRIEF } else { Linger::AFTER_REJECTED_UPLOAD };
     let (mut head, mut body) = response.into_parts();
     let length = body.size_hint().exact();
     let has_no_body = is_head || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -139,8 +141,8 @@ pub(super) async fn exchange(
     }
     drop(head);
     if !ends_stream && send_body(&client, &stream, &mut body).await.is_none() {
-        // Reset the stream to signal a truncated response. The outcome is still `Responded`, because
-        // cancelling is the normal way to end a subscription.
+        // The response body was not sent completely, so reset the stream. This does not count towards the
+        // rapid reset limit, because clients normally end a streaming response by cancelling it.
         stream.reset(Code::Internal);
     }
     drop(body);
@@ -172,7 +174,7 @@ async fn discard_request_body(client: &Client, stream: &ClientStream, linger: Li
     let read = |cx: &mut Context<'_>| {
         stream.poll_frame(cx).map(|frame| Some(frame?.ok()?.data_ref().map_or(0, Bytes::len)))
     };
-    linger.run(client, read).await;
+    linger.discard_input(client, read).await;
 }
 
 /// Responds to a request whose head is malformed or exceeds a limit.
@@ -190,7 +192,7 @@ async fn send_rejection(client: &Client, stream: &ClientStream, refusal: &ProxyE
         send_chunk(client, stream, content, true, client.keep_alive.into()).await;
     }
     if !stream.has_ended() {
-        discard_request_body(client, stream, Linger::UPLOAD).await;
+        discard_request_body(client, stream, Linger::AFTER_REJECTED_UPLOAD).await;
     } else if matches!(refusal, ProxyError::Malformed(_)) {
         stream.report_malformed();
     }
@@ -234,15 +236,15 @@ async fn send_chunk(
         });
         match client.deadline.within(limit, less).await {
             Some(left) => (unsent, limit) = (left?, patience),
-            None => limit = remaining_timeout(client, stream, patience)?,
+            None => limit = remaining_send_timeout(client, stream, patience)?,
         }
     }
     Some(())
 }
 
-/// Returns how much longer a stream that has timed out may wait for its turn. On a slow connection with many responses a turn
-/// can take minutes, and the client is not idle as long as it reads the other responses.
-fn remaining_timeout(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
+/// Extends the expired send timeout of a stream that is only queued behind other streams, which can take
+/// minutes on a slow connection. Returns `None` if the client has stopped reading the whole connection.
+fn remaining_send_timeout(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
     let now = client.worker.deadlines.now();
     let time =
         patience.time.saturating_sub(now.saturating_duration_since(stream.send_queue_progressed_at()?));

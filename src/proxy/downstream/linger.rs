@@ -18,19 +18,22 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Linger {
     time: Duration,
-    /// The total time limit while the node is draining.
+    /// The maximum duration of a lingering close while the node is shutting down.
     drain_time: Duration,
     idle_timeout: Duration,
 }
 
 impl Linger {
-    /// Lingers just long enough for data that is already in transit.
+    /// Short timeouts for a lingering close, which only discard data that is already in transit.
     pub(super) const BRIEF: Self = Self { time: SECOND, drain_time: SECOND, idle_timeout: SECOND };
-    /// Lingers after a rejected upload, with nginx's default timeouts. A draining node waits only briefly.
-    pub(super) const UPLOAD: Self =
+    /// Timeouts for discarding the rest of a rejected upload. They are nginx's defaults, but shorter during
+    /// shutdown.
+    pub(super) const AFTER_REJECTED_UPLOAD: Self =
         Self { time: Duration::from_secs(30), drain_time: SECOND, idle_timeout: Duration::from_secs(5) };
-    /// Lingers for an HTTP/2 client, which sends window updates while it reads the last response.
-    pub(super) const DOWNLOAD: Self = Self { drain_time: Self::UPLOAD.time, ..Self::UPLOAD };
+    /// Timeouts for closing an HTTP/2 connection whose client may still be downloading the last response and
+    /// sending window updates.
+    pub(super) const DURING_DOWNLOAD: Self =
+        Self { drain_time: Self::AFTER_REJECTED_UPLOAD.time, ..Self::AFTER_REJECTED_UPLOAD };
 
     /// Shuts down the write half of the connection, and discards input until EOF or a limit.
     pub(super) async fn close(self, client: &Client, io: &Io) {
@@ -39,12 +42,12 @@ impl Linger {
             read.map(|read| read.ok().filter(|bytes| *bytes > 0))
         };
         if io.end().is_ok() {
-            self.run(client, read).await;
+            self.discard_input(client, read).await;
         }
     }
 
     /// Calls `read` until EOF or a limit. `read` returns the number of bytes discarded, or `None` at EOF.
-    pub(super) async fn run(
+    pub(super) async fn discard_input(
         self,
         client: &Client,
         mut read: impl FnMut(&mut Context<'_>) -> Poll<Option<usize>>,

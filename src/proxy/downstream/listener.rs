@@ -48,7 +48,7 @@ use crate::proxy::{
 };
 
 /// The listen backlog of each worker's socket.
-const BACKLOG: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 /// Maximum number of clients per listener whose connection rate is tracked.
 const RATE_TRACKED_CLIENTS_MAX: usize = 32_768;
 /// How long accepting pauses when the process has run out of descriptors.
@@ -102,7 +102,7 @@ impl BoundSockets {
         let address = probe.local_addr()?.as_socket().unwrap_or(address);
         drop(probe);
         let sockets = (0..count).map(|_| bind_reuse_port(address)).collect::<io::Result<_>>()?;
-        Ok(Self { address, sockets, _guard: bind_port_guard(address) })
+        Ok(Self { address, sockets, _guard: bind_exclusive_socket(address) })
     }
 
     pub(crate) fn listen(self) -> io::Result<Vec<StdListener>> {
@@ -110,7 +110,7 @@ impl BoundSockets {
             // Accepted connections inherit these socket options.
             socket.set_tcp_keepalive(&KEEPALIVE)?;
             socket.set_tcp_notsent_lowat(memory::output_buffer_bytes_max())?;
-            socket.listen(BACKLOG)?;
+            socket.listen(LISTEN_BACKLOG)?;
         }
         Ok(self.sockets.into_iter().map(StdListener::from).collect())
     }
@@ -135,7 +135,7 @@ fn bind_reuse_port(address: SocketAddr) -> io::Result<Socket> {
 /// Binds a socket without SO_REUSEADDR, so that another node's probe of the port fails. Otherwise Linux would
 /// let both nodes bind it until one listens. Returns `None` if the bind fails, as it does while connections
 /// of an earlier server linger on the port.
-fn bind_port_guard(address: SocketAddr) -> Option<Socket> {
+fn bind_exclusive_socket(address: SocketAddr) -> Option<Socket> {
     let guard = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).ok()?;
     guard.set_reuse_port(true).ok()?;
     guard.bind(&address.into()).ok()?;
@@ -174,21 +174,22 @@ pub(super) async fn accept(
                 if !std::mem::replace(&mut is_logged, true) {
                     tracing::warn!(listener = %listener.state.name.borrow(), %error, "cannot accept a connection");
                 }
-                // Errors other than resource exhaustion affect only a single connection (see accept(2)).
+                // If file descriptors or memory have run out, reject the queued connections. Other accept
+                // errors affect only a single connection (see accept(2)).
                 if Descriptors::is_exhaustion_error(&error) {
                     reject_queued_connections(&server, &listener.state, &socket, &mut spare);
                 }
-                // Watch `stop` during the backoff. Otherwise the worker could exit first, which would reset
-                // the queued connections.
+                // Back off after the accept error, but wake up on `stop`. Otherwise the worker could exit
+                // during the backoff, which would reset the queued connections.
                 if tokio::time::timeout(ACCEPT_BACKOFF, &mut stop).await.is_ok() {
                     break;
                 }
             }
         }
     }
-    // Accept at most one backlog, because connections keep arriving if another process has taken over the
-    // socket.
-    for (tcp, peer) in (0..=BACKLOG).map_while(|_| try_accept(&socket)) {
+    // The listener is closing, so accept the connections that are still queued. The loop is bounded, because
+    // new connections keep arriving if another process has taken over the socket.
+    for (tcp, peer) in (0..=LISTEN_BACKLOG).map_while(|_| try_accept(&socket)) {
         admit_connection(&server, &listener, tcp, peer);
     }
 }
@@ -227,7 +228,7 @@ fn admit_connection(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, cl
         Ok(permit) => permit,
         Err(error) => return reject_connection(&server.worker, state, &settings, &tcp, client, &error),
     };
-    let expects_proxy_header = settings.proxy_protocol && view.table.trusts(client.ip());
+    let expects_proxy_header = settings.proxy_protocol && view.table.is_trusted_proxy(client.ip());
     let accepted = NewConnection {
         server: Rc::clone(server),
         listener: listener.clone(),
@@ -241,13 +242,13 @@ fn admit_connection(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, cl
     if expects_proxy_header {
         tokio::task::spawn_local(accepted.read_proxy_header());
     } else {
-        accepted.dispatch();
+        accepted.dispatch_by_protocol();
     }
 }
 
 impl NewConnection {
     /// Applies the connection rate limits and spawns the task for the listener's protocol.
-    fn dispatch(self) {
+    fn dispatch_by_protocol(self) {
         let Self { server, listener, view, settings, tcp, client, destination, permit } = self;
         let Listener { state, node } = listener;
         let worker = &server.worker;
@@ -302,7 +303,7 @@ impl NewConnection {
                 if let Some(Addresses { source, destination }) = addresses {
                     (self.client, self.destination) = (source, Some(destination));
                 }
-                self.dispatch();
+                self.dispatch_by_protocol();
             }
             // The peer closed without sending anything, as TCP health checks do.
             Some(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {}
@@ -381,8 +382,8 @@ fn reject_connection(
     }
     let client = client.ip().to_canonical().to_string();
     let id = record::report_early_rejection(worker, state, client.as_bytes(), Version::HTTP_11, error);
-    // Write directly, because tokio has not yet seen the socket become writable. The connection is closed
-    // even if the write fails.
+    // Send the error response with a direct system call, because tokio has not yet seen the new socket become
+    // writable. The connection is closed even if the write fails.
     let _ = SockRef::from(tcp).send(&error.raw_response(&id));
 }
 

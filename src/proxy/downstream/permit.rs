@@ -41,7 +41,7 @@ pub(crate) struct NodeListener {
     pub(crate) rates: OnceLock<ClientRates>,
 }
 
-/// A worker's handle to the local and the shared state of a listener.
+/// A worker's handle to a listener, combining the worker's own state with the state that all workers share.
 #[derive(Debug, Clone)]
 pub(crate) struct Listener {
     pub(crate) state: Rc<ListenerState>,

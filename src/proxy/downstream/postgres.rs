@@ -17,7 +17,7 @@ use crate::proxy::{
 };
 
 /// The first byte of a PostgreSQL connection. Neither TLS nor HTTP begins with it.
-pub(super) const FIRST_BYTE: u8 = 0;
+pub(super) const STARTUP_FIRST_BYTE: u8 = 0;
 
 /// The SSLRequest message: its length, followed by the codes 1234 and 5679.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];

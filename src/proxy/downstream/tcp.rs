@@ -12,7 +12,7 @@ use crate::{
     config::document::{Balance, HashOn},
     proxy::{
         downstream::{permit::Permit, postgres},
-        exchange::{record::StreamRecord, server::Server},
+        exchange::{record::TcpStreamLogRecord, server::Server},
         framing::{
             client_hello::{self, ClientHelloResult},
             proxy_protocol::{self, Addresses},
@@ -36,8 +36,8 @@ const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// Initial buffer size for reading a ClientHello.
 const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;
 
-/// A client connection that has no endpoint yet.
-struct PendingStream {
+/// An accepted TCP connection for which no upstream endpoint has been selected yet.
+struct UnroutedConnection {
     server: Rc<Server>,
     worker: Rc<Worker>,
     listener: Rc<ListenerState>,
@@ -47,7 +47,7 @@ struct PendingStream {
     address: IpAddr,
     ends: Addresses,
     /// The access log record, or `None` if the access log is disabled.
-    record: Option<Rc<StreamRecord>>,
+    record: Option<Rc<TcpStreamLogRecord>>,
 }
 
 /// Relays a client connection until it closes, and holds `permit` until then.
@@ -63,8 +63,8 @@ pub(crate) async fn serve(
     let worker = Rc::clone(&server.worker);
     let deadline = worker.deadlines.add();
     let address = ends.source.ip().to_canonical();
-    let record = StreamRecord::begin(&worker, &listener, address);
-    let stream = PendingStream {
+    let record = TcpStreamLogRecord::new(&worker, &listener, address);
+    let stream = UnroutedConnection {
         server,
         worker: Rc::clone(&worker),
         listener,
@@ -93,19 +93,19 @@ pub(crate) async fn serve(
 }
 
 /// Counts a stream against its endpoint's connection limit and load until it is dropped.
-struct EndpointGuard {
+struct EndpointLoadGuard {
     _slot: StreamPermit,
     _picked: SelectedEndpoint,
 }
 
-impl PendingStream {
+impl UnroutedConnection {
     /// Selects the service and connects to an endpoint. Returns `None` if the client disconnected or was
     /// evicted.
     async fn route_and_connect(
         self,
         view: Rc<View>,
         settings: Arc<CompiledListener>,
-    ) -> Result<Option<(Relay, EndpointGuard)>, ProxyError> {
+    ) -> Result<Option<(Relay, EndpointLoadGuard)>, ProxyError> {
         let (mut first, mut is_postgres) = (Vec::new(), false);
         let service = match &settings.destination {
             Destination::Names(names) => {
@@ -147,7 +147,7 @@ impl PendingStream {
         &self,
         upstream: &Rc<LocalUpstream>,
         is_postgres: bool,
-    ) -> Result<(Io, EndpointGuard), ProxyError> {
+    ) -> Result<(Io, EndpointLoadGuard), ProxyError> {
         let plan = &upstream.plan;
         let service = &*plan.service;
         if let Some(record) = &self.record {
@@ -167,7 +167,8 @@ impl PendingStream {
                 now: Instant::now(),
             }) {
                 Ok(selected) => selected,
-                // Prefer the previous connection error, which is more informative than "no endpoint".
+                // No endpoint is left to try. Report the previous connection error, if any, because it is
+                // more informative.
                 Err(error) => return Err(failure.unwrap_or(error)),
             };
             if failure.is_some() {
@@ -196,15 +197,18 @@ impl PendingStream {
                 record.add_connect_time(began);
             }
             let error = match connected {
-                Some(Ok(_)) if self.server.may_have_reached_other_service(upstream, &pool.target, begun) => {
+                Some(Ok(_))
+                    if self.server.address_may_have_been_reassigned(upstream, &pool.target, begun) =>
+                {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {
                     selected.succeeded(self.worker.deadlines.last_tick_time());
-                    return Ok((endpoint, EndpointGuard { _slot: slot, _picked: selected }));
+                    return Ok((endpoint, EndpointLoadGuard { _slot: slot, _picked: selected }));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),
-                // Local ports are exhausted per destination, so another endpoint may still be reachable.
+                // No ephemeral port is free for this endpoint. Try another endpoint, because ports are
+                // allocated per destination.
                 Some(Err(error @ ProxyError::NoLocalPort)) => {
                     failure = Some(error);
                     continue;
@@ -222,8 +226,10 @@ impl PendingStream {
 /// Accepts a PostgreSQL client's SSLRequest. Returns `false` if the client uses another protocol.
 async fn negotiate_postgres_tls(client: &Io) -> Result<bool, ProxyError> {
     let mut first = [0];
-    // Ignore EOF and errors here, because the next read reports them.
-    let is_postgres = matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::FIRST_BYTE];
+    // Peek at the first byte to detect PostgreSQL. EOF and errors are ignored, because the next read reports
+    // them.
+    let is_postgres =
+        matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::STARTUP_FIRST_BYTE];
     if is_postgres {
         postgres::accept_ssl_request(client.tcp()).await.map_err(|_| ProxyError::NotTls)?;
     }
@@ -239,8 +245,8 @@ async fn read_sni(client: &Io, bytes: &mut Vec<u8>) -> Result<Option<Option<Stri
         if before + wanted > client_hello::BYTES_MAX {
             return Err(ProxyError::NotTls);
         }
-        // A ClientHello usually arrives in one read. Otherwise it is parsed again only when enough bytes have
-        // arrived.
+        // Reserve enough space to receive a typical ClientHello in one read, or more if the parser needs more
+        // bytes.
         bytes.reserve(CLIENT_HELLO_BUFFER_BYTES.max(wanted));
         let mut room = (&mut *bytes).limit(client_hello::BYTES_MAX - before);
         match poll_fn(|cx| client.poll_read(cx, &mut room)).await {

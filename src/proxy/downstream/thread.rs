@@ -48,7 +48,8 @@ struct WorkerThread {
 
 struct ListenerEntry {
     state: Rc<ListenerState>,
-    /// `None` once the listener has stopped accepting. Its connections may still be open.
+    /// The listener's accept loop, or `None` once it has stopped. Accepted connections may still be open
+    /// then.
     open: Option<AcceptHandle>,
 }
 
@@ -71,7 +72,7 @@ pub(crate) enum Command {
     Gather(oneshot::Sender<Traffic>),
     /// Return a snapshot of the metrics, including the counters of recently removed routes and services.
     Scrape(oneshot::Sender<(Traffic, RetainedMetrics<Traffic>)>),
-    /// Return a few totals, which is cheaper than a snapshot of all metrics.
+    /// Return only the worker's traffic totals, which is cheaper than a snapshot of all metrics.
     Activity(oneshot::Sender<Activity>),
     /// Return the most recent failed requests.
     Failures(oneshot::Sender<Vec<FailedRequest>>),
@@ -112,7 +113,7 @@ impl WorkerHandle {
             let new = || Worker::new(number, access_log.as_ref(), traces.as_ref());
             run(&runtime, new, shared, receiver);
             drop(runtime);
-            // The receiver may have been dropped.
+            // Signal that the thread has exited. Sending fails harmlessly if the `WorkerHandle` was dropped.
             let _ = ended_sender.send(());
         })?;
         ready.recv().map_err(io::Error::other)??;
@@ -144,8 +145,8 @@ fn run(
                     }
                     Some(command) => {
                         if matches!(command, Command::Settle(_)) {
-                            // Yield, so that the accept tasks of closed listeners release their ports before
-                            // the reply.
+                            // Yield before acknowledging the command, so that the accept tasks of closed
+                            // listeners exit and release their ports first.
                             tokio::task::yield_now().await;
                         }
                         thread.execute(command);
@@ -200,7 +201,7 @@ impl WorkerThread {
                     }
                 }
             }
-            // Send errors are ignored, because the requester may have timed out.
+            // Errors from sending a reply are ignored, because the requester may have timed out.
             Command::Gather(reply) => {
                 let _ = reply.send(self.snapshot_metrics());
             }
@@ -227,7 +228,8 @@ impl WorkerThread {
     fn open_listener(&self, id: u64, name: Arc<str>, node: Arc<NodeListener>, socket: StdListener) {
         let socket = match TcpListener::from_std(socket) {
             Ok(socket) => Rc::new(socket),
-            // This is not fatal, because the other workers still accept on the port.
+            // Only log a failure to register the socket with tokio, because the other workers still accept on
+            // the port.
             Err(error) => {
                 return tracing::error!(listener = %name, %error, "a worker cannot accept connections");
             }
@@ -243,7 +245,8 @@ impl WorkerThread {
     fn duplicate_listening_sockets(&self) -> Vec<StdListener> {
         let listeners = self.listeners.borrow();
         let open = listeners.values().filter_map(|listener| listener.open.as_ref());
-        // Skip a socket that cannot be duplicated, because the new process can bind its own.
+        // Skip a socket that cannot be duplicated, because the process that takes over the listeners can bind
+        // a new socket.
         open.filter_map(|open| open.socket.as_fd().try_clone_to_owned().ok()).map(StdListener::from).collect()
     }
 

@@ -17,7 +17,7 @@ use crate::proxy::{
     net::{io::Io, tls::TlsStream},
     routing::{
         listener_tls::ListenerTls,
-        managed::{ACME_TLS, ChallengeResponses},
+        managed::{ACME_TLS_ALPN_PROTOCOL, ChallengeResponses},
     },
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
@@ -77,7 +77,8 @@ pub(crate) async fn accept(
     let is_ca = challenge_config.is_some();
     let session = ServerConnection::new(challenge_config.unwrap_or_else(|| tls.config())).ok()?;
     let stream = TlsStream::new(tcp, Connection::Server(session));
-    let outcome = deadline.within(time, detect_and_handshake(&stream, &worker.handshakes.turns)).await;
+    let outcome =
+        deadline.within(time, detect_protocol_and_handshake(&stream, &worker.handshakes.turns)).await;
     let result = match &outcome {
         Some(Ok(())) => RESULT_LABEL_OK,
         Some(Err(_)) => RESULT_LABEL_FAILED,
@@ -107,8 +108,8 @@ pub(crate) async fn accept(
     }
     outcome?.ok()?;
     if is_ca {
-        // The handshake itself completed the ACME challenge. Serve no requests, because it skipped client
-        // authentication.
+        // Close an ACME tls-alpn-01 validation connection right after the handshake. It must not carry
+        // requests, because it skipped client certificate authentication.
         stream.send_close_notify();
         let _ = tokio::time::timeout(LINGER_TIMEOUT, linger_close(&stream.tcp)).await;
         return None;
@@ -140,13 +141,14 @@ async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) ->
         while !left.is_empty() && acceptor.read_tls(&mut left).ok()? > 0 {}
         if let Some(accepted) = acceptor.accept().ok()? {
             let hello = accepted.client_hello();
-            let is_ca = hello.alpn()?.eq([ACME_TLS.as_bytes()]);
-            return answers.tls(&hello.server_name().filter(|_| is_ca)?.to_ascii_lowercase());
+            let is_ca = hello.alpn()?.eq([ACME_TLS_ALPN_PROTOCOL.as_bytes()]);
+            return answers.tls_alpn01_config(&hello.server_name().filter(|_| is_ca)?.to_ascii_lowercase());
         }
         if length == CLIENT_HELLO_BYTES_MAX {
             return None;
         }
-        // Sleep, because peeked data keeps the socket readable, so readiness cannot signal new data.
+        // Sleep until more of the ClientHello may have arrived. Waiting for readability would return
+        // immediately, because the peeked bytes are still in the socket.
         tokio::time::sleep(CLIENT_HELLO_PEEK_INTERVAL).await;
     }
     None
@@ -159,10 +161,10 @@ fn is_certificate_error(error: &io::Error) -> bool {
 
 /// Performs the TLS handshake, after PostgreSQL's negotiation if needed. Fails with `Unsupported` for other
 /// protocols.
-async fn detect_and_handshake(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
+async fn detect_protocol_and_handshake(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
     let mut first = [0];
     match (stream.tcp.peek(&mut first).await?, first) {
-        (1, [postgres::FIRST_BYTE]) => postgres::accept_ssl_request(&stream.tcp).await?,
+        (1, [postgres::STARTUP_FIRST_BYTE]) => postgres::accept_ssl_request(&stream.tcp).await?,
         (1, [first]) if first != HANDSHAKE_RECORD_TYPE => return Err(io::ErrorKind::Unsupported.into()),
         _ => {}
     }

@@ -34,16 +34,17 @@ use crate::proxy::{
 const DISCARDED_BODY_BYTES_MAX: usize = 64 << 10;
 const BODY_DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The body of an authorization service's response. A request waits for the body only if it is sent to the
-/// client, because some services announce a body and never send it.
+/// The unread body of a `forward_auth` service's response. The gateway waits for this body only when relaying
+/// it to the client, because some services announce a body and never send it.
 struct AuthResponseBody {
     exchange: Option<UpstreamExchange>,
     /// The idle timeout for reading the body.
     idle: Duration,
 }
 
-/// Runs the policies of the request's route. Returns an outcome if a policy responds instead of the route.
-pub(super) async fn admit(
+/// Runs the policies of the request's route. Returns `Some` if a policy has produced the response, in which
+/// case the request is not forwarded.
+pub(super) async fn run_request_policies(
     policies: &Arc<RoutePolicies>,
     client: &Client,
     view: &View,
@@ -74,7 +75,8 @@ pub(super) async fn admit(
     if let Some(response) = response_policies.run_before_auth(&mut input)? {
         return Ok(Some(Outcome::Local(response)));
     }
-    // Both futures are boxed so that they do not enlarge the tasks of requests that never use them.
+    // Box the futures for remote rate limits and authentication, so that they do not enlarge the tasks of
+    // requests that need neither.
     if policies.has_remote_rate_limits() {
         let _span = record.begin_policy_span("rate_limit");
         Box::pin(policies.check_remote_rate_limits(address, &client.worker.metrics, response_policies))

@@ -46,7 +46,8 @@ pub(crate) struct Client {
 enum ProtocolState {
     /// The upstream connections reserved for an HTTP/1 client that has authenticated on them, as with NTLM.
     Connections(PrivateConnections),
-    /// Early hints queued for an HTTP/2 stream. Some HTTP/1 clients would mistake hints for the response.
+    /// The 103 Early Hints responses queued for an HTTP/2 stream. They are not sent over HTTP/1, where some
+    /// clients mistake them for the final response.
     Hints(RefCell<Vec<response::Parts>>),
 }
 
@@ -76,7 +77,7 @@ impl Client {
         })
     }
 
-    /// Clones the client for one of several concurrent streams, with a separate timer.
+    /// Clones the connection's state for one HTTP/2 stream, which gets its own timeout timer.
     pub(crate) fn clone_for_stream(&self) -> Rc<Self> {
         Rc::new(Self {
             server: Rc::clone(&self.server),

@@ -34,11 +34,11 @@ impl RequestContext {
         let worker = &client.worker;
         let started = worker.deadlines.now();
         let request_id = match &worker.spans {
-            Some(spans) => RequestId::of(&parts.headers, || worker.random(), |id| spans.samples(id)),
+            Some(spans) => RequestId::with_trace(&parts.headers, || worker.random(), |id| spans.samples(id)),
             None => RequestId::without_trace(&parts.headers, || worker.random()),
         };
-        let is_grpc = grpc::is_call(parts);
-        let record = Record::begin(client, view, started, parts, &request_id, is_grpc);
+        let is_grpc = grpc::is_grpc_request(parts);
+        let record = Record::new(client, view, started, parts, &request_id, is_grpc);
         Self {
             request_id,
             record,
@@ -49,11 +49,11 @@ impl RequestContext {
         }
     }
 
-    pub(super) fn id(&self) -> &HeaderValue {
+    pub(super) fn request_id(&self) -> &HeaderValue {
         &self.request_id.id
     }
 
-    pub(super) fn set_id(&mut self, id: HeaderValue) {
+    pub(super) fn set_request_id(&mut self, id: HeaderValue) {
         self.record.set_request_id(&id);
         self.request_id.id = id;
     }
@@ -66,8 +66,7 @@ impl RequestContext {
         }
     }
 
-    /// Marks the request for the worker's list of recent failures.
-    pub(super) fn note_failure(&mut self, target: Target<'_>, status: StatusCode) {
-        self.record.note_failure(&self.request_id.id, target, status);
+    pub(super) fn mark_for_failure_log(&mut self, target: Target<'_>, status: StatusCode) {
+        self.record.mark_for_failure_log(&self.request_id.id, target, status);
     }
 }

@@ -24,13 +24,13 @@ use crate::{
         exchange::{
             automatic_https,
             find_listener::BoundListener,
-            find_route::{RouteMatch, Target, host_of, preflight_method},
+            find_route::{RouteMatch, Target, preflight_method, request_host},
         },
         framing::request::RequestFraming,
         head::headers,
-        policy::{PolicyStep, steps_in_execution_order, to_https},
+        policy::{PolicyStep, redirect_to_https, steps_in_execution_order},
         routing::{
-            action::{Action, CompiledRoute, local::ActionRequest, service::Branch},
+            action::{Action, CompiledRoute, local::ActionRequest, service::ServiceTarget},
             rejected::{Rejected, rejected},
             table::{Destination, RoutingTable},
         },
@@ -55,13 +55,13 @@ pub struct Explanation {
     pub split: Vec<Share>,
     /// The path that the service receives.
     pub path: Option<String>,
-    /// The names of the route's policies, ordered by their first step.
+    /// The names of the route's policies, in the order in which they start to run.
     pub policies: Vec<String>,
     /// The policy steps in execution order.
     pub steps: Vec<PolicyStep>,
     /// The policies that the route inherits from the listener.
     pub listener_policies: Vec<String>,
-    /// The listener's policies that the route leaves out.
+    /// The names of the listener's policies that the route opts out of.
     pub without: Vec<String>,
     /// The response, if the gateway generates it.
     pub response: Option<OwnResponse>,
@@ -95,7 +95,7 @@ pub struct OwnResponse {
     pub location: Option<String>,
 }
 
-/// The listener id used in the temporary copy of the routing table.
+/// An arbitrary listener id for the copy of the routing table in which a request is routed as a dry run.
 const TEMPORARY_LISTENER_ID: u64 = 0;
 
 /// Explains `request`, whose target is an absolute URL. `table` must have been compiled from `document`.
@@ -129,7 +129,6 @@ pub(crate) fn explain(
 }
 
 impl Explanation {
-    /// Finds the service of a TCP listener, or routes the request on an HTTP listener.
     fn describe_listener(
         &mut self,
         document: &Document,
@@ -161,7 +160,7 @@ impl Explanation {
     ) -> Result<(), ProxyError> {
         let routing = &*table.routing;
         let mut parts = parse_head(request, &routing.limits)?;
-        if let Some(response) = automatic_https::response(table, TEMPORARY_LISTENER_ID, &parts) {
+        if let Some(response) = automatic_https::challenge_or_redirect(table, TEMPORARY_LISTENER_ID, &parts) {
             let location = header_text(response.headers(), &header::LOCATION);
             let detail = match location {
                 Some(_) => {
@@ -173,14 +172,14 @@ impl Explanation {
             return Ok(());
         }
         headers::remove_underscore_aliases(&mut parts.headers);
-        let host = host_of(&parts);
-        let target = Target::of(&parts, host.as_ref())?;
+        let host = request_host(&parts);
+        let target = Target::from_request(&parts, host.as_ref())?;
         let routes = table.routes(TEMPORARY_LISTENER_ID).ok_or(ProxyError::NoRoute)?;
         let found = target.clone().route(routing, routes);
         let handles_preflights = |found: &RouteMatch| routes.handles_preflights(found.index);
         let preflight = preflight_method(&parts).filter(|_| found.as_ref().is_ok_and(handles_preflights));
         if let Ok(_) | Err(ProxyError::NoRoute | ProxyError::MethodNotAllowed(_)) = &found {
-            let asked = target.match_request(preflight.as_ref().unwrap_or(&parts.method));
+            let asked = target.route_query(preflight.as_ref().unwrap_or(&parts.method));
             self.rejected = rejected(
                 &document.routes,
                 &self.listener,
@@ -206,14 +205,14 @@ impl Explanation {
         }
         let scheme = request.uri.scheme_str().unwrap_or("http");
         if policies.is_some_and(|policies| policies.is_https_only()) && scheme != "https" {
-            let response = to_https(headers::host_name(&parts.headers), None, &parts);
+            let response = redirect_to_https(headers::host_name(&parts.headers), None, &parts);
             let location = header_text(response.headers(), &header::LOCATION);
             self.response =
                 Some(OwnResponse { location, ..OwnResponse::new(&response, "https_only redirects it") });
             return Ok(());
         }
         if let (Some(policies), Some(_)) = (policies, preflight) {
-            let response = policies.preflight(&parts.headers);
+            let response = policies.preflight_response(&parts.headers);
             self.response =
                 response.map(|response| OwnResponse::new(&response, "cors answers the preflight"));
             return Ok(());
@@ -230,11 +229,11 @@ impl Explanation {
         route: &CompiledRoute,
         request: &ActionRequest<'_>,
     ) -> Result<(), ProxyError> {
-        let service = |branch: &Branch| table.upstreams[branch.upstream].name.to_string();
+        let service = |branch: &ServiceTarget| table.upstreams[branch.upstream].name.to_string();
         match &route.action {
             Action::Send(branch) => self.service = Some(service(branch)),
             Action::Split(split) => {
-                self.service = split.pinned(&table.upstreams, request.headers).map(service);
+                self.service = split.sticky_service(&table.upstreams, request.headers).map(service);
             }
             Action::Local(action) => {
                 let response = action.respond(request)?;

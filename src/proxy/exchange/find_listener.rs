@@ -1,4 +1,5 @@
-//! Finds the listener that would receive a URL. If several could, the caller must name one.
+//! Finds the listener that would receive a request for a URL. If several listeners could, the caller must
+//! select one by name.
 
 use std::net::SocketAddr;
 
@@ -15,9 +16,9 @@ pub(crate) struct BoundListener<'a> {
 /// Maximum number of listeners in an error message.
 const LISTENERS_IN_ERROR_MAX: usize = 20;
 
-/// Returns the `named` listener, or else the listener on the URL's port. An unknown port may belong to a load
-/// balancer, so the only listener that serves the URL's scheme is used then.
-pub(crate) fn listener_of<'a>(
+/// Returns the listener called `named`, or else the listener on the URL's port. If no listener has that port,
+/// as behind a load balancer, returns the listener for the URL's scheme, provided that there is exactly one.
+pub(crate) fn find_listener_for_url<'a>(
     document: &Document,
     listeners: &[BoundListener<'a>],
     url: &Uri,
@@ -38,7 +39,7 @@ pub(crate) fn listener_of<'a>(
     }
     let is_tls = url.scheme() == Some(&Scheme::HTTPS);
     let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-    // Returns `None` for a listener that does not serve HTTP.
+    // Returns whether an HTTP listener uses TLS, or `None` for other kinds of listener.
     let speaks_tls = |bound: &BoundListener<'_>| {
         let listener = document.listeners.get(bound.name).filter(|listener| listener.is_http());
         listener.map(|listener| listener.tls.is_some())

@@ -30,7 +30,8 @@ pub(super) struct Target<'a> {
     host: &'a str,
     /// The normalized path and the query.
     uri: Uri,
-    /// Whether the client's path was already normalized and has only one interpretation.
+    /// Whether the client's path was already normalized, so that all backend servers parse it in the same
+    /// way.
     is_normalized: bool,
     encoded_slash: bool,
 }
@@ -50,40 +51,41 @@ pub(super) struct RouteMatch {
 /// request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PreflightAmbiguity {
-    /// The request is an ambiguous preflight, whose response the browser must not cache.
+    /// The request is a CORS preflight whose route depends on header values that it does not carry, so the
+    /// browser must not cache the response.
     Uncacheable,
-    /// Another route may have approved the preflight, but this route does not allow the request's origin.
+    /// The request must be same-origin, because its route does not allow its `Origin`, and the CORS preflight
+    /// may have been approved by a different route.
     RequiresSameOrigin,
 }
 
-const BAD_PATH: ProxyError =
+const BAD_PATH_ERROR: ProxyError =
     ProxyError::Malformed("the path has a hidden dot segment, a NUL or a broken percent-encoding");
-const AMBIGUOUS_PATH: ProxyError = ProxyError::Malformed(
+const AMBIGUOUS_PATH_ERROR: ProxyError = ProxyError::Malformed(
     "the path can be read in several ways that lead to different routes: it has an encoded slash, `//`, `/./` or `;`",
 );
 
 impl<'a> Target<'a> {
-    pub(super) fn of(parts: &'a Parts, host: Option<&'a HeaderValue>) -> Result<Self, ProxyError> {
-        let (uri, is_normalized, encoded_slash) = origin_form(&parts.method, &parts.uri)?;
+    pub(super) fn from_request(parts: &'a Parts, host: Option<&'a HeaderValue>) -> Result<Self, ProxyError> {
+        let (uri, is_normalized, encoded_slash) = normalize_to_origin_form(&parts.method, &parts.uri)?;
         let host = host.and_then(|host| host.to_str().ok()).map_or("", without_port);
         // A trailing dot does not change a host name (RFC 1034, section 3.1), and endpoints ignore it.
         let host = host.strip_suffix('.').unwrap_or(host);
         Ok(Self { parts, host, uri, is_normalized, encoded_slash })
     }
 
-    /// Builds the query for the route index, with the given method.
-    pub(super) fn match_request<'b>(&'b self, method: &'b Method) -> MatchRequest<'b> {
-        self.match_request_for_path(self.uri.path(), method)
+    pub(super) fn route_query<'b>(&'b self, method: &'b Method) -> MatchRequest<'b> {
+        self.route_query_for_path(self.uri.path(), method)
     }
 
-    fn match_request_for_path<'b>(&'b self, path: &'b str, method: &'b Method) -> MatchRequest<'b> {
+    fn route_query_for_path<'b>(&'b self, path: &'b str, method: &'b Method) -> MatchRequest<'b> {
         MatchRequest { host: self.host, path, query: self.uri.query(), method, headers: &self.parts.headers }
     }
 
     /// Finds the matching route among the listener's `routes`. Rejects a path that is ambiguous.
     pub(super) fn route(self, routing: &Routing, routes: &ListenerRoutes) -> Result<RouteMatch, ProxyError> {
         let found = self.route_index_for_path(self.uri.path(), routing, routes);
-        let ambiguity = found.as_ref().ok().and_then(|index| self.preflight_ambiguity(*index, routes));
+        let ambiguity = found.as_ref().ok().and_then(|index| self.cors_preflight_ambiguity(*index, routes));
         if self.is_normalized {
             return Ok(RouteMatch {
                 index: found?,
@@ -94,24 +96,24 @@ impl<'a> Target<'a> {
         }
         let route = found.as_ref().ok().map(|index| &routing.routes[*index]);
         let splits_names = !route.is_some_and(|route| route.allow_encoded_slash);
-        let readings = |path: &str| path::interpretations_of(path, splits_names).map_err(|_| BAD_PATH);
+        let readings = |path: &str| path::interpretations_of(path, splits_names).map_err(|_| BAD_PATH_ERROR);
         let (written, normal) = (self.parts.uri.path(), self.uri.path());
         let is_same = |reading: &str| {
             self.route_index_for_path(reading, routing, routes).ok().as_ref() == found.as_ref().ok()
         };
         let leads_nowhere = |reading: &str| self.route_index_for_path(reading, routing, routes).is_err();
-        // `forward_auth` authorizes the normalized path, so the service must receive that path. Redirects use
-        // it too.
+        // Decide whether to replace the client's path with the normalized path. This is needed for redirects,
+        // and for `forward_auth`, because the service must receive the same path that was authorized.
         let has_forward_auth = found
             .as_ref()
             .is_ok_and(|index| routes.policies(*index).is_some_and(|policies| policies.has_forward_auth()));
         if has_forward_auth && splits_names && self.encoded_slash {
-            return Err(AMBIGUOUS_PATH);
+            return Err(AMBIGUOUS_PATH_ERROR);
         }
         let is_rewritten =
             has_forward_auth || route.is_some_and(|route| matches!(route.action, Action::Local(_)));
         let as_written = readings(written)?;
-        if as_written.all(written, is_same) {
+        if as_written.all_interpretations_satisfy(written, is_same) {
             let index = found?;
             if as_written.is_resolved || is_rewritten {
                 return Ok(RouteMatch { index, readings: readings(normal)?, uri: self.uri, ambiguity });
@@ -119,15 +121,16 @@ impl<'a> Target<'a> {
             let uri = self.parts.uri.path_and_query().cloned().map_or_else(|| self.uri.clone(), Uri::from);
             return Ok(RouteMatch { index, uri, readings: as_written, ambiguity });
         }
-        // Forward the normalized path if the other ways to interpret the path, such as keeping a doubled
-        // slash, match no route.
+        // The raw path is ambiguous, for example because of a doubled slash. Forward the normalized path
+        // instead, provided that no interpretation of the raw path matches a different route.
         let as_normal = readings(normal)?;
-        if as_normal.all(normal, is_same)
-            && as_written.all(written, |reading| is_same(reading) || leads_nowhere(reading))
+        if as_normal.all_interpretations_satisfy(normal, is_same)
+            && as_written
+                .all_interpretations_satisfy(written, |reading| is_same(reading) || leads_nowhere(reading))
         {
             return Ok(RouteMatch { index: found?, readings: as_normal, uri: self.uri, ambiguity });
         }
-        Err(AMBIGUOUS_PATH)
+        Err(AMBIGUOUS_PATH_ERROR)
     }
 
     /// Returns the index of the route that matches the request with this path.
@@ -140,12 +143,11 @@ impl<'a> Target<'a> {
         let headers = &self.parts.headers;
         if let Some(method) = preflight_method(self.parts)
             && let Some(origin) = headers.get(header::ORIGIN)
-            && let Some(index) =
-                routes.route_for_preflight(&self.match_request_for_path(path, &method), origin)
+            && let Some(index) = routes.route_for_preflight(&self.route_query_for_path(path, &method), origin)
         {
             return Ok(index);
         }
-        match routes.index.find(&self.match_request_for_path(path, &self.parts.method)) {
+        match routes.index.find(&self.route_query_for_path(path, &self.parts.method)) {
             LookupResult::Route(index) => Ok(index),
             LookupResult::OtherMethods(methods) => Err(ProxyError::MethodNotAllowed(methods)),
             LookupResult::Nothing if routing.is_misdirected(&routes.index, self.host) => {
@@ -155,17 +157,17 @@ impl<'a> Target<'a> {
         }
     }
 
-    fn preflight_ambiguity(&self, index: usize, routes: &ListenerRoutes) -> Option<PreflightAmbiguity> {
+    fn cors_preflight_ambiguity(&self, index: usize, routes: &ListenerRoutes) -> Option<PreflightAmbiguity> {
         if !routes.has_uncertain_preflights {
             return None;
         }
         let origin = self.parts.headers.get(header::ORIGIN)?;
         match preflight_method(self.parts) {
             Some(method) => routes
-                .preflight_depends_on_header_names(&self.match_request(&method), origin)
+                .preflight_depends_on_header_names(&self.route_query(&method), origin)
                 .then_some(PreflightAmbiguity::Uncacheable),
             None => routes
-                .may_have_wrong_preflight(index, &self.match_request(&self.parts.method), origin)
+                .preflight_may_have_matched_other_route(index, &self.route_query(&self.parts.method), origin)
                 .then_some(PreflightAmbiguity::RequiresSameOrigin),
         }
     }
@@ -181,7 +183,7 @@ pub(super) fn preflight_method(parts: &Parts) -> Option<Method> {
 }
 
 /// Returns the requested host with its port. The parser has verified that the target and `Host` agree.
-pub(super) fn host_of(parts: &Parts) -> Option<HeaderValue> {
+pub(super) fn request_host(parts: &Parts) -> Option<HeaderValue> {
     match parts.uri.authority() {
         Some(authority) => HeaderValue::try_from(authority.as_str()).ok(),
         None => parts.headers.get(header::HOST).cloned(),
@@ -190,17 +192,17 @@ pub(super) fn host_of(parts: &Parts) -> Option<HeaderValue> {
 
 /// Returns the normalized target, whether the path was already normalized, and whether it has an encoded
 /// slash. Does not allocate if the target is already normalized.
-fn origin_form(method: &Method, uri: &Uri) -> Result<(Uri, bool, bool), ProxyError> {
+fn normalize_to_origin_form(method: &Method, uri: &Uri) -> Result<(Uri, bool, bool), ProxyError> {
     if uri.path() == "*" && method == Method::OPTIONS {
         return Ok((uri.clone(), true, false));
     }
-    let path = path::normalize(uri.path()).map_err(|_| BAD_PATH)?;
+    let path = path::normalize(uri.path()).map_err(|_| BAD_PATH_ERROR)?;
     let is_normalized = matches!(path.text, Cow::Borrowed(_));
     if is_normalized && uri.authority().is_none() {
         return Ok((uri.clone(), true, false));
     }
     let encoded_slash = path.encoded_slash;
-    Ok((path.target(uri.query()).map_err(|_| BAD_PATH)?, is_normalized, encoded_slash))
+    Ok((path.into_uri_with_query(uri.query()).map_err(|_| BAD_PATH_ERROR)?, is_normalized, encoded_slash))
 }
 
 #[cfg(test)]
@@ -225,9 +227,12 @@ mod tests {
             ("/a/../b", "/b"),
         ] {
             let uri: Uri = target.parse().unwrap();
-            assert_eq!(origin_form(&Method::GET, &uri).unwrap().0, expected, "{target}");
+            assert_eq!(normalize_to_origin_form(&Method::GET, &uri).unwrap().0, expected, "{target}");
         }
         let uri: Uri = "/a%2fb".parse().unwrap();
-        assert_eq!(origin_form(&Method::GET, &uri).unwrap(), (Uri::from_static("/a%2Fb"), false, true));
+        assert_eq!(
+            normalize_to_origin_form(&Method::GET, &uri).unwrap(),
+            (Uri::from_static("/a%2Fb"), false, true)
+        );
     }
 }

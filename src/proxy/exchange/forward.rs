@@ -36,15 +36,15 @@ use crate::{
     },
 };
 
-/// How often a request that an endpoint has not processed is sent again, in addition to `retries`. Twice, because an endpoint may
-/// refuse a stream and then close the connection.
+/// Maximum number of automatic retries of a request that the endpoint did not process, in addition to the
+/// route's `retries`. Two are needed, because an endpoint may refuse a stream and then close the connection.
 const UNPROCESSED_REQUEST_RETRIES_MAX: u32 = 2;
 
 /// Maximum number of other endpoints to try after connection failures, in addition to `retries`.
 const FAILOVERS_MAX: u32 = 3;
 
 /// The metric label for retries of requests that the endpoint did not process.
-const STALE_RETRY_LABEL: &str = "stale";
+const STALE_CONNECTION_RETRY_LABEL: &str = "stale";
 
 const GRPC_OVER_HTTP1_MESSAGE: &str = "the endpoint ended a gRPC call over HTTP/1.1: if it speaks HTTP/2, write `protocol: h2c` for its service";
 
@@ -94,7 +94,8 @@ struct RetryState<'a> {
     refused_backoff: Duration,
     started: Instant,
     now: Instant,
-    /// The reason for a pending retry, which is counted once an endpoint has been selected.
+    /// The reason for the upcoming retry. It is added to the retry metrics once an endpoint has been
+    /// selected.
     reason: Option<RetryReason>,
     error: Option<ProxyError>,
 }
@@ -161,13 +162,13 @@ pub(crate) async fn forward(
             Err(error) => (None, AttemptResult::Failed(error)),
         };
         if let Some(trace) = trace {
-            trace.end_attempt(attempt.outcome());
+            trace.end_attempt_span(attempt.span_outcome());
         }
         let pause = match (attempt, pooled) {
             (AttemptResult::Responded(head), Some(pooled)) => {
-                let status = if options.is_grpc { grpc::status(&head.headers) } else { None };
+                let status = if options.is_grpc { grpc::parse_status(&head.headers) } else { None };
                 let reason = status.map_or(RetryReason::Status(head.status), RetryReason::Grpc);
-                report_health(&selected, reason, client.worker.deadlines.last_tick_time());
+                report_passive_health(&selected, reason, client.worker.deadlines.last_tick_time());
                 if head.status.is_server_error() {
                     record.record_failed_endpoint(address);
                 }
@@ -183,23 +184,24 @@ pub(crate) async fn forward(
                     return Ok(UpstreamResponse { head, exchange: UpstreamExchange { pooled, selected } });
                 };
                 selected.count(head.status);
-                // The pool closes the connection if the response has not been read completely.
+                // Release the connection before retrying. The pool closes it if the response has not been
+                // read completely.
                 pooled.give_back();
                 pause
             }
             (AttemptResult::Unsent, _) if unsent < UNPROCESSED_REQUEST_RETRIES_MAX => {
-                upstream.metrics.retry(STALE_RETRY_LABEL);
+                upstream.metrics.retry(STALE_CONNECTION_RETRY_LABEL);
                 unsent += 1;
                 continue;
             }
-            (AttemptResult::Refused, _) if retry.may_retry_refused() => {
-                upstream.metrics.retry(STALE_RETRY_LABEL);
-                retry.next_refused_backoff()
+            (AttemptResult::Refused, _) if retry.may_retry_refused_stream() => {
+                upstream.metrics.retry(STALE_CONNECTION_RETRY_LABEL);
+                retry.next_refused_stream_backoff()
             }
             (attempt, pooled) => {
-                let error = attempt.error();
+                let error = attempt.into_error();
                 let Some(reason) = retry.retry_reason(&error) else { return Err(error) };
-                if grpc::is_over(options.grpc_deadline) {
+                if grpc::is_deadline_expired(options.grpc_deadline) {
                     return Err(error);
                 }
                 record.record_failed_endpoint(address);
@@ -222,16 +224,16 @@ pub(crate) async fn forward(
 
 impl AttemptResult {
     /// Returns the status or the error reason for the attempt's trace span.
-    fn outcome(&self) -> Result<StatusCode, &'static str> {
+    fn span_outcome(&self) -> Result<StatusCode, &'static str> {
         match self {
             Self::Responded(head) => Ok(head.status),
-            Self::Unsent | Self::Refused => Err(STALE_RETRY_LABEL),
+            Self::Unsent | Self::Refused => Err(STALE_CONNECTION_RETRY_LABEL),
             Self::Failed(error) => Err(error.row().reason),
         }
     }
 
     /// Returns the error to report if this attempt is the last.
-    fn error(self) -> ProxyError {
+    fn into_error(self) -> ProxyError {
         match self {
             Self::Failed(error) => error,
             Self::Refused => ProxyError::PoolOverload,
@@ -281,7 +283,7 @@ impl<'a> RetryState<'a> {
             }
             selected => selected,
         };
-        // The previous attempt's error is more informative than "no endpoint available".
+        // If no endpoint is available, report the previous attempt's error, which is more informative.
         let selected = selected.map_err(|error| self.error.take().unwrap_or(error))?;
         if let Some(reason) = self.reason.take() {
             self.upstream.metrics.retry(reason.label());
@@ -303,7 +305,8 @@ impl<'a> RetryState<'a> {
         let replays = |retries: &Retries| self.retries < retries.attempts && retries.on.is_after_sending();
         self.options.retries.is_some_and(replays)
             && match reason {
-                // By listing a gRPC status, the route declares that its calls are safe to repeat.
+                // Retry a gRPC call even though POST is not idempotent, because a route that retries on a
+                // gRPC status declares its calls safe to repeat.
                 RetryReason::Grpc(_) => outgoing.body.is_replayable(),
                 _ => outgoing.is_repeatable(),
             }
@@ -356,12 +359,12 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns whether there is time to retry a refused stream (RFC 9113, section 8.7).
-    fn may_retry_refused(&self) -> bool {
+    fn may_retry_refused_stream(&self) -> bool {
         Instant::now() + self.refused_backoff < self.deadline()
     }
 
     /// Returns the current backoff and doubles it for the next refusal.
-    fn next_refused_backoff(&mut self) -> Duration {
+    fn next_refused_stream_backoff(&mut self) -> Duration {
         let next = (self.refused_backoff * 2).clamp(REFUSED_STREAM_BACKOFF_MIN, REFUSED_STREAM_BACKOFF_MAX);
         std::mem::replace(&mut self.refused_backoff, next)
     }
@@ -374,8 +377,9 @@ impl<'a> RetryState<'a> {
     }
 }
 
-/// Reports a response to passive health checking. Only gateway errors and UNAVAILABLE count as failures.
-fn report_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
+/// Reports a response to passive health checking. Only HTTP 502 to 504 and gRPC UNAVAILABLE count as
+/// failures.
+fn report_passive_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
     match status {
         RetryReason::Status(StatusCode::BAD_GATEWAY) => selected.failed("it responded with 502"),
         RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => selected.failed("it responded with 503"),
@@ -421,7 +425,7 @@ async fn open_connection(
                 let replaced = client.deadline.within(limit, replaced).await;
                 pooled = replaced.ok_or(error)??;
             }
-            Ok(()) if client.server.may_have_reached_other_service(upstream, &pool.target, begun) => {
+            Ok(()) if client.server.address_may_have_been_reassigned(upstream, &pool.target, begun) => {
                 return Err(ProxyError::ConnectFailed);
             }
             connected => connected?,
@@ -430,7 +434,7 @@ async fn open_connection(
     Ok(pooled)
 }
 
-/// Makes one attempt on an open connection.
+/// Sends the request once on an open upstream connection and waits for the response head.
 async fn send_attempt(
     client: &Client,
     pooled: &mut PooledConnection,
@@ -446,7 +450,8 @@ async fn send_attempt(
         if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.queue_early_hints(hints)) {
             return Poll::Ready(Some(outcome));
         }
-        // The timeout restarts with each body chunk, and again for the response after the last chunk.
+        // Restart the timeout whenever the request body makes progress, so that the wait for the response is
+        // timed from the last chunk.
         if upload.is_some_and(Upload::take_progress_flag) {
             wait.restart();
         }
@@ -469,7 +474,8 @@ async fn send_attempt(
                 return AttemptResult::Failed(ProxyError::UpstreamProtocol(hint));
             }
             let is_stale = connection.is_reused() && !connection.has_received() && outgoing.is_repeatable();
-            // A failed write may already have consumed part of the client's body.
+            // An unsent request can be retried only if its body can be replayed, because the failed write may
+            // already have consumed part of the body.
             let never_left = !connection.was_sent() && outgoing.body.is_replayable();
             if never_left && connection.is_refused() {
                 return AttemptResult::Refused;
@@ -480,8 +486,9 @@ async fn send_attempt(
             match error {
                 ResponseError::TooLarge => ProxyError::UpstreamHeadTooLarge,
                 ResponseError::Malformed => ProxyError::UpstreamMalformed,
-                _ if grpc::is_over(options.grpc_deadline) => ProxyError::UpstreamTimeout,
-                // A server that only speaks HTTP/2 may close the connection without a response.
+                _ if grpc::is_deadline_expired(options.grpc_deadline) => ProxyError::UpstreamTimeout,
+                // A gRPC call over HTTP/1.1 was closed without a response. Report a protocol mismatch,
+                // because the endpoint probably supports only HTTP/2.
                 _ if options.is_grpc && outgoing.is_http1() && !connection.has_received() => {
                     ProxyError::UpstreamProtocol(GRPC_OVER_HTTP1_MESSAGE)
                 }

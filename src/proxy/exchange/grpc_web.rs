@@ -8,8 +8,8 @@ use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
 
 const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";
-const WEB_TYPE_SUFFIX: &[u8] = b"-web";
-const TEXT_TYPE_SUFFIX: &[u8] = b"-text";
+const WEB_CONTENT_TYPE_SUFFIX: &[u8] = b"-web";
+const TEXT_CONTENT_TYPE_SUFFIX: &[u8] = b"-text";
 
 /// The flag byte that marks a gRPC-Web message as trailers.
 const TRAILERS_FLAG: u8 = 0x80;
@@ -33,8 +33,8 @@ impl GrpcWeb {
     /// Converts gRPC-Web request headers to gRPC. Returns `None` and changes nothing for other requests.
     pub(crate) fn translate_request(headers: &mut HeaderMap) -> Option<Self> {
         let kind = headers.get(header::CONTENT_TYPE)?.as_bytes();
-        let rest = kind.strip_prefix(GRPC_CONTENT_TYPE)?.strip_prefix(WEB_TYPE_SUFFIX)?;
-        let (web, format) = match rest.strip_prefix(TEXT_TYPE_SUFFIX) {
+        let rest = kind.strip_prefix(GRPC_CONTENT_TYPE)?.strip_prefix(WEB_CONTENT_TYPE_SUFFIX)?;
+        let (web, format) = match rest.strip_prefix(TEXT_CONTENT_TYPE_SUFFIX) {
             Some(format) => (Self::Text, format),
             None => (Self::Binary, rest),
         };
@@ -54,8 +54,9 @@ impl GrpcWeb {
     pub(crate) fn translate_response(self, headers: &mut HeaderMap) -> bool {
         let kind = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         let Some(format) = kind.and_then(|kind| kind.strip_prefix(GRPC_CONTENT_TYPE)) else { return false };
-        let text = if self == Self::Text { TEXT_TYPE_SUFFIX } else { b"" };
-        let Ok(kind) = HeaderValue::from_bytes(&[GRPC_CONTENT_TYPE, WEB_TYPE_SUFFIX, text, format].concat())
+        let text = if self == Self::Text { TEXT_CONTENT_TYPE_SUFFIX } else { b"" };
+        let Ok(kind) =
+            HeaderValue::from_bytes(&[GRPC_CONTENT_TYPE, WEB_CONTENT_TYPE_SUFFIX, text, format].concat())
         else {
             return false;
         };
@@ -65,7 +66,7 @@ impl GrpcWeb {
     }
 
     /// Translates a frame of the response body. Trailers become the last message.
-    pub(crate) fn frame(self, frame: Frame<Bytes>) -> Frame<Bytes> {
+    pub(crate) fn translate_frame(self, frame: Frame<Bytes>) -> Frame<Bytes> {
         let data = match frame.into_data() {
             Ok(data) => data,
             Err(frame) => encode_trailers(&frame.into_trailers().unwrap_or_default()),
@@ -93,7 +94,7 @@ fn encode_trailers(trailers: &HeaderMap) -> Bytes {
 
 impl Base64Decoder {
     /// Returns whether the input so far ends on a base64 group boundary.
-    pub(crate) fn is_at_group_boundary(&self) -> bool {
+    pub(crate) fn is_at_base64_group_boundary(&self) -> bool {
         self.rest.is_empty()
     }
 
@@ -155,7 +156,8 @@ mod tests {
             http::HeaderName::from_static("grpc-status"),
             HeaderValue::from_static("0"),
         )]);
-        let frame = |web: GrpcWeb| web.frame(Frame::trailers(trailers.clone())).into_data().unwrap();
+        let frame =
+            |web: GrpcWeb| web.translate_frame(Frame::trailers(trailers.clone())).into_data().unwrap();
         assert_eq!(&frame(GrpcWeb::Binary)[..], b"\x80\0\0\0\x10grpc-status: 0\r\n");
         assert_eq!(&frame(GrpcWeb::Text)[..], b"gAAAABBncnBjLXN0YXR1czogMA0K");
     }

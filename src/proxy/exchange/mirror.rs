@@ -12,7 +12,7 @@ use http::{HeaderMap, Method, Uri};
 use crate::proxy::{
     exchange::{client::Client, server::Server},
     framing::{proxy_protocol, response::ResponsePart},
-    policy::Credentials,
+    policy::CredentialRedactor,
     upstream::{
         EndpointQuery, LocalUpstream, body::RequestBody, outgoing::Outgoing, pool::PooledConnection,
         retry::RetryReason,
@@ -21,7 +21,7 @@ use crate::proxy::{
 };
 
 /// Maximum number of mirrored requests in flight per worker. Further requests are not mirrored.
-const IN_FLIGHT_MAX: usize = 256;
+const IN_FLIGHT_MIRRORS_MAX: usize = 256;
 /// Requests with a larger body are not mirrored.
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of response bytes to discard in order to reuse the connection.
@@ -44,7 +44,7 @@ pub(crate) struct MirroredRequest {
     /// The PROXY protocol header, if the service expects one.
     proxy_header: Option<Vec<u8>>,
     body: BytesMut,
-    /// The result label, which is counted on drop. It is `incomplete` until another result is known.
+    /// The metric label for this mirrored request's result, recorded on drop. It starts as `incomplete`.
     result: &'static str,
 }
 
@@ -55,12 +55,12 @@ impl MirroredRequest {
         client: &Client,
         upstream: &Rc<LocalUpstream>,
         (method, uri, headers): (&Method, &Uri, &HeaderMap),
-        hidden: Option<&Credentials>,
+        hidden: Option<&CredentialRedactor>,
         bytes_min: u64,
     ) -> Option<Self> {
         let worker = &client.worker;
         let too_much = match () {
-            () if worker.mirrors.get() >= IN_FLIGHT_MAX => Some(RESULT_LABEL_BUSY),
+            () if worker.mirrors.get() >= IN_FLIGHT_MIRRORS_MAX => Some(RESULT_LABEL_BUSY),
             () if bytes_min > BODY_BYTES_MAX as u64 => Some(RESULT_LABEL_BODY_TOO_LONG),
             () => None,
         };
@@ -128,7 +128,8 @@ impl MirroredRequest {
             now: Instant::now(),
         })?;
         let bounds = &self.upstream.plan.service.pool;
-        // An idle connection may turn out to be closed. Only an idempotent request is retried then.
+        // Try an idle pooled connection first. If it turns out to be closed, only an idempotent request is
+        // retried on a new connection.
         if let Some(pooled) = selected.pool().take_idle(bounds, Instant::now(), self.method.is_idempotent()) {
             let sent = self.send(pooled, request).await;
             if sent.is_ok() {

@@ -1,6 +1,6 @@
 //! The request pipeline, which is the same for every HTTP version.
 //!
-//! [`respond`] is the entry point, and [`exchange`] lists the phases in order. A request uses one [`View`] of
+//! [`respond`] is the entry point, and [`run_request_pipeline`] lists the phases in order. A request uses one [`View`] of
 //! the routing table throughout. Every failure is a [`ProxyError`], and every request is counted exactly
 //! once.
 
@@ -43,7 +43,7 @@ use crate::{
     config::document::Balance,
     proxy::{
         exchange::{
-            admission::admit,
+            admission::run_request_policies,
             client::Client,
             context::RequestContext,
             forward::{ForwardOptions, UpstreamResponse, forward},
@@ -84,7 +84,7 @@ pub(crate) async fn respond(
     body: Option<ClientBody>,
 ) -> ClientResponse {
     let view = client.server.view();
-    headers::remove_untrusted_forwarding(
+    headers::remove_untrusted_forwarding_headers(
         &mut parts.headers,
         client.address,
         &view.table.routing.trusted_proxies,
@@ -92,21 +92,23 @@ pub(crate) async fn respond(
     let mut context = RequestContext::new(client, &view, parts);
     let opens_websocket = upgrade::is_extended_connect(parts);
     let mut outcome = {
-        let mut exchange = pin!(exchange(client, &view, parts, body, &mut context));
+        let mut exchange = pin!(run_request_pipeline(client, &view, parts, body, &mut context));
         poll_fn(|cx| {
-            recovery::catch(|| exchange.as_mut().poll(cx)).unwrap_or(Poll::Ready(Err(ProxyError::Panicked)))
+            recovery::catch_panic(|| exchange.as_mut().poll(cx))
+                .unwrap_or(Poll::Ready(Err(ProxyError::Panicked)))
         })
         .await
     };
     if opens_websocket && outcome.as_ref().is_ok_and(|outcome| outcome.status().is_success()) {
-        // The upgrade failed, but the client would take any 2xx for an open WebSocket (RFC 8441, section 5).
+        // A WebSocket request over HTTP/2 got an ordinary 2xx response instead of an upgrade. Return an
+        // error, because the client would treat any 2xx as an open WebSocket (RFC 8441, section 5).
         outcome = Err(ProxyError::UpstreamMalformed);
     }
     context.respond(client, outcome, parts)
 }
 
 /// Routes a request, runs its policies and performs the route's action.
-async fn exchange(
+async fn run_request_pipeline(
     client: &Rc<Client>,
     view: &View,
     parts: &mut Parts,
@@ -116,18 +118,19 @@ async fn exchange(
     if memory::is_spent() {
         return Err(ProxyError::OutOfMemory);
     }
-    if let Some(response) = automatic_https::response(&view.table, client.listener.id, parts) {
+    if let Some(response) = automatic_https::challenge_or_redirect(&view.table, client.listener.id, parts) {
         return Ok(Outcome::Local(response.map(LocalBody::Full)));
     }
-    let mut request = RoutedRequest::find(client, view, parts, body.as_ref(), context)?;
-    request.prepare_head(client, view, parts, context)?;
+    let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
+    request.prepare_request_headers(client, view, parts, context)?;
     if let Some(policies) = request.policies
-        && let Some(outcome) = admit(policies, client, view, parts, &mut request, context).await?
+        && let Some(outcome) =
+            run_request_policies(policies, client, view, parts, &mut request, context).await?
     {
         return Ok(outcome);
     }
     if let Some(upgrade) = &request.upgrade {
-        upgrade::set_headers(&mut parts.headers, upgrade.protocols.clone());
+        upgrade::set_upgrade_headers(&mut parts.headers, upgrade.protocols.clone());
     }
     let branch = match &request.route.action {
         Action::Local(action) => {
@@ -163,13 +166,14 @@ async fn exchange(
             sticky::Session::of(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
         });
     options.pinned = session.as_ref().and_then(|session| session.pinned);
-    // Free the request head before waiting. Under load, it would no longer be in the CPU cache afterwards.
+    // Free the request head before waiting for the endpoint, because freeing is cheaper while the memory is
+    // still in the CPU cache.
     let upgrade = request.upgrade.take();
     drop((request, mem::take(&mut parts.uri), mem::take(&mut parts.headers)));
     let response = forward(client, upstream, &mut outgoing, &options, &context.record).await;
     let status = response.as_ref().map_or_else(|error| error.row().status, |response| response.head.status);
     if response.is_err() || status.is_server_error() {
-        context.note_failure(Target { host: outgoing.host(), path: outgoing.path() }, status);
+        context.mark_for_failure_log(Target { host: outgoing.host(), path: outgoing.path() }, status);
     }
     drop(outgoing);
     let UpstreamResponse { mut head, exchange } = response?;
@@ -184,7 +188,7 @@ async fn exchange(
     }
     let idle = view.table.listener(client.listener.id).and_then(|listener| listener.idle);
     let idle = idle.unwrap_or(upstream.plan.service.timeouts.stream);
-    let opened = upgrade::open(upgrade, &head.headers, exchange, idle);
+    let opened = upgrade::take_upgraded_connection(upgrade, &head.headers, exchange, idle);
     Ok(Outcome::Upgraded(head, opened.ok_or(ProxyError::UpstreamMalformed)?))
 }
 
@@ -197,15 +201,16 @@ fn forward_options<'a>(
 ) -> ForwardOptions<'a> {
     let (route, service) = (request.route, &*upstream.plan.service);
     let timeouts = &service.timeouts;
-    // A gRPC call may pause for a long time between messages. Any client can claim to make a gRPC call, so
-    // the longer timeout applies only if the service can speak gRPC.
-    let is_grpc_stream = context.is_grpc && Capabilities::of_service(service.protocol).carries_grpc;
+    // Use the longer stream timeout for gRPC calls, which may pause between messages. The service must
+    // support gRPC too, because any client can send a gRPC content type.
+    let is_grpc_stream = context.is_grpc && Capabilities::for_service_protocol(service.protocol).carries_grpc;
     let (request_time, idle) =
         if is_grpc_stream { (timeouts.stream, timeouts.stream) } else { (timeouts.request, timeouts.idle) };
     let retries = route.retries.as_ref();
     let mut response_timeout = route.timeout.unwrap_or(request_time);
     if retries.is_some_and(|retries| retries.on.timeout) {
-        // Limit each attempt to the request timeout, so that time remains for a retry.
+        // The route retries on timeouts, so cap each attempt at the service's request timeout. Otherwise the
+        // first attempt could use up the route's overall timeout.
         response_timeout = response_timeout.min(request_time);
     }
     let trusted_proxies = &view.table.routing.trusted_proxies;
@@ -236,7 +241,7 @@ fn begin_upload(
     options: &ForwardOptions<'_>,
     context: &RequestContext,
 ) -> Rc<Upload> {
-    let protocol = Capabilities::of_service(upstream.plan.service.protocol);
+    let protocol = Capabilities::for_service_protocol(upstream.plan.service.protocol);
     let is_grpc_stream = options.is_grpc && protocol.carries_grpc;
     let pace = (!is_grpc_stream).then_some(&*view.table.routing.limits);
     let upload = Upload::new(
@@ -251,12 +256,12 @@ fn begin_upload(
         upload.drop_trailers();
     }
     if context.web == Some(GrpcWeb::Text) {
-        upload.decode_base64();
+        upload.enable_base64_decoding();
     }
     // Buffer the body for a retry, because an HTTP/2 endpoint may refuse a stream after it has received some
     // of the body.
     if protocol.can_refuse_streams {
-        upload.keep_for_retry();
+        upload.enable_replay_buffer();
     }
     upload
 }
@@ -303,5 +308,8 @@ fn build_upstream_request(
     let fields = request.is_plain.then_some(fields);
     let outgoing =
         Outgoing::new(parts.method.clone(), &request.uri, &parts.headers, fields, body, scratch, transport);
-    Outgoing { keeps_lines: request.is_plain && Capabilities::of(parts.version).has_header_lines, ..outgoing }
+    Outgoing {
+        keeps_lines: request.is_plain && Capabilities::for_http_version(parts.version).has_header_lines,
+        ..outgoing
+    }
 }

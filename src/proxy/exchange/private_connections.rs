@@ -6,7 +6,8 @@ use std::{cell::RefCell, rc::Rc};
 
 use crate::proxy::upstream::{LocalUpstream, local_endpoint::LocalEndpoint, pool::PooledConnection};
 
-/// At this limit the oldest connection is closed, and the client must authenticate to that service again.
+/// Maximum number of authenticated upstream connections reserved for one client. At the limit the oldest is
+/// closed, and the client must authenticate to that service again.
 const CONNECTIONS_MAX: usize = 8;
 
 #[derive(Debug, Default)]

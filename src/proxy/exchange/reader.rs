@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Maximum number of bytes to read ahead during a request, in order to detect a disconnect.
-const READ_AHEAD_MAX: usize = 4 << 10;
+const READ_AHEAD_BYTES_MAX: usize = 4 << 10;
 
 const CONTINUE_RESPONSE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
@@ -36,7 +36,7 @@ const CONTINUE_RESPONSE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 pub(crate) struct Reader {
     pub(crate) io: Io,
     buffers: Rc<Buffers>,
-    input: RefCell<Input>,
+    input: RefCell<ParserInput>,
     /// The bytes of the `100 Continue` response that have not been written yet.
     continue_unsent: Cell<&'static [u8]>,
     /// Whether the bytes so far could still be the HTTP/2 connection preface.
@@ -46,7 +46,7 @@ pub(crate) struct Reader {
 }
 
 #[derive(Debug)]
-struct Input {
+struct ParserInput {
     framing: RequestFraming,
     /// Bytes that have been read but not parsed yet.
     read: Bytes,
@@ -61,7 +61,7 @@ pub(crate) enum ClientBody {
 
 impl Reader {
     pub(crate) fn new(io: Io, buffers: Rc<Buffers>, limits: Arc<Limits>) -> Self {
-        let input = Input { framing: RequestFraming::new(limits), read: Bytes::new() };
+        let input = ParserInput { framing: RequestFraming::new(limits), read: Bytes::new() };
         Self {
             io,
             buffers,
@@ -77,7 +77,7 @@ impl Reader {
     pub(crate) fn poll_head(&self, cx: &mut Context<'_>) -> Poll<Result<Option<RequestHead>, ProxyError>> {
         loop {
             let mut input = self.input.borrow_mut();
-            let Input { framing, read } = &mut *input;
+            let ParserInput { framing, read } = &mut *input;
             if self.may_be_http2.get() && !read.is_empty() {
                 let length = read.len().min(PREFACE.len());
                 if read[..length] != PREFACE[..length] {
@@ -123,7 +123,7 @@ impl Reader {
     /// Discards the buffered part of an unread body. Returns whether the body has ended.
     pub(crate) fn skip_body(&self) -> bool {
         let mut input = self.input.borrow_mut();
-        let Input { framing, read } = &mut *input;
+        let ParserInput { framing, read } = &mut *input;
         while !framing.has_ended() && matches!(framing.next_body_frame(read), Ok(Some(_))) {}
         framing.has_ended()
     }
@@ -141,9 +141,9 @@ impl Reader {
             return false;
         }
         let mut input = self.input.borrow_mut();
-        let Input { framing, read } = &mut *input;
+        let ParserInput { framing, read } = &mut *input;
         if framing.has_ended() && read.is_empty() {
-            match self.poll_read(cx, read, READ_AHEAD_MAX) {
+            match self.poll_read(cx, read, READ_AHEAD_BYTES_MAX) {
                 Poll::Pending => return false,
                 Poll::Ready(Ok(1..)) => {}
                 Poll::Ready(_) => return true,
@@ -153,7 +153,7 @@ impl Reader {
     }
 
     /// Takes the rest of a partly written `100 Continue`, which must be sent before the response.
-    pub(crate) fn take_unsent_continue(&self) -> &'static [u8] {
+    pub(crate) fn take_unsent_100_continue(&self) -> &'static [u8] {
         let left = self.continue_unsent.replace(b"");
         if left.len() < CONTINUE_RESPONSE.len() || self.io.is_writing() { left } else { b"" }
     }
@@ -170,11 +170,11 @@ impl Reader {
     fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
         const BROKEN_BODY_ERROR: ProxyError =
             ProxyError::Malformed("the request body is broken or ended early");
-        if ready!(self.poll_send_continue(cx)).is_err() {
+        if ready!(self.poll_send_100_continue(cx)).is_err() {
             return Poll::Ready(Some(Err(BROKEN_BODY_ERROR)));
         }
         let mut input = self.input.borrow_mut();
-        let Input { framing, read } = &mut *input;
+        let ParserInput { framing, read } = &mut *input;
         loop {
             match framing.next_body_frame(read) {
                 Ok(None) if !framing.has_ended() => {}
@@ -188,7 +188,7 @@ impl Reader {
         }
     }
 
-    fn poll_send_continue(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_send_100_continue(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.continue_unsent.get().is_empty() {
             let written = ready!(self.io.poll_write(cx, self.continue_unsent.get()))?;
             self.continue_unsent.set(&self.continue_unsent.get()[written..]);
@@ -199,12 +199,12 @@ impl Reader {
 
 impl ClientBody {
     /// Returns the body of the current HTTP/1 request, if it has one.
-    pub(crate) fn of(reader: &Rc<Reader>) -> Option<Self> {
+    pub(crate) fn from_http1_reader(reader: &Rc<Reader>) -> Option<Self> {
         (!reader.input.borrow().framing.has_ended()).then(|| Self::Http1(Rc::clone(reader)))
     }
 
     /// Returns the body of an HTTP/2 request, if it has one.
-    pub(crate) fn of_stream(stream: &Rc<ClientStream>) -> Option<Self> {
+    pub(crate) fn from_http2_stream(stream: &Rc<ClientStream>) -> Option<Self> {
         (!stream.has_ended()).then(|| Self::Http2(Rc::clone(stream)))
     }
 

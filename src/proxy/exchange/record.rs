@@ -27,7 +27,7 @@ use crate::{
             headers::RequestId,
         },
         net::relay::RelayStats,
-        policy::Credentials,
+        policy::CredentialRedactor,
         routing::view::View,
         upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint},
         worker::{
@@ -50,7 +50,7 @@ const STORED_PATH_CHARS_MAX: usize = 256;
 const CLIENT_DISCONNECTED_STATUS: u16 = 499;
 
 /// Reason codes for requests that end without a [`ProxyError`]. `client_left` is the initial value.
-pub(crate) const CLIENT_LEFT_REASON: &str = "client_left";
+pub(crate) const CLIENT_DISCONNECTED_REASON: &str = "client_left";
 pub(crate) const COMPLETE_REASON: &str = "complete";
 pub(crate) const UPSTREAM_ABORTED_REASON: &str = "upstream_cut";
 /// The request was still in flight when the drain deadline passed.
@@ -70,21 +70,21 @@ pub(crate) struct Record {
     reason: &'static str,
     response_bytes: u64,
     is_grpc: bool,
-    /// Whether the request opened a long-lived stream and has therefore been counted already.
+    /// Whether the request opened a long-lived stream, such as a WebSocket. Such a request is added to the
+    /// metrics when the stream opens.
     is_stream: bool,
     /// The status of a gRPC call, once the endpoint or the gateway has sent it.
     grpc_status: Option<u8>,
     /// The endpoint that responded and the start of that attempt, or `None` if the gateway responded.
     served: Option<(Rc<LocalEndpoint>, Instant)>,
-    /// The client's address behind trusted proxies, computed on first use.
+    /// The client's IP address, resolved on first use from the forwarding headers of trusted proxies.
     client_address: Option<IpAddr>,
     /// The data for the access log and traces, or `None` if the request is neither logged nor traced.
     log: Option<Rc<LogFields>>,
     /// The last endpoint that failed to respond or responded with 5xx.
     failed_at: RefCell<Option<Arc<str>>>,
-    /// The entry for the worker's list of recent failures, if the request has failed and the list will accept
-    /// it.
-    failure: Option<Box<FailureNote>>,
+    /// The details for the worker's list of recent failures, or `None` if this request will not be listed.
+    failure: Option<Box<FailedRequestDetails>>,
 }
 
 /// The host and path of a failed request.
@@ -95,7 +95,7 @@ pub(crate) struct Target<'a> {
 }
 
 #[derive(Debug)]
-struct FailureNote {
+struct FailedRequestDetails {
     request_id: HeaderValue,
     host: Box<str>,
     path: Box<str>,
@@ -119,13 +119,13 @@ pub(crate) struct LogFields {
     connect: Cell<Option<Duration>>,
     first_byte: Cell<Option<Instant>>,
     request_bytes: Cell<u64>,
-    /// Present only if the request is sampled for tracing.
+    /// The request's trace, or `None` if it is not sampled.
     trace: Option<Rc<Trace>>,
 }
 
 /// The access log entry of a TCP stream, which is written on drop.
 #[derive(Debug)]
-pub(crate) struct StreamRecord {
+pub(crate) struct TcpStreamLogRecord {
     worker: Rc<Worker>,
     listener: Rc<ListenerState>,
     client: IpAddr,
@@ -140,7 +140,7 @@ pub(crate) struct StreamRecord {
 }
 
 impl Record {
-    pub(crate) fn begin(
+    pub(crate) fn new(
         client: &Rc<Client>,
         view: &View,
         started: Instant,
@@ -154,7 +154,7 @@ impl Record {
             started,
             method: method_label(&parts.method),
             status: CLIENT_DISCONNECTED_STATUS,
-            reason: CLIENT_LEFT_REASON,
+            reason: CLIENT_DISCONNECTED_REASON,
             response_bytes: 0,
             is_grpc,
             is_stream: false,
@@ -167,14 +167,15 @@ impl Record {
         };
         let worker = &client.worker;
         let trace = worker.spans.as_ref().and_then(|spans| {
-            // An untrusted client must not be able to raise the sampling rate with its trace header.
-            let samples = |id| view.table.trusts(client.address) || spans.samples(id);
-            Trace::begin(request_id, &parts.headers, worker.random(), samples)
+            // Apply the local sampling rate to traces from untrusted clients, so that they cannot force
+            // sampling with a `traceparent` header.
+            let samples = |id| view.table.is_trusted_proxy(client.address) || spans.samples(id);
+            Trace::start_if_sampled(request_id, &parts.headers, worker.random(), samples)
         });
         if worker.access_log.is_some() || trace.is_some() {
             record.client_address(&parts.headers, &view.table.routing.trusted_proxies);
             let credentials = &view.table.routing.credentials;
-            record.log = Some(Rc::new(LogFields::begin(parts, request_id, credentials, trace)));
+            record.log = Some(Rc::new(LogFields::new(parts, request_id, credentials, trace)));
         }
         record
     }
@@ -183,7 +184,7 @@ impl Record {
         &self.client
     }
 
-    /// Returns the client's address behind trusted proxies, and caches it.
+    /// Resolves the client's IP address from the forwarding headers of trusted proxies, and caches it.
     pub(crate) fn client_address(&mut self, headers: &HeaderMap, trusted: &TrustedProxies) -> IpAddr {
         let peer = self.client.address;
         *self.client_address.get_or_insert_with(|| client_address(headers, peer, trusted))
@@ -231,7 +232,7 @@ impl Record {
     }
 
     /// Counts the request now, so that the duration of a long-lived stream does not distort latency metrics.
-    pub(crate) fn begin_stream(&mut self) {
+    pub(crate) fn count_as_long_lived_stream(&mut self) {
         self.update_request_metrics(Instant::now());
         self.is_stream = true;
     }
@@ -256,7 +257,7 @@ impl Record {
     /// Records the `grpc-status` from response headers or trailers, if there is one.
     pub(crate) fn record_grpc_status(&mut self, fields: &HeaderMap) {
         if self.is_grpc {
-            self.grpc_status = grpc::status(fields).or(self.grpc_status);
+            self.grpc_status = grpc::parse_status(fields).or(self.grpc_status);
         }
     }
 
@@ -270,7 +271,8 @@ impl Record {
     pub(crate) fn record_error(&mut self, row: &ErrorInfo) {
         self.status = row.status.as_u16();
         self.reason = row.reason;
-        // Do not attribute the gateway's error to the endpoint, whose own result is already in its metrics.
+        // Clear the serving endpoint, so that an error generated by the gateway is not counted in that
+        // endpoint's metrics.
         self.served = None;
     }
 
@@ -281,11 +283,17 @@ impl Record {
 
     /// Marks the request for the list of recent failures. The first call wins, so that a forwarded request is
     /// listed with the path that the endpoint received.
-    pub(crate) fn note_failure(&mut self, request_id: &HeaderValue, target: Target<'_>, status: StatusCode) {
+    pub(crate) fn mark_for_failure_log(
+        &mut self,
+        request_id: &HeaderValue,
+        target: Target<'_>,
+        status: StatusCode,
+    ) {
         let worker = &self.client.worker;
         if self.failure.is_none() && worker.failures.wants(status, worker.deadlines.last_tick_time()) {
-            let (host, path) = (truncate(target.host).into(), truncate(target.path).into());
-            self.failure = Some(Box::new(FailureNote { request_id: request_id.clone(), host, path }));
+            let (host, path) = (truncate_path(target.host).into(), truncate_path(target.path).into());
+            self.failure =
+                Some(Box::new(FailedRequestDetails { request_id: request_id.clone(), host, path }));
         }
     }
 
@@ -323,7 +331,7 @@ impl Record {
     /// Records how the response body ended. If the response is a rejection from an authorization service,
     /// sending it completely does not overwrite the rejection's reason code.
     pub(crate) fn record_end_reason(&mut self, reason: &'static str) {
-        if reason != COMPLETE_REASON || self.reason == CLIENT_LEFT_REASON {
+        if reason != COMPLETE_REASON || self.reason == CLIENT_DISCONNECTED_REASON {
             self.reason = reason;
         }
     }
@@ -340,8 +348,8 @@ impl Drop for Record {
         }
         if self.is_grpc {
             let status = self.grpc_status.unwrap_or_else(|| match self.reason {
-                CLIENT_LEFT_REASON => grpc::CANCELLED,
-                _ => grpc::status_of_http(self.status),
+                CLIENT_DISCONNECTED_REASON => grpc::CANCELLED,
+                _ => grpc::status_from_http_status(self.status),
             });
             self.metrics.count_grpc(status);
         }
@@ -354,7 +362,7 @@ impl Drop for Record {
     }
 }
 
-impl FailureNote {
+impl FailedRequestDetails {
     fn into_failed_request(self, record: &Record, total: Duration) -> FailedRequest {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (route, service) = record.metrics.names();
@@ -379,17 +387,17 @@ impl FailureNote {
     }
 }
 
-fn truncate(path: &str) -> &str {
+fn truncate_path(path: &str) -> &str {
     path.char_indices().nth(STORED_PATH_CHARS_MAX).map_or(path, |(end, _)| &path[..end])
 }
 
 impl LogFields {
     /// Copies the request data for the access log before any policy runs. Credentials are removed now, so
     /// that they are never logged, even if the request fails.
-    fn begin(
+    fn new(
         parts: &Parts,
         request_id: &RequestId,
-        credentials: &Credentials,
+        credentials: &CredentialRedactor,
         trace: Option<Rc<Trace>>,
     ) -> Self {
         let mut target = parts.uri.clone();
@@ -476,7 +484,7 @@ impl LogFields {
             request_bytes: self.request_bytes.get(),
             response_bytes: record.response_bytes,
             reason: match record.reason {
-                CLIENT_LEFT_REASON if client.worker.is_past_drain_deadline() => DRAIN_TIMEOUT_REASON,
+                CLIENT_DISCONNECTED_REASON if client.worker.is_past_drain_deadline() => DRAIN_TIMEOUT_REASON,
                 reason => reason,
             },
             request_id: Some(self.request_id.as_bytes()),
@@ -488,7 +496,8 @@ impl LogFields {
         }
         if let (Some(trace), Some(spans)) = (&self.trace, &client.worker.spans) {
             spans.add(trace.spans(&trace::FinishedRequest {
-                // Use the method's metric label, because a client can send arbitrary method names.
+                // Use the sanitized HTTP method from the metrics in the span, because a client can send
+                // arbitrary method names.
                 entry: &Entry { method: Some(record.method), ..entry },
                 started: record.started,
                 scheme: if client.peer.tls.is_some() { "https" } else { "http" },
@@ -503,13 +512,9 @@ fn add_duration(sum: &Cell<Option<Duration>>, more: Duration) {
     sum.set(Some(sum.get().unwrap_or_default() + more));
 }
 
-impl StreamRecord {
+impl TcpStreamLogRecord {
     /// Starts the record of an accepted connection. Returns `None` if the access log is disabled.
-    pub(crate) fn begin(
-        worker: &Rc<Worker>,
-        listener: &Rc<ListenerState>,
-        client: IpAddr,
-    ) -> Option<Rc<Self>> {
+    pub(crate) fn new(worker: &Rc<Worker>, listener: &Rc<ListenerState>, client: IpAddr) -> Option<Rc<Self>> {
         worker.access_log.as_ref()?;
         Some(Rc::new(Self {
             worker: Rc::clone(worker),
@@ -550,13 +555,13 @@ impl StreamRecord {
     /// Records the reason why the stream ended.
     pub(crate) fn record_end_reason(&self, result: &Result<(), ProxyError>) {
         self.reason.set(match result {
-            Ok(()) if self.endpoint.borrow().is_none() => CLIENT_LEFT_REASON,
+            Ok(()) if self.endpoint.borrow().is_none() => CLIENT_DISCONNECTED_REASON,
             result => relay_end_reason(&self.carried, result),
         });
     }
 }
 
-impl Drop for StreamRecord {
+impl Drop for TcpStreamLogRecord {
     fn drop(&mut self) {
         let Some(lines) = &self.worker.access_log else { return };
         lines.add(&Entry {
@@ -606,7 +611,7 @@ pub(crate) fn report_early_rejection(
 ) -> HeaderValue {
     let row = refusal.row();
     worker.metrics.reject(row.reason);
-    let id = RequestId::of(&HeaderMap::new(), || worker.random(), |_| false).id;
+    let id = RequestId::with_trace(&HeaderMap::new(), || worker.random(), |_| false).id;
     if worker.failures.wants(row.status, worker.deadlines.last_tick_time()) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         worker.failures.add(FailedRequest {

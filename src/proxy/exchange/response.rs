@@ -1,4 +1,4 @@
-//! Builds the client's response from an endpoint's response, a local response or an error.
+//! Builds the client's response from an endpoint's response, a locally generated response or an error.
 //!
 //! The route's response policies are applied in all three cases.
 
@@ -77,11 +77,11 @@ impl RequestContext {
         let mut response = match outcome {
             Ok(Outcome::Endpoint(endpoint)) => {
                 // The connection cannot be reused while part of the request body is unread.
-                close |= endpoint.upload.as_ref().is_some_and(|upload| !upload.is_read());
+                close |= endpoint.upload.as_ref().is_some_and(|upload| !upload.is_fully_read());
                 self.respond_from_endpoint(client, endpoint)
             }
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
-            Ok(Outcome::Local(response)) => self.respond_by_route(client, response),
+            Ok(Outcome::Local(response)) => self.respond_from_action_or_policy(client, response),
             Err(error) => self.respond_with_error(client, &error, request),
         };
         if close {
@@ -97,11 +97,11 @@ impl RequestContext {
     ) -> Response<Box<ResponseBody>> {
         let EndpointResponse { mut head, mut exchange, limit, upload } = endpoint;
         let mut lines = exchange.pooled.connection().and_then(Connection::take_lines);
-        self.finish_endpoint_head(&mut head, lines.as_mut());
+        self.prepare_endpoint_response_head(&mut head, lines.as_mut());
         let web = self.web.take().filter(|web| web.translate_response(&mut head.headers));
         let length = exchange.pooled.data_left();
         if length.is_none() && is_event_stream(&head) {
-            self.record.begin_stream();
+            self.record.count_as_long_lived_stream();
         }
         // gRPC compresses individual messages, so HTTP compression does not apply.
         let compressor = match &self.policies {
@@ -110,10 +110,10 @@ impl RequestContext {
             }
             _ => None,
         };
-        let mut body = ResponseBody::endpoint(exchange, limit, upload, client, self).with_grpc_web(web);
+        let mut body = ResponseBody::from_endpoint(exchange, limit, upload, client, self).with_grpc_web(web);
         body.lines = lines;
         if let Some(compressor) = compressor {
-            body = body.compressed(compressor);
+            body = body.with_compressor(compressor);
         }
         Response::from_parts(head, body)
     }
@@ -124,14 +124,14 @@ impl RequestContext {
         mut head: response::Parts,
         opened: UpgradedConnection,
     ) -> ClientResponse {
-        self.finish_endpoint_head(&mut head, None);
+        self.prepare_endpoint_response_head(&mut head, None);
         upgrade::restore_upgrade_headers(&mut head.headers, &opened);
-        self.record.begin_stream();
+        self.record.count_as_long_lived_stream();
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
         (Response::from_parts(head, ResponseBody::empty(client)), Some(Box::new(tunnel)))
     }
 
-    fn finish_endpoint_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
+    fn prepare_endpoint_response_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {
         self.record.record_endpoint_response(head.status);
         self.record.record_grpc_status(&head.headers);
         match lines {
@@ -143,21 +143,22 @@ impl RequestContext {
             head.headers.remove(header::CONTENT_LENGTH);
         }
         if head.status.is_server_error() {
-            // The id lets an operator find the request with `gogate failures`.
-            head.headers.entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
+            // Add the request id to the error response, so that an operator can find the request with
+            // `gogate failures`.
+            head.headers.entry(X_REQUEST_ID).or_insert_with(|| self.request_id().clone());
         }
         if let Some(policies) = &self.policies {
-            policies.finish(&mut head.headers);
+            policies.apply_response_policies(&mut head.headers);
         }
     }
 
-    fn respond_by_route(
+    fn respond_from_action_or_policy(
         mut self,
         client: &Rc<Client>,
         mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
         self.record.record_local_response(response.status());
-        response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.id().clone());
+        response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.request_id().clone());
         self.respond_locally(client, response)
     }
 
@@ -168,7 +169,7 @@ impl RequestContext {
         self.record.record_error(&row);
         let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri.host()).unwrap_or_default();
-        self.note_failure(Target { host, path: request.uri.path() }, row.status);
+        self.mark_for_failure_log(Target { host, path: request.uri.path() }, row.status);
         client.worker.metrics.reject(row.reason);
         if row.blame == Blame::Upstream {
             tracing::debug!(reason = row.reason, service = %self.record.metrics.names().1, "request failed");
@@ -183,15 +184,15 @@ impl RequestContext {
     ) -> Response<Box<ResponseBody>> {
         self.count_failure(client, error, request);
         let mut response = if self.is_grpc {
-            error.grpc_response(self.id()).map(LocalBody::Full)
+            error.grpc_response(self.request_id()).map(LocalBody::Full)
         } else if self.prefers_html {
-            let mut page = error.page(self.id()).map(LocalBody::Full);
+            let mut page = error.page(self.request_id()).map(LocalBody::Full);
             if let Some(policies) = &self.policies {
-                policies.apply_error_page(&mut page, error, self.id());
+                policies.apply_error_page(&mut page, error, self.request_id());
             }
             page
         } else {
-            error.response(self.id()).map(LocalBody::Full)
+            error.response(self.request_id()).map(LocalBody::Full)
         };
         self.record.record_grpc_status(response.headers());
         if let Some(web) = self.web.take() {
@@ -206,8 +207,8 @@ impl RequestContext {
         mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
         if let Some(policies) = &self.policies {
-            policies.finish(response.headers_mut());
+            policies.apply_response_policies(response.headers_mut());
         }
-        response.map(|body| ResponseBody::local(body, client, self))
+        response.map(|body| ResponseBody::from_local_body(body, client, self))
     }
 }

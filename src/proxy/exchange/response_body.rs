@@ -37,7 +37,8 @@ use crate::proxy::{
 /// The body of a response. It is always boxed, because it is large and is moved often.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
-    /// Raw header lines that bypass the header map. They are used only for HTTP/1 clients.
+    /// Unparsed response header lines, which are copied directly to an HTTP/1 client to avoid building a
+    /// `HeaderMap`.
     pub(crate) lines: Option<FieldLines>,
     content: BodySource,
     client: Rc<Client>,
@@ -46,7 +47,8 @@ pub(crate) struct ResponseBody {
     /// The encoding to which frames are translated for a gRPC-Web client.
     web: Option<GrpcWeb>,
     compressor: Option<Box<Compressor>>,
-    /// Reports the request when the body is dropped. After an upgrade, the tunnel owns the record instead.
+    /// Writes the request's metrics and access log entry when the body is dropped. It is `None` after an
+    /// upgrade, because the tunnel owns the record.
     record: Option<Record>,
     /// Holds the `max_in_flight` permits until the body is dropped.
     _policies: Option<Box<ResponsePolicies>>,
@@ -92,7 +94,11 @@ impl ResponseBody {
     }
 
     /// Wraps a body that the gateway has generated.
-    pub(crate) fn local(body: LocalBody, client: &Rc<Client>, context: RequestContext) -> Box<Self> {
+    pub(crate) fn from_local_body(
+        body: LocalBody,
+        client: &Rc<Client>,
+        context: RequestContext,
+    ) -> Box<Self> {
         let content = match body {
             LocalBody::Full(bytes) => BodySource::Full(Some(bytes)),
             LocalBody::Stream(stream) => BodySource::Stream(stream),
@@ -106,7 +112,7 @@ impl ResponseBody {
     }
 
     /// Wraps an endpoint's body, with `limit` as its idle timeout and deadline.
-    pub(crate) fn endpoint(
+    pub(crate) fn from_endpoint(
         exchange: UpstreamExchange,
         limit: Limit,
         upload: Option<Rc<Upload>>,
@@ -128,7 +134,7 @@ impl ResponseBody {
         self
     }
 
-    pub(crate) fn compressed(mut self: Box<Self>, compressor: Compressor) -> Box<Self> {
+    pub(crate) fn with_compressor(mut self: Box<Self>, compressor: Compressor) -> Box<Self> {
         self.compressor = Some(Box::new(compressor));
         self
     }
@@ -142,11 +148,11 @@ impl ResponseBody {
     }
 
     /// Aborts the response because its source failed or timed out.
-    fn source_failed<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
+    fn abort_on_source_error<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
         self.record_end_reason(record::UPSTREAM_ABORTED_REASON);
         if let BodySource::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
             // An expired gRPC deadline is the client's choice, so it does not count as an endpoint failure.
-            if grpc::is_over(limit.until) {
+            if grpc::is_deadline_expired(limit.until) {
                 return self.abort(cx, ErrorKind::TimedOut);
             }
             exchange.selected.failed("it did not end its response");
@@ -196,21 +202,25 @@ impl ResponseBody {
         }
     }
 
-    /// Polls for the next frame, after compression.
-    fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
-        let Some(mut compressor) = self.compressor.take() else { return self.poll_content(cx) };
+    fn poll_compressed_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+        let Some(mut compressor) = self.compressor.take() else { return self.poll_uncompressed_frame(cx) };
         if compressor.should_yield() {
             self.compressor = Some(compressor);
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let polled = compressor.poll_frame(|| self.poll_content(cx));
+        let polled = compressor.poll_frame(|| self.poll_uncompressed_frame(cx));
         self.compressor = Some(compressor);
         polled
     }
 
-    /// Polls for the next frame, before compression.
-    fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+    fn poll_uncompressed_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
         let this = self;
         let (exchange, limit, wait, upload) = match &mut this.content {
             BodySource::Full(content) => {
@@ -218,7 +228,7 @@ impl ResponseBody {
             }
             BodySource::Stream(stream) => {
                 return match Pin::new(stream).poll_frame(cx) {
-                    Poll::Ready(Some(Err(error))) => this.source_failed(cx, error.kind()),
+                    Poll::Ready(Some(Err(error))) => this.abort_on_source_error(cx, error.kind()),
                     frame => frame,
                 };
             }
@@ -235,7 +245,7 @@ impl ResponseBody {
                 wait.restart();
             }
             let is_late = wait.is_over(&this.client.deadline, cx, limit);
-            return if is_late { this.source_failed(cx, ErrorKind::TimedOut) } else { Poll::Pending };
+            return if is_late { this.abort_on_source_error(cx, ErrorKind::TimedOut) } else { Poll::Pending };
         };
         wait.restart();
         let frame = match part {
@@ -248,7 +258,7 @@ impl ResponseBody {
             // The client's request body failed, so the endpoint is not at fault.
             Err(ResponseError::Body) => return this.abort(cx, ErrorKind::InvalidData),
             Ok(Some(ResponsePart::Head(_) | ResponsePart::Hints(_))) | Err(_) => {
-                return this.source_failed(cx, ErrorKind::UnexpectedEof);
+                return this.abort_on_source_error(cx, ErrorKind::UnexpectedEof);
             }
             Ok(None) => None,
         };
@@ -276,7 +286,7 @@ impl Body for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = &mut *self;
-        let Some(polled) = recovery::catch(|| this.poll_encoded(cx)) else {
+        let Some(polled) = recovery::catch_panic(|| this.poll_compressed_frame(cx)) else {
             let reason = ProxyError::Panicked.row().reason;
             this.client.worker.metrics.reject(reason);
             this.record_end_reason(reason);
@@ -293,14 +303,14 @@ impl Body for ResponseBody {
             }
         }
         match this.web {
-            Some(web) => polled.map_ok(|frame| web.frame(frame)),
+            Some(web) => polled.map_ok(|frame| web.translate_frame(frame)),
             None => polled,
         }
     }
 
     fn is_end_stream(&self) -> bool {
         if let Some(compressor) = &self.compressor {
-            return compressor.is_end();
+            return compressor.is_end_of_stream();
         }
         match &self.content {
             BodySource::Full(content) => content.as_ref().is_none_or(Bytes::is_empty),

@@ -9,7 +9,7 @@ use crate::proxy::{
     exchange::{
         client::Client,
         context::RequestContext,
-        find_route::{PreflightAmbiguity, RouteMatch, Target, host_of},
+        find_route::{PreflightAmbiguity, RouteMatch, Target, request_host},
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
@@ -34,11 +34,12 @@ pub(super) struct RoutedRequest<'a> {
     pub(super) ambiguity: Option<PreflightAmbiguity>,
     /// The target that the endpoint will receive.
     pub(super) uri: Uri,
-    /// The possible interpretations of the path, valid until a policy rewrites it.
+    /// The ways in which backend servers could decode and normalize the path. They describe the path before
+    /// any rewrite.
     pub(super) readings: PathInterpretations,
     pub(super) host: Option<HeaderValue>,
-    /// Enables the fast path: no code reads the added request headers or the response headers, so they can
-    /// bypass the header map.
+    /// Whether forwarding headers and response headers can be written as raw text instead of through a
+    /// `HeaderMap`. This fast path applies if nothing on the route inspects them.
     pub(super) is_plain: bool,
     pub(super) body_bytes_min: u64,
     pub(super) body_bytes_max: Option<u64>,
@@ -53,7 +54,7 @@ pub(super) struct RoutedRequest<'a> {
 
 impl<'a> RoutedRequest<'a> {
     /// Finds the route, and determines the request's body size limit and deadlines.
-    pub(super) fn find(
+    pub(super) fn from_route_lookup(
         client: &Client,
         view: &'a View,
         parts: &mut Parts,
@@ -62,8 +63,8 @@ impl<'a> RoutedRequest<'a> {
     ) -> Result<Self, ProxyError> {
         let routing = &*view.table.routing;
         headers::remove_underscore_aliases(&mut parts.headers);
-        let host = host_of(parts);
-        let target = Target::of(parts, host.as_ref())?;
+        let host = request_host(parts);
+        let target = Target::from_request(parts, host.as_ref())?;
         let routes = view.table.routes(client.listener.id).ok_or(ProxyError::NoRoute)?;
         let RouteMatch { index, uri, readings, ambiguity } = target.route(routing, routes)?;
         let (route, policies) = (&routing.routes[index], routes.policies(index));
@@ -77,7 +78,7 @@ impl<'a> RoutedRequest<'a> {
         if policies.is_some_and(|policies| policies.accepts_grpc_web()) {
             context.translate_grpc_web(&mut parts.headers);
         }
-        let call_time = if context.is_grpc { grpc::timeout(&parts.headers) } else { None };
+        let call_time = if context.is_grpc { grpc::parse_timeout(&parts.headers) } else { None };
         let after = |time| context.record.started + time;
         Ok(Self {
             route,
@@ -93,43 +94,43 @@ impl<'a> RoutedRequest<'a> {
             grpc_deadline: call_time.map(after),
             // Detect a protocol upgrade now, because the headers listed in `Connection` are removed after
             // routing.
-            upgrade: upgrade::requested(parts),
+            upgrade: upgrade::requested_upgrade(parts),
             is_preflight: policy::is_preflight(&parts.method, &parts.headers),
         })
     }
 
     /// Selects the request id, removes hop-by-hop and reserved headers, and adds the forwarding headers.
-    pub(super) fn prepare_head(
+    pub(super) fn prepare_request_headers(
         &mut self,
         client: &Client,
         view: &View,
         parts: &mut Parts,
         context: &mut RequestContext,
     ) -> Result<(), ProxyError> {
-        let (trusted, host) = (view.table.trusts(client.address), self.host.as_ref());
+        let (trusted, host) = (view.table.is_trusted_proxy(client.address), self.host.as_ref());
         if let Some(policies) = self.policies {
-            let new = || RequestId::of(&HeaderMap::new(), || client.worker.random(), |_| false).id;
-            if let Some(id) = policies.request_id(&parts.headers, trusted, context.id(), new) {
-                context.set_id(id);
+            let new = || RequestId::with_trace(&HeaderMap::new(), || client.worker.random(), |_| false).id;
+            if let Some(id) = policies.request_id(&parts.headers, trusted, context.request_id(), new) {
+                context.set_request_id(id);
             }
         }
         let trusted_proxies = &view.table.routing.trusted_proxies;
         let vouched = trusted.then(|| context.record.client_address(&parts.headers, trusted_proxies));
         if !self.route.reserved_fields.is_empty() {
-            policy::strip(&mut parts.headers, &self.route.reserved_fields);
+            policy::remove_reserved_headers(&mut parts.headers, &self.route.reserved_fields);
         }
         self.is_plain = !trusted
             && self.policies.is_none()
             && self.ambiguity.is_none()
             && forwards_without_reading_headers(self.route, view);
         if self.is_plain {
-            headers::clean_request(&mut parts.headers, &context.request_id, false);
+            headers::sanitize_request_headers(&mut parts.headers, &context.request_id, false);
         } else {
             let fields = ClientFields { peer: &client.peer, request_id: &context.request_id, host };
             headers::prepare_request(&mut parts.headers, fields, vouched);
         }
         if view.table.routing.forwarded {
-            headers::add_forwarded(&mut parts.headers, &client.peer, host);
+            headers::append_forwarded_header(&mut parts.headers, &client.peer, host);
         }
         match host {
             Some(host) if parts.uri.authority().is_some() => {
@@ -139,7 +140,8 @@ impl<'a> RoutedRequest<'a> {
             // HTTP/1.0 clients may omit `Host`, but HTTP/1.1 to the endpoint requires it.
             None => drop(parts.headers.insert(header::HOST, HeaderValue::from_static(""))),
         }
-        // The origin check needs the client's host and scheme from the forwarding headers set above.
+        // Reject a cross-origin request whose CORS preflight may have been approved by a different route.
+        // This check reads `X-Forwarded-Host` and `X-Forwarded-Proto`, so they must be set first.
         if self.ambiguity == Some(PreflightAmbiguity::RequiresSameOrigin)
             && origin::is_cross_origin(&parts.headers)
         {

@@ -13,7 +13,7 @@ use std::{
 use arc_swap::ArcSwap;
 
 use crate::proxy::{
-    policy::{PasswordCache, Passwords},
+    policy::{PasswordCache, PasswordVerifier},
     routing::{table::RoutingTable, view::View},
     upstream::{LocalUpstream, forbidden::Forbidden, target::Target},
     worker::Worker,
@@ -26,7 +26,7 @@ pub(crate) struct NodeState {
     /// The number of open client connections on this node.
     pub(crate) connections: Arc<AtomicUsize>,
     /// The thread pool that verifies passwords.
-    pub(crate) passwords: Passwords,
+    pub(crate) passwords: PasswordVerifier,
     pub(crate) forbidden: Arc<Forbidden>,
 }
 
@@ -61,9 +61,9 @@ impl Server {
         next
     }
 
-    /// Returns whether a slow connect may have reached a different service. A stopped container's address can
-    /// be reassigned to a new container, which then answers the retransmitted SYN.
-    pub(crate) fn may_have_reached_other_service(
+    /// Returns whether the endpoint's address may have been reassigned during a slow TCP connect. A new
+    /// container can receive a stopped container's address and answer the retransmitted SYN.
+    pub(crate) fn address_may_have_been_reassigned(
         &self,
         upstream: &LocalUpstream,
         target: &Target,

@@ -49,8 +49,8 @@ impl ClientStream {
         self.session.borrow_mut().watch(self.id, cx)
     }
 
-    /// Returns when the connection last sent response data, if this stream is only queued behind other
-    /// streams.
+    /// Returns the time at which the HTTP/2 connection last sent response data. Returns `None` unless this
+    /// stream is only waiting for other streams to send.
     pub(crate) fn send_queue_progressed_at(&self) -> Option<Instant> {
         self.session.borrow().send_queue_progressed_at(self.id)
     }
@@ -69,7 +69,8 @@ impl ClientStream {
 
     /// Sends an informational (1xx) response.
     pub(crate) fn send_informational(&self, status: StatusCode, fields: &HeaderMap) {
-        // A reset is ignored here, because reading the body reports it.
+        // Ignore the error if the client has reset the stream, because reading the request body reports the
+        // reset.
         let _ = self.session.borrow_mut().send_fields(self.id, Some(status), fields, false);
     }
 
@@ -82,7 +83,8 @@ impl ClientStream {
     /// Ends the response, with trailers if there are any.
     pub(crate) fn send_trailers(&self, trailers: &HeaderMap) -> Result<(), Reset> {
         if trailers.is_empty() {
-            // Some clients treat an empty header block as a malformed frame.
+            // Without trailers, end the stream with an empty DATA frame, because some clients reject an empty
+            // HEADERS frame.
             return self.send_data(Bytes::new(), true).map(drop);
         }
         self.session.borrow_mut().send_fields(self.id, None, trailers, true)
@@ -93,7 +95,7 @@ impl ClientStream {
         self.session.borrow_mut().reset(self.id, code);
     }
 
-    /// Reports the request as malformed, after its response.
+    /// Marks the request as malformed in the HTTP/2 session. Call this after sending the error response.
     pub(crate) fn report_malformed(&self) {
         self.session.borrow_mut().report_malformed(self.id);
     }

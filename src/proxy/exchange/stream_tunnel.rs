@@ -62,7 +62,8 @@ impl<'a> StreamRelay<'a> {
             if self.poll(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
-            // After the endpoint has half-closed, only a socket error reveals that it has disconnected.
+            // End the tunnel if an endpoint that had half-closed has now disconnected. Its socket is no
+            // longer read, so only a socket error reveals the disconnect.
             if self.down.has_ended && watch.gone(cx).is_some() {
                 return Poll::Ready(Ok(()));
             }
@@ -92,9 +93,11 @@ impl<'a> StreamRelay<'a> {
 
     /// Transfers bytes until both directions have ended. Returns an error if either side has disconnected.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Read from the endpoint first, because its last bytes are still readable when writing to it fails.
+        // Relay from the endpoint first, so that its final bytes reach the client even if writing to the
+        // endpoint then fails.
         let down = if self.down.has_ended { Poll::Ready(Ok(())) } else { self.poll_endpoint_to_client(cx) };
-        // Poll the client even if sending to it failed, because its last message may arrive with its reset.
+        // Relay from the client even if the other direction has failed, because the client's last message may
+        // arrive together with its RST_STREAM.
         if !self.up.has_ended {
             self.up.has_ended = self.poll_client_to_endpoint(cx)?.is_ready();
         }
@@ -102,11 +105,10 @@ impl<'a> StreamRelay<'a> {
         if self.up.has_ended && self.down.has_ended {
             return Poll::Ready(Ok(()));
         }
-        self.stream.watch_unsent_bytes(cx).map_err(reset_error)?;
+        self.stream.watch_unsent_bytes(cx).map_err(stream_reset_to_io_error)?;
         Poll::Pending
     }
 
-    /// Copies from the client to the endpoint.
     fn poll_client_to_endpoint(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             while !self.up.pending.is_empty() {
@@ -133,14 +135,15 @@ impl<'a> StreamRelay<'a> {
         }
     }
 
-    /// Copies from the endpoint to the client.
     fn poll_endpoint_to_client(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             if !self.down.pending.is_empty() {
                 self.unsent = self.down.pending.len();
-                self.stream.send_data(std::mem::take(&mut self.down.pending), false).map_err(reset_error)?;
+                self.stream
+                    .send_data(std::mem::take(&mut self.down.pending), false)
+                    .map_err(stream_reset_to_io_error)?;
             }
-            let unsent = self.stream.watch_unsent_bytes(cx).map_err(reset_error)?;
+            let unsent = self.stream.watch_unsent_bytes(cx).map_err(stream_reset_to_io_error)?;
             let sent = (std::mem::replace(&mut self.unsent, unsent) - unsent) as u64;
             self.client.listener.bytes_out.add(sent);
             self.carried.down.set(self.carried.down.get() + sent);
@@ -149,13 +152,13 @@ impl<'a> StreamRelay<'a> {
             }
             let buffers = &self.client.worker.buffers;
             if ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.pending, usize::MAX))? == 0 {
-                self.stream.send_data(Bytes::new(), true).map_err(reset_error)?;
+                self.stream.send_data(Bytes::new(), true).map_err(stream_reset_to_io_error)?;
                 return Poll::Ready(Ok(()));
             }
         }
     }
 }
 
-fn reset_error(_: Reset) -> io::Error {
+fn stream_reset_to_io_error(_: Reset) -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }

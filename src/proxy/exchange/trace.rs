@@ -65,7 +65,7 @@ struct ChildSpan {
 enum SpanOperation {
     /// An attempt to reach an endpoint. It has no outcome if the request was cancelled first.
     Attempt { endpoint: Arc<str>, outcome: Option<Result<StatusCode, &'static str>> },
-    /// A remote call by the policy of this kind.
+    /// A remote call made by a policy. The string is the policy's type.
     Policy(&'static str),
 }
 
@@ -74,7 +74,7 @@ enum SpanOperation {
 pub(crate) struct PolicySpan(Rc<Trace>);
 
 /// The fields that differ between the spans of one request.
-struct SpanParts {
+struct SpanFields {
     span: u64,
     parent: Option<u64>,
     kind: SpanKind,
@@ -87,9 +87,9 @@ struct SpanParts {
 }
 
 impl Trace {
-    /// Starts a trace with the new id `span`, or returns `None` if the request is not sampled. `samples`
-    /// decides from the low half of a client's trace id whether this node records that trace.
-    pub(crate) fn begin(
+    /// Starts a trace whose server span has the id `span`, or returns `None` if the request is not sampled.
+    /// The `samples` callback makes the sampling decision from the low 64 bits of the client's trace id.
+    pub(crate) fn start_if_sampled(
         request_id: &RequestId,
         headers: &HeaderMap,
         span: u64,
@@ -98,8 +98,8 @@ impl Trace {
         let (context, parent) = match request_id.generated_trace_context() {
             Some(begun) => (begun, None),
             None => {
-                let incoming =
-                    TraceContext::of(headers).filter(|incoming| samples(incoming.trace_id_low_bits()))?;
+                let incoming = TraceContext::from_headers(headers)
+                    .filter(|incoming| samples(incoming.trace_id_low_bits()))?;
                 (TraceContext { span, ..incoming }, Some(incoming.span))
             }
         };
@@ -114,13 +114,14 @@ impl Trace {
         })
     }
 
-    /// Starts an attempt's span with the new id `span`. Returns the trace context to send to the endpoint.
+    /// Starts the span of an upstream attempt, with `span` as its id. Returns the trace context to send to
+    /// the endpoint.
     pub(crate) fn begin_attempt(&self, span: u64, endpoint: &Arc<str>) -> TraceContext {
-        self.begin_child(span, SpanOperation::Attempt { endpoint: Arc::clone(endpoint), outcome: None });
+        self.begin_child_span(span, SpanOperation::Attempt { endpoint: Arc::clone(endpoint), outcome: None });
         TraceContext { span, ..self.context }
     }
 
-    pub(crate) fn end_attempt(&self, result: Result<StatusCode, &'static str>) {
+    pub(crate) fn end_attempt_span(&self, result: Result<StatusCode, &'static str>) {
         if let Some(ChildSpan { operation: SpanOperation::Attempt { outcome, .. }, ended, .. }) =
             self.children.borrow_mut().last_mut()
         {
@@ -128,14 +129,14 @@ impl Trace {
         }
     }
 
-    /// Starts a policy's span with the new id `span`.
+    /// Starts the span of a policy's remote call, with `span` as its id.
     pub(crate) fn begin_policy_span(self: &Rc<Self>, span: u64, policy: &'static str) -> PolicySpan {
-        self.begin_child(span, SpanOperation::Policy(policy));
+        self.begin_child_span(span, SpanOperation::Policy(policy));
         self.current_parent.set(span);
         PolicySpan(Rc::clone(self))
     }
 
-    fn begin_child(&self, span: u64, operation: SpanOperation) {
+    fn begin_child_span(&self, span: u64, operation: SpanOperation) {
         let (parent, started) = (self.current_parent.get(), Instant::now());
         self.children.borrow_mut().push(ChildSpan { span, parent, operation, started, ended: None });
     }
@@ -163,8 +164,8 @@ impl Trace {
                 SpanOperation::Attempt { endpoint, outcome } => {
                     let outcome = outcome.unwrap_or(Err("no_response"));
                     if outcome.is_ok() && Some(index) == last {
-                        // The last attempt supplied the response, so its span includes the transfer of the
-                        // body.
+                        // Extend the span of the last upstream attempt to the end of the request, so that it
+                        // includes the transfer of the response body.
                         until = request.entry.total;
                     }
                     let is_error = outcome.map_or(true, |status| status.as_u16() >= 400);
@@ -174,7 +175,7 @@ impl Trace {
                 }
             };
             let (span, parent, from) = (child.span, Some(child.parent), since(child.started));
-            spans.push(self.span_data(SpanParts {
+            spans.push(self.span_data(SpanFields {
                 span,
                 parent,
                 kind,
@@ -188,7 +189,7 @@ impl Trace {
         spans
     }
 
-    fn server_span(&self, request: &FinishedRequest<'_>) -> SpanParts {
+    fn server_span(&self, request: &FinishedRequest<'_>) -> SpanFields {
         let FinishedRequest { entry, grpc_status, error, .. } = request;
         let text = |bytes: &[u8]| {
             String::from_utf8_lossy(&bytes[..bytes.len().min(ATTRIBUTE_BYTES_MAX)]).into_owned()
@@ -231,7 +232,7 @@ impl Trace {
                 name = call.to_owned();
             }
         }
-        SpanParts {
+        SpanFields {
             span: self.context.span,
             parent: self.parent,
             kind: SpanKind::Server,
@@ -243,7 +244,7 @@ impl Trace {
         }
     }
 
-    fn span_data(&self, parts: SpanParts) -> SpanData {
+    fn span_data(&self, parts: SpanFields) -> SpanData {
         let id = |span: u64| SpanId::from_bytes(span.to_be_bytes());
         let trace = TraceId::from_bytes(self.context.trace.to_be_bytes());
         let flags = TraceFlags::new(self.context.flags);

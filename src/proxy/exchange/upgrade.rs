@@ -35,7 +35,8 @@ const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 #[derive(Debug)]
 pub(crate) struct UpgradeRequest {
     pub(crate) protocols: HeaderValue,
-    /// The expected `Sec-WebSocket-Accept` if the gateway generated the key. Otherwise the client checks it.
+    /// The `Sec-WebSocket-Accept` value that the endpoint must return. It is `None` if the client supplied
+    /// `Sec-WebSocket-Key` and verifies the response itself.
     accept: Option<HeaderValue>,
 }
 
@@ -64,31 +65,34 @@ pub(crate) struct Tunnel {
 
 /// Converts an HTTP/2 WebSocket request (RFC 8441) into an HTTP/1.1 upgrade.
 pub(crate) fn convert_extended_connect(headers: &mut HeaderMap) {
-    set_headers(headers, HeaderValue::from_static("websocket"));
+    set_upgrade_headers(headers, HeaderValue::from_static("websocket"));
     if let Ok(key) = HeaderValue::try_from(BASE64.encode(rand::random::<[u8; 16]>())) {
         headers.insert(header::SEC_WEBSOCKET_KEY, key);
     }
 }
 
-/// Returns whether this is a converted extended CONNECT. Only the gateway can add `Upgrade` to such a
-/// request.
+/// Returns whether this is an HTTP/2 WebSocket request (RFC 8441) that the gateway has converted to an
+/// HTTP/1.1 upgrade. HTTP/2 clients cannot send the `Upgrade` header themselves.
 pub(crate) fn is_extended_connect(parts: &Parts) -> bool {
-    Capabilities::of(parts.version).tunnels == Some(TunnelMechanism::ExtendedConnect)
+    Capabilities::for_http_version(parts.version).tunnels == Some(TunnelMechanism::ExtendedConnect)
         && parts.headers.contains_key(header::UPGRADE)
 }
 
 /// Returns the upgrade to request from the endpoint, or `None` for an ordinary request.
-pub(crate) fn requested(parts: &Parts) -> Option<UpgradeRequest> {
-    if !parts.headers.contains_key(header::UPGRADE) || Capabilities::of(parts.version).tunnels.is_none() {
+pub(crate) fn requested_upgrade(parts: &Parts) -> Option<UpgradeRequest> {
+    if !parts.headers.contains_key(header::UPGRADE)
+        || Capabilities::for_http_version(parts.version).tunnels.is_none()
+    {
         return None;
     }
     let connection = parts.headers.get_all(header::CONNECTION);
-    if !connection.iter().flat_map(tokens).any(|token| token.eq_ignore_ascii_case(b"upgrade")) {
+    if !connection.iter().flat_map(comma_separated_tokens).any(|token| token.eq_ignore_ascii_case(b"upgrade"))
+    {
         return None;
     }
-    let offered = |token: &&[u8]| !token.is_empty() && !is_http(token);
+    let offered = |token: &&[u8]| !token.is_empty() && !is_http_version_token(token);
     let all = parts.headers.get_all(header::UPGRADE);
-    let allowed: Vec<&[u8]> = all.iter().flat_map(tokens).filter(offered).collect();
+    let allowed: Vec<&[u8]> = all.iter().flat_map(comma_separated_tokens).filter(offered).collect();
     if allowed.is_empty() {
         return None;
     }
@@ -103,13 +107,13 @@ fn websocket_accept(key: &HeaderValue) -> Option<HeaderValue> {
     HeaderValue::try_from(BASE64.encode(hash)).ok()
 }
 
-pub(crate) fn set_headers(headers: &mut HeaderMap, protocols: HeaderValue) {
+pub(crate) fn set_upgrade_headers(headers: &mut HeaderMap, protocols: HeaderValue) {
     headers.insert(header::UPGRADE, protocols);
     headers.insert(header::CONNECTION, UPGRADE);
 }
 
 /// Takes over the endpoint's connection after a 101. Returns `None` if that upgrade was not requested.
-pub(crate) fn open(
+pub(crate) fn take_upgraded_connection(
     requested: Option<UpgradeRequest>,
     response: &HeaderMap,
     exchange: UpstreamExchange,
@@ -133,16 +137,16 @@ fn accepted_protocols(response: &HeaderMap, requested: &UpgradeRequest) -> Optio
     let mut fields = response.get_all(header::UPGRADE).iter();
     let (Some(granted), None) = (fields.next(), fields.next()) else { return None };
     let was_requested = |protocol: &[u8]| {
-        tokens(&requested.protocols).any(|requested| requested.eq_ignore_ascii_case(protocol))
+        comma_separated_tokens(&requested.protocols).any(|requested| requested.eq_ignore_ascii_case(protocol))
     };
-    tokens(granted).all(was_requested).then(|| granted.clone())
+    comma_separated_tokens(granted).all(was_requested).then(|| granted.clone())
 }
 
 /// Restores the upgrade headers of a 101 response after hop-by-hop headers have been removed.
 pub(crate) fn restore_upgrade_headers(headers: &mut HeaderMap, opened: &UpgradedConnection) {
     // A 1xx response must not have a length (RFC 9110, section 8.6).
     headers.remove(header::CONTENT_LENGTH);
-    set_headers(headers, opened.protocols.clone());
+    set_upgrade_headers(headers, opened.protocols.clone());
 }
 
 /// Turns a 101 into the 200 that opens a WebSocket over HTTP/2.
@@ -185,12 +189,12 @@ pub(crate) async fn relay_http2_tunnel(client: &Client, stream: &ClientStream, t
     drop(exchange);
 }
 
-fn tokens(list: &HeaderValue) -> impl Iterator<Item = &[u8]> {
+fn comma_separated_tokens(list: &HeaderValue) -> impl Iterator<Item = &[u8]> {
     list.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii)
 }
 
 /// Returns whether an upgrade token names an HTTP version, such as `h2c` or `HTTP/2.0`.
-fn is_http(protocol: &[u8]) -> bool {
+fn is_http_version_token(protocol: &[u8]) -> bool {
     let name = protocol.split(|byte| *byte == b'/').next().unwrap_or(protocol);
     [&b"h2c"[..], b"h2", b"h3", b"http"].iter().any(|http| name.eq_ignore_ascii_case(http))
 }
@@ -207,7 +211,8 @@ mod tests {
             let name = header::HeaderName::try_from(*name).unwrap();
             request.headers_mut().append(name, value.parse().unwrap());
         }
-        requested(&request.into_parts().0).map(|requested| requested.protocols.to_str().unwrap().to_owned())
+        requested_upgrade(&request.into_parts().0)
+            .map(|requested| requested.protocols.to_str().unwrap().to_owned())
     }
 
     #[test]
@@ -227,10 +232,10 @@ mod tests {
             assert_eq!(requested_protocols(fields).as_deref(), expected, "{fields:?}");
         }
         let mut parts = Request::new(()).into_parts().0;
-        set_headers(&mut parts.headers, HeaderValue::from_static("websocket"));
-        assert!(requested(&parts).is_some());
+        set_upgrade_headers(&mut parts.headers, HeaderValue::from_static("websocket"));
+        assert!(requested_upgrade(&parts).is_some());
         parts.version = Version::HTTP_10;
-        assert!(requested(&parts).is_none());
+        assert!(requested_upgrade(&parts).is_none());
     }
 
     #[test]
@@ -259,7 +264,7 @@ mod tests {
         convert_extended_connect(&mut parts.headers);
         // This key and its hash are the example from RFC 6455.
         parts.headers.insert(header::SEC_WEBSOCKET_KEY, "dGhlIHNhbXBsZSBub25jZQ==".parse().unwrap());
-        let requested = requested(&parts).unwrap();
+        let requested = requested_upgrade(&parts).unwrap();
         for (accept, expected) in
             [(Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), true), (Some("x"), false), (None, false)]
         {

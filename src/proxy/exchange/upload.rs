@@ -36,7 +36,7 @@ use crate::{
 /// Maximum number of body bytes that are buffered for a retry until the endpoint responds.
 const REPLAY_BYTES_MAX: usize = 64 << 10;
 
-const NOT_BASE64: ProxyError = ProxyError::Malformed("the request body is not base64");
+const INVALID_BASE64_ERROR: ProxyError = ProxyError::Malformed("the request body is not base64");
 
 #[derive(Debug)]
 pub(crate) struct Upload {
@@ -50,7 +50,7 @@ pub(crate) struct Upload {
     /// The minimum upload rate. Without it, only the idle timeout applies.
     min_rate: Option<MinimumRate>,
     idle: Duration,
-    /// The timeout for the response head, from the end of the body.
+    /// How long to wait for the response head after the request body has been sent.
     response_timeout: Duration,
     begun: Cell<bool>,
     ended: Cell<bool>,
@@ -126,11 +126,11 @@ impl Upload {
     }
 
     /// Buffers up to [`REPLAY_BYTES_MAX`] bytes until the endpoint responds, so that the request can be retried.
-    pub(crate) fn keep_for_retry(&self) {
+    pub(crate) fn enable_replay_buffer(&self) {
         *self.replay.borrow_mut() = Some(ReplayBuffer::default());
     }
 
-    pub(crate) fn decode_base64(&self) {
+    pub(crate) fn enable_base64_decoding(&self) {
         *self.text.borrow_mut() = Some(Base64Decoder::default());
     }
 
@@ -139,7 +139,8 @@ impl Upload {
         if let Some(replay) = &mut *self.replay.borrow_mut() {
             replay.sent = 0;
         }
-        // The buffered bytes are replayed first, so the upload is not waiting for the client.
+        // A new attempt starts by sending the buffered body bytes, so it is not waiting for data from the
+        // client.
         self.waits.set(false);
         *self.endpoint.borrow_mut() = Some(Rc::clone(selected.endpoint()));
     }
@@ -149,8 +150,8 @@ impl Upload {
         self.has_progressed.take()
     }
 
-    /// Returns the timeout for the current wait: for the client's data, the endpoint's reading, or the
-    /// response.
+    /// Returns the timeout for the upload's current state: waiting for the client to send, for the endpoint
+    /// to read, or for the response head.
     pub(crate) fn timeout(&self) -> Duration {
         match self.min_rate() {
             _ if self.has_ended() => self.response_timeout,
@@ -159,14 +160,15 @@ impl Upload {
         }
     }
 
-    /// Stops buffering and lifts the minimum rate, because the endpoint has responded.
+    /// Records that the endpoint has responded, which stops buffering the body for retries and enforcing the
+    /// minimum upload rate.
     pub(crate) fn mark_responded(&self) {
         self.is_responded.set(true);
-        self.replay.borrow_mut().take_if(|replay| replay.is_sent());
+        self.replay.borrow_mut().take_if(|replay| replay.is_fully_replayed());
     }
 
     /// Returns whether the whole body has been read from the client.
-    pub(crate) fn is_read(&self) -> bool {
+    pub(crate) fn is_fully_read(&self) -> bool {
         self.ended.get()
     }
 
@@ -198,7 +200,7 @@ impl Upload {
     /// Takes the buffered bytes that the current endpoint has not received yet.
     fn take_unsent_replay_bytes(&self) -> Option<Bytes> {
         let mut replay = self.replay.borrow_mut();
-        let replay = replay.as_mut().filter(|replay| !replay.is_sent())?;
+        let replay = replay.as_mut().filter(|replay| !replay.is_fully_replayed())?;
         let bytes = Bytes::copy_from_slice(&replay.bytes[replay.sent..]);
         replay.sent = replay.bytes.len();
         self.has_progressed.set(true);
@@ -213,7 +215,7 @@ impl Upload {
 
     /// Marks the start of a wait for the client's data. The waiting time counts against the minimum upload
     /// rate.
-    fn begin_client_wait(&self) {
+    fn begin_waiting_for_client(&self) {
         if !self.waits.replace(true)
             && let Some(min_rate) = self.min_rate()
         {
@@ -222,8 +224,8 @@ impl Upload {
         }
     }
 
-    /// Returns the minimum rate, which no longer applies after the response because the stream may be
-    /// interactive.
+    /// Returns the minimum upload rate to enforce. Returns `None` once the endpoint has responded, because a
+    /// bidirectional stream may pause legitimately.
     fn min_rate(&self) -> Option<&MinimumRate> {
         self.min_rate.as_ref().filter(|_| !self.is_responded.get())
     }
@@ -240,13 +242,13 @@ impl StreamingBody for Upload {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
         let Poll::Ready(frame) = self.incoming.poll_frame(cx) else {
-            self.begin_client_wait();
+            self.begin_waiting_for_client();
             return Poll::Pending;
         };
         self.has_progressed.set(true);
         if self.waits.replace(false)
             && let Some(min_rate) = self.min_rate()
-            && !min_rate.end_wait(self.client.worker.deadlines.coarse_now())
+            && !min_rate.charge_client_wait_time(self.client.worker.deadlines.coarse_now())
         {
             return self.fail(ProxyError::RequestTimeout);
         }
@@ -262,8 +264,8 @@ impl StreamingBody for Upload {
                 frame
             }
             Some(Err(error)) => return self.fail(error),
-            None if self.text.borrow().as_ref().is_some_and(|text| !text.is_at_group_boundary()) => {
-                return self.fail(NOT_BASE64);
+            None if self.text.borrow().as_ref().is_some_and(|text| !text.is_at_base64_group_boundary()) => {
+                return self.fail(INVALID_BASE64_ERROR);
             }
             None => {
                 self.start_mirrored_request();
@@ -274,10 +276,10 @@ impl StreamingBody for Upload {
         if let (Some(data), Some(text)) = (frame.data_ref(), &mut *self.text.borrow_mut()) {
             match text.decode(data) {
                 // Check for truncated base64 now, because the body is not polled again after its last chunk.
-                Some(decoded) if text.is_at_group_boundary() || !self.incoming.has_ended() => {
+                Some(decoded) if text.is_at_base64_group_boundary() || !self.incoming.has_ended() => {
                     frame = Frame::data(decoded);
                 }
-                _ => return self.fail(NOT_BASE64),
+                _ => return self.fail(INVALID_BASE64_ERROR),
             }
         }
         if let Some(replay) = self.replay.take() {
@@ -316,7 +318,7 @@ impl StreamingBody for Upload {
     }
 
     fn has_ended(&self) -> bool {
-        self.ended.get() && self.replay.borrow().as_ref().is_none_or(ReplayBuffer::is_sent)
+        self.ended.get() && self.replay.borrow().as_ref().is_none_or(ReplayBuffer::is_fully_replayed)
     }
 
     fn is_replayable(&self) -> bool {
@@ -326,7 +328,7 @@ impl StreamingBody for Upload {
 
 impl ReplayBuffer {
     /// Returns whether all buffered bytes have been sent to the current endpoint.
-    fn is_sent(&self) -> bool {
+    fn is_fully_replayed(&self) -> bool {
         self.sent == self.bytes.len()
     }
 
@@ -352,7 +354,7 @@ impl MinimumRate {
 
     /// Ends a wait for the client's data and subtracts its duration from the client's time credit. Returns
     /// `false` if the credit ran out, which means that the upload is too slow.
-    fn end_wait(&self, now: Instant) -> bool {
+    fn charge_client_wait_time(&self, now: Instant) -> bool {
         let waited = now.saturating_duration_since(self.waits_since.get());
         let left = self.credit.get().checked_sub(waited);
         self.credit.set(left.unwrap_or_default());

@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderName};
 
 use crate::{
     config::document::TrustedProxy,
-    proxy::head::networks::{Networks, number},
+    proxy::head::networks::{Networks, address_to_u128},
 };
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -23,8 +23,8 @@ pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 pub(crate) struct TrustedProxies {
     ipv4: Networks,
     ipv6: Networks,
-    /// The configured trusted proxies, longest network prefix first. Empty if none limits its trusted headers
-    /// with the `sets` option.
+    /// The trusted proxies with their networks, longest prefix first, for looking up which forwarding headers
+    /// a proxy may set. Empty if all proxies are trusted for all headers.
     entries: Vec<(Networks, TrustedProxy)>,
 }
 
@@ -68,10 +68,11 @@ pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &Truste
     let has_x_forwarded_for = headers.contains_key(X_FORWARDED_FOR);
     let mut hops =
         header_items_reversed(headers, if has_x_forwarded_for { X_FORWARDED_FOR } else { FORWARDED });
-    // Stop at an item that is not an address, because the items before it come from an unknown source.
-    while let Some(hop) =
-        hops.next().and_then(|item| if has_x_forwarded_for { parse(item) } else { parse_for_parameter(item) })
-    {
+    // Walk the forwarding chain backwards from the nearest proxy. Stop at an entry that is not an IP address,
+    // because earlier entries come from an unknown source.
+    while let Some(hop) = hops.next().and_then(|item| {
+        if has_x_forwarded_for { parse_ip_ignoring_port(item) } else { parse_forwarded_for_address(item) }
+    }) {
         address = hop;
         if !trusted.contains(address) {
             return address;
@@ -87,16 +88,16 @@ fn header_items_reversed(headers: &HeaderMap, name: HeaderName) -> impl Iterator
 }
 
 /// Returns the element of the `Forwarded` header (RFC 7239) that describes `client`.
-pub(crate) fn forwarded_for(headers: &HeaderMap, client: IpAddr) -> Option<&[u8]> {
-    header_items_reversed(headers, FORWARDED).find(|item| parse_for_parameter(item) == Some(client))
+pub(crate) fn forwarded_element_for_client(headers: &HeaderMap, client: IpAddr) -> Option<&[u8]> {
+    header_items_reversed(headers, FORWARDED).find(|item| parse_forwarded_for_address(item) == Some(client))
 }
 
-fn parse_for_parameter(item: &[u8]) -> Option<IpAddr> {
-    parse(parameter(item, b"for")?)
+fn parse_forwarded_for_address(item: &[u8]) -> Option<IpAddr> {
+    parse_ip_ignoring_port(forwarded_parameter(item, b"for")?)
 }
 
 /// Returns a parameter, such as `for`, from one element of the `Forwarded` header, without its quotes.
-pub(crate) fn parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+pub(crate) fn forwarded_parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     item.split(|byte| *byte == b';').find_map(|pair| {
         let (key, value) = pair.trim_ascii().split_at_checked(name.len())?;
         let value = value.strip_prefix(b"=").filter(|_| key.eq_ignore_ascii_case(name))?;
@@ -108,13 +109,13 @@ pub(crate) fn parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
 /// subscriber can use any address in that prefix.
 pub(crate) fn client_network_key(address: IpAddr) -> u128 {
     match address.to_canonical() {
-        address @ IpAddr::V4(_) => number(address),
+        address @ IpAddr::V4(_) => address_to_u128(address),
         IpAddr::V6(address) => address.to_bits() >> 64 << 64 | 1,
     }
 }
 
-/// Parses an IP address, ignoring the port that some proxies append.
-fn parse(item: &[u8]) -> Option<IpAddr> {
+/// Parses an IP address from a forwarding header, ignoring the port that some proxies append.
+fn parse_ip_ignoring_port(item: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(item).ok()?;
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let address = bare.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|address| address.ip()));

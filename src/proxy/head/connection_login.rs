@@ -9,17 +9,17 @@ const CONNECTION_AUTH_SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"
 
 /// Returns whether the request uses a connection-based authentication scheme.
 pub(crate) fn is_sent(request: &HeaderMap) -> bool {
-    has_connection_scheme(request, &header::AUTHORIZATION)
+    has_connection_auth_scheme(request, &header::AUTHORIZATION)
 }
 
 /// Returns whether the response is a challenge for connection-based authentication.
 pub(crate) fn is_wanted(status: StatusCode, response: &HeaderMap) -> bool {
-    status == StatusCode::UNAUTHORIZED && has_connection_scheme(response, &header::WWW_AUTHENTICATE)
+    status == StatusCode::UNAUTHORIZED && has_connection_auth_scheme(response, &header::WWW_AUTHENTICATE)
 }
 
-/// Checks every comma-separated item, because one header may contain several challenges (RFC 9110, section
-/// 11.6.1).
-fn has_connection_scheme(headers: &HeaderMap, field: &HeaderName) -> bool {
+/// Returns whether the header names a connection-based authentication scheme, such as NTLM. One header may
+/// list several challenges (RFC 9110, section 11.6.1).
+fn has_connection_auth_scheme(headers: &HeaderMap, field: &HeaderName) -> bool {
     let values = headers.get_all(field).iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).any(|challenge| {
         let scheme = challenge.trim_ascii_start().split(|byte| *byte == b' ').next().unwrap_or_default();

@@ -4,39 +4,40 @@ use http::{HeaderMap, HeaderValue, header::COOKIE};
 
 /// The value of the first cookie with this name.
 pub(crate) fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
-    pairs(headers).find_map(|pair| value_of(pair, name))
+    cookie_pairs(headers).find_map(|pair| value_if_named(pair, name))
 }
 
-/// Removes every cookie whose name a service could parse as `name`, except an exact match with the value
-/// `kept`.
+/// Removes all cookies called `name`, including variant spellings that lenient parsers accept. A cookie with
+/// exactly this name and the value `kept` is preserved.
 pub(crate) fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {
     remove_if(headers, |pair| {
-        may_contain_cookie_named(pair, name) && (kept.is_none() || value_of(pair, name) != kept)
+        may_contain_cookie_named(pair, name) && (kept.is_none() || value_if_named(pair, name) != kept)
     });
 }
 
 /// Removes all cookies except those with the value `kept`.
-pub(crate) fn remove_all(headers: &mut HeaderMap, kept: Option<&[u8]>) {
+pub(crate) fn remove_all_except(headers: &mut HeaderMap, kept: Option<&[u8]>) {
     remove_if(headers, |pair| kept.is_none() || pair.splitn(2, |byte| *byte == b'=').nth(1) != kept);
 }
 
 fn remove_if(headers: &mut HeaderMap, should_remove: impl Fn(&[u8]) -> bool) {
-    if !pairs(headers).any(&should_remove) {
+    if !cookie_pairs(headers).any(&should_remove) {
         return;
     }
-    let left: Vec<&[u8]> = pairs(headers).filter(|pair| !pair.is_empty() && !should_remove(pair)).collect();
+    let left: Vec<&[u8]> =
+        cookie_pairs(headers).filter(|pair| !pair.is_empty() && !should_remove(pair)).collect();
     match HeaderValue::try_from(left.join(&b"; "[..])) {
         Ok(left) if !left.is_empty() => headers.insert(COOKIE, left),
         _ => headers.remove(COOKIE),
     };
 }
 
-fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+fn cookie_pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let pairs = headers.get_all(COOKIE).iter().flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
     pairs.map(<[u8]>::trim_ascii)
 }
 
-fn value_of<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
+fn value_if_named<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
     pair.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
 }
 
@@ -44,7 +45,7 @@ fn value_of<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
 /// before `=`, ignore case, split at commas or spaces, or read `.` as `_` (PHP).
 fn may_contain_cookie_named(pair: &[u8], name: &str) -> bool {
     let plain = |byte: &u8| if *byte == b'.' { b'_' } else { byte.to_ascii_lowercase() };
-    // Skip the text after the last `=`, which cannot be a name.
+    // Look for the cookie name in front of each `=`.
     pair.split(|byte| *byte == b'=').rev().skip(1).any(|before| {
         let word = before.trim_ascii_end().rsplit(|byte| b", \t".contains(byte)).next().unwrap_or_default();
         word.iter().map(plain).eq(name.as_bytes().iter().map(plain))

@@ -36,8 +36,8 @@ const TIMEOUT_DIGITS_MAX: usize = 8;
 /// milliseconds and use a cached clock.
 const DEADLINE_TOLERANCE: Duration = Duration::from_millis(5);
 
-pub(crate) fn is_call(parts: &Parts) -> bool {
-    Capabilities::of(parts.version).carries_grpc
+pub(crate) fn is_grpc_request(parts: &Parts) -> bool {
+    Capabilities::for_http_version(parts.version).carries_grpc
         && parts.method == Method::POST
         && parts.headers.get(header::CONTENT_TYPE).is_some_and(|kind| {
             let rest = kind.as_bytes().strip_prefix(b"application/grpc");
@@ -46,7 +46,7 @@ pub(crate) fn is_call(parts: &Parts) -> bool {
 }
 
 /// Parses the `grpc-timeout` header.
-pub(crate) fn timeout(headers: &HeaderMap) -> Option<Duration> {
+pub(crate) fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
     let (unit, digits) = headers.get(GRPC_TIMEOUT)?.as_bytes().split_last()?;
     let (_, unit) = TIMEOUT_UNITS.iter().find(|(name, _)| name == unit)?;
     let is_number = (1..=TIMEOUT_DIGITS_MAX).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
@@ -64,14 +64,15 @@ pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
     }
 }
 
-/// Returns whether the deadline may have passed by the service's clock. The service's stream reset often
-/// arrives before the gateway's own timer fires.
-pub(crate) fn is_over(until: Option<Instant>) -> bool {
+/// Returns whether a gRPC deadline has passed or is about to. The tolerance is needed because the service
+/// often resets the stream just before the gateway's own timer fires.
+pub(crate) fn is_deadline_expired(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() + DEADLINE_TOLERANCE >= until)
 }
 
-/// The status of a call whose response has only an HTTP status (grpc/grpc, doc/http-grpc-status-mapping.md).
-pub(crate) fn status_of_http(status: u16) -> u8 {
+/// Maps an HTTP status to a gRPC status, for responses without `grpc-status` (grpc/grpc,
+/// doc/http-grpc-status-mapping.md).
+pub(crate) fn status_from_http_status(status: u16) -> u8 {
     match status {
         400 => 13,
         401 => 16,
@@ -82,7 +83,7 @@ pub(crate) fn status_of_http(status: u16) -> u8 {
     }
 }
 
-/// The trailers of a call that its service has ended without a status.
+/// Builds the error trailers for a gRPC response that ended without `grpc-status`.
 pub(crate) fn missing_status_trailers() -> HeaderMap {
     HeaderMap::from_iter([
         (GRPC_STATUS, HeaderValue::from_static("2")),
@@ -91,7 +92,7 @@ pub(crate) fn missing_status_trailers() -> HeaderMap {
 }
 
 /// Parses `grpc-status` from response headers or trailers.
-pub(crate) fn status(fields: &HeaderMap) -> Option<u8> {
+pub(crate) fn parse_status(fields: &HeaderMap) -> Option<u8> {
     let status = fields.get(GRPC_STATUS)?.to_str().ok()?.parse().ok()?;
     // gRPC defines only the status codes 0 to 16.
     (status <= 16).then_some(status)
@@ -115,7 +116,7 @@ mod tests {
             ("1s", None),
         ] {
             let mut headers = HeaderMap::from_iter([(GRPC_TIMEOUT, HeaderValue::from_static(text))]);
-            let read = timeout(&headers);
+            let read = parse_timeout(&headers);
             assert_eq!(read.is_some(), expected.is_some(), "{text}");
             if let Some(left) = read {
                 set_timeout(&mut headers, left);

@@ -11,7 +11,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 
 use crate::proxy::framing::field_lines::FieldLines;
 use crate::proxy::head::{
-    client_address::{FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_for, parameter},
+    client_address::{
+        FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_element_for_client, forwarded_parameter,
+    },
     trace_context::{self, TRACEPARENT, TraceContext},
 };
 
@@ -50,7 +52,7 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 #[derive(Debug, Clone)]
 pub(crate) struct Peer {
     pub(crate) ip: HeaderValue,
-    /// `None` for a plaintext connection.
+    /// The details of the client's TLS handshake, or `None` for a plaintext connection.
     pub(crate) tls: Option<Rc<ClientTls>>,
 }
 
@@ -84,13 +86,13 @@ impl ClientFields<'_> {
         put(X_FORWARDED_FOR, &peer.ip);
         put(X_REAL_IP, &peer.ip);
         put(X_FORWARDED_PROTO, &peer.scheme());
-        put(X_FORWARDED_PORT, &client_port(host, &peer.scheme()));
+        put(X_FORWARDED_PORT, &port_requested_by_client(host, &peer.scheme()));
         host.inspect(|host| put(X_FORWARDED_HOST, host));
-        self.each_gateway_header(put);
+        self.for_each_gateway_header(put);
     }
 
     /// Emits the client certificate and request id headers, which are added even behind a trusted proxy.
-    fn each_gateway_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
+    fn for_each_gateway_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
         if let Some(certificate) = self.peer.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
             put(X_FORWARDED_CLIENT_CERT, certificate);
         }
@@ -105,7 +107,7 @@ impl ClientFields<'_> {
 impl Peer {
     pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
         let ip = match address {
-            // Avoid `Display`, because it is slow and this runs for every connection.
+            // Format an IPv4 address by hand, because `Display` is slow and this runs for every connection.
             IpAddr::V4(address) => {
                 let mut text = Vec::with_capacity(16);
                 for number in address.octets() {
@@ -127,12 +129,12 @@ impl Peer {
 impl RequestId {
     /// Keeps the client's request id and trace context if they are well-formed, and generates them otherwise.
     /// `samples` decides from the low 64 bits of a new trace id whether the trace is recorded.
-    pub(crate) fn of(
+    pub(crate) fn with_trace(
         headers: &HeaderMap,
         mut random: impl FnMut() -> u64,
         samples: impl FnOnce(u64) -> bool,
     ) -> Self {
-        let client_id = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes()));
+        let client_id = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_request_id(id.as_bytes()));
         let mut traces = headers.get_all(TRACEPARENT).iter();
         let is_one = traces.next().is_some_and(|trace| trace_context::is_well_formed(trace.as_bytes()));
         let traced = is_one && traces.next().is_none();
@@ -142,10 +144,11 @@ impl RequestId {
         let later = if traced || headers.get_all(TRACEPARENT).iter().count() > 1 {
             None
         } else {
-            TraceContext::of(headers)
+            TraceContext::from_headers(headers)
         };
-        // A generated request id equals the trace id, so both headers share one allocation.
-        let mut text = BytesMut::with_capacity(trace_context::LENGTH);
+        // Generate a `traceparent` value. Its trace id doubles as the generated request id, so that both
+        // headers share one allocation.
+        let mut text = BytesMut::with_capacity(trace_context::TRACEPARENT_LENGTH);
         text.put_slice(b"00-");
         text.put_slice(&hex(random()));
         let last = random();
@@ -165,7 +168,8 @@ impl RequestId {
     /// Keeps or generates a request id when tracing is disabled. The client's trace headers are forwarded
     /// unchanged.
     pub(crate) fn without_trace(headers: &HeaderMap, mut random: impl FnMut() -> u64) -> Self {
-        let client_id = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_id(id.as_bytes())).cloned();
+        let client_id =
+            headers.get(X_REQUEST_ID).filter(|id| is_well_formed_request_id(id.as_bytes())).cloned();
         let made = || {
             let id = [hex(random()), hex(random())];
             HeaderValue::from_bytes(id.as_flattened()).unwrap_or(HTTP)
@@ -203,19 +207,22 @@ fn hex(value: u64) -> [u8; 16] {
     text
 }
 
-pub(crate) fn is_well_formed_id(id: &[u8]) -> bool {
+pub(crate) fn is_well_formed_request_id(id: &[u8]) -> bool {
     let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:+/=@|;~".contains(byte);
     (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(allowed)
 }
 
-// === requests ===
-
 /// Removes the forwarding headers that a trusted proxy does not set itself, because its client could have
 /// forged them. Call this before anything reads the headers.
-pub(crate) fn remove_untrusted_forwarding(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
+pub(crate) fn remove_untrusted_forwarding_headers(
+    headers: &mut HeaderMap,
+    peer: IpAddr,
+    trusted: &TrustedProxies,
+) {
     let Some(sets) = trusted.headers_set_by_proxy(peer) else { return };
     let is_set = |name: &str| sets.iter().any(|set| set == name);
-    // A proxy that sets `Forwarded` may pass on the client's `X-Forwarded-For` unchecked.
+    // Keep `X-Forwarded-For` as the source of the client's address, unless the proxy sets `Forwarded`. Such a
+    // proxy may pass on a forged `X-Forwarded-For` unchecked.
     let names_client = |name: &str| X_FORWARDED_FOR == name && !sets.contains(&FORWARDED);
     remove_if(headers, |name| {
         (name.starts_with(X_FORWARDED) || FORWARDED == name) && !is_set(name) && !names_client(name)
@@ -229,7 +236,7 @@ pub(crate) fn host_name(headers: &HeaderMap) -> &str {
 
 pub(crate) fn without_port(host: &str) -> &str {
     match host.rfind(':') {
-        // An IPv6 address keeps its colons.
+        // Strip the port at the last colon, unless that colon is inside a bracketed IPv6 address.
         Some(colon) if !host[colon..].contains(']') => &host[..colon],
         _ => host,
     }
@@ -245,17 +252,17 @@ pub(crate) fn is_https(headers: &HeaderMap) -> bool {
 pub(crate) fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouched: Option<IpAddr>) {
     // Reserve once to avoid repeated reallocation.
     headers.reserve(ADDED_HEADERS_MAX);
-    clean_request(headers, fields.request_id, vouched.is_some());
+    sanitize_request_headers(headers, fields.request_id, vouched.is_some());
     let Some(client) = vouched else { return fields.add_to(headers) };
     extend_trusted_forwarding_headers(headers, fields.peer, client, fields.host);
-    fields.each_gateway_header(|name, value| _ = headers.append(name, value.clone()));
+    fields.for_each_gateway_header(|name, value| _ = headers.append(name, value.clone()));
 }
 
 /// Like [`prepare_request`], but does not add the [`ClientFields`]. Forwarding headers remain only if
 /// `is_trusted` is set.
-pub(crate) fn clean_request(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
+pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
     let chunked = headers.contains_key(header::TRANSFER_ENCODING);
-    let takes_trailers = takes_trailers(headers);
+    let takes_trailers = accepts_trailers(headers);
     remove_hop_by_hop(headers);
     if chunked {
         headers.insert(header::TRANSFER_ENCODING, CHUNKED);
@@ -281,7 +288,7 @@ pub(crate) fn clean_request(headers: &mut HeaderMap, request_id: &RequestId, is_
 
 /// Returns the port in `host`, or the scheme's default port. The listener's port is not used, because it may
 /// differ behind a load balancer or a container's port mapping.
-fn client_port(host: Option<&HeaderValue>, scheme: &HeaderValue) -> HeaderValue {
+fn port_requested_by_client(host: Option<&HeaderValue>, scheme: &HeaderValue) -> HeaderValue {
     let named = host.and_then(|host| {
         let colon = memchr::memrchr(b':', host.as_bytes())?;
         let port = &host.as_bytes()[colon + 1..];
@@ -292,7 +299,7 @@ fn client_port(host: Option<&HeaderValue>, scheme: &HeaderValue) -> HeaderValue 
 }
 
 /// Returns whether the client accepts trailers (RFC 9110, section 10.1.4).
-pub(crate) fn takes_trailers(headers: &HeaderMap) -> bool {
+pub(crate) fn accepts_trailers(headers: &HeaderMap) -> bool {
     headers.get(header::TE).is_some_and(|te| has_token(te.as_bytes(), b"trailers"))
 }
 
@@ -304,7 +311,7 @@ fn extend_trusted_forwarding_headers(
     host: Option<&HeaderValue>,
 ) {
     if !headers.contains_key(X_FORWARDED_FOR) && headers.contains_key(FORWARDED) {
-        translate_forwarded(headers, client);
+        translate_forwarded_to_x_forwarded(headers, client);
     }
     headers.append(X_FORWARDED_FOR, peer.ip.clone());
     // Always overwrite `X-Real-IP` with the resolved address. Many proxies pass that header on from their
@@ -315,15 +322,15 @@ fn extend_trusted_forwarding_headers(
         headers.entry(X_FORWARDED_HOST).or_insert(host.clone());
     }
     if !headers.contains_key(X_FORWARDED_PORT) {
-        let port = client_port(headers.get(X_FORWARDED_HOST), &scheme);
+        let port = port_requested_by_client(headers.get(X_FORWARDED_HOST), &scheme);
         headers.insert(X_FORWARDED_PORT, port);
     }
 }
 
 /// Derives the `X-Forwarded-*` headers, which most services read, from a `Forwarded` header.
-fn translate_forwarded(headers: &mut HeaderMap, client: IpAddr) {
-    let Some(item) = forwarded_for(headers, client) else { return };
-    let forwarded = |name| HeaderValue::from_bytes(parameter(item, name)?).ok();
+fn translate_forwarded_to_x_forwarded(headers: &mut HeaderMap, client: IpAddr) {
+    let Some(item) = forwarded_element_for_client(headers, client) else { return };
+    let forwarded = |name| HeaderValue::from_bytes(forwarded_parameter(item, name)?).ok();
     let (proto, host) = (forwarded(b"proto"), forwarded(b"host"));
     for (name, value) in [(X_FORWARDED_PROTO, proto), (X_FORWARDED_HOST, host)] {
         if let Some(value) = value {
@@ -336,7 +343,7 @@ fn translate_forwarded(headers: &mut HeaderMap, client: IpAddr) {
 }
 
 /// Appends this hop to the `Forwarded` header (RFC 7239).
-pub(crate) fn add_forwarded(headers: &mut HeaderMap, peer: &Peer, host: Option<&HeaderValue>) {
+pub(crate) fn append_forwarded_header(headers: &mut HeaderMap, peer: &Peer, host: Option<&HeaderValue>) {
     let mut text = Vec::with_capacity(96);
     // An IPv6 address must be quoted because it contains colons.
     let ip = peer.ip.as_bytes();
@@ -362,7 +369,7 @@ pub(crate) fn remove_underscore_aliases(headers: &mut HeaderMap) {
     let underscored = headers.keys().filter(|name| name.as_str().contains('_'));
     let aliases = underscored.filter(|name| {
         let name = name.as_str().replace('_', "-");
-        is_protected(&name) || headers.contains_key(&*name)
+        is_protected_header(&name) || headers.contains_key(&*name)
     });
     let aliases: Vec<HeaderName> = aliases.cloned().collect();
     for name in aliases {
@@ -372,10 +379,10 @@ pub(crate) fn remove_underscore_aliases(headers: &mut HeaderMap) {
 
 /// Returns whether `name` is a protected header spelled with underscores.
 fn is_underscore_alias(name: &str) -> bool {
-    name.contains('_') && is_protected(&name.replace('_', "-"))
+    name.contains('_') && is_protected_header(&name.replace('_', "-"))
 }
 
-fn is_protected(name: &str) -> bool {
+fn is_protected_header(name: &str) -> bool {
     name.starts_with(X_FORWARDED) || PROTECTED_HEADERS.iter().any(|known| known.as_str() == name)
 }
 
@@ -410,8 +417,6 @@ static PROTECTED_HEADERS: [HeaderName; 20] = [
     header::VIA,
 ];
 
-// === trailers ===
-
 /// Headers that control decoding, caching or forwarding. Like [`PROTECTED_HEADERS`], they are removed from
 /// trailers.
 static FORBIDDEN_TRAILERS: [HeaderName; 5] = [
@@ -426,10 +431,8 @@ static FORBIDDEN_TRAILERS: [HeaderName; 5] = [
 /// (RFC 9110, section 6.5.1).
 pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
     let is_known = |name: &str| FORBIDDEN_TRAILERS.iter().any(|known| known.as_str() == name);
-    remove_if(trailers, |name| is_known(name) || is_protected(name) || is_underscore_alias(name));
+    remove_if(trailers, |name| is_known(name) || is_protected_header(name) || is_underscore_alias(name));
 }
-
-// === responses ===
 
 /// Removes hop-by-hop headers from an endpoint's response and adds `Via`.
 pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
@@ -481,12 +484,12 @@ fn is_hop_by_hop(name: &[u8]) -> bool {
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::CONNECTION) {
-        remove_named_in_connection(headers);
+        remove_headers_listed_in_connection(headers);
     }
     remove_if(headers, |name| is_hop_by_hop(name.as_bytes()));
 }
 
-fn remove_named_in_connection(headers: &mut HeaderMap) {
+fn remove_headers_listed_in_connection(headers: &mut HeaderMap) {
     let header::Entry::Occupied(connection) = headers.entry(header::CONNECTION) else { return };
     let (_, values) = connection.remove_entry_mult();
     let mut named: Vec<HeaderName> = Vec::new();
@@ -529,7 +532,7 @@ mod tests {
             headers.append(*name, HeaderValue::from_static(value));
         }
         let peer = Peer { ip: HeaderValue::from_static("192.0.2.7"), tls: None };
-        let id = RequestId::of(&headers, || 0xabc, |_| true);
+        let id = RequestId::with_trace(&headers, || 0xabc, |_| true);
         let host = headers.get(header::HOST).cloned();
         prepare_request(
             &mut headers,
@@ -655,7 +658,7 @@ mod tests {
         ] {
             let peer = Peer { ip: HeaderValue::from_static(ip), tls: None };
             let mut headers = HeaderMap::new();
-            add_forwarded(&mut headers, &peer, Some(&HeaderValue::from_static("a:80")));
+            append_forwarded_header(&mut headers, &peer, Some(&HeaderValue::from_static("a:80")));
             assert_eq!(header_values(&headers, "forwarded"), [expected]);
         }
     }
@@ -674,15 +677,16 @@ mod tests {
 
     #[test]
     fn ids_and_traces_are_kept_if_well_formed_and_generated_otherwise() {
-        const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let headers = prepared_headers(&[("x-request-id", "order-7"), ("traceparent", TRACE)], None);
+        const SAMPLE_TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let headers =
+            prepared_headers(&[("x-request-id", "order-7"), ("traceparent", SAMPLE_TRACEPARENT)], None);
         assert_eq!(header_values(&headers, "x-request-id"), ["order-7"]);
-        assert_eq!(header_values(&headers, "traceparent"), [TRACE]);
-        let later: &'static str = (TRACE.replacen("00", "01", 1) + "-more").leak();
+        assert_eq!(header_values(&headers, "traceparent"), [SAMPLE_TRACEPARENT]);
+        let later: &'static str = (SAMPLE_TRACEPARENT.replacen("00", "01", 1) + "-more").leak();
         let headers = prepared_headers(&[("traceparent", later), ("tracestate", "a=1")], None);
         assert_eq!(
             (header_values(&headers, "traceparent"), header_values(&headers, "tracestate")),
-            (vec![TRACE.into()], vec!["a=1".into()])
+            (vec![SAMPLE_TRACEPARENT.into()], vec!["a=1".into()])
         );
         let headers = prepared_headers(&[("x-request-id", "a b\"<"), ("traceparent", "00-zz")], None);
         let id = header_values(&headers, "x-request-id").remove(0);

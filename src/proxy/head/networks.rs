@@ -10,7 +10,7 @@ pub(crate) struct Networks(Box<[(u128, u128)]>);
 
 impl Networks {
     pub(crate) fn new<'a>(networks: impl IntoIterator<Item = &'a IpNetwork>) -> Self {
-        let mut ranges: Vec<_> = networks.into_iter().map(range).collect();
+        let mut ranges: Vec<_> = networks.into_iter().map(address_range).collect();
         ranges.sort_unstable();
         ranges.dedup_by(|next, range| {
             let joined = next.0 <= range.1;
@@ -23,21 +23,21 @@ impl Networks {
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        let address = number(address);
+        let address = address_to_u128(address);
         let after = self.0.partition_point(|(first, _)| *first <= address);
         after > 0 && self.0[after - 1].1 >= address
     }
 }
 
-fn range(network: &IpNetwork) -> (u128, u128) {
+fn address_range(network: &IpNetwork) -> (u128, u128) {
     let bits: u32 = if network.address.is_ipv4() { 32 } else { 128 };
     let free = bits.saturating_sub(u32::from(network.prefix));
-    let first = number(network.address);
+    let first = address_to_u128(network.address);
     (first, first | 1u128.checked_shl(free).map_or(u128::MAX, |size| size - 1))
 }
 
 /// Converts an address to an integer, mapping IPv4 into IPv6.
-pub(crate) fn number(address: IpAddr) -> u128 {
+pub(crate) fn address_to_u128(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
         IpAddr::V6(address) => address.to_bits(),

@@ -33,8 +33,9 @@ const NO_PREFLIGHT_HEADERS: [&str; 21] = [
     "user-agent",
     "via",
 ];
-const SAFE_VALUE_BYTES_MAX: usize = 128;
-const FORM_TYPES: [&str; 3] = ["application/x-www-form-urlencoded", "multipart/form-data", "text/plain"];
+const SAFELISTED_VALUE_BYTES_MAX: usize = 128;
+const SAFELISTED_CONTENT_TYPES: [&str; 3] =
+    ["application/x-www-form-urlencoded", "multipart/form-data", "text/plain"];
 
 /// Returns whether the request is cross-origin. `headers` must already contain `X-Forwarded-Host` and
 /// `X-Forwarded-Proto`.
@@ -44,10 +45,11 @@ pub(crate) fn is_cross_origin(headers: &HeaderMap) -> bool {
         return true;
     }
     match headers.get(header::ORIGIN) {
-        // Browsers send `Origin` with every WebSocket handshake and every state-changing request.
+        // A request without `Origin` is treated as same-origin, because browsers send the header with every
+        // WebSocket handshake and every state-changing request.
         None => false,
-        // `Origin: null` comes from sandboxed pages, but also from same-origin forms with
-        // `Referrer-Policy: no-referrer`.
+        // Treat `Origin: null` as cross-origin unless `Sec-Fetch-Site` shows otherwise. Sandboxed pages send
+        // it, but so do same-origin forms with `Referrer-Policy: no-referrer`.
         Some(origin) if origin == "null" => site.is_none(),
         Some(origin) => !origin.to_str().is_ok_and(|origin| is_same_origin(origin, headers)),
     }
@@ -67,8 +69,8 @@ fn is_same_origin(origin: &str, headers: &HeaderMap) -> bool {
         .is_some_and(|host| host.strip_suffix(port).unwrap_or(host).eq_ignore_ascii_case(authority))
 }
 
-/// Returns the names in `Access-Control-Request-Headers`, except those that [`headers_needing_preflight`] ignores in
-/// the actual request.
+/// Returns the header names in a CORS preflight's `Access-Control-Request-Headers`, except safelisted and
+/// browser-controlled headers.
 pub(crate) fn headers_listed_in_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
     let lists = headers.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS).iter();
     let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
@@ -91,7 +93,7 @@ fn needs_preflight(name: &HeaderName) -> bool {
 fn is_safelisted_content_type(value: &HeaderValue) -> bool {
     let is_safe = |byte: &u8| !b"\"():<>?@[\\]{}".contains(byte);
     let media_type = value.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
-    value.len() <= SAFE_VALUE_BYTES_MAX
+    value.len() <= SAFELISTED_VALUE_BYTES_MAX
         && value.as_bytes().iter().all(is_safe)
-        && FORM_TYPES.iter().any(|known| media_type.eq_ignore_ascii_case(known.as_bytes()))
+        && SAFELISTED_CONTENT_TYPES.iter().any(|known| media_type.eq_ignore_ascii_case(known.as_bytes()))
 }

@@ -14,7 +14,7 @@ use crate::config::{
 
 /// The result of [`normalize`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NormalPath<'a> {
+pub(crate) struct NormalizedPath<'a> {
     /// The normalized path, which always begins with `/`. The `*` target of OPTIONS is never normalized.
     pub(crate) text: Cow<'a, str>,
     /// Whether the path contains `%2F`, which requires a route with `allow_encoded_slash`.
@@ -35,9 +35,9 @@ pub(crate) struct PathInterpretations {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BadPath;
 
-impl NormalPath<'_> {
+impl NormalizedPath<'_> {
     /// Builds a request target from this path and `query`.
-    pub(crate) fn target(self, query: Option<&str>) -> Result<Uri, InvalidUri> {
+    pub(crate) fn into_uri_with_query(self, query: Option<&str>) -> Result<Uri, InvalidUri> {
         let target = match query {
             Some(query) => format!("{}?{query}", self.text),
             None => self.text.into_owned(),
@@ -51,46 +51,47 @@ impl NormalPath<'_> {
 ///
 /// Rejects NUL, invalid percent-encoding, and dot segments that only some endpoints would see: those next to
 /// an encoded slash or backslash, before a servlet parameter (`..;`), or encoded more than once.
-pub(crate) fn normalize(path: &str) -> Result<NormalPath<'_>, BadPath> {
+pub(crate) fn normalize(path: &str) -> Result<NormalizedPath<'_>, BadPath> {
     if is_normal(path.as_bytes()) {
-        return Ok(NormalPath { text: path.into(), encoded_slash: false });
+        return Ok(NormalizedPath { text: path.into(), encoded_slash: false });
     }
     let (decoded, encoded_slash) = normalize_escapes(path).map_err(|_| BadPath)?;
     if decoded.split('/').any(hides_a_dot_segment) {
         return Err(BadPath);
     }
-    Ok(NormalPath { text: remove_dot_segments(&decoded).into(), encoded_slash })
+    Ok(NormalizedPath { text: remove_dot_segments(&decoded).into(), encoded_slash })
 }
 
 impl PathInterpretations {
     /// Returns whether the predicate holds for every way in which a service could interpret the path. `path`
     /// must be the original path.
-    pub(crate) fn all(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn all_interpretations_satisfy(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
         if self.all.is_empty() { holds(path) } else { self.all.iter().all(|reading| holds(reading)) }
     }
 
     /// Returns the normalized path. `path` must be the original path.
-    pub(crate) fn normal<'a>(&'a self, path: &'a str) -> &'a str {
+    pub(crate) fn normalized_path<'a>(&'a self, path: &'a str) -> &'a str {
         self.all.first().map_or(path, String::as_str)
     }
 }
 
-/// A path is rejected if services could interpret it in more ways than this.
+/// Maximum number of distinct paths that different servers could derive from one request path. A more
+/// ambiguous path is rejected.
 const INTERPRETATIONS_MAX: usize = 32;
 
 /// Transformations that servers and frameworks apply to paths, in the order in which they would be combined.
 /// Each returns `None` if it does not apply.
-const TRANSFORMS: [fn(&str) -> Option<String>; 7] = [
-    decoded_again,
+const PATH_TRANSFORMS: [fn(&str) -> Option<String>; 7] = [
+    percent_decode_again,
     |path| path.contains("%2F").then(|| path.replace("%2F", "/")),
     |path| path.contains("%5C").then(|| path.replace("%5C", "/")),
-    without_parameters,
-    without_dots,
+    strip_segment_parameters,
+    remove_single_dot_segments,
     without_authority,
     |path| path.contains("//").then(|| merge_slashes(path)),
 ];
-/// The number of leading [`TRANSFORMS`] that can decode an encoded slash.
-const SLASH_DECODING_TRANSFORMS: usize = 2;
+/// The number of leading [`PATH_TRANSFORMS`] that can decode an encoded slash.
+const SLASH_DECODING_TRANSFORM_COUNT: usize = 2;
 
 /// Returns every way in which a service could interpret `path`. If `encoded_slashes` is set, this includes
 /// decoding `%2F` to a slash.
@@ -105,7 +106,7 @@ pub(crate) fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<Pa
     if !is_resolved && literal != all[0] {
         all.push(literal);
     }
-    for transform in &TRANSFORMS[if encoded_slashes { 0 } else { SLASH_DECODING_TRANSFORMS }..] {
+    for transform in &PATH_TRANSFORMS[if encoded_slashes { 0 } else { SLASH_DECODING_TRANSFORM_COUNT }..] {
         let mut index = 0;
         while let Some(reading) = all.get(index) {
             if let Some(other) = transform(reading).filter(|other| !all.contains(other)) {
@@ -125,7 +126,7 @@ fn has_encoded_alphanumerics(path: &str) -> bool {
     escapes(path).flatten().any(|byte| byte.is_ascii_alphanumeric())
 }
 
-fn decoded_again(path: &str) -> Option<String> {
+fn percent_decode_again(path: &str) -> Option<String> {
     let (mut once, mut rest) = (String::with_capacity(path.len()), path);
     while let Some(index) = rest.find("%25") {
         let after = &rest[index + 3..];
@@ -140,7 +141,7 @@ fn decoded_again(path: &str) -> Option<String> {
 }
 
 /// Strips `;` parameters from each segment, as servlet containers do.
-fn without_parameters(path: &str) -> Option<String> {
+fn strip_segment_parameters(path: &str) -> Option<String> {
     let name = |segment: &'_ str| {
         let end = [segment.find(';'), segment.find("%3B")].into_iter().flatten().min();
         segment[..end.unwrap_or(segment.len())].to_owned()
@@ -149,7 +150,7 @@ fn without_parameters(path: &str) -> Option<String> {
     has_some.then(|| path.split('/').map(name).collect::<Vec<_>>().join("/"))
 }
 
-fn without_dots(path: &str) -> Option<String> {
+fn remove_single_dot_segments(path: &str) -> Option<String> {
     let mut segments: Vec<&str> = path.split('/').collect();
     if !segments.contains(&".") {
         return None;
@@ -178,9 +179,10 @@ fn merge_slashes(path: &str) -> String {
 }
 
 fn hides_a_dot_segment(segment: &str) -> bool {
-    // Fast path: a segment without any of these sequences cannot hide a dot segment.
+    // Sequences that can disguise a `.` or `..` segment, as in `..;` or `..%2F`.
     const SEGMENT_TERMINATORS: [&str; 5] = [";", "%25", "%2F", "%3B", "%5C"];
-    // A literal `.` or `..` is not hidden, because normalization resolves it.
+    // Skip decoding if the segment contains no suspicious sequence, or is a literal `.` or `..`, which
+    // normalization resolves.
     if matches!(segment, "." | "..") || !SEGMENT_TERMINATORS.iter().any(|end| segment.contains(end)) {
         return false;
     }
@@ -317,7 +319,7 @@ mod tests {
 
     #[test]
     fn normalization_is_safe_and_idempotent() {
-        const PIECES: [&str; 24] = [
+        const PATH_FRAGMENTS: [&str; 24] = [
             "/", "/", "//", ".", "..", "/.", "/..", "%2e", "%2E", "%2f", "%2F", "%5c", "\\", "%", "%25",
             "2e", "2f", "a", "%61", "%00", ";", "~", "%7e", "ä",
         ];
@@ -325,7 +327,8 @@ mod tests {
             if let Ok(path) = std::str::from_utf8(bytes) {
                 check_normalization(path);
             }
-            let choices = bytes.iter().take(24).map(|byte| PIECES[usize::from(*byte) % PIECES.len()]);
+            let choices =
+                bytes.iter().take(24).map(|byte| PATH_FRAGMENTS[usize::from(*byte) % PATH_FRAGMENTS.len()]);
             check_normalization(&choices.collect::<String>());
         });
     }

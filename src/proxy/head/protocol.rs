@@ -8,7 +8,8 @@ use crate::config::document::ServiceProtocol;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Capabilities {
     pub(crate) carries_grpc: bool,
-    /// Whether headers are text lines, which can be copied from an HTTP/1.1 response without a header map.
+    /// Whether the protocol sends headers as text lines, so that an HTTP/1.1 endpoint's response headers can
+    /// be copied without parsing.
     pub(crate) has_header_lines: bool,
     /// Whether a server can reject a request as unprocessed after it has received some of the body.
     pub(crate) can_refuse_streams: bool,
@@ -36,7 +37,7 @@ impl Capabilities {
     };
 
     #[inline]
-    pub(crate) fn of(version: Version) -> Self {
+    pub(crate) fn for_http_version(version: Version) -> Self {
         match version {
             Version::HTTP_2 => Self::HTTP_2,
             Version::HTTP_11 => Self::HTTP_11,
@@ -45,7 +46,7 @@ impl Capabilities {
     }
 
     #[inline]
-    pub(crate) fn of_service(protocol: ServiceProtocol) -> Self {
+    pub(crate) fn for_service_protocol(protocol: ServiceProtocol) -> Self {
         if protocol == ServiceProtocol::Http2 { Self::HTTP_2 } else { Self::HTTP_11 }
     }
 }

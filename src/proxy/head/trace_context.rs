@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The length of a `traceparent` value: `00-<32 hex>-<16 hex>-<2 hex>`.
-pub(crate) const LENGTH: usize = 55;
+pub(crate) const TRACEPARENT_LENGTH: usize = 55;
 
 /// The trace id, parent span id and flags of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(crate) struct TraceContext {
 
 impl TraceContext {
     /// Returns `None` if `traceparent` is missing or malformed.
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         Self::parse(headers.get(TRACEPARENT)?)
     }
 
@@ -28,7 +28,7 @@ impl TraceContext {
         Some(Self {
             trace: u128::from_str_radix(&text[3..35], 16).ok()?,
             span: u64::from_str_radix(&text[36..52], 16).ok()?,
-            flags: u8::from_str_radix(&text[53..LENGTH], 16).ok()?,
+            flags: u8::from_str_radix(&text[53..TRACEPARENT_LENGTH], 16).ok()?,
         })
     }
 
@@ -52,14 +52,14 @@ impl TraceContext {
 
 /// Returns whether `trace` is a valid `traceparent` of version 00.
 pub(crate) fn is_well_formed(trace: &[u8]) -> bool {
-    trace.len() == LENGTH && trace.starts_with(b"00-") && is_valid_in_any_version(trace)
+    trace.len() == TRACEPARENT_LENGTH && trace.starts_with(b"00-") && is_valid_in_any_version(trace)
 }
 
 /// Validates a `traceparent` of any version. Later versions may append fields (section 3.2.4). Neither id may
 /// be zero.
 fn is_valid_in_any_version(trace: &[u8]) -> bool {
-    let ends = match trace.get(LENGTH) {
-        None => trace.len() == LENGTH,
+    let ends = match trace.get(TRACEPARENT_LENGTH) {
+        None => trace.len() == TRACEPARENT_LENGTH,
         Some(next) => *next == b'-' && !trace.starts_with(b"00"),
     };
     let shape = ends && trace[2] == b'-' && trace[35] == b'-' && trace[52] == b'-';
@@ -78,10 +78,10 @@ mod tests {
 
     #[test]
     fn traceparent_round_trips_and_malformed_values_are_rejected() {
-        const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03";
-        let context = TraceContext::parse(&HeaderValue::from_static(TRACE)).unwrap();
+        const SAMPLE_TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03";
+        let context = TraceContext::parse(&HeaderValue::from_static(SAMPLE_TRACEPARENT)).unwrap();
         assert_eq!((context.span, context.is_sampled()), (0xb7ad_6b71_6920_3331, true));
-        assert_eq!(context.value(), TRACE);
+        assert_eq!(context.value(), SAMPLE_TRACEPARENT);
         for later in [
             "cc-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03",
             "01-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03-x",

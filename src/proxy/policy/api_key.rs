@@ -16,8 +16,8 @@ use crate::{
     proxy::{
         policy::{
             credential::{
-                Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential,
-                query_parameter_values,
+                AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+                query_parameter_values, www_authenticate_value,
             },
             refresher::{Refreshable, WatchedFiles},
         },
@@ -25,18 +25,18 @@ use crate::{
     },
 };
 
-/// Longer keys are rejected without being hashed.
+/// Maximum length of an API key. Longer keys are rejected without being hashed.
 const KEY_BYTES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct ApiKey {
     policy: document::ApiKey,
-    keys: Keys,
+    keys: ApiKeySource,
     challenge: HeaderValue,
 }
 
 #[derive(Debug)]
-enum Keys {
+enum ApiKeySource {
     Fixed(KeyIndex),
     File(Arc<WatchedFiles<KeyIndex>>),
 }
@@ -48,45 +48,45 @@ struct KeyIndex(Box<[([u8; 32], HeaderValue)]>);
 impl ApiKey {
     pub(super) fn new(policy: &document::ApiKey) -> Result<ApiKey, String> {
         let keys = match &policy.keys_file {
-            None => Keys::Fixed(KeyIndex::new(&policy.keys)),
-            Some(path) => Keys::File(WatchedFiles::open(path, |text| {
+            None => ApiKeySource::Fixed(KeyIndex::new(&policy.keys)),
+            Some(path) => ApiKeySource::File(WatchedFiles::open(path, |text| {
                 parse_api_keys(text).map(|keys| KeyIndex::new(&keys))
             })?),
         };
         let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
         Ok(ApiKey {
             keys,
-            challenge: challenge(&format!("{scheme} realm=\"{}\"", policy.realm)),
+            challenge: www_authenticate_value(&format!("{scheme} realm=\"{}\"", policy.realm)),
             policy: policy.clone(),
         })
     }
 
     pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
-            Keys::Fixed(_) => None,
-            Keys::File(file) => Some(Arc::clone(file) as _),
+            ApiKeySource::Fixed(_) => None,
+            ApiKeySource::File(file) => Some(Arc::clone(file) as _),
         }
     }
 
-    /// Verifies the request's key. If `accepts_bearer_key` is set, no other policy reads `Authorization`, and a
-    /// bearer token is accepted when there is no key in the configured location.
-    pub(super) fn check(
+    /// Verifies the request's API key. If `accepts_bearer_key` is set and the configured header or parameter
+    /// is absent, the key may be sent as a bearer token.
+    pub(super) fn verify_request(
         &self,
         headers: &HeaderMap,
         uri: &Uri,
         accepts_bearer_key: bool,
-    ) -> Result<Grant, Refusal> {
-        let wrong = |reason| self.refuse(RefusalCause::WrongCredential, reason);
+    ) -> Result<AuthGrant, Refusal> {
+        let wrong = |reason| self.build_refusal(RefusalCause::WrongCredential, reason);
         let (key, is_in_authorization) = match self.presented_key(headers, uri).map_err(wrong)? {
             Some(key) => (key, self.policy.header == header::AUTHORIZATION),
             None => match credential(headers, "bearer") {
                 Ok(Some(key)) if accepts_bearer_key => (Cow::Borrowed(key.as_bytes()), true),
-                _ => return Err(self.refuse(RefusalCause::NoCredential, "an API key is required")),
+                _ => return Err(self.build_refusal(RefusalCause::NoCredential, "an API key is required")),
             },
         };
-        let name = self.name_of(&key).ok_or_else(|| wrong("the API key is unknown"))?;
-        Ok(Grant {
-            basis: GrantBasis::Credential(VerifiedCredential {
+        let name = self.name_of_key(&key).ok_or_else(|| wrong("the API key is unknown"))?;
+        Ok(AuthGrant {
+            basis: AuthGrantReason::Credential(VerifiedCredential {
                 text: key.into_owned(),
                 field: self.policy.header.clone(),
                 is_in_authorization,
@@ -99,14 +99,14 @@ impl ApiKey {
 
     /// Whether the request's bearer token is one of the keys.
     pub(super) fn matches_bearer_token(&self, headers: &HeaderMap) -> bool {
-        matches!(credential(headers, "bearer"), Ok(Some(key)) if self.name_of(key.as_bytes()).is_some())
+        matches!(credential(headers, "bearer"), Ok(Some(key)) if self.name_of_key(key.as_bytes()).is_some())
     }
 
-    fn name_of(&self, key: &[u8]) -> Option<HeaderValue> {
+    fn name_of_key(&self, key: &[u8]) -> Option<HeaderValue> {
         match &self.keys {
             _ if key.len() > KEY_BYTES_MAX => None,
-            Keys::Fixed(names) => names.find_name(key).cloned(),
-            Keys::File(file) => file.value().find_name(key).cloned(),
+            ApiKeySource::Fixed(names) => names.find_name(key).cloned(),
+            ApiKeySource::File(file) => file.value().find_name(key).cloned(),
         }
     }
 
@@ -129,7 +129,7 @@ impl ApiKey {
         }
     }
 
-    fn refuse(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
+    fn build_refusal(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
         Refusal { error: ProxyError::unauthorized(self.challenge.clone(), reason), cause }
     }
 }

@@ -13,10 +13,12 @@ use crate::{
     proxy::{
         head::{networks::Networks, path::PathInterpretations},
         policy::{
-            credential::{Grant, GrantBasis, Refusal, RefusalCause, remove_credentials, remove_parameter},
+            credential::{
+                AuthGrant, AuthGrantReason, Refusal, RefusalCause, remove_credentials, remove_parameter,
+            },
             forward_auth::ForwardAuth,
             jwt::Claims,
-            passwords::{PasswordCache, Passwords},
+            passwords::{PasswordCache, PasswordVerifier},
             resources::CredentialVerifier,
         },
         worker::error::ProxyError,
@@ -26,7 +28,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Authenticator {
     methods: Vec<AuthMethod>,
-    /// The locations in which the methods look for credentials.
+    /// The headers, cookies and query parameters from which the authentication methods read credentials.
     locations: Vec<CredentialPlace>,
     /// The query parameters that hold JWTs. They are never forwarded, even if the token is valid.
     token_parameters: Vec<String>,
@@ -57,15 +59,16 @@ pub(super) struct AuthRequest<'a> {
     pub(super) cookies: Vec<HeaderValue>,
 }
 
-/// The password verification and the subrequests that authentication needs from its caller.
+/// The password verifier and the `forward_auth` subrequest callback, which the caller supplies for
+/// authentication.
 pub(crate) struct Verifiers<'a, F> {
-    pub(crate) passwords: &'a Passwords,
+    pub(crate) passwords: &'a PasswordVerifier,
     pub(crate) verified: &'a PasswordCache,
     /// Sends a `forward_auth` subrequest with the given headers, and returns the response head and body.
     pub(crate) send_subrequest: F,
 }
 
-/// The rejection of a request by all methods of an authenticator.
+/// The error for a request that every alternative authentication method has rejected.
 #[derive(Debug)]
 pub(crate) struct AuthFailure<R> {
     pub(crate) error: ProxyError,
@@ -74,7 +77,8 @@ pub(crate) struct AuthFailure<R> {
 }
 
 impl Authenticator {
-    /// Adds a method that was compiled from `kind`.
+    /// Adds an alternative authentication method. `kind` is the policy configuration from which it was
+    /// compiled.
     pub(super) fn add(&mut self, kind: &PolicyKind, method: AuthMethod) {
         for location in kind.credential_places() {
             match (location, kind) {
@@ -83,7 +87,7 @@ impl Authenticator {
             }
         }
         if let AuthMethod::Service(service) = &method {
-            self.locations.extend(service.replaced_credentials());
+            self.locations.extend(service.replaced_credential_headers());
         }
         self.methods.push(method);
     }
@@ -100,33 +104,33 @@ impl Authenticator {
             '_,
             impl AsyncFn(&ForwardAuth, HeaderMap) -> Result<(response::Parts, R), ProxyError>,
         >,
-    ) -> Result<Grant, AuthFailure<R>> {
+    ) -> Result<AuthGrant, AuthFailure<R>> {
         let mut denied = AuthFailure { error: ProxyError::IpDenied, response: None };
         let (mut strongest, mut others) = (RefusalCause::Address, Vec::new());
         for method in &self.methods {
             let mut response = None;
             let outcome = match method {
                 AuthMethod::Address(networks) if networks.contains(request.client) => {
-                    Ok(Grant::without_user(GrantBasis::Address))
+                    Ok(AuthGrant::without_user(AuthGrantReason::Address))
                 }
                 AuthMethod::Address(_) => continue,
                 AuthMethod::Credential(auth) => {
                     verify(auth, request, verifiers.passwords, verifiers.verified).await
                 }
                 AuthMethod::Service(service) => {
-                    let subrequest = service.subrequest(
+                    let subrequest = service.subrequest_headers(
                         request.parts,
                         &without_token_parameters(request.uri, request.authenticators),
                     );
-                    let verdict = (verifiers.send_subrequest)(service, subrequest)
-                        .await
-                        .and_then(|reply| service.evaluate(&response.insert(reply).0, &mut request.cookies));
+                    let verdict = (verifiers.send_subrequest)(service, subrequest).await.and_then(|reply| {
+                        service.evaluate_auth_response(&response.insert(reply).0, &mut request.cookies)
+                    });
                     verdict.map_err(|error| Refusal { error, cause: RefusalCause::Service })
                 }
             };
             match outcome {
                 Ok(mut grant) => {
-                    self.apply(&mut grant, request);
+                    self.apply_auth_grant(&mut grant, request);
                     return Ok(grant);
                 }
                 Err(Refusal { error, cause }) if cause > strongest => {
@@ -144,14 +148,14 @@ impl Authenticator {
     }
 
     /// Removes credentials that the endpoint must not see, and adds the identity headers.
-    fn apply(&self, grant: &mut Grant, request: &mut AuthRequest<'_>) {
+    fn apply_auth_grant(&self, grant: &mut AuthGrant, request: &mut AuthRequest<'_>) {
         for name in &self.token_parameters {
             remove_parameter(request.uri, name, None);
         }
         let headers = &mut request.parts.headers;
         let forwarded = match &grant.basis {
-            GrantBasis::Credential(credential) if credential.is_forwarded => Some(&*credential.text),
-            GrantBasis::Credential(credential) if credential.is_in_authorization => {
+            AuthGrantReason::Credential(credential) if credential.is_forwarded => Some(&*credential.text),
+            AuthGrantReason::Credential(credential) if credential.is_in_authorization => {
                 headers.remove(header::AUTHORIZATION);
                 None
             }
@@ -159,10 +163,10 @@ impl Authenticator {
         };
         for location in &self.locations {
             match (&grant.basis, location) {
-                // Leave credentials in place on a `skip_paths` path, where the endpoint expects no
-                // verification. With an optional JWT, the endpoint handles other `Authorization` schemes
-                // itself.
-                (GrantBasis::SkippedPath, _) | (GrantBasis::Optional, CredentialPlace::Bearer) => {}
+                // Forward unverified credentials on paths that `skip_paths` exempts from authentication. Also
+                // keep `Authorization` if an optional JWT is absent, because the endpoint may handle other
+                // schemes.
+                (AuthGrantReason::SkippedPath, _) | (AuthGrantReason::Optional, CredentialPlace::Bearer) => {}
                 _ => remove_credentials(location, forwarded, headers, request.uri),
             }
         }
@@ -180,7 +184,7 @@ impl Authenticator {
     }
 }
 
-/// Returns the target without the token parameters of any authenticator, including those that run later.
+/// Removes from the URI every query parameter that can carry a JWT for any of the route's authenticators.
 fn without_token_parameters(uri: &Uri, authenticators: &[Authenticator]) -> Uri {
     let mut uri = uri.clone();
     for name in authenticators.iter().flat_map(|authenticator| &authenticator.token_parameters) {
@@ -192,22 +196,22 @@ fn without_token_parameters(uri: &Uri, authenticators: &[Authenticator]) -> Uri 
 async fn verify(
     auth: &CredentialVerifier,
     request: &mut AuthRequest<'_>,
-    passwords: &Passwords,
+    passwords: &PasswordVerifier,
     verified: &PasswordCache,
-) -> Result<Grant, Refusal> {
+) -> Result<AuthGrant, Refusal> {
     let headers = &request.parts.headers;
     match auth {
         CredentialVerifier::Jwt(jwt) => {
             let (grant, claims) =
-                jwt.check(headers, request.uri, request.readings, request.accepts_cookies).await?;
+                jwt.verify_request(headers, request.uri, request.readings, request.accepts_cookies).await?;
             request.claims = claims;
             Ok(grant)
         }
         CredentialVerifier::ApiKey(api_key) => {
-            api_key.check(headers, request.uri, request.accepts_bearer_key)
+            api_key.verify_request(headers, request.uri, request.accepts_bearer_key)
         }
         CredentialVerifier::Basic(basic_auth) => {
-            basic_auth.check(headers, request.client, passwords, verified).await
+            basic_auth.verify_request(headers, request.client, passwords, verified).await
         }
     }
 }

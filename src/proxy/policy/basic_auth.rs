@@ -25,9 +25,10 @@ use crate::{
     proxy::{
         policy::{
             credential::{
-                Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, challenge, credential,
+                AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+                www_authenticate_value,
             },
-            passwords::{Login, PasswordCache, Passwords},
+            passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
             refresher::{Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
@@ -65,8 +66,8 @@ impl BasicAuth {
                 let (file, was_read) = (path.display().to_string(), AtomicBool::new(false));
                 let parse = move |text: &str| {
                     let users = parse_users(&file, text);
-                    // An empty file is an error only on the first load, so that deleting the last user takes
-                    // effect.
+                    // Reject an empty users file only on the first load. A reload accepts it, so that
+                    // deleting the last user revokes that user's access.
                     if users.is_empty() && !was_read.swap(true, Ordering::Relaxed) {
                         let suggestion = "htpasswd -nB NAME prints a line for it".to_owned();
                         let problem = "there is no user in it, so nobody would be accepted";
@@ -80,7 +81,10 @@ impl BasicAuth {
         };
         Ok(BasicAuth {
             users,
-            challenge: challenge(&format!("Basic realm=\"{}\", charset=\"UTF-8\"", policy.realm)),
+            challenge: www_authenticate_value(&format!(
+                "Basic realm=\"{}\", charset=\"UTF-8\"",
+                policy.realm
+            )),
             policy: policy.clone(),
         })
     }
@@ -93,31 +97,32 @@ impl BasicAuth {
     }
 
     /// Verifies the request's user name and password.
-    pub(super) async fn check(
+    pub(super) async fn verify_request(
         &self,
         headers: &HeaderMap,
         client: IpAddr,
-        passwords: &Passwords,
+        passwords: &PasswordVerifier,
         verified: &PasswordCache,
-    ) -> Result<Grant, Refusal> {
+    ) -> Result<AuthGrant, Refusal> {
         const WRONG_CREDENTIALS_MESSAGE: &str = "the user or the password is wrong";
-        let wrong = |reason| self.refuse(RefusalCause::WrongCredential, reason);
+        let wrong = |reason| self.build_refusal(RefusalCause::WrongCredential, reason);
         let text = credential(headers, "basic").map_err(wrong)?;
         let text = text.ok_or_else(|| {
-            self.refuse(RefusalCause::NoCredential, "a user name and a password are required")
+            self.build_refusal(RefusalCause::NoCredential, "a user name and a password are required")
         })?;
-        let (user, password) = parse(text).ok_or_else(|| wrong("the credentials are malformed"))?;
+        let (user, password) =
+            parse_basic_credentials(text).ok_or_else(|| wrong("the credentials are malformed"))?;
         let known = match &self.users {
-            UserSource::Fixed(users) => find_hash(users, &user),
-            UserSource::File(file) => find_hash(&file.value(), &user),
+            UserSource::Fixed(users) => find_password_hash(users, &user),
+            UserSource::File(file) => find_password_hash(&file.value(), &user),
         };
         let (hash, is_known) = known.ok_or_else(|| wrong(WRONG_CREDENTIALS_MESSAGE))?;
-        if !passwords.verify(&user, Login { hash, is_known, password }, client, verified).await? {
+        if !passwords.verify(&user, PasswordAttempt { hash, is_known, password }, client, verified).await? {
             return Err(wrong(WRONG_CREDENTIALS_MESSAGE));
         }
         let user_header = HeaderValue::from_str(&user).map_err(|_| wrong(WRONG_CREDENTIALS_MESSAGE))?;
-        Ok(Grant {
-            basis: GrantBasis::Credential(VerifiedCredential {
+        Ok(AuthGrant {
+            basis: AuthGrantReason::Credential(VerifiedCredential {
                 text: text.into(),
                 field: header::AUTHORIZATION,
                 is_in_authorization: true,
@@ -128,7 +133,7 @@ impl BasicAuth {
         })
     }
 
-    fn refuse(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
+    fn build_refusal(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
         Refusal { error: ProxyError::unauthorized(self.challenge.clone(), reason), cause }
     }
 }
@@ -141,7 +146,7 @@ fn parse_users(file: &str, text: &str) -> PasswordHashesByUser {
 }
 
 /// Decodes Basic credentials into the user name and the password.
-fn parse(text: &str) -> Option<(String, Vec<u8>)> {
+fn parse_basic_credentials(text: &str) -> Option<(String, Vec<u8>)> {
     let mut bytes = BASE64.decode(text).ok()?;
     let colon = bytes.iter().position(|byte| *byte == b':')?;
     let password = bytes.split_off(colon + 1);
@@ -152,7 +157,7 @@ fn parse(text: &str) -> Option<(String, Vec<u8>)> {
 
 /// Returns a hash to verify and whether the user exists. An unknown user gets another user's hash, so that
 /// verification takes equally long. Returns `None` only if there are no users.
-fn find_hash(users: &PasswordHashesByUser, user: &str) -> Option<(PasswordHash, bool)> {
+fn find_password_hash(users: &PasswordHashesByUser, user: &str) -> Option<(PasswordHash, bool)> {
     let known = users.get(user);
     known.or_else(|| users.values().next()).map(|hash| (hash.clone(), known.is_some()))
 }
@@ -161,25 +166,28 @@ fn find_hash(users: &PasswordHashesByUser, user: &str) -> Option<(PasswordHash, 
 mod tests {
     use super::*;
 
-    const HASH: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
+    const BCRYPT_HASH: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
 
     #[test]
     fn credentials_are_read_up_to_the_first_colon() {
-        let parse = |text: &str| parse(&BASE64.encode(text));
+        let parse = |text: &str| parse_basic_credentials(&BASE64.encode(text));
         assert_eq!(parse("ada:a:b"), Some(("ada".into(), b"a:b".to_vec())));
         assert_eq!(parse("ada:"), Some(("ada".into(), Vec::new())));
         assert_eq!(parse("ada"), None);
-        assert_eq!(crate::proxy::policy::basic_auth::parse("YWRhOng"), Some(("ada".into(), b"x".to_vec())));
-        assert_eq!(crate::proxy::policy::basic_auth::parse("YWRhOng=="), None);
-        assert_eq!(crate::proxy::policy::basic_auth::parse("***"), None);
+        assert_eq!(
+            crate::proxy::policy::basic_auth::parse_basic_credentials("YWRhOng"),
+            Some(("ada".into(), b"x".to_vec()))
+        );
+        assert_eq!(crate::proxy::policy::basic_auth::parse_basic_credentials("YWRhOng=="), None);
+        assert_eq!(crate::proxy::policy::basic_auth::parse_basic_credentials("***"), None);
     }
 
     #[test]
     fn an_unknown_user_is_verified_against_another_hash() {
-        let hash = PasswordHash::new(HASH).unwrap();
+        let hash = PasswordHash::new(BCRYPT_HASH).unwrap();
         let users = PasswordHashesByUser::from([("ada".to_owned(), hash.clone())]);
-        assert_eq!(find_hash(&users, "ada"), Some((hash.clone(), true)));
-        assert_eq!(find_hash(&users, "eve"), Some((hash, false)));
-        assert_eq!(find_hash(&PasswordHashesByUser::new(), "ada"), None);
+        assert_eq!(find_password_hash(&users, "ada"), Some((hash.clone(), true)));
+        assert_eq!(find_password_hash(&users, "eve"), Some((hash, false)));
+        assert_eq!(find_password_hash(&PasswordHashesByUser::new(), "ada"), None);
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::proxy::{policy::step::RequestStep, worker::error::ProxyError};
 
-pub(super) fn step(bytes_max: u64) -> RequestStep {
+pub(super) fn request_step(bytes_max: u64) -> RequestStep {
     Box::new(
         move |request, _| {
             if request.body_bytes_min > bytes_max { Err(ProxyError::BodyTooLarge) } else { Ok(None) }

@@ -1,7 +1,7 @@
-//! Compiles the policies of routes into steps.
+//! Compiles each route's policies into request and response handlers, called steps.
 //!
-//! Limiters and counters survive a new document that does not change them. A route rejects all requests if
-//! one of its policies cannot run on this node.
+//! Unchanged rate limiters and concurrency counters keep their state across configuration reloads. A route
+//! rejects all requests if one of its policies cannot run on this node.
 
 use std::{
     collections::HashMap,
@@ -30,15 +30,16 @@ use crate::{
     },
 };
 
-/// Identifies a rate limiter by the name of its budget and, if the budget is counted per route, the name of
-/// the route.
+/// Identifies a rate limiter by the name of its rate limit budget and, for a per-route limit, the name of the
+/// route.
 type LimiterKey = (String, Option<String>);
 
 /// The node-wide limiters and counters, which are passed from one routing table to the next.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyCounters {
     limiters: HashMap<LimiterKey, Arc<Limiter>>,
-    /// All live limiters, including those of tables that await activation, so that recompiling reuses them.
+    /// All rate limiters still in use, including those of routing tables that are not active yet, so that
+    /// recompiling reuses them.
     live_limiters: Arc<Mutex<HashMap<LimiterKey, Weak<Limiter>>>>,
     /// The `max_in_flight` counters, by policy name.
     in_flight: HashMap<String, Arc<AtomicUsize>>,
@@ -53,7 +54,8 @@ pub(crate) struct Compiler<'a> {
     services: &'a HashMap<Arc<str>, usize>,
     previous: &'a PolicyCounters,
     memory: PolicyCounters,
-    /// Compiled policies by their list of names, so that routes with the same list share them.
+    /// A cache of compiled policies, keyed by the list of policy names, so that routes with the same list
+    /// share them.
     shared: HashMap<Vec<&'a str>, Arc<RoutePolicies>>,
 }
 
@@ -85,7 +87,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Compiles a route's policies with `add_steps`, unless an earlier route had the same list.
-    pub(super) fn compile_with(
+    pub(super) fn compile_route_policies(
         &mut self,
         route: &'a Route,
         inherited: &'a [String],
@@ -116,7 +118,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Builds an authenticator. Returns `None` if one of its methods cannot run on this node.
-    fn authenticator(&self, policy: &str, kind: &PolicyKind) -> Option<Authenticator> {
+    fn build_authenticator(&self, policy: &str, kind: &PolicyKind) -> Option<Authenticator> {
         let policies = &self.document.policies;
         if matches!(kind, PolicyKind::AnyOf(members) if !members.iter().all(|name| policies.contains_key(name)))
         {
@@ -130,7 +132,7 @@ impl<'a> Compiler<'a> {
                     let service = *self.services.get(settings.service.as_str())?;
                     AuthMethod::Service(Box::new(ForwardAuth::new(settings, service)))
                 }
-                _ => AuthMethod::Credential(self.resources.verifier_of(name, kind)?.clone()),
+                _ => AuthMethod::Credential(self.resources.credential_verifier_for(name, kind)?.clone()),
             };
             authenticator.add(kind, method);
         }
@@ -140,13 +142,13 @@ impl<'a> Compiler<'a> {
     /// Returns the rate limit for a listener's new connections. `key: route` counts each listener separately.
     pub(crate) fn listener_rate_limit(&mut self, name: &str, listener: &Listener) -> Option<RateLimit> {
         let budget = listener.budget.as_ref()?;
-        let limiter = self.limiter(budget, self.document.budgets.get(budget)?, name);
+        let limiter = self.get_or_create_limiter(budget, self.document.budgets.get(budget)?, name);
         Some(RateLimit::new(budget, limiter))
     }
 
-    /// Returns the limiter of a budget. An existing limiter is reused, with its usage, if the budget is
-    /// unchanged.
-    fn limiter(&mut self, name: &str, budget: &Budget, route: &str) -> Arc<Limiter> {
+    /// Returns the rate limiter called `name`. If its settings are unchanged, the existing limiter is reused,
+    /// so that a reload does not reset quotas.
+    fn get_or_create_limiter(&mut self, name: &str, budget: &Budget, route: &str) -> Arc<Limiter> {
         let own = (budget.key == BudgetKey::Route).then(|| route.to_owned());
         let key = (name.to_owned(), own);
         if let Some(existing) = self.memory.limiters.get(&key) {
@@ -180,12 +182,13 @@ pub(super) struct RouteBuilder<'a, 'b> {
     /// The settings of all the route's policies, each with the name of its policy.
     pub(super) kinds: &'b [(&'a str, &'a PolicyKind)],
     pub(super) policies: RoutePolicies,
-    /// Whether a policy cannot run on this node.
+    /// Whether one of the route's policies cannot run on this node, in which case the route rejects all
+    /// requests.
     is_unavailable: bool,
 }
 
 impl RouteBuilder<'_, '_> {
-    pub(super) fn max_in_flight(&mut self, policy: &str, kind: &PolicyKind) {
+    pub(super) fn add_max_in_flight_step(&mut self, policy: &str, kind: &PolicyKind) {
         let compiler = &mut *self.compiler;
         let limit = match kind {
             PolicyKind::MaxInFlight(max) => {
@@ -193,35 +196,35 @@ impl RouteBuilder<'_, '_> {
                 let count = compiler.memory.in_flight.entry(policy.to_owned()).or_insert_with(previous);
                 Some(MaxInFlight::Node(*max, Arc::clone(count)))
             }
-            PolicyKind::InFlightOf(name) => {
-                self.limiter(name).map(|limiter| MaxInFlight::Budget(name.as_str().into(), limiter))
-            }
+            PolicyKind::InFlightOf(name) => self
+                .get_or_create_limiter(name)
+                .map(|limiter| MaxInFlight::Budget(name.as_str().into(), limiter)),
             _ => None,
         };
         self.policies.before_auth.extend(limit.map(MaxInFlight::step));
     }
 
-    /// Adds a rate limit and returns the request step that enforces it. A limit too small to divide among
-    /// nodes has no step, because it is checked by a call to the node that counts it.
-    pub(super) fn rate_limit(&mut self, budget: &str) -> Option<RequestStep> {
-        let limit = Arc::new(RateLimit::new(budget, self.limiter(budget)?));
+    /// Adds a rate limit to the route and returns the handler that enforces it locally. Returns `None` for a
+    /// limit too small to divide among nodes, which is checked by a remote call instead.
+    pub(super) fn add_rate_limit(&mut self, budget: &str) -> Option<RequestStep> {
+        let limit = Arc::new(RateLimit::new(budget, self.get_or_create_limiter(budget)?));
         let index = self.policies.rate_limits.len();
         self.policies.rate_limits.push(Arc::clone(&limit));
         (!limit.limiter.budget().is_small()).then(|| limit.step(index))
     }
 
-    pub(super) fn authenticate(&mut self, policy: &str, kind: &PolicyKind) {
+    pub(super) fn add_authenticator(&mut self, policy: &str, kind: &PolicyKind) {
         let ways = kind.ways(policy, &self.compiler.document.policies);
         let mut places = ways.flat_map(|(_, method)| method.credential_places());
         self.policies.reads_authorization |= places.any(|place| place.field() == Some(header::AUTHORIZATION));
-        match self.compiler.authenticator(policy, kind) {
+        match self.compiler.build_authenticator(policy, kind) {
             Some(authenticator) => self.policies.authenticators.push(authenticator),
             None => self.is_unavailable = true,
         }
     }
 
-    /// Adds the single step that applies all of the route's path policies, unless it exists already.
-    pub(super) fn rewrite(&mut self) {
+    /// Adds one handler for all of the route's path rewriting policies, unless it has been added already.
+    pub(super) fn add_rewrite_step(&mut self) {
         if self.policies.rewrite.is_none() {
             let rewrite = Arc::new(Rewrite::new(self.kinds.iter().map(|(_, kind)| *kind)));
             self.policies.after_auth.push(Arc::clone(&rewrite).step());
@@ -229,14 +232,15 @@ impl RouteBuilder<'_, '_> {
         }
     }
 
-    fn limiter(&mut self, name: &str) -> Option<Arc<Limiter>> {
+    fn get_or_create_limiter(&mut self, name: &str) -> Option<Arc<Limiter>> {
         let budget = self.compiler.document.budgets.get(name)?;
-        Some(self.compiler.limiter(name, budget, &self.route.name))
+        Some(self.compiler.get_or_create_limiter(name, budget, &self.route.name))
     }
 
     fn finish(mut self) -> RoutePolicies {
         if self.is_unavailable {
-            // Fail closed, because the missing policy may be authentication. Only the redirect to HTTPS still runs first.
+            // A policy cannot run on this node, so reject all requests, because it may be an authentication
+            // policy. Only the redirect to HTTPS still runs first.
             self.policies.before_auth.truncate(usize::from(self.policies.is_https_only));
             self.policies.before_auth.push(Box::new(|_, _| Err(ProxyError::PartUnavailable)));
         }
@@ -249,7 +253,7 @@ mod tests {
     use super::*;
     use crate::config::check;
 
-    fn document(budget: &str) -> Document {
+    fn document_with_budget(budget: &str) -> Document {
         let text = format!(
             "services: {{ s: {{}} }}
 policies: {{ p: {{ rate_limit: {{ budget: b }} }}, q: {{ max_in_flight: 3 }} }}
@@ -274,11 +278,13 @@ routes:
 
     #[test]
     fn a_limiter_is_reused_until_its_budget_changes() {
-        const BUDGET: &str = "{ rate: 1, per: 1h, scope: node }";
-        let (first, memory) = compile_policies(&document(BUDGET), &PolicyCounters::default());
+        const RATE_LIMIT_BUDGET_YAML: &str = "{ rate: 1, per: 1h, scope: node }";
+        let (first, memory) =
+            compile_policies(&document_with_budget(RATE_LIMIT_BUDGET_YAML), &PolicyCounters::default());
         let counter = Arc::clone(&memory.in_flight["q"]);
-        let (second, memory) = compile_policies(&document(BUDGET), &memory);
-        let (third, memory) = compile_policies(&document("{ rate: 2, per: 1h, scope: node }"), &memory);
+        let (second, memory) = compile_policies(&document_with_budget(RATE_LIMIT_BUDGET_YAML), &memory);
+        let (third, memory) =
+            compile_policies(&document_with_budget("{ rate: 2, per: 1h, scope: node }"), &memory);
         let [first, second, third] =
             [&first, &second, &third].map(|routes| Arc::clone(routes[0].as_ref().unwrap()));
         let limiter = |policies: &RoutePolicies| Arc::clone(&policies.rate_limits[0].limiter);
@@ -294,7 +300,7 @@ routes:
 
     #[test]
     fn routes_with_the_same_policies_share_them() {
-        let document = document("{ rate: 1, per: 1h, key: global, scope: node }");
+        let document = document_with_budget("{ rate: 1, per: 1h, key: global, scope: node }");
         let (routes, _) = compile_policies(&document, &PolicyCounters::default());
         assert!(Arc::ptr_eq(routes[0].as_ref().unwrap(), routes[1].as_ref().unwrap()));
         assert!(routes[2].is_none());
@@ -302,7 +308,7 @@ routes:
 
     #[test]
     fn a_budget_keyed_by_route_has_one_limiter_per_route() {
-        let document = document("{ rate: 1, per: 1h, key: route, scope: node }");
+        let document = document_with_budget("{ rate: 1, per: 1h, key: route, scope: node }");
         let (routes, _) = compile_policies(&document, &PolicyCounters::default());
         let limiter = |place: usize| Arc::clone(&routes[place].as_ref().unwrap().rate_limits[0].limiter);
         assert!(!Arc::ptr_eq(&limiter(0), &limiter(1)));

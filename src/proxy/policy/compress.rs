@@ -63,7 +63,8 @@ pub(crate) struct Compressor {
     /// The number of input bytes since the task last yielded, which is less than [`INPUT_BYTES_PER_YIELD`].
     taken: usize,
     should_yield: bool,
-    /// An error of the source, which is returned after the flushed output.
+    /// An error from reading the uncompressed body. It is returned after the pending compressed output has
+    /// been sent.
     failure: Option<io::Error>,
     trailers: Option<HeaderMap>,
     _permit: EncoderPermit,
@@ -79,10 +80,10 @@ enum Encoder {
 }
 
 /// Selects the coding with the client's highest q-value. The policy's order breaks ties.
-pub(super) fn coding_for(policy: &Compress, request: &HeaderMap) -> Option<Coding> {
+pub(super) fn negotiate_content_coding(policy: &Compress, request: &HeaderMap) -> Option<Coding> {
     let mut best: Option<(Coding, u16)> = None;
     for coding in &policy.codings {
-        let quality = quality_of(coding.name(), request);
+        let quality = accept_encoding_quality(coding.name(), request);
         if quality > best.map_or(0, |(_, best)| best) {
             best = Some((*coding, quality));
         }
@@ -91,7 +92,7 @@ pub(super) fn coding_for(policy: &Compress, request: &HeaderMap) -> Option<Codin
 }
 
 /// Returns a coding's q-value from `Accept-Encoding` in thousandths, or 0 if it is not acceptable.
-fn quality_of(name: &str, request: &HeaderMap) -> u16 {
+fn accept_encoding_quality(name: &str, request: &HeaderMap) -> u16 {
     let mut any = 0;
     for value in request.get_all(header::ACCEPT_ENCODING) {
         for item in value.as_bytes().split(|byte| *byte == b',') {
@@ -155,7 +156,7 @@ fn restore_strong_etags(request: &mut HeaderMap) {
 }
 
 /// If the response should be compressed, adjusts its headers and returns the compressor for its body.
-pub(super) fn begin(
+pub(super) fn start_compression(
     policy: &Compress,
     coding: Option<Coding>,
     status: StatusCode,
@@ -265,7 +266,8 @@ impl Compressor {
         })
     }
 
-    /// Polls for the next compressed frame. The frame may be empty when the task is due to yield.
+    /// Polls for the next compressed frame. An empty frame may be returned so that the caller can yield to
+    /// other tasks.
     pub(crate) fn poll_frame(
         &mut self,
         mut poll_content: impl FnMut() -> Poll<Option<io::Result<Frame<Bytes>>>>,
@@ -331,21 +333,20 @@ impl Compressor {
         Some(encoder.flush().map(|()| Frame::data(encoder.take_output())))
     }
 
-    /// Returns and clears the request to yield, which keeps a fast stream from starving the worker's other
-    /// tasks.
+    /// Returns whether the caller should yield to the scheduler, and resets the flag. Yielding keeps
+    /// compression from starving the worker's other tasks.
     pub(crate) fn should_yield(&mut self) -> bool {
         std::mem::take(&mut self.should_yield)
     }
 
-    /// Returns whether the last frame has been returned.
-    pub(crate) fn is_end(&self) -> bool {
+    pub(crate) fn is_end_of_stream(&self) -> bool {
         self.encoder.is_none() && self.trailers.is_none()
     }
 }
 
 impl std::fmt::Debug for Compressor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Compressor").field("ended", &self.is_end()).finish_non_exhaustive()
+        f.debug_struct("Compressor").field("ended", &self.is_end_of_stream()).finish_non_exhaustive()
     }
 }
 
@@ -366,7 +367,7 @@ impl Encoder {
         }
     }
 
-    fn output(&mut self) -> &mut Vec<u8> {
+    fn output_buffer(&mut self) -> &mut Vec<u8> {
         match self {
             Self::Gzip(encoder) => encoder.get_mut(),
             Self::Brotli(encoder) => encoder.get_mut(),
@@ -375,11 +376,11 @@ impl Encoder {
     }
 
     fn output_len(&mut self) -> usize {
-        self.output().len()
+        self.output_buffer().len()
     }
 
     fn take_output(&mut self) -> Bytes {
-        std::mem::take(self.output()).into()
+        std::mem::take(self.output_buffer()).into()
     }
 
     fn finish(self) -> io::Result<Vec<u8>> {
@@ -423,29 +424,29 @@ mod tests {
         ] {
             let request =
                 HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(accepted))]);
-            assert_eq!(coding_for(&Compress::default(), &request), expected, "{accepted}");
+            assert_eq!(negotiate_content_coding(&Compress::default(), &request), expected, "{accepted}");
         }
-        assert_eq!(coding_for(&Compress::default(), &HeaderMap::new()), None);
+        assert_eq!(negotiate_content_coding(&Compress::default(), &HeaderMap::new()), None);
     }
 
     #[test]
     fn only_compressible_responses_are_compressed() {
-        const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
+        const TEXT_CONTENT_TYPE: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
         for (status, response, length, expected) in [
-            (200, vec![TEXT], Some(5_000), true),
-            (404, vec![TEXT], None, true),
+            (200, vec![TEXT_CONTENT_TYPE], Some(5_000), true),
+            (404, vec![TEXT_CONTENT_TYPE], None, true),
             (200, vec![("content-type", "application/problem+json")], None, true),
             (200, vec![("content-type", "TEXT/event-stream")], None, true),
             (200, vec![("content-type", "image/png")], None, false),
             (200, vec![], None, false),
-            (200, vec![TEXT], Some(100), false),
-            (204, vec![TEXT], None, false),
-            (304, vec![TEXT], None, false),
-            (206, vec![TEXT], None, false),
-            (200, vec![TEXT, ("content-range", "bytes 0-1/2")], None, false),
-            (200, vec![TEXT, ("content-encoding", "gzip")], None, false),
-            (200, vec![TEXT, ("cache-control", "max-age=1, No-Transform")], None, false),
-            (200, vec![TEXT, ("content-digest", "sha-256=:abc=:")], None, false),
+            (200, vec![TEXT_CONTENT_TYPE], Some(100), false),
+            (204, vec![TEXT_CONTENT_TYPE], None, false),
+            (304, vec![TEXT_CONTENT_TYPE], None, false),
+            (206, vec![TEXT_CONTENT_TYPE], None, false),
+            (200, vec![TEXT_CONTENT_TYPE, ("content-range", "bytes 0-1/2")], None, false),
+            (200, vec![TEXT_CONTENT_TYPE, ("content-encoding", "gzip")], None, false),
+            (200, vec![TEXT_CONTENT_TYPE, ("cache-control", "max-age=1, No-Transform")], None, false),
+            (200, vec![TEXT_CONTENT_TYPE, ("content-digest", "sha-256=:abc=:")], None, false),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             let fit = is_compressible(&Compress::default(), status, &header_map(&response), length);
@@ -463,7 +464,10 @@ mod tests {
         ]);
         let policy = Compress::default();
         let plain = headers.clone();
-        assert!(begin(&policy, Some(Coding::Gzip), StatusCode::OK, &mut headers, Some(5_000)).is_some());
+        assert!(
+            start_compression(&policy, Some(Coding::Gzip), StatusCode::OK, &mut headers, Some(5_000))
+                .is_some()
+        );
         let expected = header_map(&[
             ("content-type", "text/html"),
             ("content-encoding", "gzip"),
@@ -472,21 +476,20 @@ mod tests {
         ]);
         assert_eq!(headers, expected);
         let mut headers = plain.clone();
-        assert!(begin(&policy, None, StatusCode::OK, &mut headers, Some(5_000)).is_none());
+        assert!(start_compression(&policy, None, StatusCode::OK, &mut headers, Some(5_000)).is_none());
         assert_eq!(headers.remove(header::VARY).unwrap(), "Accept-Encoding");
         assert_eq!(headers, plain);
     }
 
     #[test]
     fn the_compressor_yields_regularly_for_any_chunk_size() {
-        const LENGTH: usize = 4 * INPUT_BYTES_PER_FLUSH;
+        const BODY_BYTES: usize = 4 * INPUT_BYTES_PER_FLUSH;
         for coding in [Coding::Gzip, Coding::Brotli, Coding::Zstd] {
-            // The largest sizes exceed a single socket read.
-            for size in [CHUNK_BYTES, INPUT_BYTES_PER_YIELD, INPUT_BYTES_PER_FLUSH, LENGTH] {
+            for size in [CHUNK_BYTES, INPUT_BYTES_PER_YIELD, INPUT_BYTES_PER_FLUSH, BODY_BYTES] {
                 let mut compressor = Compressor::new(coding).unwrap();
                 let content = Bytes::from(vec![b'a'; size]);
-                let (mut left, mut yields, mut empty) = (LENGTH, 0, 0);
-                while !compressor.is_end() {
+                let (mut left, mut yields, mut empty) = (BODY_BYTES, 0, 0);
+                while !compressor.is_end_of_stream() {
                     let chunk = compressor.poll_frame(|| {
                         let frame = (left > 0).then(|| Ok(Frame::data(content.clone())));
                         left = left.saturating_sub(size);
@@ -496,16 +499,17 @@ mod tests {
                     yields += usize::from(compressor.should_yield());
                     empty += usize::from(frame.data_ref().is_some_and(Bytes::is_empty));
                 }
-                assert_eq!(yields, LENGTH / INPUT_BYTES_PER_YIELD, "{coding:?} {size}");
+                assert_eq!(yields, BODY_BYTES / INPUT_BYTES_PER_YIELD, "{coding:?} {size}");
                 assert!(empty < yields, "{coding:?} {size}: the encoder was never flushed");
                 assert!(!compressor.should_yield(), "each yield is requested once");
             }
         }
     }
 
-    fn decoded(coding: Coding, encoded: &[u8]) -> Vec<u8> {
+    fn decompress(coding: Coding, encoded: &[u8]) -> Vec<u8> {
         let mut plain = Vec::new();
-        // An unfinished stream gives an error, but is decoded up to its last flush.
+        // Ignore the decoder's error for an unfinished stream, because the data up to the last flush is still
+        // decompressed.
         let _ = match coding {
             Coding::Gzip => flate2::read::GzDecoder::new(encoded).read_to_end(&mut plain),
             Coding::Brotli => brotli::Decompressor::new(encoded, 4096).read_to_end(&mut plain),
@@ -534,7 +538,7 @@ mod tests {
                 panic!("{coding:?} does not flush")
             };
             encoded.extend_from_slice(&first.into_data().unwrap());
-            assert_eq!(decoded(coding, &encoded), b"data: 1\n\n", "{coding:?}");
+            assert_eq!(decompress(coding, &encoded), b"data: 1\n\n", "{coding:?}");
             assert!(next(&mut compressor).is_pending());
             let mut seen_trailers = None;
             while let Poll::Ready(Some(frame)) = next(&mut compressor) {
@@ -543,9 +547,9 @@ mod tests {
                     Err(frame) => seen_trailers = frame.into_trailers().ok(),
                 }
             }
-            assert!(compressor.is_end());
+            assert!(compressor.is_end_of_stream());
             assert_eq!(seen_trailers, Some(trailers), "{coding:?}");
-            assert!(decoded(coding, &encoded)[9..] == long, "{coding:?}");
+            assert!(decompress(coding, &encoded)[9..] == long, "{coding:?}");
         }
     }
 }

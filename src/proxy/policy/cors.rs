@@ -21,19 +21,20 @@ pub(super) struct Cors {
     any_origin: bool,
     origins: Vec<Origin>,
     credentials: bool,
-    /// The value of `Access-Control-Allow-Methods`, or `None` to echo what the preflight requests. The same
-    /// holds for `headers`. A configured `*` becomes `None`, because browsers take `*` literally with
-    /// credentials, and never let it cover `Authorization`.
+    /// The value of `Access-Control-Allow-Methods`, or `None` to echo the preflight's request. A configured
+    /// `*` is stored as `None`, here and in `headers`, because browsers do not treat `*` as a wildcard for
+    /// credentialed requests or for `Authorization`.
     methods: Option<HeaderValue>,
     headers: Option<HeaderValue>,
     exposed: Option<HeaderValue>,
-    /// Whether to expose every response header by name, because browsers take `*` literally with credentials.
+    /// Whether to list every response header in `Access-Control-Expose-Headers`, because browsers do not
+    /// treat `*` as a wildcard for credentialed requests.
     exposes_all_headers: bool,
     max_age: Option<HeaderValue>,
 }
 
 const TRUE: HeaderValue = HeaderValue::from_static("true");
-const ANY: HeaderValue = HeaderValue::from_static("*");
+const WILDCARD: HeaderValue = HeaderValue::from_static("*");
 const VARY_PREFLIGHT: HeaderValue =
     HeaderValue::from_static("Access-Control-Request-Method, Access-Control-Request-Headers");
 const VARY_ORIGIN: HeaderValue = HeaderValue::from_static("Origin");
@@ -67,7 +68,7 @@ impl Cors {
             if !request.is_preflight {
                 return Ok(None);
             }
-            let mut response = self.preflight(&request.parts.headers);
+            let mut response = self.preflight_response(&request.parts.headers);
             if !request.may_cache_preflight {
                 response.headers_mut().insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("0"));
             }
@@ -80,7 +81,7 @@ impl Cors {
     }
 
     /// Builds the response to a preflight. [`Cors::set_headers`] adds the origin headers afterwards.
-    pub(super) fn preflight(&self, request: &HeaderMap) -> Response<Bytes> {
+    pub(super) fn preflight_response(&self, request: &HeaderMap) -> Response<Bytes> {
         let mut response = Response::new(Bytes::new());
         *response.status_mut() = StatusCode::NO_CONTENT;
         let headers = response.headers_mut();
@@ -114,7 +115,7 @@ impl Cors {
         if let Some(exposed) = all.unwrap_or_else(|| self.exposed.clone()) {
             headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
         }
-        let allowed = if self.any_origin { ANY } else { origin.clone() };
+        let allowed = if self.any_origin { WILDCARD } else { origin.clone() };
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
         if self.credentials {
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, TRUE);
@@ -122,17 +123,17 @@ impl Cors {
     }
 
     pub(super) fn allows(&self, origin: &HeaderValue) -> bool {
-        self.any_origin || self.allows_explicitly(origin)
+        self.any_origin || self.allows_origin_explicitly(origin)
     }
 
     /// Returns whether an origin is allowed explicitly, rather than by `*`.
-    pub(super) fn allows_explicitly(&self, origin: &HeaderValue) -> bool {
-        self.origins.iter().any(|allowed| matches(allowed, origin.as_bytes()))
+    pub(super) fn allows_origin_explicitly(&self, origin: &HeaderValue) -> bool {
+        self.origins.iter().any(|allowed| origin_matches(allowed, origin.as_bytes()))
     }
 }
 
 /// Compares origins bytewise, because browsers always send them in lower case and without a default port.
-fn matches(allowed: &Origin, origin: &[u8]) -> bool {
+fn origin_matches(allowed: &Origin, origin: &[u8]) -> bool {
     match allowed {
         Origin::Exact(exact) => exact.as_bytes() == origin,
         Origin::Below { scheme, suffix } => origin
@@ -169,7 +170,7 @@ mod tests {
             ("https://aexample.com", false),
             ("null", false),
         ] {
-            assert_eq!(matches(&below, origin.as_bytes()), allowed, "{origin}");
+            assert_eq!(origin_matches(&below, origin.as_bytes()), allowed, "{origin}");
         }
     }
 
@@ -185,7 +186,7 @@ mod tests {
             max_age: None,
         };
         let mut headers = HeaderMap::new();
-        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, ANY);
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, WILDCARD);
         headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, TRUE);
         Cors::new(&settings).set_headers(Some(&HeaderValue::from_static("https://b.example")), &mut headers);
         assert_eq!(headers.len(), 1, "{headers:?}");

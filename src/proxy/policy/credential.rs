@@ -17,19 +17,19 @@ use crate::{
     },
 };
 
-/// A successful authentication, which has not been applied to the request yet.
+/// The result of a successful authentication: the user's identity and the headers to add to the request.
 #[derive(Debug)]
-pub(super) struct Grant {
-    pub(super) basis: GrantBasis,
+pub(super) struct AuthGrant {
+    pub(super) basis: AuthGrantReason,
     /// The user name for the access log.
     pub(super) user: Option<Vec<u8>>,
     /// The identity headers to send to the endpoint.
     pub(super) fields: Vec<(HeaderName, HeaderValue)>,
 }
 
-/// The basis on which a request was accepted.
+/// The reason why a request passed authentication.
 #[derive(Debug)]
-pub(super) enum GrantBasis {
+pub(super) enum AuthGrantReason {
     /// The path is in `skip_paths`, so no credential was checked.
     SkippedPath,
     /// The request has no credential, and the policy is optional.
@@ -43,7 +43,8 @@ pub(super) enum GrantBasis {
 #[derive(Debug)]
 pub(super) struct VerifiedCredential {
     pub(super) text: Vec<u8>,
-    /// The header name under which rate limits look up the credential, wherever the client sent it.
+    /// The header that represents this credential for rate limits keyed by a header, even if the client sent
+    /// it in a query parameter or cookie.
     pub(super) field: HeaderName,
     pub(super) is_in_authorization: bool,
     /// Whether the credential is forwarded to the endpoint.
@@ -62,8 +63,8 @@ pub(super) struct Refusal {
 pub(super) enum RefusalCause {
     Address,
     NoCredential,
-    /// The token in a cookie is invalid. Most other rejections take precedence, so that the client receives
-    /// the `forward_auth` login page and can renew the cookie.
+    /// The JWT in a cookie is invalid. This cause has a low priority, so that a `forward_auth` login page is
+    /// sent instead and the user can log in again.
     Cookie,
     Service,
     WrongCredential,
@@ -73,9 +74,9 @@ pub(super) enum RefusalCause {
     Unavailable,
 }
 
-impl Grant {
+impl AuthGrant {
     /// Creates a grant that identifies no user.
-    pub(super) fn without_user(basis: GrantBasis) -> Self {
+    pub(super) fn without_user(basis: AuthGrantReason) -> Self {
         Self { basis, user: None, fields: Vec::new() }
     }
 }
@@ -87,13 +88,13 @@ impl From<ProxyError> for Refusal {
 }
 
 /// Builds a `WWW-Authenticate` value.
-pub(super) fn challenge(text: &str) -> HeaderValue {
-    // Realms are printable ASCII, so this cannot fail.
+pub(super) fn www_authenticate_value(text: &str) -> HeaderValue {
+    // The fallback is never used, because the configured realm contains only printable ASCII.
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("Bearer"))
 }
 
 /// Removes headers that only the gateway may set, including their underscore aliases.
-pub(crate) fn strip(headers: &mut HeaderMap, names: &[HeaderName]) {
+pub(crate) fn remove_reserved_headers(headers: &mut HeaderMap, names: &[HeaderName]) {
     for name in names {
         headers.remove(name);
     }
@@ -132,7 +133,8 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
     }
     let text = value.to_str().map_err(|_| "Authorization is malformed")?;
     let (candidate, credential) = text.split_once(' ').unwrap_or((text, ""));
-    // Some endpoints accept a tab after the scheme, and would use a token that the gateway has not verified.
+    // Reject a tab after the `Authorization` scheme. Some endpoints accept it as a separator, and would use a
+    // token that the gateway has not verified.
     if candidate.contains('\t') {
         return Err("Authorization is malformed");
     }
@@ -150,11 +152,11 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
 pub(super) fn query_parameter_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
     let named =
         parameters(uri.query().unwrap_or_default()).filter(move |(sent, _)| decoded(sent).eq(name.bytes()));
-    named.map(|(_, value)| query_value(value))
+    named.map(|(_, value)| decode_query_value(value))
 }
 
 /// Percent-decodes a credential. A `+` is preserved, because credentials often contain it but never a space.
-fn query_value(value: &str) -> Cow<'_, [u8]> {
+fn decode_query_value(value: &str) -> Cow<'_, [u8]> {
     percent_encoding::percent_decode_str(value).into()
 }
 
@@ -162,11 +164,12 @@ fn query_value(value: &str) -> Cow<'_, [u8]> {
 pub(super) fn remove_parameter(uri: &mut Uri, name: &str, forwarded: Option<&[u8]>) {
     remove_parameters(uri, |pair| {
         let (sent, value) = pair.split_once('=').unwrap_or((pair, ""));
-        decoded(sent).eq(name.bytes()) && Some(&*query_value(value)) != forwarded
+        decoded(sent).eq(name.bytes()) && Some(&*decode_query_value(value)) != forwarded
     });
 }
 
-/// Removes all credentials from a location in the request, except one that equals `forwarded`.
+/// Removes the credentials in a header, cookie or query parameter, except a credential whose value equals
+/// `forwarded`.
 pub(super) fn remove_credentials(
     location: &CredentialPlace,
     forwarded: Option<&[u8]>,
@@ -186,10 +189,12 @@ pub(super) fn remove_credentials(
         CredentialPlace::Header(name) if name == header::AUTHORIZATION => {
             remove_credentials(&CredentialPlace::Bearer, forwarded, headers, uri);
         }
-        CredentialPlace::Header(name) if name == header::COOKIE => cookie::remove_all(headers, forwarded),
+        CredentialPlace::Header(name) if name == header::COOKIE => {
+            cookie::remove_all_except(headers, forwarded)
+        }
         CredentialPlace::Header(name) => {
             let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == forwarded).cloned();
-            strip(headers, std::slice::from_ref(name));
+            remove_reserved_headers(headers, std::slice::from_ref(name));
             headers.extend(verified.map(|value| (name.clone(), value)));
         }
         CredentialPlace::Cookie(name) => cookie::remove(headers, name, forwarded),
@@ -207,7 +212,7 @@ mod tests {
         for name in ["x-user", "x_user", "X-USER", "x-user_", "x-users"] {
             headers.append(HeaderName::from_bytes(name.as_bytes()).unwrap(), HeaderValue::from_static("eve"));
         }
-        strip(&mut headers, &[HeaderName::from_static("x-user")]);
+        remove_reserved_headers(&mut headers, &[HeaderName::from_static("x-user")]);
         let mut left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         left.sort_unstable();
         assert_eq!(left, ["x-user_", "x-users"]);
@@ -234,7 +239,7 @@ mod tests {
     #[test]
     fn a_key_is_decoded_and_keeps_its_pluses() {
         for (value, expected) in [("a", "a"), ("a+b", "a+b"), ("%41+%2b%20", "A++ "), ("%zz", "%zz")] {
-            assert_eq!(&*query_value(value), expected.as_bytes());
+            assert_eq!(&*decode_query_value(value), expected.as_bytes());
         }
     }
 

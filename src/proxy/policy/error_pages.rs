@@ -64,7 +64,7 @@ impl ErrorPages {
             ("{{request_id}}", escape(request_id.to_str().unwrap_or(""))),
         ];
         let mut page = PageBody { template: self.templates.value()[index].clone(), values, bytes_left: 0 };
-        page.bytes_left = page.segments().map(|(_, text)| text.len()).sum();
+        page.bytes_left = page.template_segments().map(|(_, text)| text.len()).sum();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, self.pages[index].1.clone());
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(page.bytes_left));
@@ -84,7 +84,7 @@ struct PageBody {
 impl PageBody {
     /// Splits the error page template into placeholders and literal text. For each segment, yields its length
     /// in the template and the bytes to send in its place.
-    fn segments(&self) -> impl Iterator<Item = (usize, &[u8])> {
+    fn template_segments(&self) -> impl Iterator<Item = (usize, &[u8])> {
         let mut rest = &self.template[..];
         std::iter::from_fn(move || {
             let literal = rest.chunks(CHUNK_BYTES).next()?.chunk_by(|_, next| *next != b'{').next()?;
@@ -103,7 +103,7 @@ impl Body for PageBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let (mut chunk, mut consumed) = (Vec::with_capacity(self.bytes_left.min(CHUNK_BYTES)), 0);
-        for (length, text) in self.segments() {
+        for (length, text) in self.template_segments() {
             if !chunk.is_empty() && chunk.len() + text.len() > CHUNK_BYTES {
                 break;
             }

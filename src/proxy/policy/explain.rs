@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::position;
 use crate::config::document::{Document, PolicyKind, Route};
 
-/// One step of a route's policies.
+/// One policy operation that runs for a route, as listed in the explanation of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PolicyStep {
     /// The policy's name.
@@ -14,7 +14,7 @@ pub struct PolicyStep {
     pub kind: &'static str,
     /// The origin of the policy: `listener` or `route`.
     pub from: &'static str,
-    /// The policies of `any_of`.
+    /// The names of the alternative authentication policies, if this step is an `any_of`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<String>,
 }

@@ -11,7 +11,7 @@ use crate::{
     config::document::{self, CredentialPlace},
     proxy::{
         head::headers,
-        policy::credential::{Grant, GrantBasis, strip},
+        policy::credential::{AuthGrant, AuthGrantReason, remove_reserved_headers},
         worker::error::{Denial, ProxyError},
     },
 };
@@ -36,7 +36,7 @@ static OMITTED_HEADERS: [HeaderName; 13] = [
     header::RANGE,
 ];
 
-/// Headers that the service receives regardless of `request_headers`: `Host` and those that the gateway sets.
+/// Headers that are always sent to the authorization service, even if `request_headers` does not list them.
 static REQUIRED_HEADERS: [HeaderName; 9] = [
     header::HOST,
     header::VIA,
@@ -61,7 +61,7 @@ pub(crate) struct ForwardAuth {
 
 impl ForwardAuth {
     pub(super) fn new(policy: &document::ForwardAuth, upstream: usize) -> ForwardAuth {
-        // The path was parsed successfully when the document was validated.
+        // The fallback is never used, because configuration validation has already parsed the path.
         let target = policy.path.parse().unwrap_or_else(|_| Uri::from_static("/"));
         let sent_headers = policy.request_headers.as_ref().map(|names| {
             let own = names.iter().filter(|name| !REQUIRED_HEADERS.contains(name));
@@ -78,19 +78,20 @@ impl ForwardAuth {
         &self.policy.service
     }
 
-    /// Returns the credential headers that a client may send, and that the service's response replaces.
-    pub(super) fn replaced_credentials(&self) -> impl Iterator<Item = CredentialPlace> {
+    /// Returns the credential headers, such as `Authorization`, that are overwritten with values from the
+    /// authorization service's response.
+    pub(super) fn replaced_credential_headers(&self) -> impl Iterator<Item = CredentialPlace> {
         let replaced = [header::AUTHORIZATION, header::COOKIE].into_iter();
         replaced.filter(|name| self.policy.response_headers.contains(name)).map(CredentialPlace::Header)
     }
 
     /// Turns the service's response into a grant or a rejection. Cookies for the client, such as a renewed
     /// session, are appended to `cookies`.
-    pub(super) fn evaluate(
+    pub(super) fn evaluate_auth_response(
         &self,
         head: &response::Parts,
         cookies: &mut Vec<HeaderValue>,
-    ) -> Result<Grant, ProxyError> {
+    ) -> Result<AuthGrant, ProxyError> {
         if head.status.is_informational() {
             // A 101 response is invalid, because the subrequest did not request an upgrade.
             return Err(ProxyError::AuthUnavailable("the authorization service gave no valid response"));
@@ -100,7 +101,7 @@ impl ForwardAuth {
             headers::prepare_response(&mut headers, head.version);
             return Err(ProxyError::AuthDenied(Box::new(Denial { status: head.status, headers })));
         }
-        let mut grant = Grant::without_user(GrantBasis::Service);
+        let mut grant = AuthGrant::without_user(AuthGrantReason::Service);
         for name in &self.policy.response_headers {
             for value in head.headers.get_all(name) {
                 if *name == header::SET_COOKIE {
@@ -113,8 +114,7 @@ impl ForwardAuth {
         Ok(grant)
     }
 
-    /// Builds the headers of the subrequest.
-    pub(super) fn subrequest(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
+    pub(super) fn subrequest_headers(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
         let mut headers = match &self.sent_headers {
             None => parts.headers.clone(),
             Some(names) => {
@@ -130,7 +130,7 @@ impl ForwardAuth {
         for name in &OMITTED_HEADERS {
             headers.remove(name);
         }
-        strip(&mut headers, &[X_FORWARDED_METHOD, X_FORWARDED_URI]);
+        remove_reserved_headers(&mut headers, &[X_FORWARDED_METHOD, X_FORWARDED_URI]);
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
         for (name, value) in [(X_FORWARDED_METHOD, parts.method.as_str()), (X_FORWARDED_URI, target)] {
             if let Ok(value) = HeaderValue::from_str(value) {

@@ -15,14 +15,15 @@ use crate::{
 
 /// A set of header edits with its regular expressions compiled.
 #[derive(Debug)]
-struct Edit {
+struct CompiledHeaderEdit {
     settings: HeaderEdit,
     replace: Vec<(HeaderName, Regex, String)>,
 }
 
-impl Edit {
+impl CompiledHeaderEdit {
     fn new(settings: &HeaderEdit) -> Self {
-        // The expressions were compiled successfully when the document was validated.
+        // Compiling the regular expressions cannot fail, because configuration validation has already checked
+        // them.
         let replace = settings.replace.iter().filter_map(|(name, value)| {
             Some((name.clone(), Regex::new(&value.regex).ok()?, value.with.clone()))
         });
@@ -54,7 +55,7 @@ impl Edit {
 }
 
 pub(super) fn request_step(settings: &HeaderEdit) -> RequestStep {
-    let edit = Edit::new(settings);
+    let edit = CompiledHeaderEdit::new(settings);
     Box::new(move |request, _| {
         let HeaderEdit { remove, set, .. } = &edit.settings;
         let names = || remove.iter().chain(set.iter().map(|(name, _)| name));
@@ -65,7 +66,7 @@ pub(super) fn request_step(settings: &HeaderEdit) -> RequestStep {
 }
 
 pub(super) fn response_step(settings: &HeaderEdit) -> ResponseStep {
-    let edit = Edit::new(settings);
+    let edit = CompiledHeaderEdit::new(settings);
     Box::new(move |_, headers| edit.apply(headers))
 }
 
@@ -98,7 +99,7 @@ mod tests {
         ]
         .into_iter()
         .collect();
-        Edit::new(&change).apply(&mut headers);
+        CompiledHeaderEdit::new(&change).apply(&mut headers);
         assert_eq!(headers.get_all("x-set").iter().collect::<Vec<_>>(), ["new", "more"]);
         for (name, value) in [("x-gone", "back"), ("x-kept", "1"), ("destination", "http://dav.example:80/a")]
         {

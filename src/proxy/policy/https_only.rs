@@ -9,16 +9,16 @@ use crate::proxy::{
     head::headers::{host_name, is_https},
 };
 
-pub(super) fn step() -> RequestStep {
+pub(super) fn redirect_step() -> RequestStep {
     Box::new(|request, _| {
         let headers = &request.parts.headers;
         Ok((!is_https(headers))
-            .then(|| to_https(host_name(headers), None, request.parts).map(LocalBody::Full)))
+            .then(|| redirect_to_https(host_name(headers), None, request.parts).map(LocalBody::Full)))
     })
 }
 
 /// Builds a redirect to the request's target over HTTPS. The port defaults to 443.
-pub(crate) fn to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
+pub(crate) fn redirect_to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let target = parts.uri.path_and_query().map(|target| target.as_str()).filter(|to| to.starts_with('/'));
     let location = HeaderValue::try_from(format!("https://{host}{port}{}", target.unwrap_or("/")));

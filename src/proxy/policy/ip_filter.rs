@@ -6,14 +6,14 @@ use crate::{
     proxy::{head::networks::Networks, worker::error::ProxyError},
 };
 
-pub(super) fn allow(networks: &[IpNetwork]) -> RequestStep {
+pub(super) fn allow_list_step(networks: &[IpNetwork]) -> RequestStep {
     let allowed = Networks::new(networks);
     Box::new(
         move |request, _| if allowed.contains(request.client) { Ok(None) } else { Err(ProxyError::IpDenied) },
     )
 }
 
-pub(super) fn deny(networks: &[IpNetwork]) -> RequestStep {
+pub(super) fn deny_list_step(networks: &[IpNetwork]) -> RequestStep {
     let denied = Networks::new(networks);
     Box::new(
         move |request, _| if denied.contains(request.client) { Err(ProxyError::IpDenied) } else { Ok(None) },

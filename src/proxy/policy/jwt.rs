@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Uri, header};
 
 use self::{
     jwks::Jwks,
-    token::{OTHER_ISSUER, Reason, Token},
+    token::{Reason, Token, WRONG_ISSUER_REASON},
 };
 use crate::{
     clock::wall_clock,
@@ -24,7 +24,7 @@ use crate::{
         head::{cookie, path::PathInterpretations},
         policy::{
             credential::{
-                self, Grant, GrantBasis, Refusal, RefusalCause, VerifiedCredential, credential,
+                self, AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
                 query_parameter_values,
             },
             refresher::{Refreshable, WatchedFiles},
@@ -35,18 +35,19 @@ use crate::{
 
 pub(super) use self::token::Claims;
 
-const NO_KEYS: ProxyError = ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");
+const KEYS_UNAVAILABLE_ERROR: ProxyError =
+    ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");
 const CROSS_ORIGIN_COOKIE_REASON: Reason =
     "the token in the cookie does not count for this request of another origin";
 
 #[derive(Debug)]
 pub(super) struct Jwt {
     policy: document::Jwt,
-    keys: Keys,
+    keys: VerificationKeySource,
 }
 
 #[derive(Debug)]
-enum Keys {
+enum VerificationKeySource {
     Fixed(Arc<KeySet>),
     File(Arc<WatchedFiles<Arc<KeySet>>>),
     Fetched(Arc<Jwks>),
@@ -64,66 +65,79 @@ type PresentedToken<'a> = (Cow<'a, [u8]>, TokenSource);
 
 impl Jwt {
     pub(super) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
-        Ok(Jwt { keys: Keys::new(name, policy)?, policy: policy.clone() })
+        Ok(Jwt { keys: VerificationKeySource::new(name, policy)?, policy: policy.clone() })
     }
 
     pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
-            Keys::Fixed(_) => None,
-            Keys::File(file) => Some(Arc::clone(file) as _),
-            Keys::Fetched(jwks) => Some(Arc::clone(jwks) as _),
+            VerificationKeySource::Fixed(_) => None,
+            VerificationKeySource::File(file) => Some(Arc::clone(file) as _),
+            VerificationKeySource::Fetched(jwks) => Some(Arc::clone(jwks) as _),
         }
     }
 
     /// Accepts a request that has a valid token or needs none. A cookie is used only if `accepts_cookies` is
     /// set.
-    pub(super) async fn check(
+    pub(super) async fn verify_request(
         &self,
         headers: &HeaderMap,
         uri: &Uri,
         readings: &PathInterpretations,
         accepts_cookies: bool,
-    ) -> Result<(Grant, Option<Box<Claims>>), Refusal> {
+    ) -> Result<(AuthGrant, Option<Box<Claims>>), Refusal> {
         let is_skipped = |path: &str| self.policy.skip_paths.iter().any(|skipped| skipped.matches(path));
-        if readings.all(uri.path(), is_skipped) {
-            return Ok((Grant::without_user(GrantBasis::SkippedPath), None));
+        if readings.all_interpretations_satisfy(uri.path(), is_skipped) {
+            return Ok((AuthGrant::without_user(AuthGrantReason::SkippedPath), None));
         }
         let (text, source) = match self.find_token(headers, uri) {
             Ok(Some((text, source))) if accepts_cookies || source != TokenSource::Cookie => (text, source),
-            Ok(_) if self.policy.optional => return Ok((Grant::without_user(GrantBasis::Optional), None)),
-            Ok(Some(_)) => return Err(self.refuse(RefusalCause::Cookie, None, CROSS_ORIGIN_COOKIE_REASON)),
+            Ok(_) if self.policy.optional => {
+                return Ok((AuthGrant::without_user(AuthGrantReason::Optional), None));
+            }
+            Ok(Some(_)) => {
+                return Err(self.build_refusal(RefusalCause::Cookie, None, CROSS_ORIGIN_COOKIE_REASON));
+            }
             Ok(None) if self.policy.cookie.is_some() => {
-                return Err(self.refuse(
+                return Err(self.build_refusal(
                     RefusalCause::NoCredential,
                     None,
                     "a token is required, as a bearer token or in a cookie",
                 ));
             }
             Ok(None) => {
-                return Err(self.refuse(RefusalCause::NoCredential, None, "a bearer token is required"));
+                return Err(self.build_refusal(
+                    RefusalCause::NoCredential,
+                    None,
+                    "a bearer token is required",
+                ));
             }
             Err(reason) => {
-                return Err(self.refuse(RefusalCause::WrongCredential, Some("invalid_request"), reason));
+                return Err(self.build_refusal(
+                    RefusalCause::WrongCredential,
+                    Some("invalid_request"),
+                    reason,
+                ));
             }
         };
         let claims = self.verify(&text, source).await?;
         let forwarded = self.policy.forward_claims.iter();
         let mut fields: Vec<_> = forwarded
-            .filter_map(|(claim, field)| Some((field.clone(), claim_header(claim, &claims)?)))
+            .filter_map(|(claim, field)| Some((field.clone(), claim_to_header_value(claim, &claims)?)))
             .collect();
         if source == TokenSource::Query && self.policy.forward_credential {
-            // The token is removed from the URL, so forward it in `Authorization` instead.
+            // Forward a token from the query string in `Authorization`, because its query parameter is
+            // removed.
             let bearer = HeaderValue::try_from([b"Bearer ", &*text].concat());
             fields.extend(bearer.ok().map(|bearer| (header::AUTHORIZATION, bearer)));
         }
-        let basis = GrantBasis::Credential(VerifiedCredential {
+        let basis = AuthGrantReason::Credential(VerifiedCredential {
             text: text.into_owned(),
             field: header::AUTHORIZATION,
             is_in_authorization: source == TokenSource::Authorization,
             is_forwarded: self.policy.forward_credential,
         });
         let user = claims.text("sub").map(|subject| subject.as_bytes().to_vec());
-        Ok((Grant { basis, user, fields }, Some(Box::new(claims))))
+        Ok((AuthGrant { basis, user, fields }, Some(Box::new(claims))))
     }
 
     /// Returns the first token found in `Authorization`, the query or the cookie, in that order.
@@ -146,16 +160,19 @@ impl Jwt {
     async fn verify(&self, text: &[u8], source: TokenSource) -> Result<Claims, Refusal> {
         let refuse = |cause, reason| {
             let cause = if source == TokenSource::Cookie { RefusalCause::Cookie } else { cause };
-            self.refuse(cause, Some("invalid_token"), reason)
+            self.build_refusal(cause, Some("invalid_token"), reason)
         };
         let wrong = |reason| refuse(RefusalCause::WrongCredential, reason);
         let text = std::str::from_utf8(text).map_err(|_| wrong("the token is malformed"))?;
-        let token = Token::read(text, &self.policy.algorithms).map_err(wrong)?;
-        let keys = match self.keys.cached(token.key_id.as_deref()) {
+        let token = Token::parse(text, &self.policy.algorithms).map_err(wrong)?;
+        let keys = match self.keys.cached_keys(token.key_id.as_deref()) {
             Ok(keys) => keys,
-            // On a route with two issuers, a token must not wait for the other issuer's keys to be fetched.
-            Err(_) if !token.claims_to_be_from(&self.policy.issuers) => return Err(wrong(OTHER_ISSUER)),
-            Err(jwks) => jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(NO_KEYS)?,
+            // The signing key is not cached and the token names a different issuer. Reject it without waiting
+            // for a JWKS fetch, because another JWT policy of the route may accept it.
+            Err(_) if !token.unverified_issuer_is_in(&self.policy.issuers) => {
+                return Err(wrong(WRONG_ISSUER_REASON));
+            }
+            Err(jwks) => jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(KEYS_UNAVAILABLE_ERROR)?,
         };
         let claims = token.verify(&keys).map_err(wrong)?;
         let now = wall_clock();
@@ -166,7 +183,7 @@ impl Jwt {
     }
 
     /// Builds a 401 rejection. It has no error code if the request had no token (RFC 6750, section 3).
-    fn refuse(&self, cause: RefusalCause, error: Option<&str>, reason: Reason) -> Refusal {
+    fn build_refusal(&self, cause: RefusalCause, error: Option<&str>, reason: Reason) -> Refusal {
         let realm = &self.policy.realm;
         let challenge = match error {
             Some(error) => {
@@ -174,13 +191,16 @@ impl Jwt {
             }
             None => format!("Bearer realm=\"{realm}\""),
         };
-        Refusal { error: ProxyError::unauthorized(credential::challenge(&challenge), reason), cause }
+        Refusal {
+            error: ProxyError::unauthorized(credential::www_authenticate_value(&challenge), reason),
+            cause,
+        }
     }
 }
 
 /// Converts a claim to a header value, trimming spaces. Returns `None` if the claim has control characters,
 /// or if trimming would change the subject into a different user.
-fn claim_header(claim: &str, claims: &Claims) -> Option<HeaderValue> {
+fn claim_to_header_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
     let text = claims.text(claim)?;
     let trimmed = text.trim_matches(' ');
     if text.bytes().any(|byte| byte.is_ascii_control()) || (claim == "sub" && trimmed != text) {
@@ -189,14 +209,15 @@ fn claim_header(claim: &str, claims: &Claims) -> Option<HeaderValue> {
     HeaderValue::from_bytes(trimmed.as_bytes()).ok()
 }
 
-impl Keys {
-    fn new(name: &str, policy: &document::Jwt) -> Result<Keys, String> {
+impl VerificationKeySource {
+    fn new(name: &str, policy: &document::Jwt) -> Result<VerificationKeySource, String> {
         let algorithms = policy.algorithms.clone();
         let fixed = |read: Result<KeySet, crate::config::Refusal>| {
-            read.map(|keys| Keys::Fixed(Arc::new(keys))).map_err(|(problem, _)| problem)
+            read.map(|keys| VerificationKeySource::Fixed(Arc::new(keys))).map_err(|(problem, _)| problem)
         };
         let file = |path: &Path, parse: fn(&str, &[Algorithm]) -> Result<KeySet, crate::config::Refusal>| {
-            WatchedFiles::open(path, move |text| parse(text, &algorithms).map(Arc::new)).map(Keys::File)
+            WatchedFiles::open(path, move |text| parse(text, &algorithms).map(Arc::new))
+                .map(VerificationKeySource::File)
         };
         match &policy.keys {
             JwtKeys::Secret(Secret(secret)) => {
@@ -204,7 +225,7 @@ impl Keys {
                 fixed(KeySet::of_secret(secret.as_bytes(), &policy.algorithms))
             }
             JwtKeys::PublicKey(pem) => fixed(KeySet::of_pem(pem, &policy.algorithms)),
-            // Editors add a trailing newline, which is not part of the secret.
+            // Strip the trailing newline that text editors add to a secret file.
             JwtKeys::SecretFile(path) => {
                 file(path, |text, algorithms| KeySet::of_secret(text.trim_end().as_bytes(), algorithms))
             }
@@ -213,13 +234,14 @@ impl Keys {
                 file(path, |text, algorithms| KeySet::of_jwks(text.as_bytes(), algorithms))
             }
             JwtKeys::JwksUrl { url, ca_file } => {
-                Jwks::new(url.clone(), ca_file.clone(), policy.algorithms.clone()).map(Keys::Fetched)
+                Jwks::new(url.clone(), ca_file.clone(), policy.algorithms.clone())
+                    .map(VerificationKeySource::Fetched)
             }
         }
     }
 
     /// Returns the available keys, or the JWKS source to fetch from if the token's key is missing.
-    fn cached(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, &Jwks> {
+    fn cached_keys(&self, key_id: Option<&str>) -> Result<Arc<KeySet>, &Jwks> {
         match self {
             Self::Fixed(keys) => Ok(Arc::clone(keys)),
             Self::File(file) => Ok(Arc::clone(&file.value())),

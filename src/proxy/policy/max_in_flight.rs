@@ -1,7 +1,7 @@
 //! The `max_in_flight` policy, which rejects requests with 503 above a concurrency limit.
 //!
-//! The limit applies to this node, or to the cluster if it uses a budget. A request counts until its response
-//! has been sent or aborted.
+//! The limit applies either to this node or to the whole cluster. A request counts until its response has
+//! been sent or aborted.
 
 use std::{
     sync::{

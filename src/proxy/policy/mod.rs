@@ -45,24 +45,27 @@ pub(crate) use self::{
     compiler::{Compiler, PolicyCounters},
     compress::Compressor,
     cors::is_preflight,
-    credential::strip,
+    credential::remove_reserved_headers,
     explain::{PolicyStep, steps_in_execution_order},
     forward_auth::ForwardAuth,
-    https_only::to_https,
-    passwords::{PasswordCache, Passwords},
+    https_only::redirect_to_https,
+    passwords::{PasswordCache, PasswordVerifier},
     rate_limit::RateLimit,
-    redaction::Credentials,
+    redaction::CredentialRedactor,
     resources::{PolicyLoadError, PolicyResources},
     route_policies::{ResponsePolicies, RoutePolicies},
     step::PolicyInput,
 };
 
-/// Derives both the execution order and the reported order from one list of match arms.
+/// Defines the order of policies as a list of match arms. It generates `add_steps`, which builds a route's
+/// handlers, and `position`, which reports the same order to operators.
 ///
-/// Unlike in a `match`, every matching arm applies, so a policy can act at several points. A kind without an arm does not compile.
+/// Unlike in a `match`, every matching arm applies, so a policy can act at several points. Omitting a
+/// `PolicyKind` variant is a compile error.
 macro_rules! policy_order {
     (|$document:ident, $route:ident, $name:ident, $kind:ident| $($pattern:pat $(if $guard:expr)? => $add:expr,)*) => {
-        /// Adds a route's steps in list order. Policies that match the same arm keep the order in which the route names them.
+        /// Adds the handlers of a route's policies in the order of the `policy_order!` arms. Policies of the
+        /// same kind run in the order in which the route lists them.
         fn add_steps($route: &mut RouteBuilder<'_, '_>) {
             use PolicyKind::*;
             let $document = $route.compiler.document;
@@ -86,45 +89,45 @@ macro_rules! policy_order {
 }
 
 policy_order! { |document, route, name, kind|
-    // These settings take effect as soon as the route is found.
+    // gRPC-Web translation and request id selection happen right after routing, before all other policies.
     GrpcWeb => route.policies.accepts_grpc_web = true,
     RequestId(settings) => route.policies.request_id = Some(settings.clone()),
 
     HttpsOnly => {
         route.policies.is_https_only = true;
-        route.policies.before_auth.push(https_only::step());
+        route.policies.before_auth.push(https_only::redirect_step());
     },
-    IpDeny(networks) => route.policies.before_auth.push(ip_filter::deny(networks)),
-    IpAllow(networks) => route.policies.before_auth.push(ip_filter::allow(networks)),
+    IpDeny(networks) => route.policies.before_auth.push(ip_filter::deny_list_step(networks)),
+    IpAllow(networks) => route.policies.before_auth.push(ip_filter::allow_list_step(networks)),
     Cors(settings) => {
         let cors = route.policies.cors.insert(Arc::new(cors::Cors::new(settings)));
         route.policies.before_auth.push(Arc::clone(cors).preflight_step());
     },
-    MaxInFlight(_) | InFlightOf(_) => route.max_in_flight(name, kind),
+    MaxInFlight(_) | InFlightOf(_) => route.add_max_in_flight_step(name, kind),
     RateLimit(budget) if !is_keyed_by_identity(document, budget) => {
-        let step = route.rate_limit(budget);
+        let step = route.add_rate_limit(budget);
         route.policies.before_auth.extend(step);
     },
 
-    AnyOf(_) => route.authenticate(name, kind),
-    Jwt(_) => route.authenticate(name, kind),
-    ApiKey(_) => route.authenticate(name, kind),
-    BasicAuth(_) => route.authenticate(name, kind),
-    ForwardAuth(_) => route.authenticate(name, kind),
+    AnyOf(_) => route.add_authenticator(name, kind),
+    Jwt(_) => route.add_authenticator(name, kind),
+    ApiKey(_) => route.add_authenticator(name, kind),
+    BasicAuth(_) => route.add_authenticator(name, kind),
+    ForwardAuth(_) => route.add_authenticator(name, kind),
 
     // A rate limit keyed by a header or a claim runs after authentication, so that a client cannot spend
     // another user's quota.
     RateLimit(budget) if is_keyed_by_identity(document, budget) => {
-        let step = route.rate_limit(budget);
+        let step = route.add_rate_limit(budget);
         route.policies.after_auth.extend(step);
     },
     BodyLimit(bytes_max) => {
         route.policies.body_bytes_max = Some(*bytes_max);
-        route.policies.after_auth.push(body_limit::step(*bytes_max));
+        route.policies.after_auth.push(body_limit::request_step(*bytes_max));
     },
-    ReplacePath(_) => route.rewrite(),
-    StripPrefix(_) => route.rewrite(),
-    AddPrefix(_) => route.rewrite(),
+    ReplacePath(_) => route.add_rewrite_step(),
+    StripPrefix(_) => route.add_rewrite_step(),
+    AddPrefix(_) => route.add_rewrite_step(),
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
     Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),
@@ -135,7 +138,7 @@ policy_order! { |document, route, name, kind|
     ResponseHeaders(edit) => route.policies.on_response.push(headers::response_step(edit)),
     Cors(_) => route.policies.on_response.extend(route.policies.cors.clone().map(cors::Cors::response_step)),
 
-    // These settings apply to the response body.
+    // Compression and custom error pages apply to the response body.
     Compress(settings) => {
         route.policies.compress = Some(settings.clone());
         route.policies.after_auth.push(compress::request_step());
@@ -154,6 +157,6 @@ impl<'a> Compiler<'a> {
         route: &'a Route,
         inherited: &'a [String],
     ) -> Option<Arc<RoutePolicies>> {
-        self.compile_with(route, inherited, add_steps)
+        self.compile_route_policies(route, inherited, add_steps)
     }
 }

@@ -26,9 +26,10 @@ use crate::{
     proxy::{head::client_address::client_network_key, policy::recovery, worker::error::ProxyError},
 };
 
-/// A verified password stays cached for between one and two times this duration after its last use.
+/// The interval at which the password cache rotates. An unused entry expires after one to two intervals.
 const CACHE_TTL: Duration = Duration::from_secs(300);
-/// The capacity of each of the cache's two generations, which together use 2 MiB.
+/// Maximum number of entries in each of the password cache's two generations (current and previous), which
+/// together use 2 MiB.
 const CACHE_GENERATION_CAPACITY: usize = 50_000;
 /// Maximum number of queued verifications per thread.
 const QUEUED_JOBS_PER_THREAD_MAX: usize = 16;
@@ -37,17 +38,17 @@ const QUEUED_JOBS_PER_THREAD_MAX: usize = 16;
 type CacheKey = u128;
 
 /// The thread pool that verifies passwords. It starts on first use and stops when dropped.
-pub(crate) struct Passwords {
+pub(crate) struct PasswordVerifier {
     secret: [u8; 32],
     queue: OnceLock<Option<VerificationQueue>>,
 }
 
 /// One worker's cache of verified passwords.
 #[derive(Debug)]
-pub(crate) struct PasswordCache(RefCell<RecentKeys>);
+pub(crate) struct PasswordCache(RefCell<TwoGenerationCache>);
 
 /// A password and the hash to verify it against.
-pub(super) struct Login {
+pub(super) struct PasswordAttempt {
     pub(super) hash: PasswordHash,
     /// Whether the user exists. If not, the hash is computed only to equalize timing.
     pub(super) is_known: bool,
@@ -65,50 +66,54 @@ struct QueueState {
     waiting: Vec<u128>,
     /// The result channel of each queued or running job.
     pending: HashMap<CacheKey, watch::Sender<Option<bool>>>,
-    cache: RecentKeys,
+    cache: TwoGenerationCache,
 }
 
 struct VerificationJob {
     key: CacheKey,
     client: u128,
-    login: Login,
+    login: PasswordAttempt,
 }
 
-/// Recently used keys in two generations. The old generation is dropped when a new one starts.
+/// A set of recently used keys, split into a current and a previous generation. Each rotation drops the
+/// previous generation, which expires unused keys.
 #[derive(Debug)]
-struct RecentKeys {
+struct TwoGenerationCache {
     young: HashSet<CacheKey>,
     old: HashSet<CacheKey>,
     since: Instant,
 }
 
-impl Default for Passwords {
+impl Default for PasswordVerifier {
     fn default() -> Self {
         Self { secret: rand::random(), queue: OnceLock::new() }
     }
 }
 
-impl std::fmt::Debug for Passwords {
+impl std::fmt::Debug for PasswordVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Passwords(…)")
     }
 }
 
-impl Passwords {
+impl PasswordVerifier {
     /// Returns whether the password is correct. Fails if the queue, or this client's share of it, is full.
     pub(super) async fn verify(
         &self,
         user: &str,
-        login: Login,
+        login: PasswordAttempt,
         client: IpAddr,
         verified: &PasswordCache,
     ) -> Result<bool, ProxyError> {
-        let key = self.key(user, &login);
+        let key = self.cache_key(user, &login);
         if verified.0.borrow_mut().renew_if_cached(key, Instant::now()) {
             return Ok(true);
         }
-        let mut outcome =
-            self.queue()?.submit(VerificationJob { key, client: client_network_key(client), login })?;
+        let mut outcome = self.get_or_start_queue()?.submit(VerificationJob {
+            key,
+            client: client_network_key(client),
+            login,
+        })?;
         let is_correct = outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true));
         if is_correct {
             verified.0.borrow_mut().insert(key, Instant::now());
@@ -116,11 +121,11 @@ impl Passwords {
         Ok(is_correct)
     }
 
-    fn queue(&self) -> Result<&VerificationQueue, ProxyError> {
+    fn get_or_start_queue(&self) -> Result<&VerificationQueue, ProxyError> {
         self.queue.get_or_init(VerificationQueue::start).as_ref().ok_or(ProxyError::AuthOverload)
     }
 
-    fn key(&self, user: &str, login: &Login) -> CacheKey {
+    fn cache_key(&self, user: &str, login: &PasswordAttempt) -> CacheKey {
         let mut digest = Context::new(&SHA256);
         digest.update(&self.secret);
         // Include whether the user exists in the cache key. A deleted user is checked against another user's
@@ -136,7 +141,7 @@ impl Passwords {
 
 impl PasswordCache {
     pub(crate) fn new() -> Self {
-        Self(RefCell::new(RecentKeys::new(Instant::now())))
+        Self(RefCell::new(TwoGenerationCache::new(Instant::now())))
     }
 }
 
@@ -160,15 +165,15 @@ impl VerificationQueue {
 
     fn new(slots: usize) -> (Self, Receiver<VerificationJob>) {
         let (jobs, receiver) = sync_channel(slots);
-        let cache = RecentKeys::new(Instant::now());
+        let cache = TwoGenerationCache::new(Instant::now());
         let state = QueueState { waiting: Vec::new(), pending: HashMap::new(), cache };
         (Self { jobs, slots, state: Arc::new(Mutex::new(state)) }, receiver)
     }
 
-    /// Queues a job, unless its result is cached or already pending.
+    /// Queues a password verification, unless its result is cached or already pending.
     ///
-    /// A client may occupy as many slots as remain free: half of the queue if it is alone, a third if there
-    /// are two clients. This leaves slots for new clients unless a flood comes from many addresses.
+    /// For fairness, a client may not occupy more queue slots than remain free. One client can therefore fill
+    /// half of the queue, and two clients a third each.
     fn submit(&self, job: VerificationJob) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
         let mut state = self.state.lock();
         if state.cache.renew_if_cached(job.key, Instant::now()) {
@@ -182,7 +187,7 @@ impl VerificationQueue {
         if own >= self.slots - state.waiting.len() {
             return Err(ProxyError::AuthOverload);
         }
-        // The channel has capacity, because every queued job is counted in `waiting`.
+        // `try_send` cannot find the channel full, because the queue length was checked above.
         self.jobs.try_send(job).map_err(|_| ProxyError::AuthOverload)?;
         let (sender, outcome) = watch::channel(None);
         state.waiting.push(client);
@@ -196,23 +201,24 @@ fn run_jobs(jobs: &Mutex<Receiver<VerificationJob>>, state: &Mutex<QueueState>) 
         // One idle thread holds the lock while it waits for a job, and the others wait for the lock.
         let job = jobs.lock().recv();
         let Ok(job) = job else { return };
-        run(job, state);
+        run_verification_job(job, state);
     }
 }
 
-fn run(VerificationJob { key, client, login }: VerificationJob, state: &Mutex<QueueState>) {
+fn run_verification_job(VerificationJob { key, client, login }: VerificationJob, state: &Mutex<QueueState>) {
     {
         let mut state = state.lock();
         if let Some(index) = state.waiting.iter().position(|other| *other == client) {
             state.waiting.swap_remove(index);
         }
-        // Skip the hash if all requests that waited for it have been cancelled.
+        // Skip hashing the password if all requests that waited for the result have been cancelled.
         if state.pending.get(&key).is_none_or(watch::Sender::is_closed) {
             state.pending.remove(&key);
             return;
         }
     }
-    let is_correct = recovery::catch(|| login.hash.verifies(&login.password)) == Some(true) && login.is_known;
+    let is_correct =
+        recovery::catch_panic(|| login.hash.verifies(&login.password)) == Some(true) && login.is_known;
     let mut state = state.lock();
     if is_correct {
         state.cache.insert(key, Instant::now());
@@ -222,7 +228,7 @@ fn run(VerificationJob { key, client, login }: VerificationJob, state: &Mutex<Qu
     }
 }
 
-impl RecentKeys {
+impl TwoGenerationCache {
     fn new(now: Instant) -> Self {
         Self { young: HashSet::new(), old: HashSet::new(), since: now }
     }
@@ -258,29 +264,33 @@ impl RecentKeys {
 mod tests {
     use super::*;
 
-    const HASH: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
+    const BCRYPT_HASH: &str = "$2b$05$xSDFDm4f40x70jJMg/StdO6u92XmuCB5.MBF3lSI0tlsTWkTKF/qO";
 
-    fn login(password: &str) -> Login {
-        Login { hash: PasswordHash::new(HASH).unwrap(), is_known: true, password: password.into() }
+    fn password_attempt(password: &str) -> PasswordAttempt {
+        PasswordAttempt {
+            hash: PasswordHash::new(BCRYPT_HASH).unwrap(),
+            is_known: true,
+            password: password.into(),
+        }
     }
 
-    fn job(key: CacheKey, client: u128, password: &str) -> VerificationJob {
-        VerificationJob { key, client, login: login(password) }
+    fn verification_job(key: CacheKey, client: u128, password: &str) -> VerificationJob {
+        VerificationJob { key, client, login: password_attempt(password) }
     }
 
     #[test]
     fn the_cache_key_depends_on_user_hash_and_password() {
-        let passwords = Passwords::default();
-        let other = PasswordHash::new(&HASH.replace("O6u", "O7u")).unwrap();
-        let key = passwords.key("ada", &login("secret"));
-        assert_eq!(passwords.key("ada", &login("secret")), key);
+        let passwords = PasswordVerifier::default();
+        let other = PasswordHash::new(&BCRYPT_HASH.replace("O6u", "O7u")).unwrap();
+        let key = passwords.cache_key("ada", &password_attempt("secret"));
+        assert_eq!(passwords.cache_key("ada", &password_attempt("secret")), key);
         for (user, login) in [
-            ("ad", login("secret")),
-            ("ada", login("secreT")),
-            ("ada", Login { hash: other, ..login("secret") }),
-            ("ada", Login { is_known: false, ..login("secret") }),
+            ("ad", password_attempt("secret")),
+            ("ada", password_attempt("secreT")),
+            ("ada", PasswordAttempt { hash: other, ..password_attempt("secret") }),
+            ("ada", PasswordAttempt { is_known: false, ..password_attempt("secret") }),
         ] {
-            assert_ne!(passwords.key(user, &login), key);
+            assert_ne!(passwords.cache_key(user, &login), key);
         }
     }
 
@@ -289,21 +299,21 @@ mod tests {
         let (queue, jobs) = VerificationQueue::new(4);
         for (key, password, is_correct) in [(1, "secret", true), (2, "wrong", false), (2, "wrong", false)] {
             let mut outcomes: Vec<_> =
-                (0..100).map(|_| queue.submit(job(key, 1, password)).unwrap()).collect();
+                (0..100).map(|_| queue.submit(verification_job(key, 1, password)).unwrap()).collect();
             // Cancel the request that started the verification.
             outcomes.remove(0);
-            assert_eq!(jobs.try_iter().map(|job| run(job, &queue.state)).count(), 1);
+            assert_eq!(jobs.try_iter().map(|job| run_verification_job(job, &queue.state)).count(), 1);
             assert!(outcomes.iter().all(|outcome| *outcome.borrow() == Some(is_correct)));
         }
-        assert_eq!(*queue.submit(job(1, 2, "secret")).unwrap().borrow(), Some(true));
+        assert_eq!(*queue.submit(verification_job(1, 2, "secret")).unwrap().borrow(), Some(true));
         assert!(jobs.try_recv().is_err());
     }
 
     #[test]
     fn a_cancelled_verification_is_skipped_and_leaves_no_state() {
         let (queue, jobs) = VerificationQueue::new(4);
-        drop(queue.submit(job(1, 1, "secret")));
-        run(jobs.try_recv().unwrap(), &queue.state);
+        drop(queue.submit(verification_job(1, 1, "secret")));
+        run_verification_job(jobs.try_recv().unwrap(), &queue.state);
         let state = queue.state.lock();
         assert!(state.pending.is_empty() && state.waiting.is_empty() && state.cache.young.is_empty());
     }
@@ -312,7 +322,7 @@ mod tests {
     fn one_client_cannot_fill_the_verification_queue() {
         let (queue, _jobs) = VerificationQueue::new(16);
         let slots = |client: u128| {
-            (0..100).filter(|n| queue.submit(job(client * 100 + n, client, "x")).is_ok()).count()
+            (0..100).filter(|n| queue.submit(verification_job(client * 100 + n, client, "x")).is_ok()).count()
         };
         assert_eq!([1, 2, 3, 4].map(slots), [8, 4, 2, 1]);
     }
@@ -320,7 +330,7 @@ mod tests {
     #[test]
     fn cache_entries_expire_unless_they_are_used() {
         let start = Instant::now();
-        let mut recent = RecentKeys::new(start);
+        let mut recent = TwoGenerationCache::new(start);
         recent.insert(1, start);
         recent.insert(2, start);
         for step in 1..20 {
@@ -333,7 +343,7 @@ mod tests {
     #[test]
     fn a_full_cache_evicts_the_oldest_entries() {
         let now = Instant::now();
-        let mut recent = RecentKeys::new(now);
+        let mut recent = TwoGenerationCache::new(now);
         let last = 3 * CACHE_GENERATION_CAPACITY as u128 + 7;
         (1..=last).for_each(|key| recent.insert(key, now));
         assert!(recent.young.len() + recent.old.len() <= 2 * CACHE_GENERATION_CAPACITY);

@@ -31,7 +31,7 @@ use crate::{
 const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
-/// The number of hex digits shown of a key's hash, which is enough to distinguish a few keys.
+/// The number of hex digits of a hashed rate limit key that identify a client in rejection statistics.
 const KEY_HASH_HEX_DIGITS: usize = 6;
 
 /// The rate limit of a route or a listener.
@@ -40,7 +40,7 @@ pub(crate) struct RateLimit {
     pub(super) name: Arc<str>,
     pub(super) limiter: Arc<Limiter>,
     policy: HeaderValue,
-    /// The constant start of the `RateLimit` header, up to the remaining count.
+    /// The precomputed prefix of the `RateLimit` header value, to which the remaining quota is appended.
     remaining: String,
 }
 
@@ -52,8 +52,8 @@ struct RejectedClient<'a> {
     consumer: Option<&'a [u8]>,
 }
 
-/// The key of a rate limit bucket. The variant is hashed too, so a header value cannot impersonate an
-/// address.
+/// The key of a rate limit bucket. Its hash includes the enum variant, so that a crafted header value cannot
+/// use up the bucket of an IP address.
 #[derive(Hash)]
 enum BucketKey<'a> {
     Global,
@@ -64,7 +64,7 @@ enum BucketKey<'a> {
 
 impl RateLimit {
     pub(super) fn new(name: &str, limiter: Arc<Limiter>) -> Self {
-        let policy = policy_header(name, limiter.budget());
+        let policy = ratelimit_policy_header(name, limiter.budget());
         Self { name: name.into(), limiter, policy, remaining: format!("\"{name}\";r=") }
     }
 
@@ -89,14 +89,17 @@ impl RateLimit {
             if budget.enforce {
                 state.decisions.push((index, decision));
                 if !decision.allowed {
-                    return Err(ProxyError::RateLimited(Arc::clone(&self.name), wait_seconds(&decision)));
+                    return Err(ProxyError::RateLimited(
+                        Arc::clone(&self.name),
+                        seconds_until_reset(&decision),
+                    ));
                 }
             }
             Ok(None)
         })
     }
 
-    /// Charges one request to the budget.
+    /// Counts one request against the rate limit.
     fn charge_request(
         &self,
         headers: &HeaderMap,
@@ -104,14 +107,14 @@ impl RateLimit {
         claims: Option<&Claims>,
         at: Instant,
     ) -> Decision {
-        self.limiter.spend(self.key(headers, client, claims), at)
+        self.limiter.spend(self.bucket_key(headers, client, claims), at)
     }
 
-    /// Counts a rejection under the consumer's name, the key's hash or the client's address, in that order of
-    /// preference. Keys are hashed because a header or a claim may be a secret.
+    /// Records a rate limit rejection in the per-client statistics. The client is identified by its user or
+    /// API key name, else by a hash of its bucket key, which may be secret, else by its address.
     #[cold]
     fn count_refusal(&self, rejected: &RejectedClient<'_>, metrics: &WorkerMetrics, at: Instant) {
-        let key = match self.key(rejected.headers, rejected.client, rejected.claims) {
+        let key = match self.bucket_key(rejected.headers, rejected.client, rejected.claims) {
             BucketKey::Global => BucketKey::Address(client_network_key(rejected.client)),
             key => key,
         };
@@ -132,19 +135,24 @@ impl RateLimit {
         }
     }
 
-    /// Counts a rejection of a client that is known only by its address.
-    pub(super) fn count_refusal_of(&self, client: IpAddr, metrics: &WorkerMetrics, at: Instant) {
+    pub(super) fn count_refusal_by_address(&self, client: IpAddr, metrics: &WorkerMetrics, at: Instant) {
         let rejected = RejectedClient { headers: &HeaderMap::new(), client, claims: None, consumer: None };
         self.count_refusal(&rejected, metrics, at);
     }
 
-    fn key<'a>(&self, headers: &'a HeaderMap, client: IpAddr, claims: Option<&'a Claims>) -> BucketKey<'a> {
+    fn bucket_key<'a>(
+        &self,
+        headers: &'a HeaderMap,
+        client: IpAddr,
+        claims: Option<&'a Claims>,
+    ) -> BucketKey<'a> {
         match &self.limiter.budget().key {
             BudgetKey::Global | BudgetKey::Route => BucketKey::Global,
             BudgetKey::ClientAddress => BucketKey::Address(client_network_key(client)),
             BudgetKey::Header(name) => {
                 let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
-                // Fall back to the address, so that omitting the header does not bypass the limit.
+                // If the header that keys the rate limit is missing, use the client's address, so that
+                // omitting the header does not bypass the limit.
                 if values.is_empty() {
                     BucketKey::Address(client_network_key(client))
                 } else {
@@ -158,13 +166,13 @@ impl RateLimit {
         }
     }
 
-    /// Charges a new connection to the budget, and returns whether it is allowed.
+    /// Counts a new connection against the rate limit, and returns whether it is allowed.
     pub(crate) fn admit_connection(&self, client: IpAddr, at: Instant, metrics: &WorkerMetrics) -> bool {
         let decision = self.charge_request(&HeaderMap::new(), client, None, at);
         let enforced = self.limiter.budget().enforce;
         metrics.decide(&self.name, decision.allowed, enforced);
         if !decision.allowed {
-            self.count_refusal_of(client, metrics, at);
+            self.count_refusal_by_address(client, metrics, at);
         }
         decision.allowed || !enforced
     }
@@ -173,7 +181,8 @@ impl RateLimit {
     pub(super) fn add_headers(&self, decision: &Decision, headers: &mut HeaderMap) {
         headers.append(RATELIMIT_POLICY, self.policy.clone());
         let (mut remaining, mut wait) = (itoa::Buffer::new(), itoa::Buffer::new());
-        let (remaining, wait) = (remaining.format(decision.remaining), wait.format(wait_seconds(decision)));
+        let (remaining, wait) =
+            (remaining.format(decision.remaining), wait.format(seconds_until_reset(decision)));
         // `concat` allocates the exact length, so the header value can take over the buffer.
         if let Ok(value) = HeaderValue::try_from([&self.remaining, remaining, ";t=", wait].concat()) {
             headers.append(RATELIMIT, value);
@@ -182,19 +191,20 @@ impl RateLimit {
 }
 
 /// Returns the seconds until a rejected client may retry, or until an admitted client's burst is refilled.
-pub(super) fn wait_seconds(decision: &Decision) -> u64 {
+pub(super) fn seconds_until_reset(decision: &Decision) -> u64 {
     let ms = u64::try_from(decision.wait.as_millis()).unwrap_or(u64::MAX);
     ms.div_ceil(1_000).max(u64::from(!decision.allowed))
 }
 
 /// Formats `RateLimit-Policy`, such as `"free";q=100;w=1`. A window that is not whole seconds is omitted.
-fn policy_header(name: &str, budget: &Budget) -> HeaderValue {
+fn ratelimit_policy_header(name: &str, budget: &Budget) -> HeaderValue {
     let window = match budget.per.subsec_nanos() {
         0 => format!(";w={}", budget.per.as_secs()),
         _ => String::new(),
     };
     let text = format!("\"{name}\";q={}{window}", budget.rate);
-    // Budget names contain only characters that are valid in a header.
+    // The fallback is never used, because rate limit names contain only characters that are valid in a
+    // header.
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
 }
 
@@ -205,7 +215,7 @@ mod tests {
     use super::*;
     use crate::config::document::BudgetScope;
 
-    fn limit(key: BudgetKey) -> RateLimit {
+    fn rate_limit_keyed_by(key: BudgetKey) -> RateLimit {
         let (per, scope) = (Duration::from_secs(60), BudgetScope::Node);
         let budget = Budget { per, scope, ..Budget::new(1, key) };
         RateLimit::new("free", Arc::new(Limiter::keyed(budget)))
@@ -217,7 +227,7 @@ mod tests {
 
     #[test]
     fn ipv6_clients_are_limited_by_their_64_bit_prefix() {
-        let limit = limit(BudgetKey::ClientAddress);
+        let limit = rate_limit_keyed_by(BudgetKey::ClientAddress);
         let now = Instant::now();
         let is_allowed = |client| limit.charge_request(&HeaderMap::new(), address(client), None, now).allowed;
         assert!(is_allowed("2001:db8::1") && !is_allowed("2001:db8::2") && is_allowed("2001:db8:0:1::1"));
@@ -226,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_missing_key_header_falls_back_to_the_client_address() {
-        let limit = limit(BudgetKey::Header(HeaderName::from_static("x-key")));
+        let limit = rate_limit_keyed_by(BudgetKey::Header(HeaderName::from_static("x-key")));
         let now = Instant::now();
         let with = |value: &'static str| {
             [(HeaderName::from_static("x-key"), HeaderValue::from_static(value))].into_iter().collect()
@@ -241,7 +251,7 @@ mod tests {
 
     #[test]
     fn response_headers_report_the_remaining_quota() {
-        let limit = limit(BudgetKey::ClientAddress);
+        let limit = rate_limit_keyed_by(BudgetKey::ClientAddress);
         let now = Instant::now();
         let client = address("192.0.2.1");
         let mut headers = HeaderMap::new();
@@ -251,6 +261,6 @@ mod tests {
         let values: Vec<_> = headers.get_all(RATELIMIT).iter().collect();
         assert_eq!(values, ["\"free\";r=0;t=60", "\"free\";r=0;t=60"]);
         assert_eq!(headers[RATELIMIT_POLICY], "\"free\";q=1;w=60");
-        assert_eq!(wait_seconds(&refused), 60);
+        assert_eq!(seconds_until_reset(&refused), 60);
     }
 }

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 ///
 /// This is unwind-safe because the request's own state is discarded, and shared cells are never left half
 /// updated across a call that can panic.
-pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Option<T> {
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(work)).ok()
 }
 
@@ -26,7 +26,10 @@ mod tests {
     #[test]
     fn a_panic_affects_only_its_own_call() {
         let divide = |divisor: &mut i32| std::hint::black_box(2) / *divisor;
-        assert_eq!([1, 0, 2].map(|mut divisor| catch(|| divide(&mut divisor))), [Some(2), None, Some(1)]);
+        assert_eq!(
+            [1, 0, 2].map(|mut divisor| catch_panic(|| divide(&mut divisor))),
+            [Some(2), None, Some(1)]
+        );
     }
 
     #[test]
@@ -44,9 +47,9 @@ mod tests {
             .await;
         });
         let mut cx = Context::from_waker(Waker::noop());
-        assert_eq!(catch(|| exchange.as_mut().poll(&mut cx)), Some(Poll::Pending));
+        assert_eq!(catch_panic(|| exchange.as_mut().poll(&mut cx)), Some(Poll::Pending));
         assert_eq!(std::rc::Rc::strong_count(&held), 2);
-        assert_eq!(catch(|| exchange.as_mut().poll(&mut cx)), None);
+        assert_eq!(catch_panic(|| exchange.as_mut().poll(&mut cx)), None);
         assert_eq!(std::rc::Rc::strong_count(&held), 1);
     }
 }

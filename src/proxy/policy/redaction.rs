@@ -16,14 +16,14 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(crate) struct Credentials {
+pub(crate) struct CredentialRedactor {
     fields: HashSet<HeaderName>,
     /// The names of the query parameters that can hold credentials.
     parameters: BTreeSet<String>,
 }
 
-impl Credentials {
-    pub(crate) fn new(document: &Document) -> Credentials {
+impl CredentialRedactor {
+    pub(crate) fn new(document: &Document) -> CredentialRedactor {
         let kinds = document.policies.values().flat_map(|policy| &policy.kinds);
         let locations: Vec<CredentialPlace> = kinds.flat_map(PolicyKind::credential_places).collect();
         let parameter = |location: &CredentialPlace| match location {
@@ -31,7 +31,7 @@ impl Credentials {
             _ => None,
         };
         let always = [header::AUTHORIZATION, header::COOKIE];
-        Credentials {
+        CredentialRedactor {
             fields: always.into_iter().chain(locations.iter().filter_map(CredentialPlace::field)).collect(),
             parameters: locations.iter().filter_map(parameter).collect(),
         }
@@ -51,8 +51,8 @@ impl Credentials {
         remove_underscore_aliases(headers, || self.fields.iter());
     }
 
-    /// Returns whether a query parameter contains a credential. A misplaced key is still secret, so this
-    /// ignores case and also searches after `?` or `;` and inside nested URLs.
+    /// Returns whether a query parameter contains a credential. To also redact keys that a client sent
+    /// incorrectly, this ignores case and searches after `?` or `;` and inside nested URLs.
     fn contains_credential(&self, pair: &str) -> bool {
         let is_key = |part: &[u8]| {
             let name = part.split(|byte| *byte == b'=').next().unwrap_or_default();
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn misplaced_keys_are_also_redacted_from_the_query() {
         let parameters = BTreeSet::from(["key".to_owned(), "api.token".to_owned()]);
-        let credentials = Credentials { parameters, ..Credentials::default() };
+        let credentials = CredentialRedactor { parameters, ..CredentialRedactor::default() };
         for (target, expected) in [
             ("/a?b=1&key=k", "/a?b=1"),
             ("/a?key=k&b=%2F&c", "/a?b=%2F&c"),

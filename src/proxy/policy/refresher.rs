@@ -34,7 +34,7 @@ pub(crate) trait Refreshable: fmt::Debug + Send + Sync {
     fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
     /// Returns the total size of the source files, or `None` if there are none or one is unreadable.
-    fn file_bytes(&self) -> Option<u64> {
+    fn total_file_size(&self) -> Option<u64> {
         None
     }
 }
@@ -42,7 +42,7 @@ pub(crate) trait Refreshable: fmt::Debug + Send + Sync {
 /// The handle of the refresh thread, which stops when the handle is dropped.
 #[derive(Debug)]
 pub(crate) struct FileRefresher {
-    /// The current list of values to refresh.
+    /// The watched files and JWKS sources that the background thread reloads.
     all: watch::Sender<Vec<Arc<dyn Refreshable>>>,
 }
 
@@ -68,7 +68,7 @@ impl FileRefresher {
         Ok(FileRefresher { all })
     }
 
-    /// Replaces the list of values to refresh.
+    /// Replaces the list of watched files and JWKS sources to reload.
     pub(crate) fn set_refreshables(&self, all: Vec<Arc<dyn Refreshable>>) {
         self.all.send_replace(all);
     }
@@ -124,7 +124,8 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         self.value.load()
     }
 
-    /// Returns the error if the files cannot be used at present. [`Self::value`] is then the previous value.
+    /// Returns the error if the latest reload failed. [`Self::value`] then still returns the last valid
+    /// value.
     pub(crate) fn problem(&self) -> Option<Arc<String>> {
         self.problem.load_full()
     }
@@ -143,8 +144,8 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         }
         let (stamps, value) = match read_files(&self.paths) {
             Ok((texts, stamps)) => (stamps, parse_files(&self.paths, &texts, &self.parse)),
-            // Forget the files' recorded metadata, so that they are read again but the error is logged only
-            // once.
+            // A file cannot be read. Clear the stored file metadata, so that later polls retry the read
+            // without logging the error again.
             Err(reason) => (vec![None; self.paths.len()], Err(reason)),
         };
         let is_reported = stamps == *before;
@@ -169,8 +170,9 @@ impl<T: Send + Sync + 'static> Refreshable for WatchedFiles<T> {
     fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             loop {
-                // Check before sleeping, because the file may have changed between compilation and
-                // activation. Use a blocking thread, so that a hung file system does not delay other files.
+                // Check the files before the first sleep, because they may have changed since the
+                // configuration was compiled. Use a blocking thread, so that a hung file system does not
+                // delay other files.
                 let watched = Arc::clone(&self);
                 if let Err(error) = tokio::task::spawn_blocking(move || watched.poll_changes()).await {
                     tracing::error!(file = %self.paths[0].display(), %error, "a file could not be checked for changes");
@@ -180,7 +182,7 @@ impl<T: Send + Sync + 'static> Refreshable for WatchedFiles<T> {
         })
     }
 
-    fn file_bytes(&self) -> Option<u64> {
+    fn total_file_size(&self) -> Option<u64> {
         self.stamps.load().iter().map(|stamps| stamps.map(|stamps| stamps.bytes)).sum()
     }
 }
@@ -218,12 +220,12 @@ mod tests {
 
     use super::*;
 
-    /// Polls often enough for a change to settle and be loaded.
+    /// Polls the files repeatedly, because a change is loaded only once the file has stopped changing.
     fn poll_changes<T: Send + Sync + 'static>(watched: &WatchedFiles<T>) {
         (0..4).for_each(|_| watched.poll_changes());
     }
 
-    fn number(text: &str) -> Result<u32, Refusal> {
+    fn parse_number(text: &str) -> Result<u32, Refusal> {
         text.trim().parse().map_err(|_| ("this is not a number".to_owned(), Some("write one".to_owned())))
     }
 
@@ -231,10 +233,10 @@ mod tests {
     fn a_changed_file_is_reloaded_and_an_invalid_change_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("n");
-        let missing = WatchedFiles::open(&path, number).unwrap_err();
+        let missing = WatchedFiles::open(&path, parse_number).unwrap_err();
         assert!(missing.starts_with(&format!("cannot read {}: ", path.display())), "{missing}");
         fs::write(&path, "1").unwrap();
-        let watched = WatchedFiles::open(&path, number).unwrap();
+        let watched = WatchedFiles::open(&path, parse_number).unwrap();
         let next = |text: &str| {
             fs::write(path.with_extension("new"), text).unwrap();
             fs::rename(path.with_extension("new"), &path).unwrap();
@@ -259,7 +261,7 @@ mod tests {
         // Like a bind mount, an open descriptor still refers to the old file after it is replaced.
         let mount = fs::File::open(&path).unwrap();
         let mounted = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&mount));
-        let watched = WatchedFiles::open(Path::new(&mounted), number).unwrap();
+        let watched = WatchedFiles::open(Path::new(&mounted), parse_number).unwrap();
         fs::write(path.with_extension("new"), "2").unwrap();
         fs::rename(path.with_extension("new"), &path).unwrap();
         poll_changes(&watched);
@@ -270,14 +272,15 @@ mod tests {
     #[test]
     fn files_that_change_together_are_all_read_again() {
         // The number of watched files, chosen to exceed the limit on concurrent file reads.
-        const FILES: usize = 300;
+        const WATCHED_FILE_COUNT: usize = 300;
         let directory = tempfile::tempdir().unwrap();
-        let paths: Vec<_> = (0..FILES).map(|file| directory.path().join(file.to_string())).collect();
+        let paths: Vec<_> =
+            (0..WATCHED_FILE_COUNT).map(|file| directory.path().join(file.to_string())).collect();
         let write = |text: &str| paths.iter().for_each(|path| fs::write(path, text).unwrap());
         write("1");
-        let all: Vec<_> = paths.iter().map(|path| WatchedFiles::open(path, number).unwrap()).collect();
+        let all: Vec<_> = paths.iter().map(|path| WatchedFiles::open(path, parse_number).unwrap()).collect();
         write("22");
-        let together = std::sync::Barrier::new(FILES);
+        let together = std::sync::Barrier::new(WATCHED_FILE_COUNT);
         std::thread::scope(|threads| {
             for watched in &all {
                 threads.spawn(|| {
@@ -287,6 +290,6 @@ mod tests {
                 });
             }
         });
-        assert_eq!(all.iter().filter(|watched| **watched.value() == 22).count(), FILES);
+        assert_eq!(all.iter().filter(|watched| **watched.value() == 22).count(), WATCHED_FILE_COUNT);
     }
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Returns the client's request id if it is trusted and well-formed, and otherwise a generated id.
-pub(super) fn choose(
+pub(super) fn choose_request_id(
     policy: &RequestIdPolicy,
     headers: &HeaderMap,
     peer_is_trusted: bool,
@@ -28,10 +28,11 @@ pub(super) fn choose(
         TrustId::Proxies => peer_is_trusted,
         TrustId::Nobody => false,
     };
-    let incoming = headers.get(&policy.header).filter(|id| headers::is_well_formed_id(id.as_bytes()));
+    let incoming = headers.get(&policy.header).filter(|id| headers::is_well_formed_request_id(id.as_bytes()));
     match incoming {
         Some(incoming) if trusts => incoming.clone(),
-        // Keep the current id, unless it was taken from the `X-Request-ID` of an untrusted client.
+        // Keep the id that the request already has, unless it came from the `X-Request-ID` header of an
+        // untrusted client.
         _ if trusts || headers.get(X_REQUEST_ID) != Some(current) => current.clone(),
         _ => new(),
     }
@@ -76,7 +77,8 @@ mod tests {
                 .collect();
             let policy = RequestIdPolicy { header: HeaderName::from_static(header), trust };
             let current = HeaderValue::from_static("default");
-            let id = choose(&policy, &headers, proxy, &current, || HeaderValue::from_static("new"));
+            let id =
+                choose_request_id(&policy, &headers, proxy, &current, || HeaderValue::from_static("new"));
             assert_eq!(id, expected, "{header} {trust:?} {proxy}");
         }
     }

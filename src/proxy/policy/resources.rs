@@ -13,9 +13,9 @@ use crate::{
 
 /// Limits on the number and total size of policy files, which are held in memory and checked every second.
 const FILES_MAX: usize = 1_000;
-const FILES_BYTES_MAX: u64 = 64 << 20;
+const TOTAL_FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// The loaded resources, by policy name.
+/// The credential verifiers and error page templates that policies have loaded, by policy name.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyResources(BTreeMap<String, Vec<(PolicyKind, Resource)>>);
 
@@ -42,7 +42,7 @@ pub(crate) struct PolicyLoadError {
     pub(crate) reason: String,
 }
 
-fn unusable_pages(kind: &PolicyKind) -> Vec<PathBuf> {
+fn unusable_error_page_files(kind: &PolicyKind) -> Vec<PathBuf> {
     let PolicyKind::ErrorPages(pages) = kind else { return Vec::new() };
     let unusable = pages.iter().filter(|page| ErrorPages::new(slice::from_ref(page)).is_err());
     unusable.map(|page| page.file.clone()).collect()
@@ -64,19 +64,19 @@ impl PolicyResources {
                     Some((_, resource)) => Some(resource.clone()),
                     None => Resource::new(name, kind).map_err(|reason| PolicyLoadError {
                         policy: name.clone(),
-                        pages: unusable_pages(kind),
+                        pages: unusable_error_page_files(kind),
                         reason,
                     })?,
                 };
                 if let Some(more) =
-                    resource.as_ref().and_then(Resource::refreshable).and_then(|kept| kept.file_bytes())
+                    resource.as_ref().and_then(Resource::refreshable).and_then(|kept| kept.total_file_size())
                 {
                     (files, bytes) = (files + 1, bytes + more);
                 }
-                if files > FILES_MAX || bytes > FILES_BYTES_MAX {
+                if files > FILES_MAX || bytes > TOTAL_FILE_BYTES_MAX {
                     let reason = format!(
                         "the policies up to this one name {files} files of {bytes} bytes, and may name {FILES_MAX} of \
-                         {FILES_BYTES_MAX}: put keys and users into fewer files"
+                         {TOTAL_FILE_BYTES_MAX}: put keys and users into fewer files"
                     );
                     return Err(PolicyLoadError { policy: name.clone(), pages: Vec::new(), reason });
                 }
@@ -89,7 +89,11 @@ impl PolicyResources {
         Ok(PolicyResources(resources))
     }
 
-    pub(super) fn verifier_of(&self, policy: &str, kind: &PolicyKind) -> Option<&CredentialVerifier> {
+    pub(super) fn credential_verifier_for(
+        &self,
+        policy: &str,
+        kind: &PolicyKind,
+    ) -> Option<&CredentialVerifier> {
         self.0.get(policy)?.iter().find_map(|(loaded, resource)| match resource {
             Resource::CredentialVerifier(auth) if loaded.name() == kind.name() => Some(auth),
             Resource::CredentialVerifier(_) | Resource::Pages(_) => None,

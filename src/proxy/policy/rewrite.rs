@@ -30,12 +30,14 @@ pub(super) struct Rewrite {
 }
 
 impl Rewrite {
-    /// Combines the path policies among `kinds`, because only their joint effect shows whether a path is ambiguous.
+    /// Combines a route's `replace_path`, `strip_prefix` and `add_prefix` policies into one rewrite, so that
+    /// ambiguous paths can be checked against their combined effect.
     pub(super) fn new<'a>(kinds: impl Iterator<Item = &'a PolicyKind>) -> Self {
         let mut rewrite = Self::default();
         for kind in kinds {
             match kind {
-                // The expression was compiled successfully when the document was validated.
+                // Compiling the regular expression cannot fail, because configuration validation has already
+                // checked it.
                 PolicyKind::ReplacePath(replace) => {
                     rewrite.replace =
                         Regex::new(&replace.regex).ok().map(|regex| (regex, replace.with.clone()));
@@ -56,7 +58,8 @@ impl Rewrite {
         })
     }
 
-    /// Rewrites the path of `uri`, whose possible interpretations are `readings`.
+    /// Rewrites the path of `uri`. `readings` lists the ways in which backend servers could parse that path,
+    /// so that an ambiguous path can be rejected.
     pub(super) fn apply(
         &self,
         uri: &mut Uri,
@@ -68,7 +71,7 @@ impl Rewrite {
             return Ok(());
         }
         let original = uri.path();
-        let normal = readings.normal(original);
+        let normal = readings.normalized_path(original);
         let replaced = self.replaced_path(normal)?;
         let path = replaced.as_deref().unwrap_or(normal);
         let is_stripped = self.path_without_prefix(path).is_some();
@@ -79,14 +82,14 @@ impl Rewrite {
             Ok(None) => replaced.is_none() && self.path_without_prefix(reading).is_some() == is_stripped,
             Err(_) => false,
         };
-        if !readings.all(original, is_alike) {
-            return Err(INVALID_PATH);
+        if !readings.all_interpretations_satisfy(original, is_alike) {
+            return Err(INVALID_PATH_ERROR);
         }
         if replaced.is_none() && !is_stripped && self.add.is_none() {
             return Ok(());
         }
-        // Rewrite the path as the client sent it, unless the prefix to strip matches only the normalized
-        // path.
+        // Start from the raw path to preserve the client's percent-encoding. The normalized path is used only
+        // if the prefix to strip does not match the raw path.
         let path = replaced.as_deref().unwrap_or(original);
         let path = if is_stripped {
             self.path_without_prefix(path).or_else(|| self.path_without_prefix(normal))
@@ -102,7 +105,7 @@ impl Rewrite {
         if let Some((_, header)) = self.strip.as_ref().filter(|_| is_stripped) {
             headers.append(X_FORWARDED_PREFIX, header.clone());
         }
-        *uri = target.try_into().map_err(|_| INVALID_PATH)?;
+        *uri = target.try_into().map_err(|_| INVALID_PATH_ERROR)?;
         Ok(())
     }
 
@@ -113,23 +116,24 @@ impl Rewrite {
         if !replaced.starts_with('/') {
             replaced.insert(0, '/');
         }
-        let normal = paths::normalize(&replaced).map_err(|_| INVALID_PATH)?;
-        // The replacement must not introduce an encoded slash that routing has not seen.
+        let normal = paths::normalize(&replaced).map_err(|_| INVALID_PATH_ERROR)?;
+        // Reject a replacement that introduces `%2F`, because routing checked only the original path for
+        // encoded slashes.
         if normal.encoded_slash && !path.contains("%2F") {
-            return Err(INVALID_PATH);
+            return Err(INVALID_PATH_ERROR);
         }
         Ok(Some(normal.text.into_owned()))
     }
 
     fn path_without_prefix<'a>(&self, path: &'a str) -> Option<&'a str> {
-        self.strip.as_ref().and_then(|(prefix, _)| strip(path, prefix))
+        self.strip.as_ref().and_then(|(prefix, _)| strip_path_prefix(path, prefix))
     }
 }
 
-const INVALID_PATH: ProxyError = ProxyError::Malformed("the path cannot be rewritten to a valid one");
+const INVALID_PATH_ERROR: ProxyError = ProxyError::Malformed("the path cannot be rewritten to a valid one");
 
 /// Returns the rest of the path if `prefix` matches at a segment boundary.
-fn strip<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+fn strip_path_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     let rest = path.strip_prefix(prefix)?;
     match rest.as_bytes().first() {
         None => Some("/"),

@@ -16,7 +16,7 @@ use crate::{
             authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
             compress::{self, Compressor},
             cors::Cors,
-            credential::GrantBasis,
+            credential::AuthGrantReason,
             error_pages::ErrorPages,
             forward_auth::ForwardAuth,
             rate_limit::{self, RateLimit},
@@ -28,7 +28,8 @@ use crate::{
     },
 };
 
-/// The steps of a route's policies, and the settings that routing and forwarding need to know.
+/// The compiled policies of a route: request and response handlers, and settings that affect routing and
+/// forwarding.
 #[derive(Default)]
 pub(crate) struct RoutePolicies {
     pub(super) before_auth: Vec<RequestStep>,
@@ -78,8 +79,8 @@ impl RoutePolicies {
     }
 
     /// Returns the response to a preflight, if the route has `cors`.
-    pub(crate) fn preflight(&self, headers: &HeaderMap) -> Option<Response<Bytes>> {
-        self.cors.as_ref().map(|cors| cors.preflight(headers))
+    pub(crate) fn preflight_response(&self, headers: &HeaderMap) -> Option<Response<Bytes>> {
+        self.cors.as_ref().map(|cors| cors.preflight_response(headers))
     }
 
     pub(crate) fn accepts_grpc_web(&self) -> bool {
@@ -109,11 +110,11 @@ impl RoutePolicies {
         new: impl FnOnce() -> HeaderValue,
     ) -> Option<HeaderValue> {
         let policy = self.request_id.as_ref()?;
-        Some(request_id::choose(policy, headers, peer_is_trusted, given, new))
+        Some(request_id::choose_request_id(policy, headers, peer_is_trusted, given, new))
     }
 
     /// Returns whether a rate limit of the route is keyed by this header.
-    fn has_limit_keyed_by(&self, field: &HeaderName) -> bool {
+    fn has_rate_limit_keyed_by_header(&self, field: &HeaderName) -> bool {
         let by = |limit: &Arc<RateLimit>| matches!(&limit.limiter.budget().key, BudgetKey::Header(name) if name == field);
         self.rate_limits.iter().any(by)
     }
@@ -139,7 +140,7 @@ impl RoutePolicies {
     ) -> Result<(), AuthFailure<R>> {
         let mut auth_request = AuthRequest {
             authenticators: &self.authenticators,
-            accepts_cookies: self.accepts_cookies(request),
+            accepts_cookies: self.accepts_cookie_credentials(request),
             accepts_bearer_key: !self.reads_authorization,
             parts: &mut *request.parts,
             uri: &mut *request.uri,
@@ -154,14 +155,15 @@ impl RoutePolicies {
             if let Some(user) = &grant.user {
                 set_user(user);
             }
-            // Rate limit rejections are reported by consumer name. A JWT's subject is not used as that name,
-            // because claims may be secret.
+            // Save the user or API key name for rate limit rejection statistics. A JWT's subject is not
+            // saved, because claims may be secret.
             if auth_request.claims.is_none() && request.consumer.is_none() {
                 request.consumer = grant.user;
             }
-            request.is_anonymous &= !matches!(grant.basis, GrantBasis::Credential(_) | GrantBasis::Service);
-            if let GrantBasis::Credential(credential) = grant.basis
-                && self.has_limit_keyed_by(&credential.field)
+            request.is_anonymous &=
+                !matches!(grant.basis, AuthGrantReason::Credential(_) | AuthGrantReason::Service);
+            if let AuthGrantReason::Credential(credential) = grant.basis
+                && self.has_rate_limit_keyed_by_header(&credential.field)
                 && let Ok(text) = HeaderValue::try_from(credential.text)
             {
                 request.credentials.get_or_insert_default().insert(credential.field, text);
@@ -173,14 +175,14 @@ impl RoutePolicies {
 
     /// Protects against cross-site request forgery. Cookies do not authenticate an unsafe method or a
     /// WebSocket from another origin, unless `cors` allows that origin explicitly.
-    fn accepts_cookies(&self, request: &PolicyInput<'_>) -> bool {
+    fn accepts_cookie_credentials(&self, request: &PolicyInput<'_>) -> bool {
         let headers = &request.parts.headers;
         (request.parts.method.is_safe() && !request.is_upgrade)
             || self
                 .cors
                 .as_ref()
                 .zip(headers.get(header::ORIGIN))
-                .is_some_and(|(cors, origin)| cors.allows_explicitly(origin))
+                .is_some_and(|(cors, origin)| cors.allows_origin_explicitly(origin))
             || !origin::is_cross_origin(headers)
     }
 
@@ -198,8 +200,8 @@ impl RoutePolicies {
         self.rate_limits.iter().any(|limit| limit.limiter.budget().is_small())
     }
 
-    /// Checks the rate limits that are too small to divide among nodes, by calling the node that counts each
-    /// limit.
+    /// Checks the cluster-wide rate limits whose quota is too small to divide among nodes. Each check is a
+    /// remote call to the node that holds the limit's counter.
     pub(crate) async fn check_remote_rate_limits(
         &self,
         client: IpAddr,
@@ -212,13 +214,13 @@ impl RoutePolicies {
             let enforced = limit.limiter.budget().enforce;
             metrics.decide(&limit.name, decision.allowed, enforced);
             if !decision.allowed {
-                limit.count_refusal_of(client, metrics, Instant::now());
+                limit.count_refusal_by_address(client, metrics, Instant::now());
             }
             if enforced && !decision.allowed {
                 response_policies.state.decisions.push((index, decision));
                 return Err(ProxyError::RateLimited(
                     Arc::clone(&limit.name),
-                    rate_limit::wait_seconds(&decision),
+                    rate_limit::seconds_until_reset(&decision),
                 ));
             }
         }
@@ -234,7 +236,8 @@ impl ResponsePolicies {
         request_id: &HeaderValue,
     ) -> Box<ResponsePolicies> {
         let headers = &parts.headers;
-        let coding = policies.compress.as_ref().and_then(|policy| compress::coding_for(policy, headers));
+        let coding =
+            policies.compress.as_ref().and_then(|policy| compress::negotiate_content_coding(policy, headers));
         let origin = policies.cors.as_ref().and_then(|_| headers.get(header::ORIGIN).cloned());
         let request_id = policies.request_id.as_ref().map(|_| request_id.clone());
         Box::new(ResponsePolicies {
@@ -267,7 +270,7 @@ impl ResponsePolicies {
     }
 
     /// Applies the response policies to the headers of an endpoint's or the gateway's response.
-    pub(crate) fn finish(&self, response: &mut HeaderMap) {
+    pub(crate) fn apply_response_policies(&self, response: &mut HeaderMap) {
         for cookie in &self.cookies {
             response.append(header::SET_COOKIE, cookie.clone());
         }
@@ -287,6 +290,6 @@ impl ResponsePolicies {
         length: Option<u64>,
     ) -> Option<Compressor> {
         let policy = self.policies.compress.as_ref().filter(|_| !self.is_head)?;
-        compress::begin(policy, self.coding, status, response, length)
+        compress::start_compression(policy, self.coding, status, response, length)
     }
 }

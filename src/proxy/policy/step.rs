@@ -31,11 +31,11 @@ pub(crate) type StepResult = Result<Option<LocalResponse>, ProxyError>;
 pub(crate) struct PolicyInput<'a> {
     /// The request head that the endpoint will receive.
     pub(crate) parts: &'a mut Parts,
-    /// The target that the endpoint will see.
+    /// The URI that is sent to the endpoint.
     pub(crate) uri: &'a mut Uri,
-    /// The possible interpretations of the path before it is rewritten.
+    /// The ways in which backend servers could decode and normalize the path, before any rewrite.
     pub(crate) readings: &'a PathInterpretations,
-    /// The client's address behind trusted proxies.
+    /// The client's IP address, resolved from the forwarding headers of trusted proxies.
     pub(crate) client: IpAddr,
     /// The arrival time of the request.
     pub(crate) at: Instant,
@@ -54,7 +54,8 @@ pub(crate) struct PolicyInput<'a> {
     /// Verified credentials that are rate limit keys. They are saved here because authentication may remove
     /// them.
     pub(crate) credentials: Option<Box<HeaderMap>>,
-    /// Whether the request passed authentication without a credential. Rate limits then ignore its headers.
+    /// Whether the request passed authentication without a credential. Its headers are then unverified, so
+    /// they are not used as rate limit keys.
     pub(crate) is_anonymous: bool,
     /// The name of the verified API key or user.
     pub(crate) consumer: Option<Vec<u8>>,

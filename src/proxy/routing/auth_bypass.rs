@@ -63,7 +63,7 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
             if !guarded[position] || !guard.is_on(listener) || warnings.contains_key(&position) {
                 continue;
             }
-            for request in near_miss_probes(guard, &hosts).into_iter().take(left) {
+            for request in bypass_probe_requests(guard, &hosts).into_iter().take(left) {
                 left -= 1;
                 let ProbeRequest { host, path, method, remedy } = &request;
                 let headers = HeaderMap::new();
@@ -71,13 +71,16 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
                 let LookupResult::Route(other) = index.find(&asked) else { continue };
                 let open = &document.routes[other];
                 let is_same = open.services().any(|service| guard.services().any(|own| own == service));
-                if guarded[other] || !is_same || !is_wider(&open.matches.path, &guard.matches.path) {
+                if guarded[other]
+                    || !is_same
+                    || !matches_superset_of_paths(&open.matches.path, &guard.matches.path)
+                {
                     continue;
                 }
                 let policies: Vec<&str> = guard.policies_with(inherited).map(String::as_str).collect();
                 let (name, policies) = (&open.name, policies.join(", "));
                 let problem = format!("{method} {host}{path} goes to route `{name}`, without {policies}");
-                warnings.insert(position, warning(position, problem, remedy.clone()));
+                warnings.insert(position, route_warning(position, problem, remedy.clone()));
                 break;
             }
         }
@@ -92,7 +95,7 @@ pub fn ways_round(document: &Document) -> Vec<Problem> {
     find_auth_bypasses(document)
 }
 
-fn warning(position: usize, problem: String, suggestion: String) -> Problem {
+fn route_warning(position: usize, problem: String, suggestion: String) -> Problem {
     Problem { path: format!("routes[{position}]"), ..Problem::general(problem, Some(suggestion)) }
 }
 
@@ -122,7 +125,7 @@ fn restricts_access(kind: &PolicyKind) -> bool {
 }
 
 /// Warns if exactly one route of a host forwards requests without authentication while at least two require
-/// it. A route with `without` or an IP filter is exempt.
+/// it. A route that explicitly opts out of listener policies or has an IP filter is exempt.
 fn find_lone_unauthenticated_routes(
     document: &Document,
     listener: &str,
@@ -147,7 +150,7 @@ fn find_lone_unauthenticated_routes(
                 format!("the {logins} other routes of its host have a login, and this one has none");
             Some((
                 position,
-                warning(position, problem, "add it to `policies` unless everybody may come".into()),
+                route_warning(position, problem, "add it to `policies` unless everybody may come".into()),
             ))
         }
         _ => None,
@@ -155,8 +158,9 @@ fn find_lone_unauthenticated_routes(
     hosts.into_values().filter_map(alone).collect()
 }
 
-/// Generates requests that narrowly miss the protected route `guard`.
-fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeRequest> {
+/// Generates requests that almost match the protected route `guard`, but differ in a detail such as the
+/// method, path or host.
+fn bypass_probe_requests(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeRequest> {
     let matches = &guard.matches;
     let (path, is_exact) = match &matches.path {
         PathPattern::Exact(path) => (path, true),
@@ -220,7 +224,7 @@ fn near_miss_probes(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeReques
 }
 
 /// Returns whether `path` matches a strict superset of the paths that `other` matches.
-fn is_wider(path: &PathPattern, other: &PathPattern) -> bool {
+fn matches_superset_of_paths(path: &PathPattern, other: &PathPattern) -> bool {
     let (PathPattern::Exact(inner) | PathPattern::Prefix(inner)) = other else { return false };
     match path {
         PathPattern::Any => true,

@@ -114,7 +114,7 @@ impl Certificates {
     }
 
     /// Returns the listener that serves `host` with an automatic certificate. `host` must be in lower case.
-    pub(crate) fn listener_of(&self, host: &str) -> Option<&str> {
+    pub(crate) fn https_listener_for_host(&self, host: &str) -> Option<&str> {
         // As in route matching, a wildcard matches any number of labels.
         let wildcard = || host.match_indices('.').find_map(|(dot, _)| self.redirected.get(&host[dot..]));
         self.redirected.get(host).or_else(wildcard).map(String::as_str)
@@ -202,7 +202,8 @@ impl Source {
         }
     }
 
-    /// Returns the revision of the certificate's record in the cluster, or 0 if there is no record.
+    /// Returns the revision at which the cluster stores this ACME certificate, or 0 if it is not stored in
+    /// the cluster.
     pub(crate) fn revision(&self) -> u64 {
         match self {
             Self::Given(_) => 0,
@@ -218,7 +219,7 @@ impl Source {
         }
     }
 
-    fn key(&self) -> Arc<CertifiedKey> {
+    fn certified_key(&self) -> Arc<CertifiedKey> {
         match self {
             Self::Given(kept) => Arc::clone(&kept.value().key),
             Self::Managed(managed) => managed
@@ -257,6 +258,6 @@ impl CertificateResolver {
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let own = hello.server_name().and_then(|name| self.find_for_host(&name.to_ascii_lowercase()));
-        own.or_else(|| self.named.iter().chain(self.hosts.values()).next().map(Source::key))
+        own.or_else(|| self.named.iter().chain(self.hosts.values()).next().map(Source::certified_key))
     }
 }

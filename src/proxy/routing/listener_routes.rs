@@ -21,7 +21,8 @@ pub(crate) struct ListenerRoutes {
     /// The policies by route index. A route without policies has `None`, so that its requests skip the
     /// pipeline.
     policies: Box<[Option<Arc<RoutePolicies>>]>,
-    /// Whether a CORS preflight may match a different route than the actual request.
+    /// Whether a CORS preflight, which carries no header values, may match a different route than the request
+    /// that follows it.
     pub(crate) has_uncertain_preflights: bool,
 }
 
@@ -77,9 +78,9 @@ impl ListenerRoutes {
         self.handles_preflights(position).then_some(position)
     }
 
-    /// Returns whether the actual request, without the headers listed in the preflight, would match a route
-    /// that does not allow the origin. A browser that caches the preflight could send such a request
-    /// unchecked.
+    /// Returns whether caching this CORS preflight is unsafe. It is unsafe if the same request without the
+    /// listed headers would match a route that disallows the origin, because the browser would reuse the
+    /// cached approval.
     pub(crate) fn preflight_depends_on_header_names(
         &self,
         request: &MatchRequest<'_>,
@@ -88,9 +89,9 @@ impl ListenerRoutes {
         matches!(self.index.find(request), LookupResult::Route(other) if !self.route_allows_origin(other, origin))
     }
 
-    /// Returns whether the route at `position` disallows the origin although another route may have approved the
-    /// preflight.
-    pub(crate) fn may_have_wrong_preflight(
+    /// Returns whether the route at `position` disallows the request's `Origin`, while a different route may
+    /// have approved the request's CORS preflight.
+    pub(crate) fn preflight_may_have_matched_other_route(
         &self,
         position: usize,
         request: &MatchRequest<'_>,

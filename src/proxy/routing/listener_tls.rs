@@ -14,7 +14,7 @@ use crate::{
         routing::{
             certificates::{CertificateResolver, Certificates},
             managed::ChallengeResponses,
-            tickets::{SharedKeys, TicketScope, Tickets},
+            tickets::{ClusterTicketer, SharedTicketKeys, TicketScope},
         },
     },
     tls,
@@ -58,7 +58,7 @@ impl ListenerTls {
         let config = WatchedFiles::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
             tls::listener(shared_resolver.clone(), clients, is_1_3_only, protocols)
-                .map(|config| Tickets::add(config, &shared_scope, clients))
+                .map(|config| ClusterTicketer::install_ticketer(config, &shared_scope, clients))
         })?;
         Ok(Some(Arc::new(Self {
             settings: settings.clone(),
@@ -71,14 +71,14 @@ impl ListenerTls {
     }
 
     /// Lets TLS sessions resume at the listener called `name` on every node that has these ticket keys.
-    pub(crate) fn share_sessions(&self, name: &Arc<str>, keys: &SharedKeys) {
+    pub(crate) fn enable_cluster_session_tickets(&self, name: &Arc<str>, keys: &SharedTicketKeys) {
         self.ticket_scope.get_or_init(|| (Arc::clone(name), Arc::clone(keys)));
     }
 
     /// Returns the ACME challenge responses, or `None` if no tls-alpn-01 challenge is pending.
     pub(crate) fn acme_challenge_responses(&self) -> Option<Arc<ChallengeResponses>> {
         let answers = self.answers.load();
-        answers.has_tls().then(|| Arc::clone(&answers))
+        answers.has_tls_alpn01_challenges().then(|| Arc::clone(&answers))
     }
 
     /// Returns the current rustls configuration.

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The ALPN protocol of the tls-alpn-01 challenge (RFC 8737).
-pub(crate) const ACME_TLS: &str = "acme-tls/1";
+pub(crate) const ACME_TLS_ALPN_PROTOCOL: &str = "acme-tls/1";
 
 /// A certificate that the cluster orders and renews through ACME.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub struct Managed {
 /// The responses to pending ACME challenges.
 #[derive(Debug, Default)]
 pub struct ChallengeResponses {
-    /// Key authorizations by token.
+    /// The responses to ACME http-01 challenges, by token.
     http: HashMap<String, Bytes>,
     /// The TLS configurations for tls-alpn-01, by domain.
     tls: HashMap<String, Arc<ServerConfig>>,
@@ -61,7 +61,7 @@ impl Managed {
         self.issued.load_full()
     }
 
-    /// Installs the certificate that the cluster stores at `revision`.
+    /// Starts serving an issued ACME certificate. `revision` is its version in the cluster's store.
     pub fn show(&self, issued: Option<Arc<Certified>>, revision: u64) {
         self.issued.store(issued);
         self.revision.store(revision, Ordering::Release);
@@ -95,20 +95,20 @@ impl ChallengeResponses {
     /// Fails if the challenge certificate cannot be generated.
     pub fn add_tls(&mut self, domain: &str, key_authorization: &str) -> Result<(), String> {
         let proof = SingleCertAndKey::from(self_signed::challenge(domain, key_authorization)?);
-        let config = tls::listener(Arc::new(proof), None, false, &[ACME_TLS]);
+        let config = tls::listener(Arc::new(proof), None, false, &[ACME_TLS_ALPN_PROTOCOL]);
         self.tls.insert(domain.to_owned(), config.map_err(|(problem, _)| problem)?);
         Ok(())
     }
 
-    pub(crate) fn http(&self, token: &str) -> Option<Bytes> {
+    pub(crate) fn http01_response(&self, token: &str) -> Option<Bytes> {
         self.http.get(token).cloned()
     }
 
-    pub(crate) fn has_tls(&self) -> bool {
+    pub(crate) fn has_tls_alpn01_challenges(&self) -> bool {
         !self.tls.is_empty()
     }
 
-    pub(crate) fn tls(&self, domain: &str) -> Option<Arc<ServerConfig>> {
+    pub(crate) fn tls_alpn01_config(&self, domain: &str) -> Option<Arc<ServerConfig>> {
         self.tls.get(domain).cloned()
     }
 }

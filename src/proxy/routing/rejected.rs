@@ -45,8 +45,8 @@ enum Condition<'a> {
     Methods(&'a [String]),
 }
 
-/// Returns the closest routes other than `taken_by`. Routes that also match come first, by precedence,
-/// followed by the nearest misses.
+/// Lists the routes that came closest to handling the request, except the selected route `taken_by`. Matching
+/// routes of lower precedence come first, followed by routes that almost match.
 pub(crate) fn rejected(
     routes: &[Route],
     listener: &str,
@@ -68,7 +68,9 @@ pub(crate) fn rejected(
     let mut listed = Vec::new();
     let winner = taken_by.and_then(|position| routes.get(position));
     while let Some(winner) = winner.filter(|_| listed.len() < LOWER_PRECEDENCE_ROUTES_MAX) {
-        let index = RouteIndex::of(next.iter().map(|position| (*position, &routes[*position].matches)));
+        let index = RouteIndex::from_match_conditions(
+            next.iter().map(|position| (*position, &routes[*position].matches)),
+        );
         let Ok(LookupResult::Route(best)) = index.map(|index| index.find(request)) else { break };
         next.retain(|position| *position != best);
         let reason = precedence_reason(&winner.matches, &routes[best].matches, request);
@@ -77,11 +79,11 @@ pub(crate) fn rejected(
     }
     others.sort_by_cached_key(|(unmet, position)| {
         let distances: Vec<u8> = unmet.iter().map(Condition::mismatch_severity).collect();
-        (distances, Reverse(similarity(&routes[*position].matches, request)), *position)
+        (distances, Reverse(host_and_path_similarity(&routes[*position].matches, request)), *position)
     });
     let nearest = others.iter().take(LISTED_ROUTES_MAX - listed.len()).map(|(unmet, position)| {
         let reasons: Vec<String> =
-            unmet.iter().map(|condition| condition.reason(listener, request)).collect();
+            unmet.iter().map(|condition| condition.mismatch_reason(listener, request)).collect();
         Rejected { route: routes[*position].name.clone(), because: reasons.join("; ") }
     });
     listed.extend(nearest);
@@ -117,8 +119,9 @@ fn precedence_reason(first: &Match, second: &Match, request: &MatchRequest<'_>) 
     for (add, reason) in steps {
         add(&mut one, first);
         add(&mut other, second);
-        // Insert `other` first, so that it wins a tie.
-        let index = RouteIndex::of([(1, &other), (0, &one)]);
+        // Index the losing route (`other`) first, so that it wins a tie. If the lookup still returns the
+        // winning route, the condition just added explains its precedence.
+        let index = RouteIndex::from_match_conditions([(1, &other), (0, &one)]);
         if index.is_ok_and(|index| index.find(request) == LookupResult::Route(0)) {
             return reason;
         }
@@ -126,8 +129,9 @@ fn precedence_reason(first: &Match, second: &Match, request: &MatchRequest<'_>) 
     "it comes first in the document"
 }
 
-/// Returns the length of the common path prefix plus the common host suffix, for ordering the explanation.
-fn similarity(matches: &Match, request: &MatchRequest<'_>) -> usize {
+/// Scores how closely a route resembles the request: the length of the common path prefix plus the common
+/// host suffix.
+fn host_and_path_similarity(matches: &Match, request: &MatchRequest<'_>) -> usize {
     let path = match &matches.path {
         PathPattern::Any => "",
         PathPattern::Exact(path) | PathPattern::Prefix(path) | PathPattern::Regex(path) => path,
@@ -160,10 +164,12 @@ impl Condition<'_> {
             Self::Methods(methods) => alone.methods.extend_from_slice(methods),
         }
         alone == Match::default()
-            || RouteIndex::of([(0, &alone)]).is_ok_and(|index| index.find(request) == LookupResult::Route(0))
+            || RouteIndex::from_match_conditions([(0, &alone)])
+                .is_ok_and(|index| index.find(request) == LookupResult::Route(0))
     }
 
-    /// Ranks the significance of failing this condition. A wrong method is a nearer miss than a wrong host.
+    /// Ranks how far a route is from matching if this condition fails. For example, a wrong host is more
+    /// severe than a wrong method.
     fn mismatch_severity(&self) -> u8 {
         match self {
             Self::Methods(_) => 0,
@@ -175,9 +181,10 @@ impl Condition<'_> {
         }
     }
 
-    fn reason(&self, listener: &str, request: &MatchRequest<'_>) -> String {
+    fn mismatch_reason(&self, listener: &str, request: &MatchRequest<'_>) -> String {
         let (host, path) = (shown(request.host), shown(request.path));
-        // Use the matcher also to distinguish a missing header or parameter from a wrong value.
+        // Tests whether a header or query parameter is present, so that the message can distinguish a missing
+        // value from a wrong one.
         let is_there = |one: Condition<'_>| one.is_met(listener, request);
         match self {
             Self::Listeners(route) => {

@@ -54,8 +54,8 @@ pub(crate) struct MatchRequest<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct PreflightHeaders<'a> {
     pub(crate) names: &'a [HeaderName],
-    /// Returns whether the route with this index may match on the header names that a CORS preflight lists,
-    /// without knowing their values.
+    /// Selects, by route index, the routes whose header conditions are satisfied by a header's name alone. A
+    /// CORS preflight carries no header values.
     pub(crate) may_take: &'a dyn Fn(usize) -> bool,
 }
 
@@ -103,15 +103,15 @@ struct TrieNode {
     prefix: CandidateRoutes,
 }
 
-/// A host's regular expressions.
+/// The `path_regex` routes of one host.
 #[derive(Debug, Default)]
 struct PathRegexes {
-    /// The distinct expressions in document order.
+    /// The distinct path regexes, in configuration order.
     texts: Vec<Box<str>>,
     positions: HashMap<Box<str>, usize>,
-    /// The routes of each expression, parallel to `texts`.
+    /// For each regex in `texts`, the routes that use it.
     candidates: Vec<CandidateRoutes>,
-    /// Built by `finish` after all expressions have been added.
+    /// The combined matcher for all path regexes, or `None` while routes are still being added.
     automaton: Option<Arc<Automaton>>,
 }
 
@@ -119,7 +119,8 @@ struct PathRegexes {
 #[derive(Debug, Default)]
 struct CandidateRoutes {
     list: Vec<CandidateRoute>,
-    /// Built only if there are more than [`LINEAR_SCAN_MAX`] routes.
+    /// A hash index of the routes by header or query condition, built only for more than [`LINEAR_SCAN_MAX`]
+    /// routes.
     by_condition: Option<Box<ConditionIndex>>,
 }
 
@@ -143,7 +144,7 @@ struct Conditions {
 struct ConditionIndex {
     table: HashTable<Condition>,
     hasher: DefaultHashBuilder,
-    /// The positions of the candidates without header or query conditions.
+    /// The list indexes of the candidate routes that have no header or query conditions.
     rest: Vec<usize>,
 }
 
@@ -152,7 +153,7 @@ struct Condition {
     kind: ConditionKind,
     name: Box<str>,
     wanted: Wanted,
-    /// The positions of the candidates with this condition, in ascending order.
+    /// The list indexes of the candidate routes that have this condition, in ascending order.
     positions: Vec<usize>,
 }
 
@@ -167,7 +168,8 @@ struct RouteSearch<'a> {
     request: &'a MatchRequest<'a>,
     other_methods: Vec<Method>,
     announced: Option<PreflightHeaders<'a>>,
-    /// Whether the matching route depends on a header whose value the preflight does not reveal.
+    /// Whether a header condition was matched by name only, because a CORS preflight carries no header
+    /// values.
     is_by_name: bool,
 }
 
@@ -179,11 +181,11 @@ impl RouteIndex {
     /// Indexes the routes for which `serves` returns `true`.
     pub(crate) fn new(routes: &[Route], serves: impl Fn(&Route) -> bool) -> Result<RouteIndex, BuildError> {
         let served = routes.iter().enumerate().filter(|(_, route)| serves(route));
-        Self::of(served.map(|(position, route)| (position, &route.matches)))
+        Self::from_match_conditions(served.map(|(position, route)| (position, &route.matches)))
     }
 
     /// Builds an index from pairs of a route's position in the document and its match conditions.
-    pub(crate) fn of<'a>(
+    pub(crate) fn from_match_conditions<'a>(
         routes: impl IntoIterator<Item = (usize, &'a Match)>,
     ) -> Result<RouteIndex, BuildError> {
         let mut index = RouteIndex::default();
@@ -198,15 +200,17 @@ impl RouteIndex {
             };
             let candidates = match &matches.path {
                 PathPattern::Any => &mut paths.rest,
-                PathPattern::Exact(path) => paths.tree.exact(path),
-                PathPattern::Prefix(prefix) => paths.tree.prefix(prefix),
-                PathPattern::Regex(text) => paths.expressions.get_or_insert_default().of(text),
+                PathPattern::Exact(path) => paths.tree.exact_path_candidates(path),
+                PathPattern::Prefix(prefix) => paths.tree.prefix_candidates(prefix),
+                PathPattern::Regex(text) => paths.expressions.get_or_insert_default().regex_candidates(text),
             };
-            candidates.list.push(CandidateRoute { route: position, conditions: Conditions::of(matches) });
+            candidates
+                .list
+                .push(CandidateRoute { route: position, conditions: Conditions::compile(matches) });
         }
         let hosts = [&mut index.exact_hosts, &mut index.one_level_hosts, &mut index.wildcard_hosts];
         let hosts = hosts.into_iter().flat_map(HashMap::values_mut);
-        hosts.chain([&mut index.any_host]).try_for_each(PathIndex::finish)?;
+        hosts.chain([&mut index.any_host]).try_for_each(PathIndex::finish_building)?;
         Ok(index)
     }
 
@@ -273,13 +277,13 @@ impl RouteIndex {
 }
 
 impl PathIndex {
-    fn finish(&mut self) -> Result<(), BuildError> {
+    fn finish_building(&mut self) -> Result<(), BuildError> {
         for node in &mut self.tree.nodes {
-            node.exact.finish();
-            node.prefix.finish();
+            node.exact.finish_building();
+            node.prefix.finish_building();
         }
-        self.rest.finish();
-        self.expressions.as_deref_mut().map_or(Ok(()), PathRegexes::finish)
+        self.rest.finish_building();
+        self.expressions.as_deref_mut().map_or(Ok(()), PathRegexes::finish_building)
     }
 
     fn find(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
@@ -305,7 +309,7 @@ impl Default for PathTrie {
 impl PathTrie {
     /// Returns the candidates for an exact path, inserting nodes as needed. A trailing slash adds an empty
     /// segment.
-    fn exact(&mut self, path: &str) -> &mut CandidateRoutes {
+    fn exact_path_candidates(&mut self, path: &str) -> &mut CandidateRoutes {
         let segments = path.strip_prefix('/').unwrap_or(path).split('/');
         let node = segments.fold(ROOT_NODE_INDEX, |node, segment| self.get_or_insert_child(node, segment));
         &mut self.nodes[node].exact
@@ -313,7 +317,7 @@ impl PathTrie {
 
     /// Returns the candidates for a prefix, inserting nodes as needed. A trailing slash is ignored, as in the
     /// Gateway API.
-    fn prefix(&mut self, prefix: &str) -> &mut CandidateRoutes {
+    fn prefix_candidates(&mut self, prefix: &str) -> &mut CandidateRoutes {
         let segments = prefix.split('/').filter(|segment| !segment.is_empty());
         let node = segments.fold(ROOT_NODE_INDEX, |node, segment| self.get_or_insert_child(node, segment));
         &mut self.nodes[node].prefix
@@ -338,8 +342,8 @@ impl PathTrie {
         Some(edge.to)
     }
 
-    /// Tries the exact path, then the prefixes from longest to shortest. The longest configured path bounds
-    /// the depth.
+    /// Finds a route by exact path, then by prefix from longest to shortest. The trie walk never goes deeper
+    /// than the longest configured path.
     fn find(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
         let mut node = ROOT_NODE_INDEX;
         if !self.edges.is_empty()
@@ -374,9 +378,9 @@ impl PathTrie {
 }
 
 impl PathRegexes {
-    /// Returns the candidates for an expression. A repeated expression has the precedence of its first
-    /// occurrence.
-    fn of(&mut self, text: &str) -> &mut CandidateRoutes {
+    /// Returns the list of routes for a path regex, creating it if needed. A repeated regex has the
+    /// precedence of its first occurrence.
+    fn regex_candidates(&mut self, text: &str) -> &mut CandidateRoutes {
         let Self { texts, positions, candidates, .. } = self;
         let position = *positions.entry_ref(text).or_insert_with(|| {
             texts.push(text.into());
@@ -386,8 +390,8 @@ impl PathRegexes {
         &mut candidates[position]
     }
 
-    fn finish(&mut self) -> Result<(), BuildError> {
-        self.candidates.iter_mut().for_each(CandidateRoutes::finish);
+    fn finish_building(&mut self) -> Result<(), BuildError> {
+        self.candidates.iter_mut().for_each(CandidateRoutes::finish_building);
         self.automaton = Some(Automaton::of(&self.texts)?);
         Ok(())
     }
@@ -409,11 +413,11 @@ impl PathRegexes {
 }
 
 impl CandidateRoutes {
-    fn finish(&mut self) {
+    fn finish_building(&mut self) {
         // The sort is stable, so that document order breaks ties.
         self.list.sort_by_key(|candidate| Reverse(candidate.specificity()));
         if self.list.len() > LINEAR_SCAN_MAX {
-            self.by_condition = Some(Box::new(ConditionIndex::of(&self.list)));
+            self.by_condition = Some(Box::new(ConditionIndex::from_candidates(&self.list)));
         }
     }
 }
@@ -430,7 +434,7 @@ impl CandidateRoute {
 impl Conditions {
     /// Compiles the conditions, if there are any. Validation has already rejected invalid methods and header
     /// names.
-    fn of(matches: &Match) -> Option<Box<Conditions>> {
+    fn compile(matches: &Match) -> Option<Box<Conditions>> {
         if matches.methods.is_empty() && matches.headers.is_empty() && matches.query.is_empty() {
             return None;
         }
@@ -449,7 +453,7 @@ impl Conditions {
     }
 
     /// Returns the most selective condition, preferring a value match to a presence check.
-    fn most_selective(&self) -> Option<(ConditionKind, &str, &Wanted)> {
+    fn most_selective_condition(&self) -> Option<(ConditionKind, &str, &Wanted)> {
         let headers =
             self.headers.iter().map(|(name, wanted)| (ConditionKind::Header, name.as_str(), wanted));
         let query = self.query.iter().map(|(name, wanted)| (ConditionKind::Query, &**name, wanted));
@@ -458,11 +462,11 @@ impl Conditions {
 }
 
 impl ConditionIndex {
-    fn of(candidates: &[CandidateRoute]) -> Self {
+    fn from_candidates(candidates: &[CandidateRoute]) -> Self {
         let mut index = Self::default();
         for (position, candidate) in candidates.iter().enumerate() {
             let conditions = candidate.conditions.as_deref();
-            match conditions.and_then(Conditions::most_selective) {
+            match conditions.and_then(Conditions::most_selective_condition) {
                 Some((kind, name, wanted)) => index.add(kind, name, wanted, position),
                 None => index.rest.push(position),
             }
@@ -484,7 +488,8 @@ impl ConditionIndex {
         entry.or_insert_with(new).get_mut().positions.push(position);
     }
 
-    /// Returns the candidates indexed under this header or parameter, first by value and then by presence.
+    /// Returns the indexes of the routes that require this header or query parameter: first those that
+    /// require this value, then those that accept any value.
     fn candidate_positions<'a>(
         &'a self,
         kind: ConditionKind,
@@ -518,8 +523,7 @@ impl RouteSearch<'_> {
         candidates.list.iter().find(|candidate| self.is_match(candidate)).map(|candidate| candidate.route)
     }
 
-    /// Returns the best matching route, skipping candidates whose indexed condition the request does not
-    /// meet.
+    /// Returns the best matching route, using the header and query index to avoid scanning all of `list`.
     fn best_indexed_route(&mut self, list: &[CandidateRoute], index: &ConditionIndex) -> Option<usize> {
         let request = self.request;
         let mut best = list.len();

@@ -21,7 +21,7 @@ use crate::{
         head::client_address::TrustedProxies,
         limiter::ClusterBudgets,
         policy::{
-            Compiler, Credentials, PolicyCounters, PolicyLoadError, PolicyResources, RateLimit,
+            Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, RateLimit,
             refresher::Refreshable,
         },
         routing::{
@@ -65,14 +65,14 @@ pub(crate) struct Routing {
     pub(crate) routes: Vec<CompiledRoute>,
     /// The route and service labels of the request metrics. The service is empty for requests that have none.
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
-    /// The budget names, which label the rate limit metrics.
+    /// The names of the rate limit budgets, which are used as metric labels.
     pub(crate) budgets: BTreeSet<Arc<str>>,
     /// The services that `forward_auth` policies call.
     pub(crate) asked: BTreeSet<String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) forwarded: bool,
     pub(crate) limits: Arc<Limits>,
-    /// The policy counters that are carried over to the next document.
+    /// The rate limiters and concurrency counters, which keep their state across configuration reloads.
     policy_counters: PolicyCounters,
     /// Whether some service's connections begin with a PROXY header.
     pub(crate) sends_proxy_protocol: bool,
@@ -80,7 +80,7 @@ pub(crate) struct Routing {
     services: HashMap<Arc<str>, usize>,
     /// The resources that policies load, such as authentication keys.
     pub(crate) auths: PolicyResources,
-    pub(crate) credentials: Credentials,
+    pub(crate) credentials: CredentialRedactor,
     pub(crate) certificates: Certificates,
     service_tls: ServiceTls,
 }
@@ -134,7 +134,7 @@ pub enum CompileError {
     Listener {
         /// The route's name.
         route: String,
-        /// The listener as written.
+        /// The unknown listener name.
         listener: String,
     },
     /// A host's regular expressions cannot be compiled into one automaton.
@@ -229,7 +229,9 @@ impl RoutingTable {
                     let registered = registered.get(name).map_or(&[][..], Vec::as_slice);
                     let (name, service) = (name.as_str().into(), Arc::new(service.clone()));
                     let names = &previous.names;
-                    previous.carry_over(Upstream::new(&name, &service, transport, registered, names, before))
+                    previous.reuse_unchanged_upstream(Upstream::new(
+                        &name, &service, transport, registered, names, before,
+                    ))
                 }
             };
             services.insert(Arc::clone(&upstream.name), upstreams.len());
@@ -251,7 +253,7 @@ impl RoutingTable {
         })
     }
 
-    /// The budgets that this node shares with the others.
+    /// Returns the rate and concurrency limits that are shared across the cluster.
     #[must_use]
     pub fn cluster_budgets(&self) -> &Arc<ClusterBudgets> {
         &self.routing.policy_counters.cluster_budgets
@@ -279,7 +281,8 @@ impl RoutingTable {
         self
     }
 
-    /// Returns whether `document` leaves the service unchanged, so that its instances need not be read again.
+    /// Returns whether `document` leaves the service's configuration unchanged, so that its instances need
+    /// not be read from the registry again.
     #[must_use]
     pub fn keeps(&self, document: &Document, service: &str) -> bool {
         self.upstream(service).is_some_and(|upstream| match document.services.get(service) {
@@ -313,7 +316,7 @@ impl RoutingTable {
                 (registered, before) => {
                     let (registered, transport) =
                         (registered.map_or(&[][..], Vec::as_slice), transport.clone());
-                    previous.carry_over(Upstream::new(
+                    previous.reuse_unchanged_upstream(Upstream::new(
                         name,
                         service,
                         transport,
@@ -327,8 +330,8 @@ impl RoutingTable {
         self
     }
 
-    /// Records that an instance registered again with the same address and weight. Returns `false` if the
-    /// caller must use [`RoutingTable::with_endpoints`] instead.
+    /// Records that a service instance has re-registered with the same address and weight, without rebuilding
+    /// the table. Returns `false` if a rebuild with [`RoutingTable::with_endpoints`] is needed.
     #[must_use]
     pub fn note_registration(&self, service: &str, address: &str, epoch: u64, is_checked: bool) -> bool {
         self.upstream(service).is_some_and(|upstream| upstream.note_registration(address, epoch, is_checked))
@@ -372,7 +375,7 @@ impl RoutingTable {
         self.upstream(service)?.service.subset.as_ref()
     }
 
-    /// Whether a service has `allow_loopback`.
+    /// Returns whether the service's `allow_loopback` setting permits instances on loopback addresses.
     #[must_use]
     pub fn allows_loopback(&self, service: &str) -> bool {
         self.upstream(service).is_some_and(|upstream| upstream.service.allow_loopback)
@@ -400,7 +403,7 @@ impl RoutingTable {
     }
 
     /// Returns the listener's bound port, or its configured port if it is not open.
-    pub(crate) fn port_of(&self, listener: &str) -> Option<u16> {
+    pub(crate) fn listener_port(&self, listener: &str) -> Option<u16> {
         self.ports
             .get(listener)
             .copied()
@@ -418,7 +421,7 @@ impl RoutingTable {
     }
 
     /// Returns whether `peer` is a trusted proxy.
-    pub(crate) fn trusts(&self, peer: IpAddr) -> bool {
+    pub(crate) fn is_trusted_proxy(&self, peer: IpAddr) -> bool {
         self.routing.trusted_proxies.contains(peer)
     }
 
@@ -426,7 +429,7 @@ impl RoutingTable {
         self.upstreams.get(*self.routing.services.get(service)?)
     }
 
-    fn carry_over(&self, upstream: Upstream) -> Arc<Upstream> {
+    fn reuse_unchanged_upstream(&self, upstream: Upstream) -> Arc<Upstream> {
         match self.upstream(&upstream.name) {
             Some(previous) if previous.is_same(&upstream) => Arc::clone(previous),
             _ => Arc::new(upstream),
@@ -443,8 +446,11 @@ impl Routing {
         previous: &Routing,
     ) -> Result<Routing, CompileError> {
         let mut routes = Vec::with_capacity(document.routes.len());
-        let mut compiler =
-            RouteCompiler { services: &services, previous: previous.round_robin(), counted: Vec::new() };
+        let mut compiler = RouteCompiler {
+            services: &services,
+            previous: previous.round_robins_by_route(),
+            counted: Vec::new(),
+        };
         let mut policies = Compiler::new(document, &auths, &services, &previous.policy_counters);
         for route in &document.routes {
             if let Some(listener) =
@@ -486,13 +492,14 @@ impl Routing {
                 .any(|service| service.send_proxy_protocol.is_some()),
             services,
             auths,
-            credentials: Credentials::new(document),
+            credentials: CredentialRedactor::new(document),
             certificates,
             service_tls,
         })
     }
 
-    /// Returns whether `host` has routes on another listener but none in `own`.
+    /// Returns whether a request should get 421 Misdirected Request, because `host` has routes on another
+    /// listener but none in this listener's index `own`.
     pub(crate) fn is_misdirected(&self, own: &RouteIndex, host: &str) -> bool {
         !own.has_host(host) && self.indexes.values().any(|routes| routes.index.has_host(host))
     }
@@ -533,7 +540,7 @@ impl Routing {
     }
 
     /// Returns the round-robin state of splits and mirrors by route name, for reuse in the next table.
-    fn round_robin(&self) -> HashMap<&str, PreviousRoundRobins<'_>> {
+    fn round_robins_by_route(&self) -> HashMap<&str, PreviousRoundRobins<'_>> {
         let mut round_robin = HashMap::new();
         for route in &self.routes {
             let split = match &route.action {

@@ -35,14 +35,14 @@ pub struct TicketKeys(
 );
 
 /// The node's current ticket keys, shared by its listeners.
-pub(crate) type SharedKeys = Arc<ArcSwapOption<TicketKeys>>;
+pub(crate) type SharedTicketKeys = Arc<ArcSwapOption<TicketKeys>>;
 
 /// The listener's name and the node's ticket keys, which are set when the listener opens.
-pub(super) type TicketScope = Arc<OnceLock<(Arc<str>, SharedKeys)>>;
+pub(super) type TicketScope = Arc<OnceLock<(Arc<str>, SharedTicketKeys)>>;
 
 /// Encrypts and decrypts the tickets of one listener. It is recreated when the client CAs change.
 #[derive(Debug)]
-pub(super) struct Tickets {
+pub(super) struct ClusterTicketer {
     scope: TicketScope,
     /// A hash of the client CAs and of whether a certificate is required.
     client_auth: Digest,
@@ -69,10 +69,10 @@ impl fmt::Debug for TicketKeys {
     }
 }
 
-impl Tickets {
+impl ClusterTicketer {
     /// Installs the cluster-wide ticketer in `config`. `clients` holds the client CAs and whether a
     /// certificate is required.
-    pub(super) fn add(
+    pub(super) fn install_ticketer(
         config: Arc<ServerConfig>,
         scope: &TicketScope,
         clients: Option<(&str, bool)>,
@@ -91,7 +91,7 @@ impl Tickets {
     }
 
     /// Derives a separate key for each ticket, so that AES-GCM's usage limit per key is never reached.
-    fn cipher(
+    fn derive_ticket_cipher(
         &self,
         key: &hmac::Key,
         salt: &[u8; SALT_BYTES],
@@ -105,12 +105,12 @@ impl Tickets {
         Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; NONCE_LEN])))
     }
 
-    fn seal(&self, session: &[u8], now_s: u64) -> Option<Vec<u8>> {
+    fn encrypt_ticket(&self, session: &[u8], now_s: u64) -> Option<Vec<u8>> {
         let (listener, keys) = self.scope.get()?;
         let keys = keys.load();
         let (id, key) = keys.as_ref()?.0.first()?;
         let salt: [u8; SALT_BYTES] = rand::random();
-        let (cipher, nonce) = self.cipher(key, &salt, listener)?;
+        let (cipher, nonce) = self.derive_ticket_cipher(key, &salt, listener)?;
         let mut ticket =
             Vec::with_capacity(KEY_ID_BYTES + SALT_BYTES + 8 + session.len() + AES_256_GCM.tag_len());
         for part in [&id[..], &salt, &now_s.to_be_bytes(), session] {
@@ -122,13 +122,13 @@ impl Tickets {
         Some(ticket)
     }
 
-    fn open(&self, ticket: &[u8], now_s: u64) -> Option<Vec<u8>> {
+    fn decrypt_ticket(&self, ticket: &[u8], now_s: u64) -> Option<Vec<u8>> {
         let (listener, keys) = self.scope.get()?;
         let (id, rest) = ticket.split_first_chunk::<KEY_ID_BYTES>()?;
         let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
         let keys = keys.load();
         let (_, key) = keys.as_ref()?.0.iter().find(|(known, _)| known == id)?;
-        let (cipher, nonce) = self.cipher(key, salt, listener)?;
+        let (cipher, nonce) = self.derive_ticket_cipher(key, salt, listener)?;
         let mut bytes = sealed.to_vec();
         let (issued_s, session) =
             cipher.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.split_first_chunk()?;
@@ -137,7 +137,7 @@ impl Tickets {
     }
 }
 
-impl ProducesTickets for Tickets {
+impl ProducesTickets for ClusterTicketer {
     fn enabled(&self) -> bool {
         true
     }
@@ -147,11 +147,11 @@ impl ProducesTickets for Tickets {
     }
 
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
-        self.seal(session, unix_time_seconds()).or_else(|| self.local.encrypt(session))
+        self.encrypt_ticket(session, unix_time_seconds()).or_else(|| self.local.encrypt(session))
     }
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
-        let session = self.open(ticket, unix_time_seconds()).or_else(|| self.local.decrypt(ticket));
+        let session = self.decrypt_ticket(ticket, unix_time_seconds()).or_else(|| self.local.decrypt(ticket));
         session.filter(|session| !(self.asks_for_certificates && has_expired_certificate(session)))
     }
 }
@@ -177,11 +177,11 @@ mod tests {
 
     use super::*;
 
-    fn tickets(current: u8, others: &[u8]) -> Tickets {
+    fn ticketer_with_keys(current: u8, others: &[u8]) -> ClusterTicketer {
         let others: Vec<_> = others.iter().map(|other| [*other; 32]).collect();
         let keys = ArcSwapOption::from_pointee(TicketKeys::new(&[current; 32], &others));
         let scope = Arc::new(OnceLock::from(("web".into(), Arc::new(keys))));
-        Tickets {
+        ClusterTicketer {
             scope,
             client_auth: digest::digest(&SHA256, b""),
             asks_for_certificates: false,
@@ -192,15 +192,15 @@ mod tests {
     #[test]
     fn a_ticket_decrypts_until_it_expires_or_its_key_is_removed() {
         let (issued, last) = (1_000_000, 1_000_000 + LIFETIME.as_secs());
-        let ticket = tickets(1, &[]).seal(b"session", issued).unwrap();
-        assert_eq!(tickets(2, &[3, 1]).open(&ticket, last).unwrap(), b"session");
-        assert_eq!(tickets(2, &[3, 1]).open(&ticket, last + 1), None);
-        assert_eq!(tickets(2, &[3]).open(&ticket, issued), None);
+        let ticket = ticketer_with_keys(1, &[]).encrypt_ticket(b"session", issued).unwrap();
+        assert_eq!(ticketer_with_keys(2, &[3, 1]).decrypt_ticket(&ticket, last).unwrap(), b"session");
+        assert_eq!(ticketer_with_keys(2, &[3, 1]).decrypt_ticket(&ticket, last + 1), None);
+        assert_eq!(ticketer_with_keys(2, &[3]).decrypt_ticket(&ticket, issued), None);
     }
 
     #[test]
     fn a_modified_or_truncated_ticket_is_rejected() {
-        let tickets = tickets(1, &[]);
+        let tickets = ticketer_with_keys(1, &[]);
         let ticket = tickets.encrypt(b"session").unwrap();
         assert!(tickets.decrypt(&ticket).is_some());
         for at in 0..ticket.len() {

@@ -15,7 +15,7 @@ use crate::proxy::{
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) table: Arc<RoutingTable>,
-    /// The request metrics, parallel to the table's route and service labels.
+    /// This worker's request metrics, with one entry for each pair of route and service in the routing table.
     pub(crate) metrics: Vec<Rc<RouteMetrics>>,
     /// The worker's state for each service, parallel to the table's upstreams.
     pub(crate) upstreams: Vec<Rc<LocalUpstream>>,
@@ -29,7 +29,8 @@ impl View {
             Some(before) if Arc::ptr_eq(&before.plan, plan) => Rc::clone(before),
             before => Rc::new(LocalUpstream::new(Arc::clone(plan), before.map(Rc::as_ref), worker, since)),
         };
-        // If the document is unchanged, the services have the same indexes.
+        // If only endpoints have changed, reuse the metrics and pair old and new services by index instead of
+        // by name.
         if let Some(view) = previous.filter(|view| Arc::ptr_eq(&view.table.routing, &table.routing)) {
             let upstreams = table.upstreams.iter().zip(&view.upstreams);
             let upstreams = upstreams.map(|(plan, before)| upstream(plan, Some(before))).collect();

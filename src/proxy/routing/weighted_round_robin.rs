@@ -14,19 +14,19 @@ use std::sync::{
 
 #[derive(Debug)]
 pub(crate) struct WeightedRoundRobin {
-    /// The name and weight of each share.
+    /// The name and weight of each destination.
     shares: Vec<(Arc<str>, u32)>,
     /// One full cycle of selections, as indexes into `shares`.
     cycle: Box<[u16]>,
     taken: AtomicU64,
-    /// For each share, the number of selections that it is still owed from before the weights changed, beyond
-    /// those that the starting position in the cycle makes up for.
+    /// For each destination, the shortfall of requests left over from earlier weights. It is carried forward
+    /// to the next weight change.
     carried: Vec<f64>,
 }
 
 impl WeightedRoundRobin {
-    /// Builds the cycle, or returns `previous` if the shares are unchanged. Validation ensures a nonzero
-    /// weight and bounds the cycle's length.
+    /// Precomputes the round-robin sequence, or returns `previous` if names and weights are unchanged.
+    /// Configuration validation ensures a nonzero weight and bounds the sequence's length.
     pub(crate) fn new(
         shares: Vec<(Arc<str>, u32)>,
         previous: Option<&Arc<WeightedRoundRobin>>,
@@ -36,9 +36,10 @@ impl WeightedRoundRobin {
         }
         let weights: Vec<u32> = shares.iter().map(|(_, weight)| *weight).collect();
         let cycle = build_cycle(&weights);
-        let owed = previous.map_or_else(|| vec![0.0; shares.len()], |previous| previous.deficits(&shares));
-        // Start at the position in the new cycle that best makes up for the selections that each share was
-        // still owed under the previous weights.
+        let owed =
+            previous.map_or_else(|| vec![0.0; shares.len()], |previous| previous.selection_deficits(&shares));
+        // Choose the starting position in the new round-robin cycle that best compensates the destinations
+        // that received too few requests under the previous weights.
         let (mut start, mut carried, mut least) = (0, owed.clone(), f64::INFINITY);
         for_each_cycle_position(&weights, &cycle, |index, there| {
             let rest = owed.iter().zip(there).map(|(owed, there)| owed - there);
@@ -50,8 +51,9 @@ impl WeightedRoundRobin {
         Arc::new(WeightedRoundRobin { shares, cycle, taken: AtomicU64::new(start), carried })
     }
 
-    /// Returns how many selections each of `shares` is behind its weight, adjusted to sum to zero.
-    fn deficits(&self, shares: &[(Arc<str>, u32)]) -> Vec<f64> {
+    /// Returns, for each destination in `shares`, how many fewer requests it has received than its weight
+    /// entitles it to. The results are adjusted to sum to zero.
+    fn selection_deficits(&self, shares: &[(Arc<str>, u32)]) -> Vec<f64> {
         let weights: Vec<u32> = self.shares.iter().map(|(_, weight)| *weight).collect();
         let now = self.taken.load(Ordering::Relaxed).checked_rem(self.cycle.len() as u64).unwrap_or_default();
         let mut own = self.carried.clone();
@@ -69,7 +71,7 @@ impl WeightedRoundRobin {
         owed.zip(shares).map(|(owed, (_, weight))| owed - sum * f64::from(*weight) / total).collect()
     }
 
-    /// Advances the cycle and returns the index of the selected share.
+    /// Advances the round robin and returns the index of the selected destination.
     pub(crate) fn next_index(&self) -> usize {
         // Relaxed ordering suffices, because each request only needs a unique counter value.
         let taken = self.taken.fetch_add(1, Ordering::Relaxed);
@@ -78,8 +80,8 @@ impl WeightedRoundRobin {
     }
 }
 
-/// Calls `visit` for each position of the round-robin cycle, with the number of selections by which each
-/// share is then behind its weight.
+/// Calls `visit` for each position of the round-robin cycle, passing each destination's deficit at that
+/// position: its expected number of selections minus the actual number.
 fn for_each_cycle_position(weights: &[u32], cycle: &[u16], mut visit: impl FnMut(usize, &[f64])) {
     let total = f64::from(weights.iter().sum::<u32>());
     let mut owed = vec![0.0; weights.len()];
@@ -120,10 +122,10 @@ mod tests {
     use super::*;
 
     fn round_robin(weights: &[u32]) -> Arc<WeightedRoundRobin> {
-        WeightedRoundRobin::new(shares(weights), None)
+        WeightedRoundRobin::new(shares_from_weights(weights), None)
     }
 
-    fn shares(weights: &[u32]) -> Vec<(Arc<str>, u32)> {
+    fn shares_from_weights(weights: &[u32]) -> Vec<(Arc<str>, u32)> {
         weights.iter().enumerate().map(|(index, weight)| (index.to_string().into(), *weight)).collect()
     }
 
@@ -168,7 +170,7 @@ mod tests {
         for requests in [1, 6, 10, 50, 77] {
             let (mut round_robin, mut taken, mut due) = (round_robin(&[100, 0]), 0, 0);
             for weights in [&[99, 1][..], &[98, 2], &[90, 1, 9]].into_iter().cycle().take(900) {
-                round_robin = WeightedRoundRobin::new(shares(weights), Some(&round_robin));
+                round_robin = WeightedRoundRobin::new(shares_from_weights(weights), Some(&round_robin));
                 let own = (0..requests).filter(|_| round_robin.next_index() == 1).count();
                 (taken, due) = (taken + own, due + requests * weights[1] as usize);
             }
@@ -180,9 +182,9 @@ mod tests {
     fn the_counter_is_kept_when_the_weights_are_unchanged() {
         let before = round_robin(&[1, 1]);
         assert_eq!(before.next_index(), 0);
-        let same = WeightedRoundRobin::new(shares(&[1, 1]), Some(&before));
+        let same = WeightedRoundRobin::new(shares_from_weights(&[1, 1]), Some(&before));
         assert_eq!(same.next_index(), 1);
-        let other = WeightedRoundRobin::new(shares(&[1, 2]), Some(&before));
+        let other = WeightedRoundRobin::new(shares_from_weights(&[1, 2]), Some(&before));
         assert!(!Arc::ptr_eq(&before, &other));
     }
 }

@@ -49,7 +49,8 @@ const CACHE_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 const NEW_KEY_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval before fetching again for a key id that an earlier fetch did not find.
 const MISSING_KEY_REFETCH_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of unknown key ids to track. An evicted id counts as new again.
+/// Maximum number of remembered key ids that were missing from the JWKS. A forgotten id can trigger a fetch
+/// like a new id.
 const UNKNOWN_KEYS_MAX: usize = 256;
 /// The initial backoff after a failed fetch, which doubles with each failure.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -74,8 +75,8 @@ pub(super) struct Jwks {
 
 #[derive(Debug)]
 struct UnknownKeys {
-    /// Hashes of unknown key ids, oldest first, each with the number of the first fetch after the id
-    /// appeared.
+    /// Hashes of key ids that are missing from the JWKS, oldest first. Each has the sequence number of the
+    /// first fetch that could supply the key.
     ids: VecDeque<([u8; 32], u64)>,
     /// The time at which a token last triggered a fetch.
     requested_at: Instant,
@@ -112,10 +113,11 @@ impl Jwks {
     /// Waits for the fetch that may supply a missing key, and returns the cached keys.
     pub(super) async fn wait_for_key(&self, key_id: Option<&str>) -> Option<Arc<KeySet>> {
         let fetch = match (key_id, self.keys()) {
-            // A fetch has supplied the key since the caller checked.
+            // The key is cached now, because a JWKS fetch has completed since the caller's lookup.
             (Some(id), Some(keys)) if keys.has(id) => return Some(keys),
             (Some(id), Some(_)) => self.request_fetch(id, Instant::now()),
-            // Wait for the first fetch, or for the fetch in flight.
+            // No keys are cached yet, or the token has no key id. Wait for the initial or current JWKS fetch
+            // without triggering another.
             _ => self.begun.load(Ordering::Acquire).max(1),
         };
         let mut ended = self.ended.subscribe();
@@ -124,8 +126,8 @@ impl Jwks {
         self.keys()
     }
 
-    /// Triggers a fetch for a key id if one is allowed. Returns the number of the fetch to wait for, which
-    /// may have finished already.
+    /// Requests a JWKS fetch for an unknown key id, subject to rate limits. Returns the sequence number of
+    /// the fetch to wait for, which may have finished already.
     fn request_fetch(&self, key_id: &str, now: Instant) -> u64 {
         let mut unknown = self.unknown.lock();
         let (id, next) = (sha256(key_id), self.begun.load(Ordering::Acquire) + 1);
@@ -173,7 +175,7 @@ impl Jwks {
 
     async fn fetch(&self) -> Result<(Duration, Bytes), String> {
         let HttpUrl { is_secure, address, host, target } = self.url.clone();
-        // A new client for each fetch picks up a replaced CA file.
+        // Create a new HTTP client for each fetch, so that changes to the CA file take effect.
         let client = url_client(is_secure, self.ca_file.clone()).await?;
         let scheme = if is_secure { "https" } else { "http" };
         let request = Request::get(format!("{scheme}://{address}{target}"))
@@ -191,9 +193,9 @@ impl Jwks {
 }
 
 impl Refreshable for Jwks {
-    /// An HTTPS JWKS source counts towards the limit on policy files with size 0, because its CA file is not
-    /// held in memory.
-    fn file_bytes(&self) -> Option<u64> {
+    /// Returns `Some(0)` for an HTTPS URL, so that its CA file counts towards the maximum number of policy
+    /// files but not towards their total size, because it is not held in memory.
+    fn total_file_size(&self) -> Option<u64> {
         self.url.is_secure.then_some(0)
     }
 

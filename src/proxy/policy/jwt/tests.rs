@@ -8,13 +8,13 @@ use serde_json::json;
 use super::*;
 use crate::config::document::{JwtKeys, Secret};
 
-const VECTORS: &str = include_str!("../../../../tests/data/jose.json");
+const JOSE_TEST_VECTORS: &str = include_str!("../../../../tests/data/jose.json");
 const RSA_PRIVATE: &str = include_str!("../../../../tests/data/rsa.private.pem");
 const RSA_PUBLIC: &str = include_str!("../../../../tests/data/rsa.public.pem");
 const SECRET: &[u8] = b"a secret of thirty-two bytes, ok";
-const NOW: u32 = 1_700_000_000;
+const NOW_UNIX_SECONDS: u32 = 1_700_000_000;
 
-fn policy(algorithms: &[Algorithm]) -> Jwt {
+fn jwt_policy(algorithms: &[Algorithm]) -> Jwt {
     Jwt {
         algorithms: algorithms.to_vec(),
         keys: JwtKeys::Secret(Secret(String::new())),
@@ -44,17 +44,22 @@ fn signed_token(header: &str, claims: &str, algorithm: Algorithm, key: &Encoding
     format!("{message}.{signature}")
 }
 
-fn hs256(header: &str, claims: &str) -> String {
+fn hs256_token(header: &str, claims: &str) -> String {
     signed_token(header, claims, Algorithm::HS256, &EncodingKey::from_secret(SECRET))
 }
 
 fn validate(token: &str, policy: &Jwt, keys: &KeySet, now: f64) -> Result<Claims, Reason> {
-    let claims = Token::read(token, &policy.algorithms)?.verify(keys)?;
+    let claims = Token::parse(token, &policy.algorithms)?.verify(keys)?;
     claims.check(policy, now).map(|()| claims)
 }
 
 fn validate_hs256(token: &str, policy: &Jwt) -> Result<Claims, Reason> {
-    validate(token, policy, &KeySet::of_secret(SECRET, &policy.algorithms).unwrap(), f64::from(NOW))
+    validate(
+        token,
+        policy,
+        &KeySet::of_secret(SECRET, &policy.algorithms).unwrap(),
+        f64::from(NOW_UNIX_SECONDS),
+    )
 }
 
 fn all_algorithms() -> Vec<Algorithm> {
@@ -63,16 +68,16 @@ fn all_algorithms() -> Vec<Algorithm> {
 
 #[test]
 fn rfc_7515_tokens_are_accepted_only_before_they_expire() {
-    let vectors: Value = serde_json::from_str(VECTORS).unwrap();
+    let vectors: Value = serde_json::from_str(JOSE_TEST_VECTORS).unwrap();
     let mut seen = 0;
     for vector in vectors["vectors"].as_array().unwrap() {
         let (name, token) = (vector["name"].as_str().unwrap(), vector["token"].as_str().unwrap());
         if vector["applies"] == false {
-            assert!(Token::read(token, &all_algorithms()).is_err(), "{name}");
+            assert!(Token::parse(token, &all_algorithms()).is_err(), "{name}");
             continue;
         }
         let algorithm = jose::algorithm(vector["algorithm"].as_str().unwrap()).unwrap();
-        let policy = policy(&[algorithm]);
+        let policy = jwt_policy(&[algorithm]);
         let set = json!({ "keys": [vector["key"]] }).to_string();
         let keys = KeySet::of_jwks(set.as_bytes(), &policy.algorithms).unwrap();
         if name.starts_with("RFC 7520") {
@@ -101,19 +106,19 @@ fn rfc_7515_tokens_are_accepted_only_before_they_expire() {
 
 #[test]
 fn unsigned_tokens_are_rejected_for_every_spelling_of_none() {
-    let claims = encode_segment(&json!({ "sub": "eve", "exp": NOW + 60 }).to_string());
+    let claims = encode_segment(&json!({ "sub": "eve", "exp": NOW_UNIX_SECONDS + 60 }).to_string());
     for algorithm in ["none", "None", "NONE", "nOnE", "noNe", "", " none", "HS256 ", "hs256", "Hs256"] {
         let header = encode_segment(&json!({ "alg": algorithm, "typ": "JWT" }).to_string());
         for signature in ["", "AAAA"] {
             let token = format!("{header}.{claims}.{signature}");
-            let refused = validate_hs256(&token, &policy(&[Algorithm::HS256]));
+            let refused = validate_hs256(&token, &jwt_policy(&[Algorithm::HS256]));
             assert_eq!(refused, Err("the token's algorithm is not accepted here"), "{algorithm:?}");
         }
     }
     for header in ["{}", r#"{"alg":null}"#, r#"{"alg":["HS256"]}"#, r#"{"alg":256}"#, "[]", "null", ""] {
-        let token = hs256(header, "{}");
+        let token = hs256_token(header, "{}");
         assert_eq!(
-            validate_hs256(&token, &policy(&[Algorithm::HS256])),
+            validate_hs256(&token, &jwt_policy(&[Algorithm::HS256])),
             Err("the token is malformed"),
             "{header}"
         );
@@ -125,34 +130,37 @@ fn a_public_key_is_never_an_hmac_secret() {
     let der = RSA_PUBLIC.lines().filter(|line| !line.starts_with('-')).collect::<String>();
     let der = base64::engine::general_purpose::STANDARD.decode(der).unwrap();
     let keys = KeySet::of_pem(RSA_PUBLIC, &[Algorithm::RS256]).unwrap();
-    let claims = json!({ "sub": "eve", "exp": NOW + 60 }).to_string();
+    let claims = json!({ "sub": "eve", "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     let bodies = [RSA_PUBLIC.as_bytes(), RSA_PUBLIC.trim_end().as_bytes(), &der];
     for secret in bodies {
         for (name, algorithm) in &jose::ALGORITHMS[..3] {
             let header = json!({ "alg": name }).to_string();
             let forged = signed_token(&header, &claims, *algorithm, &EncodingKey::from_secret(secret));
             for accepted in [&[Algorithm::RS256][..], &all_algorithms()] {
-                assert!(validate(&forged, &policy(accepted), &keys, f64::from(NOW)).is_err(), "{name}");
+                assert!(
+                    validate(&forged, &jwt_policy(accepted), &keys, f64::from(NOW_UNIX_SECONDS)).is_err(),
+                    "{name}"
+                );
             }
         }
     }
     let key = EncodingKey::from_rsa_pem(RSA_PRIVATE.as_bytes()).unwrap();
     let good = signed_token(r#"{"alg":"RS256"}"#, &claims, Algorithm::RS256, &key);
-    assert!(validate(&good, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_ok());
+    assert!(validate(&good, &jwt_policy(&[Algorithm::RS256]), &keys, f64::from(NOW_UNIX_SECONDS)).is_ok());
     // The key is correct, but the policy does not allow this algorithm.
     let other = signed_token(r#"{"alg":"RS384"}"#, &claims, Algorithm::RS384, &key);
-    assert!(validate(&other, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)).is_err());
+    assert!(validate(&other, &jwt_policy(&[Algorithm::RS256]), &keys, f64::from(NOW_UNIX_SECONDS)).is_err());
     // The header declares RS256, but the token is signed with PS256.
     let mislabelled = signed_token(r#"{"alg":"RS256"}"#, &claims, Algorithm::PS256, &key);
     assert_eq!(
-        validate(&mislabelled, &policy(&[Algorithm::RS256]), &keys, f64::from(NOW)),
+        validate(&mislabelled, &jwt_policy(&[Algorithm::RS256]), &keys, f64::from(NOW_UNIX_SECONDS)),
         Err("the token's signature is wrong")
     );
 }
 
 #[test]
 fn every_algorithm_accepts_a_valid_signature() {
-    let claims = json!({ "exp": NOW + 60 }).to_string();
+    let claims = json!({ "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     let pems = [
         ("RS256 RS384 RS512 PS256 PS384 PS512", RSA_PRIVATE, RSA_PUBLIC),
         (
@@ -182,14 +190,17 @@ fn every_algorithm_accepts_a_valid_signature() {
                 .unwrap();
             let token = signed_token(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
             let keys = KeySet::of_pem(public, &[algorithm]).unwrap();
-            assert!(validate(&token, &policy(&[algorithm]), &keys, f64::from(NOW)).is_ok(), "{name}");
+            assert!(
+                validate(&token, &jwt_policy(&[algorithm]), &keys, f64::from(NOW_UNIX_SECONDS)).is_ok(),
+                "{name}"
+            );
             seen += 1;
         }
     }
     for (name, algorithm) in &jose::ALGORITHMS[..3] {
         let header = json!({ "alg": name }).to_string();
         let token = signed_token(&header, &claims, *algorithm, &EncodingKey::from_secret(SECRET));
-        assert!(validate_hs256(&token, &policy(&[*algorithm])).is_ok(), "{name}");
+        assert!(validate_hs256(&token, &jwt_policy(&[*algorithm])).is_ok(), "{name}");
         seen += 1;
     }
     assert_eq!(seen, jose::ALGORITHMS.len());
@@ -200,22 +211,22 @@ fn every_algorithm_accepts_a_valid_signature() {
 fn a_token_with_any_bit_changed_is_refused() {
     let key = EncodingKey::from_ed_pem(include_bytes!("../../../../tests/data/ed25519.private.pem")).unwrap();
     let public = include_str!("../../../../tests/data/ed25519.public.pem");
-    let claims = json!({ "sub": "ada", "exp": NOW + 60 }).to_string();
+    let claims = json!({ "sub": "ada", "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     let eddsa = signed_token(r#"{"alg":"EdDSA"}"#, &claims, Algorithm::EdDSA, &key);
     let secret = KeySet::of_secret(SECRET, &[Algorithm::HS256]).unwrap();
     let tokens = [
-        (hs256(r#"{"alg":"HS256"}"#, &claims), Algorithm::HS256, secret),
+        (hs256_token(r#"{"alg":"HS256"}"#, &claims), Algorithm::HS256, secret),
         (eddsa, Algorithm::EdDSA, KeySet::of_pem(public, &[Algorithm::EdDSA]).unwrap()),
     ];
     for (token, algorithm, keys) in tokens {
-        let policy = policy(&[algorithm]);
-        assert!(validate(&token, &policy, &keys, f64::from(NOW)).is_ok());
+        let policy = jwt_policy(&[algorithm]);
+        assert!(validate(&token, &policy, &keys, f64::from(NOW_UNIX_SECONDS)).is_ok());
         let mut changed = 0;
         for (index, bit) in (0..token.len()).flat_map(|index| (0..8).map(move |bit| (index, bit))) {
             let mut bytes = token.clone().into_bytes();
             bytes[index] ^= 1 << bit;
             let Ok(text) = String::from_utf8(bytes) else { continue };
-            assert!(validate(&text, &policy, &keys, f64::from(NOW)).is_err(), "{text}");
+            assert!(validate(&text, &policy, &keys, f64::from(NOW_UNIX_SECONDS)).is_err(), "{text}");
             changed += 1;
         }
         let parts: Vec<&str> = token.split('.').collect();
@@ -226,12 +237,15 @@ fn a_token_with_any_bit_changed_is_refused() {
                 bytes[index] ^= 1 << bit;
                 let mut parts: Vec<String> = parts.iter().map(|&part| part.to_owned()).collect();
                 parts[number] = URL_SAFE_NO_PAD.encode(bytes);
-                assert!(validate(&parts.join("."), &policy, &keys, f64::from(NOW)).is_err(), "{parts:?}");
+                assert!(
+                    validate(&parts.join("."), &policy, &keys, f64::from(NOW_UNIX_SECONDS)).is_err(),
+                    "{parts:?}"
+                );
                 changed += 1;
             }
         }
         for index in 0..token.len() {
-            assert!(validate(&token[..index], &policy, &keys, f64::from(NOW)).is_err());
+            assert!(validate(&token[..index], &policy, &keys, f64::from(NOW_UNIX_SECONDS)).is_err());
         }
         assert!(changed > 1000);
     }
@@ -239,8 +253,8 @@ fn a_token_with_any_bit_changed_is_refused() {
 
 #[test]
 fn ambiguous_and_malformed_tokens_are_rejected() {
-    let policy = policy(&[Algorithm::HS256]);
-    let claims = json!({ "exp": NOW + 60 }).to_string();
+    let policy = jwt_policy(&[Algorithm::HS256]);
+    let claims = json!({ "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     for (header, claims, expected) in [
         (r#"{"alg":"HS256","alg":"HS256"}"#, &*claims, "the token is malformed"),
         (r#"{"alg":"HS256"}"#, r#"{"exp":1,"exp":9999999999}"#, "the token is malformed"),
@@ -253,28 +267,32 @@ fn ambiguous_and_malformed_tokens_are_rejected() {
         (r#"{"alg":"HS256"}"#, r#"{"exp":null}"#, "the token is malformed"),
         (r#"{"alg":"HS256"}"#, "[]", "the token is malformed"),
     ] {
-        assert_eq!(validate_hs256(&hs256(header, claims), &policy), Err(expected), "{header} {claims}");
+        assert_eq!(validate_hs256(&hs256_token(header, claims), &policy), Err(expected), "{header} {claims}");
     }
-    let good = hs256(r#"{"alg":"HS256"}"#, &claims);
+    let good = hs256_token(r#"{"alg":"HS256"}"#, &claims);
     for token in [format!("{good}."), format!(".{good}"), good.replace('.', ".."), format!("{good}=")] {
         assert!(validate_hs256(&token, &policy).is_err(), "{token}");
     }
-    let long = hs256(r#"{"alg":"HS256"}"#, &json!({ "exp": NOW + 60, "x": "y".repeat(13_000) }).to_string());
+    let long = hs256_token(
+        r#"{"alg":"HS256"}"#,
+        &json!({ "exp": NOW_UNIX_SECONDS + 60, "x": "y".repeat(13_000) }).to_string(),
+    );
     assert_eq!(validate_hs256(&long, &policy), Err("the token is too long"));
     let deep = format!("{}1{}", "[".repeat(200), "]".repeat(200));
-    let deep = hs256(r#"{"alg":"HS256"}"#, &format!(r#"{{"exp":9999999999,"x":{deep}}}"#));
+    let deep = hs256_token(r#"{"alg":"HS256"}"#, &format!(r#"{{"exp":9999999999,"x":{deep}}}"#));
     assert_eq!(validate_hs256(&deep, &policy), Err("the token is malformed"));
 }
 
 #[test]
 fn a_wrong_key_id_is_refused_even_if_a_key_would_fit() {
-    let policy = policy(&[Algorithm::HS256]);
+    let policy = jwt_policy(&[Algorithm::HS256]);
     let set =
         json!({ "keys": [{ "kty": "oct", "kid": "a", "k": URL_SAFE_NO_PAD.encode(SECRET) }] }).to_string();
     let keys = KeySet::of_jwks(set.as_bytes(), &policy.algorithms).unwrap();
-    let claims = json!({ "exp": NOW + 60 }).to_string();
-    let validate =
-        |header: &str| validate(&hs256(header, &claims), &policy, &keys, f64::from(NOW)).map(|_| ());
+    let claims = json!({ "exp": NOW_UNIX_SECONDS + 60 }).to_string();
+    let validate = |header: &str| {
+        validate(&hs256_token(header, &claims), &policy, &keys, f64::from(NOW_UNIX_SECONDS)).map(|_| ())
+    };
     assert_eq!(validate(r#"{"alg":"HS256","kid":"a"}"#), Ok(()));
     assert_eq!(validate(r#"{"alg":"HS256"}"#), Ok(()));
     for id in ["b", "A", "a ", "", "../a"] {
@@ -285,25 +303,29 @@ fn a_wrong_key_id_is_refused_even_if_a_key_would_fit() {
 
 #[test]
 fn time_claims_allow_for_clock_skew() {
-    let base = policy(&[Algorithm::HS256]);
+    let base = jwt_policy(&[Algorithm::HS256]);
     let strict = Jwt { clock_skew: Duration::ZERO, ..base.clone() };
     let lasting = Jwt { require_exp: false, ..base.clone() };
-    let fresh = u64::from(NOW) + 600;
+    let fresh = u64::from(NOW_UNIX_SECONDS) + 600;
     for (claims, policy, expected) in [
-        (json!({ "exp": NOW }), &strict, Err("the token has expired")),
-        (json!({ "exp": f64::from(NOW) + 0.5 }), &strict, Ok(())),
-        (json!({ "exp": NOW - 59 }), &base, Ok(())),
-        (json!({ "exp": NOW - 60 }), &base, Err("the token has expired")),
+        (json!({ "exp": NOW_UNIX_SECONDS }), &strict, Err("the token has expired")),
+        (json!({ "exp": f64::from(NOW_UNIX_SECONDS) + 0.5 }), &strict, Ok(())),
+        (json!({ "exp": NOW_UNIX_SECONDS - 59 }), &base, Ok(())),
+        (json!({ "exp": NOW_UNIX_SECONDS - 60 }), &base, Err("the token has expired")),
         (json!({ "exp": -1 }), &base, Err("the token has expired")),
         (json!({}), &base, Err("the token has no expiration time")),
         (json!({}), &lasting, Ok(())),
-        (json!({ "exp": NOW - 60 }), &lasting, Err("the token has expired")),
-        (json!({ "exp": fresh, "nbf": NOW + 60 }), &base, Ok(())),
-        (json!({ "exp": fresh, "nbf": NOW + 61 }), &base, Err("the token is not valid yet")),
-        (json!({ "exp": fresh, "iat": NOW + 61 }), &base, Err("the token was issued in the future")),
+        (json!({ "exp": NOW_UNIX_SECONDS - 60 }), &lasting, Err("the token has expired")),
+        (json!({ "exp": fresh, "nbf": NOW_UNIX_SECONDS + 60 }), &base, Ok(())),
+        (json!({ "exp": fresh, "nbf": NOW_UNIX_SECONDS + 61 }), &base, Err("the token is not valid yet")),
+        (
+            json!({ "exp": fresh, "iat": NOW_UNIX_SECONDS + 61 }),
+            &base,
+            Err("the token was issued in the future"),
+        ),
         (json!({ "exp": 1e300 }), &base, Ok(())),
     ] {
-        let token = hs256(r#"{"alg":"HS256"}"#, &claims.to_string());
+        let token = hs256_token(r#"{"alg":"HS256"}"#, &claims.to_string());
         assert_eq!(validate_hs256(&token, policy).map(|_| ()), expected, "{claims}");
     }
 }
@@ -313,7 +335,7 @@ fn issuer_and_audience_must_match_exactly() {
     let base = Jwt {
         issuers: vec!["https://a".into(), "https://b".into()],
         audiences: vec!["shop".into()],
-        ..policy(&[Algorithm::HS256])
+        ..jwt_policy(&[Algorithm::HS256])
     };
     let (issuer, audience) =
         (Err("the token is from another issuer"), Err("the token is for another audience"));
@@ -329,21 +351,22 @@ fn issuer_and_audience_must_match_exactly() {
         (json!("https://a"), json!({ "shop": 1 }), audience),
         (json!("https://a"), json!(null), audience),
     ] {
-        let claims = json!({ "exp": NOW + 60, "iss": iss, "aud": aud });
-        let token = hs256(r#"{"alg":"HS256"}"#, &claims.to_string());
+        let claims = json!({ "exp": NOW_UNIX_SECONDS + 60, "iss": iss, "aud": aud });
+        let token = hs256_token(r#"{"alg":"HS256"}"#, &claims.to_string());
         assert_eq!(validate_hs256(&token, &base).map(|_| ()), expected, "{claims}");
     }
-    let neither = hs256(r#"{"alg":"HS256"}"#, &json!({ "exp": NOW + 60 }).to_string());
+    let neither = hs256_token(r#"{"alg":"HS256"}"#, &json!({ "exp": NOW_UNIX_SECONDS + 60 }).to_string());
     assert_eq!(validate_hs256(&neither, &base).map(|_| ()), issuer);
 }
 
 #[test]
 fn claims_are_rendered_as_text_or_json() {
-    let claims =
-        json!({ "exp": NOW + 60, "s": "é", "n": 7, "b": true, "l": ["a", 1], "o": { "k": "v" }, "z": null });
-    let claims =
-        validate_hs256(&hs256(r#"{"alg":"HS256"}"#, &claims.to_string()), &policy(&[Algorithm::HS256]))
-            .unwrap();
+    let claims = json!({ "exp": NOW_UNIX_SECONDS + 60, "s": "é", "n": 7, "b": true, "l": ["a", 1], "o": { "k": "v" }, "z": null });
+    let claims = validate_hs256(
+        &hs256_token(r#"{"alg":"HS256"}"#, &claims.to_string()),
+        &jwt_policy(&[Algorithm::HS256]),
+    )
+    .unwrap();
     for (claim, expected) in [
         ("s", Some("é")),
         ("n", Some("7")),
@@ -362,7 +385,8 @@ fn claims_are_rendered_as_text_or_json() {
 fn prints_the_cost_of_token_verification() {
     let ec_private = include_bytes!("../../../../tests/data/ec.private.pem");
     let ec_public = include_str!("../../../../tests/data/ec.public.pem");
-    let claims = json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": NOW + 60 }).to_string();
+    let claims =
+        json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     for (name, key, keys) in [
         ("HS256", EncodingKey::from_secret(SECRET), KeySet::of_secret(SECRET, &[Algorithm::HS256])),
         (
@@ -378,9 +402,9 @@ fn prints_the_cost_of_token_verification() {
     ] {
         let (algorithm, keys) = (jose::algorithm(name).unwrap(), keys.unwrap());
         let token = signed_token(&json!({ "alg": name }).to_string(), &claims, algorithm, &key);
-        let policy = policy(&[algorithm]);
+        let policy = jwt_policy(&[algorithm]);
         crate::cost::print(&format!("a token, {name}"), || {
-            validate(&token, &policy, &keys, f64::from(NOW)).unwrap()
+            validate(&token, &policy, &keys, f64::from(NOW_UNIX_SECONDS)).unwrap()
         });
     }
 }

@@ -23,7 +23,7 @@ pub(super) const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// The message that a client receives when its token is rejected.
 pub(super) type Reason = &'static str;
 
-pub(super) const OTHER_ISSUER: Reason = "the token is from another issuer";
+pub(super) const WRONG_ISSUER_REASON: Reason = "the token is from another issuer";
 
 /// A parsed token whose signature has not been verified yet.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Claims(Map<String, Value>);
 
 impl<'a> Token<'a> {
     /// Parses a token, and rejects it unless its algorithm is in `algorithms`.
-    pub(super) fn read(text: &'a str, algorithms: &[Algorithm]) -> Result<Token<'a>, Reason> {
+    pub(super) fn parse(text: &'a str, algorithms: &[Algorithm]) -> Result<Token<'a>, Reason> {
         if text.len() > TOKEN_BYTES_MAX {
             return Err("the token is too long");
         }
@@ -51,7 +51,7 @@ impl<'a> Token<'a> {
             (!payload.contains('.')).then_some((message, header, payload, signature))
         });
         let (message, header, payload, signature) = parts.ok_or("the token is malformed")?;
-        let header = decode_object(header)?;
+        let header = decode_json_segment(header)?;
         // No extensions are supported, so any critical extension must be rejected (RFC 7515, section 4.1.11).
         if header.contains_key("crit") {
             return Err("the token has critical extensions");
@@ -68,9 +68,9 @@ impl<'a> Token<'a> {
     }
 
     /// Returns whether the unverified issuer is acceptable. Use this only to decide whether to fetch keys.
-    pub(super) fn claims_to_be_from(&self, issuers: &[String]) -> bool {
+    pub(super) fn unverified_issuer_is_in(&self, issuers: &[String]) -> bool {
         issuers.is_empty()
-            || decode_object(self.payload).is_ok_and(|claims| Claims(claims).is_issued_by(issuers))
+            || decode_json_segment(self.payload).is_ok_and(|claims| Claims(claims).is_issued_by(issuers))
     }
 
     /// Verifies the signature and returns the claims.
@@ -82,16 +82,16 @@ impl<'a> Token<'a> {
         if !candidates.any(|key| key.verifies(self.algorithm, self.message.as_bytes(), self.signature)) {
             return Err("the token's signature is wrong");
         }
-        decode_object(self.payload).map(Claims)
+        decode_json_segment(self.payload).map(Claims)
     }
 }
 
-fn decode_object(part: &str) -> Result<Map<String, Value>, Reason> {
-    const MALFORMED: Reason = "the token is malformed";
-    let json = URL_SAFE_NO_PAD.decode(part).map_err(|_| MALFORMED)?;
+fn decode_json_segment(part: &str) -> Result<Map<String, Value>, Reason> {
+    const MALFORMED_TOKEN_REASON: Reason = "the token is malformed";
+    let json = URL_SAFE_NO_PAD.decode(part).map_err(|_| MALFORMED_TOKEN_REASON)?;
     match serde_json::from_slice(&json) {
         Ok(StrictJson(Value::Object(map))) => Ok(map),
-        Ok(_) | Err(_) => Err(MALFORMED),
+        Ok(_) | Err(_) => Err(MALFORMED_TOKEN_REASON),
     }
 }
 
@@ -99,20 +99,20 @@ impl Claims {
     /// Validates the claims against a policy at the Unix time `now`, in seconds.
     pub(super) fn check(&self, policy: &Jwt, now: f64) -> Result<(), Reason> {
         let skew = policy.clock_skew.as_secs_f64();
-        match self.timestamp("exp")? {
+        match self.timestamp_claim("exp")? {
             // A token is already invalid at the instant of `exp` (RFC 7519, section 4.1.4).
             Some(expires) if now >= expires + skew => return Err("the token has expired"),
             None if policy.require_exp => return Err("the token has no expiration time"),
             Some(_) | None => {}
         }
-        if self.timestamp("nbf")?.is_some_and(|begins| now + skew < begins) {
+        if self.timestamp_claim("nbf")?.is_some_and(|begins| now + skew < begins) {
             return Err("the token is not valid yet");
         }
-        if self.timestamp("iat")?.is_some_and(|made| now + skew < made) {
+        if self.timestamp_claim("iat")?.is_some_and(|made| now + skew < made) {
             return Err("the token was issued in the future");
         }
         if !policy.issuers.is_empty() && !self.is_issued_by(&policy.issuers) {
-            return Err(OTHER_ISSUER);
+            return Err(WRONG_ISSUER_REASON);
         }
         if !policy.audiences.is_empty()
             && !self.claim_strings("aud", true).any(|name| policy.audiences.iter().any(|a| a == name))
@@ -142,7 +142,7 @@ impl Claims {
     }
 
     /// Reads a claim as a NumericDate (RFC 7519, section 2).
-    fn timestamp(&self, claim: &str) -> Result<Option<f64>, Reason> {
+    fn timestamp_claim(&self, claim: &str) -> Result<Option<f64>, Reason> {
         match self.0.get(claim) {
             None => Ok(None),
             Some(Value::Number(number)) => Ok(number.as_f64()),

@@ -25,7 +25,8 @@ pub(crate) trait LocalAction: std::fmt::Debug + Send + Sync {
     }
 }
 
-/// Rejects every request, because the route needs something that cannot run on this node.
+/// An action that rejects every request. It replaces the action of a route whose configuration cannot be used
+/// on this node.
 #[derive(Debug)]
 pub(super) struct Unavailable;
 

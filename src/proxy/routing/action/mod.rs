@@ -13,7 +13,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use http::HeaderName;
 
-use self::{local::LocalAction, service::Branch, split::Split};
+use self::{local::LocalAction, service::ServiceTarget, split::Split};
 use crate::{
     config::document::{self, Retries, Route},
     proxy::routing::weighted_round_robin::WeightedRoundRobin,
@@ -24,22 +24,23 @@ pub(crate) struct CompiledRoute {
     pub(crate) name: Arc<str>,
     pub(crate) action: Action,
     pub(crate) mirror: Option<Mirror>,
-    /// The index of the metrics for requests on this route that have no service selected yet.
+    /// The index into the per-route metrics under which a request is counted until a service has been
+    /// selected.
     pub(crate) counted: usize,
     /// Whether the route is restricted to specific listeners.
     pub(crate) names_listeners: bool,
     pub(crate) allow_encoded_slash: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) retries: Option<Retries>,
-    /// The identity headers that any route's authentication sends to this route's services. Clients must not
-    /// set them.
+    /// Headers that are removed from client requests, because an authentication policy on some route uses
+    /// them to identify users to the same service.
     pub(crate) reserved_fields: Arc<[HeaderName]>,
 }
 
 /// What a route does with a request.
 #[derive(Debug)]
 pub(crate) enum Action {
-    Send(Branch),
+    Send(ServiceTarget),
     Split(Split),
     Local(Box<dyn LocalAction>),
 }
@@ -54,7 +55,7 @@ pub(crate) struct Mirror {
     pub(crate) credentials: bool,
 }
 
-/// A route's round-robin state in the previous table.
+/// The round-robin counters of a route's traffic split and mirror, taken from the previous routing table.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PreviousRoundRobins<'a> {
     pub(crate) split: Option<&'a Arc<WeightedRoundRobin>>,
@@ -74,21 +75,21 @@ impl RouteCompiler<'_> {
         let previous = self.previous.get(&*name).copied().unwrap_or_default();
         let counted = self.counted.len();
         let action = match &route.action {
-            document::Action::Service(service) => Action::Send(self.service_branch(&name, service)),
+            document::Action::Service(service) => Action::Send(self.compile_service_target(&name, service)),
             document::Action::Split(shares) => {
                 self.allocate_metrics_index(&name, "".into());
                 Action::Split(Split::new(shares, previous.split, |share| {
-                    self.service_branch(&name, &share.service)
+                    self.compile_service_target(&name, &share.service)
                 }))
             }
-            document::Action::Redirect(redirect) => self.local_action(&name, redirect.clone()),
+            document::Action::Redirect(redirect) => self.compile_local_action(&name, redirect.clone()),
             document::Action::Respond(respond) => {
-                self.local_action(&name, respond::FixedResponse::new(respond))
+                self.compile_local_action(&name, respond::FixedResponse::new(respond))
             }
-            document::Action::Unavailable => self.local_action(&name, local::Unavailable),
+            document::Action::Unavailable => self.compile_local_action(&name, local::Unavailable),
         };
         let mirror = route.mirror.as_ref().filter(|mirror| mirror.percent > 0).map(|mirror| {
-            let (service, upstream) = service::resolve(self.services, &mirror.service);
+            let (service, upstream) = service::resolve_service_index(self.services, &mirror.service);
             let shares = vec![(service, mirror.percent), ("".into(), 100_u32.saturating_sub(mirror.percent))];
             let round_robin = WeightedRoundRobin::new(shares, previous.mirror);
             Mirror { round_robin, upstream, credentials: mirror.credentials }
@@ -106,9 +107,9 @@ impl RouteCompiler<'_> {
         }
     }
 
-    fn service_branch(&mut self, route: &Arc<str>, service: &str) -> Branch {
-        let (service, upstream) = service::resolve(self.services, service);
-        Branch { upstream, counted: self.allocate_metrics_index(route, service) }
+    fn compile_service_target(&mut self, route: &Arc<str>, service: &str) -> ServiceTarget {
+        let (service, upstream) = service::resolve_service_index(self.services, service);
+        ServiceTarget { upstream, counted: self.allocate_metrics_index(route, service) }
     }
 
     fn allocate_metrics_index(&mut self, route: &Arc<str>, service: Arc<str>) -> usize {
@@ -116,7 +117,7 @@ impl RouteCompiler<'_> {
         self.counted.len() - 1
     }
 
-    fn local_action(&mut self, route: &Arc<str>, action: impl LocalAction + 'static) -> Action {
+    fn compile_local_action(&mut self, route: &Arc<str>, action: impl LocalAction + 'static) -> Action {
         self.allocate_metrics_index(route, "".into());
         Action::Local(Box::new(action))
     }

@@ -1,7 +1,8 @@
-//! The `redirect` action.
+//! The `redirect` action, which builds `Location` from a URL template.
 //!
-//! A client must not be able to choose the target host through its path or query. The normalized path begins with one slash
-//! and has no backslash, validation allows no such placeholder where a host could begin, and a header cannot hold a line break.
+//! Open redirects are prevented in three ways. The substituted path is normalized, so it begins with one
+//! slash and has no backslash. Validation forbids path and query placeholders where a host could begin. A
+//! header value cannot contain a line break.
 
 use std::fmt::Write;
 
@@ -30,7 +31,7 @@ enum UrlComponent {
 }
 
 impl UrlComponent {
-    fn after(self, byte: u8) -> Self {
+    fn component_after_byte(self, byte: u8) -> Self {
         match (self, byte) {
             (_, b'#') => Self::Fragment,
             (Self::BeforeQuery, b'?') | (Self::Value, b'&') => Self::Name,
@@ -46,7 +47,7 @@ impl LocalAction for Redirect {
         *response.status_mut() =
             StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let headers = response.headers_mut();
-        headers.insert(header::LOCATION, location(&self.to, request)?);
+        headers.insert(header::LOCATION, render_location(&self.to, request)?);
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         Ok(response)
     }
@@ -56,7 +57,7 @@ impl LocalAction for Redirect {
     }
 }
 
-fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyError> {
+fn render_location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyError> {
     // `OPTIONS *` has no path.
     let path = if request.uri.path().starts_with('/') { request.uri.path() } else { "/" };
     let (host, query) = (host_name(request.headers), request.uri.query().unwrap_or(""));
@@ -71,7 +72,8 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
                     Some(rest) => location.extend(["?", rest]),
                     None => location.push_str(text),
                 }
-                (position, lacks_mark) = (text.bytes().fold(position, UrlComponent::after), false);
+                (position, lacks_mark) =
+                    (text.bytes().fold(position, UrlComponent::component_after_byte), false);
                 continue;
             }
             Part::Scheme => [request.scheme, "", ""],
@@ -93,7 +95,7 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
             substitution
                 .iter()
                 .flat_map(|text| text.bytes())
-                .for_each(|byte| push_encoded(&mut location, byte));
+                .for_each(|byte| push_percent_encoded(&mut location, byte));
         } else {
             location.extend(substitution);
         }
@@ -101,7 +103,7 @@ fn location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, Pro
     location.try_into().map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
 }
 
-fn push_encoded(location: &mut String, byte: u8) {
+fn push_percent_encoded(location: &mut String, byte: u8) {
     if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
         location.push(char::from(byte));
     } else {
@@ -138,10 +140,10 @@ mod tests {
             let uri = uri.parse().unwrap();
             let headers = [(header::HOST, HeaderValue::from_static("h.example"))].into_iter().collect();
             let request = ActionRequest { headers: &headers, uri: &uri, scheme: "http" };
-            assert_eq!(location(&to, &request).unwrap(), expected);
+            assert_eq!(render_location(&to, &request).unwrap(), expected);
         }
         let uri = "/a".parse().unwrap();
         let request = ActionRequest { headers: &http::HeaderMap::new(), uri: &uri, scheme: "http" };
-        assert!(location(&[text("https://"), Part::Host], &request).is_err());
+        assert!(render_location(&[text("https://"), Part::Host], &request).is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::HashMap, sync::Arc};
 
 /// A service to which a route forwards requests.
 #[derive(Debug)]
-pub(crate) struct Branch {
+pub(crate) struct ServiceTarget {
     /// The index of the service in the table's upstreams.
     pub(crate) upstream: usize,
     /// The index of the request metrics for this route and service.
@@ -12,7 +12,7 @@ pub(crate) struct Branch {
 }
 
 /// Returns the shared name of a service and its index in the table's upstreams.
-pub(super) fn resolve(services: &HashMap<Arc<str>, usize>, name: &str) -> (Arc<str>, usize) {
+pub(super) fn resolve_service_index(services: &HashMap<Arc<str>, usize>, name: &str) -> (Arc<str>, usize) {
     let (name, upstream) = services.get_key_value(name).expect("every routed service has an upstream");
     (Arc::clone(name), *upstream)
 }

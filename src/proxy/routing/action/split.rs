@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 
-use super::service::Branch;
+use super::service::ServiceTarget;
 use crate::{
     config::document::Share,
     proxy::{
@@ -17,14 +17,14 @@ use crate::{
 pub(crate) struct Split {
     pub(crate) round_robin: Arc<WeightedRoundRobin>,
     /// The services, in the order of their weights in `round_robin`.
-    branches: Box<[Branch]>,
+    branches: Box<[ServiceTarget]>,
 }
 
 impl Split {
     pub(super) fn new(
         shares: &[Share],
         previous: Option<&Arc<WeightedRoundRobin>>,
-        branch: impl FnMut(&Share) -> Branch,
+        branch: impl FnMut(&Share) -> ServiceTarget,
     ) -> Self {
         let weights = shares.iter().map(|share| (share.service.as_str().into(), share.weight)).collect();
         Self {
@@ -34,13 +34,18 @@ impl Split {
     }
 
     /// Returns the service to which the client's sticky cookie belongs.
-    pub(crate) fn pinned(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> Option<&Branch> {
+    pub(crate) fn sticky_service(
+        &self,
+        upstreams: &[Arc<Upstream>],
+        headers: &HeaderMap,
+    ) -> Option<&ServiceTarget> {
         let upstreams = self.branches.iter().map(|branch| &*upstreams[branch.upstream]);
         sticky::owner(upstreams, headers).map(|index| &self.branches[index])
     }
 
     /// Selects the service of the client's sticky cookie, or else the next service by weight.
-    pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &Branch {
-        self.pinned(upstreams, headers).unwrap_or_else(|| &self.branches[self.round_robin.next_index()])
+    pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &ServiceTarget {
+        self.sticky_service(upstreams, headers)
+            .unwrap_or_else(|| &self.branches[self.round_robin.next_index()])
     }
 }

@@ -29,7 +29,7 @@ struct TestRequest {
     headers: Vec<(&'static str, &'static str)>,
 }
 
-fn route(written: &RouteSpec) -> Route {
+fn route_from_spec(written: &RouteSpec) -> Route {
     let host = match written.host {
         "" => HostPattern::Any,
         host => host.strip_prefix("*.").or(host.strip_prefix("?.")).map_or_else(
@@ -73,8 +73,8 @@ fn route(written: &RouteSpec) -> Route {
     }
 }
 
-fn routes(written: &[RouteSpec]) -> Vec<Route> {
-    written.iter().map(route).collect()
+fn routes_from_specs(written: &[RouteSpec]) -> Vec<Route> {
+    written.iter().map(route_from_spec).collect()
 }
 
 /// Parses `GET host/path?query`, followed by one `name: value` header per line.
@@ -109,24 +109,24 @@ fn find_route(index: &RouteIndex, test_request: &TestRequest) -> LookupResult {
 /// Asserts that each request matches the route with the expected index, or no route for `None`.
 #[track_caller]
 fn assert_matched_routes(written: &[RouteSpec], expected: &[(&'static str, Option<usize>)]) {
-    let index = RouteIndex::new(&routes(written), |_| true).unwrap();
+    let index = RouteIndex::new(&routes_from_specs(written), |_| true).unwrap();
     for (request, route) in expected {
         let route = route.map_or(LookupResult::Nothing, LookupResult::Route);
         assert_eq!(find_route(&index, &test_request(request)), route, "{request}");
     }
 }
 
-fn route_at(host: &'static str, path: &'static str) -> RouteSpec {
+fn route_with_host_and_path(host: &'static str, path: &'static str) -> RouteSpec {
     RouteSpec { host, path, ..RouteSpec::default() }
 }
 
 #[test]
 fn an_exact_host_beats_a_wildcard_beats_none() {
     let written = &[
-        route_at("", "/a"),
-        route_at("*.example.com", "/a"),
-        route_at("*.b.example.com", ""),
-        route_at("a.example.com", ""),
+        route_with_host_and_path("", "/a"),
+        route_with_host_and_path("*.example.com", "/a"),
+        route_with_host_and_path("*.b.example.com", ""),
+        route_with_host_and_path("a.example.com", ""),
     ];
     assert_matched_routes(
         written,
@@ -143,7 +143,8 @@ fn an_exact_host_beats_a_wildcard_beats_none() {
 
 #[test]
 fn a_one_level_wildcard_takes_precedence_but_matches_no_deeper_host() {
-    let written = &[route_at("*.example.com", "/a"), route_at("?.example.com", "")];
+    let written =
+        &[route_with_host_and_path("*.example.com", "/a"), route_with_host_and_path("?.example.com", "")];
     assert_matched_routes(
         written,
         &[
@@ -158,11 +159,11 @@ fn a_one_level_wildcard_takes_precedence_but_matches_no_deeper_host() {
 #[test]
 fn an_exact_path_beats_the_longest_prefix() {
     let written = &[
-        route_at("", "/*"),
-        route_at("", "/v1*"),
-        route_at("", "/v1/users*"),
-        route_at("", "/v1/users"),
-        route_at("", "/v1/teams/"),
+        route_with_host_and_path("", "/*"),
+        route_with_host_and_path("", "/v1*"),
+        route_with_host_and_path("", "/v1/users*"),
+        route_with_host_and_path("", "/v1/users"),
+        route_with_host_and_path("", "/v1/teams/"),
     ];
     assert_matched_routes(
         written,
@@ -183,12 +184,12 @@ fn an_exact_path_beats_the_longest_prefix() {
 #[test]
 fn expressions_match_whole_paths_in_order_after_prefixes_and_before_no_path() {
     let written = &[
-        route_at("", "~/users/[0-9]+"),
-        route_at("", "~/users/.*"),
-        route_at("", "~/(a|ab)"),
-        route_at("", "/users/9*"),
-        route_at("", ""),
-        route_at("h", "~/.+x"),
+        route_with_host_and_path("", "~/users/[0-9]+"),
+        route_with_host_and_path("", "~/users/.*"),
+        route_with_host_and_path("", "~/(a|ab)"),
+        route_with_host_and_path("", "/users/9*"),
+        route_with_host_and_path("", ""),
+        route_with_host_and_path("h", "~/.+x"),
     ];
     assert_matched_routes(
         written,
@@ -206,14 +207,14 @@ fn expressions_match_whole_paths_in_order_after_prefixes_and_before_no_path() {
 
 #[test]
 fn a_regex_route_is_skipped_if_its_other_conditions_fail() {
-    let post = RouteSpec { methods: &["POST"], ..route_at("", "~/a.*") };
-    let beta = RouteSpec { headers: &[("x-beta", "1")], ..route_at("", "~/a.*") };
+    let post = RouteSpec { methods: &["POST"], ..route_with_host_and_path("", "~/a.*") };
+    let beta = RouteSpec { headers: &[("x-beta", "1")], ..route_with_host_and_path("", "~/a.*") };
     let written = &[
-        route_at("", "~/ab.*"),
+        route_with_host_and_path("", "~/ab.*"),
         post,
         beta,
-        route_at("", "~/a[0-9]*"),
-        RouteSpec { methods: &["PUT"], ..route_at("", "~/.*") },
+        route_with_host_and_path("", "~/a[0-9]*"),
+        RouteSpec { methods: &["PUT"], ..route_with_host_and_path("", "~/.*") },
     ];
     assert_matched_routes(
         written,
@@ -226,7 +227,7 @@ fn a_regex_route_is_skipped_if_its_other_conditions_fail() {
             ("PUT h/ax", Some(4)),
         ],
     );
-    let index = RouteIndex::new(&routes(written), |_| true).unwrap();
+    let index = RouteIndex::new(&routes_from_specs(written), |_| true).unwrap();
     assert_eq!(
         find_route(&index, &test_request("GET h/ax")),
         LookupResult::OtherMethods(vec![Method::POST, Method::PUT])
@@ -236,13 +237,17 @@ fn a_regex_route_is_skipped_if_its_other_conditions_fail() {
 #[test]
 fn the_matching_route_with_the_most_conditions_wins() {
     let written = &[
-        route_at("", "/a*"),
-        RouteSpec { query: &[("v", "2")], ..route_at("", "/a*") },
-        RouteSpec { query: &[("v", "2"), ("w", "*")], ..route_at("", "/a*") },
-        RouteSpec { headers: &[("x-beta", "1")], ..route_at("", "/a*") },
-        RouteSpec { headers: &[("x-beta", "1"), ("x-team", "*")], ..route_at("", "/a*") },
-        RouteSpec { methods: &["POST"], ..route_at("", "/a*") },
-        RouteSpec { methods: &["POST"], headers: &[("x-team", "a b")], ..route_at("", "/a*") },
+        route_with_host_and_path("", "/a*"),
+        RouteSpec { query: &[("v", "2")], ..route_with_host_and_path("", "/a*") },
+        RouteSpec { query: &[("v", "2"), ("w", "*")], ..route_with_host_and_path("", "/a*") },
+        RouteSpec { headers: &[("x-beta", "1")], ..route_with_host_and_path("", "/a*") },
+        RouteSpec { headers: &[("x-beta", "1"), ("x-team", "*")], ..route_with_host_and_path("", "/a*") },
+        RouteSpec { methods: &["POST"], ..route_with_host_and_path("", "/a*") },
+        RouteSpec {
+            methods: &["POST"],
+            headers: &[("x-team", "a b")],
+            ..route_with_host_and_path("", "/a*")
+        },
     ];
     assert_matched_routes(
         written,
@@ -263,7 +268,7 @@ fn the_matching_route_with_the_most_conditions_wins() {
 
 #[test]
 fn names_and_values_of_the_query_are_decoded_once() {
-    let written = &[RouteSpec { query: &[("a b", "c/d"), ("e", "")], ..route_at("", "/x") }];
+    let written = &[RouteSpec { query: &[("a b", "c/d"), ("e", "")], ..route_with_host_and_path("", "/x") }];
     assert_matched_routes(
         written,
         &[
@@ -281,12 +286,16 @@ fn names_and_values_of_the_query_are_decoded_once() {
 #[test]
 fn a_method_mismatch_lists_the_allowed_methods() {
     let written = &[
-        RouteSpec { methods: &["PUT", "GET"], ..route_at("", "/b") },
-        RouteSpec { methods: &["GET", "PATCH"], ..route_at("", "/b*") },
-        RouteSpec { methods: &["DELETE"], headers: &[("x-admin", "1")], ..route_at("", "/b") },
-        RouteSpec { methods: &["DELETE"], query: &[("force", "*")], ..route_at("", "/b") },
+        RouteSpec { methods: &["PUT", "GET"], ..route_with_host_and_path("", "/b") },
+        RouteSpec { methods: &["GET", "PATCH"], ..route_with_host_and_path("", "/b*") },
+        RouteSpec {
+            methods: &["DELETE"],
+            headers: &[("x-admin", "1")],
+            ..route_with_host_and_path("", "/b")
+        },
+        RouteSpec { methods: &["DELETE"], query: &[("force", "*")], ..route_with_host_and_path("", "/b") },
     ];
-    let index = RouteIndex::new(&routes(written), |_| true).unwrap();
+    let index = RouteIndex::new(&routes_from_specs(written), |_| true).unwrap();
     let others = vec![Method::GET, Method::PATCH, Method::PUT];
     assert_eq!(find_route(&index, &test_request("DELETE h/b")), LookupResult::OtherMethods(others));
     assert_eq!(find_route(&index, &test_request("DELETE h/b?force")), LookupResult::Route(3));
@@ -296,10 +305,10 @@ fn a_method_mismatch_lists_the_allowed_methods() {
 #[test]
 fn matching_falls_back_to_less_specific_hosts() {
     let written = &[
-        RouteSpec { methods: &["POST"], ..route_at("a.b.c", "/x") },
-        route_at("*.b.c", "/y"),
-        route_at("*.c", "/z"),
-        route_at("", "/x"),
+        RouteSpec { methods: &["POST"], ..route_with_host_and_path("a.b.c", "/x") },
+        route_with_host_and_path("*.b.c", "/y"),
+        route_with_host_and_path("*.c", "/z"),
+        route_with_host_and_path("", "/x"),
     ];
     assert_matched_routes(
         written,
@@ -314,7 +323,11 @@ fn matching_falls_back_to_less_specific_hosts() {
 
 #[test]
 fn an_asterisk_target_matches_a_route_without_a_path() {
-    let index = RouteIndex::new(&routes(&[route_at("", "/**"), route_at("", "")]), |_| true).unwrap();
+    let index = RouteIndex::new(
+        &routes_from_specs(&[route_with_host_and_path("", "/**"), route_with_host_and_path("", "")]),
+        |_| true,
+    )
+    .unwrap();
     let options =
         TestRequest { method: "OPTIONS", host: "h", path: "*".into(), query: None, headers: Vec::new() };
     assert_eq!(find_route(&index, &options), LookupResult::Route(1));
@@ -323,7 +336,7 @@ fn an_asterisk_target_matches_a_route_without_a_path() {
 #[test]
 fn a_path_of_any_depth_is_matched_without_recursion() {
     let deep = "/a".repeat(30_000);
-    let mut route = route(&route_at("", ""));
+    let mut route = route_from_spec(&route_with_host_and_path("", ""));
     route.matches.path = PathPattern::Prefix(deep.clone());
     let index = RouteIndex::new(&[route], |_| true).unwrap();
     let request = |path| TestRequest { method: "GET", host: "h", path, query: None, headers: Vec::new() };
@@ -335,7 +348,7 @@ fn a_path_of_any_depth_is_matched_without_recursion() {
 fn many_routes_on_one_path_are_indexed_by_condition() {
     let mut many: Vec<Route> = (0..10_000)
         .map(|number| {
-            let mut route = route(&route_at("", "/a"));
+            let mut route = route_from_spec(&route_with_host_and_path("", "/a"));
             let value = Wanted::Value(number.to_string());
             match number % 2 {
                 0 => route.matches.headers.push(("x-tenant".into(), value)),
@@ -344,7 +357,7 @@ fn many_routes_on_one_path_are_indexed_by_condition() {
             route
         })
         .collect();
-    many.push(route(&RouteSpec { methods: &["POST"], ..route_at("", "/a") }));
+    many.push(route_from_spec(&RouteSpec { methods: &["POST"], ..route_with_host_and_path("", "/a") }));
     let index = RouteIndex::new(&many, |_| true).unwrap();
     let by_condition = |index: &RouteIndex| {
         let paths = &index.any_host;
@@ -461,7 +474,7 @@ fn any_of<T: Clone + std::fmt::Debug>(values: &'static [T]) -> impl Strategy<Val
     (0..values.len()).prop_map(move |position| values[position].clone())
 }
 
-type Pairs = &'static [(&'static str, &'static str)];
+type NameValuePairs = &'static [(&'static str, &'static str)];
 
 const PATHS: &[&str] = &[
     "", "/*", "/a", "/a/", "/a*", "/a/b", "/a/b*", "/a/b/c*", "/b*", "/", "~/a.*", "~/[ab]", "~/a/.+",
@@ -472,7 +485,7 @@ static ANCHORED_REGEXES: LazyLock<Vec<(String, regex::Regex)>> = LazyLock::new(|
     texts.map(|text| (text.to_owned(), regex::Regex::new(&format!("^(?:{text})$")).unwrap())).collect()
 });
 const METHODS: &[&[&str]] = &[&[], &[], &["GET"], &["POST"], &["GET", "POST"]];
-const HEADERS: &[Pairs] = &[
+const HEADERS: &[NameValuePairs] = &[
     &[],
     &[],
     &[("h", "1")],
@@ -481,7 +494,8 @@ const HEADERS: &[Pairs] = &[
     &[("g", "1"), ("h", "1")],
     &[("g", "*"), ("h", "*")],
 ];
-const QUERIES: &[Pairs] = &[&[], &[], &[("a", "1")], &[("a", "a")], &[("a", "*")], &[("a", "1"), ("b", "")]];
+const QUERIES: &[NameValuePairs] =
+    &[&[], &[], &[("a", "1")], &[("a", "a")], &[("a", "*")], &[("a", "1"), ("b", "")]];
 
 prop_compose! {
     fn any_route()(
@@ -520,7 +534,7 @@ proptest! {
     ) {
         let written: Vec<RouteSpec> =
             written.into_iter().map(|route| if one_path { RouteSpec { path: "/a*", ..route } } else { route }).collect();
-        let routes = routes(&written);
+        let routes = routes_from_specs(&written);
         let index = RouteIndex::new(&routes, |_| true).unwrap();
         for test_request in &requests {
             prop_assert_eq!(find_route(&index, test_request), naive_lookup(&routes, test_request), "{:?}", test_request);
@@ -537,7 +551,7 @@ fn fuzzed_lookups_agree_with_the_naive_matcher() {
         ["/", "/a", "/a/", "/a/b", "/a/b/", "/a/b/c", "/a/bc", "/ab", "/b", "/b/a", "/a/c/b", "/c/c"];
     const REQUEST_QUERIES: [Option<&str>; 6] =
         [None, Some(""), Some("a=1"), Some("a=%61&b"), Some("b=&a=1"), Some("%61=1")];
-    const REQUEST_HEADERS: [Pairs; 5] =
+    const REQUEST_HEADERS: [NameValuePairs; 5] =
         [&[], &[("h", "1")], &[("h", "2"), ("g", "1")], &[("i", "1")], &[("h", "2"), ("h", "1")]];
     fn pick_by_byte<T: Copy>(values: &[T], byte: u8) -> T {
         values[usize::from(byte) % values.len()]
@@ -551,7 +565,7 @@ fn fuzzed_lookups_agree_with_the_naive_matcher() {
                 headers: pick_by_byte(HEADERS, headers),
                 query: pick_by_byte(QUERIES, query),
             });
-            let routes = self::routes(&written.collect::<Vec<_>>());
+            let routes = self::routes_from_specs(&written.collect::<Vec<_>>());
             let index = RouteIndex::new(&routes, |_| true).unwrap();
             for &[method, host, path, query, fields] in requests {
                 let test_request = TestRequest {
