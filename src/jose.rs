@@ -95,7 +95,7 @@ impl KeySet {
         let mut keys = Vec::new();
         let (all, mut why) = (set.keys.len(), None);
         for value in set.keys.into_iter().take(KEYS_MAX) {
-            match Key::of_jwk(value, algorithms) {
+            match Key::from_jwk(value, algorithms) {
                 Ok(key) => keys.push(key),
                 Err(reason) => why = why.or(Some(reason)),
             }
@@ -157,7 +157,7 @@ impl Key {
     }
 
     /// Converts a JWK. The error explains why the key is unusable, without any key material.
-    fn of_jwk(value: serde_json::Value, algorithms: &[Algorithm]) -> Result<Key, String> {
+    fn from_jwk(value: serde_json::Value, algorithms: &[Algorithm]) -> Result<Key, String> {
         let jwk: Jwk = serde_json::from_value(value).map_err(|_| "it is not a JWK".to_owned())?;
         if jwk.usage.as_deref().is_some_and(|usage| usage != "sig") {
             return Err("its `use` is not `sig`".into());

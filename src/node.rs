@@ -147,7 +147,7 @@ async fn run_lifecycle(
     let result = tokio::select! {
         () = signals.stop() => Ok(None),
         successor = Successor::replaces(&mut hangup, binary.as_ref()) => Ok(Some(successor)),
-        name = node.control.ended() => Err(NodeError::TaskEnded(name)),
+        name = node.control.wait_for_task_exit() => Err(NodeError::TaskEnded(name)),
         () = node.cluster.removed(), if is_temporary => Err(NodeError::Removed),
     };
     match &result {
@@ -181,7 +181,7 @@ async fn run_lifecycle(
             // the task that activates configurations has stopped.
             node.sockets.extend(node.proxy.sockets().await);
             let handover = is_uninterrupted.then(|| Handover::new(successor, binary));
-            hand_over(handover, node.sockets, &node.proxy, &mut signals).await;
+            hand_over_sockets_and_drain(handover, node.sockets, &node.proxy, &mut signals).await;
             Ok(())
         }
         (result, _) => result.map(drop),
@@ -191,7 +191,7 @@ async fn run_lifecycle(
 }
 
 /// Passes the sockets to the new process, if there is one, and then drains this process's requests.
-async fn hand_over(
+async fn hand_over_sockets_and_drain(
     mut handover: Option<Handover<'_>>,
     sockets: Vec<TcpListener>,
     proxy: &Proxy,
@@ -255,8 +255,8 @@ impl Node {
         let cluster_name = config.cluster.as_ref().map_or(&config.name, |cluster| &cluster.name).clone();
         let is_temporary = config.cluster.as_ref().is_some_and(|cluster| cluster.is_temporary);
         if takes_over && !is_temporary {
-            // Check the data directory before the takeover begins, while a failure does not affect the old
-            // process.
+            // Check that the data directory belongs to this node before taking over from the old process,
+            // which keeps serving if the check fails.
             gogate_cluster::check_owner(&config.data_dir, &cluster_name, &config.name)?;
         }
         let (predecessor, sockets) = takes_over.then(Predecessor::meet).transpose()?.unzip();
@@ -389,8 +389,8 @@ fn start_telemetry(
     Ok(handles)
 }
 
-/// Gives a temporary node an empty data directory. The returned lock file keeps other nodes out, because the
-/// store, which has its own lock, does not exist yet.
+/// Prepares an empty data directory for a node that joins as a new member at every start. Returns a lock file
+/// that keeps other processes out of the directory, because the store's own lock does not exist yet.
 fn prepare_temporary_data_dir(data_dir: &mut PathBuf) -> io::Result<File> {
     std::fs::create_dir_all(&data_dir)?;
     let lock = File::create(data_dir.join("temporary.lock"))?;

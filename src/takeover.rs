@@ -41,7 +41,7 @@ use tracing::{error, info};
 const TAKE_OVER_FLAG: &str = "--take-over";
 
 /// The path of the running executable, which works even after its file was replaced or deleted.
-const OWN_BINARY: &str = "/proc/self/exe";
+const RUNNING_EXECUTABLE_PATH: &str = "/proc/self/exe";
 
 /// Timeout for the new process to read its node file.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +82,8 @@ pub struct Binary {
     is_followed: bool,
 }
 
-/// Retries a takeover until a process serves, alternating between the new binary and the running one.
+/// Passes the listening sockets to a new process during a binary upgrade. If that process fails, starts
+/// another, alternating between the old and the new binary until one serves.
 #[derive(Debug)]
 pub struct Handover<'a> {
     binary: &'a Binary,
@@ -100,8 +101,8 @@ impl Binary {
         if arguments.iter().any(|argument| argument == "--die-with") {
             return None;
         }
-        // After a binary upgrade, `argv[0]` is the path to check for the next upgrade, even if the old binary
-        // was started as a fallback.
+        // A process started by an upgrade always trusts `argv[0]`, because its parent set it to the installed
+        // binary's path, even when falling back to the old binary.
         let is_successor = arguments.iter().any(|argument| argument == TAKE_OVER_FLAG);
         // If a shell found the program in `PATH`, `argv[0]` is not a usable path.
         let named = named.filter(|named| is_successor || file_identity(named) == running_binary_identity());
@@ -121,7 +122,7 @@ fn file_identity(file: &Path) -> Option<(u64, u64, i64)> {
 }
 
 fn running_binary_identity() -> Option<(u64, u64, i64)> {
-    file_identity(Path::new(OWN_BINARY))
+    file_identity(Path::new(RUNNING_EXECUTABLE_PATH))
 }
 
 impl Sockets {
@@ -134,7 +135,8 @@ impl Sockets {
     /// Returns duplicates of the inherited sockets that listen on `address`.
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Vec<TcpListener> {
-        // If duplicating fails, the caller binds the port itself and finds it in use.
+        // Skip a socket that cannot be duplicated. The caller then tries to bind the port and reports that it
+        // is in use.
         self.0.get(&address).into_iter().flatten().filter_map(|socket| socket.try_clone().ok()).collect()
     }
 }
@@ -211,9 +213,9 @@ impl Successor {
             .stdin(Stdio::from(std::os::fd::OwnedFd::from(theirs)))
             .spawn()?;
         let mut successor = Self { process, link };
-        match successor.wait_for_progress(START_TIMEOUT).await {
+        match successor.wait_for_startup_step(START_TIMEOUT).await {
             Ok(()) => Ok(successor),
-            Err(error) => Err(successor.abort(error)),
+            Err(error) => Err(successor.kill_after_error(error)),
         }
     }
 
@@ -227,10 +229,10 @@ impl Successor {
     /// timeout.
     async fn serves(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
         let served = match self.send_sockets(sockets) {
-            Ok(()) => self.wait_for_progress(READY_TIMEOUT).await,
+            Ok(()) => self.wait_for_startup_step(READY_TIMEOUT).await,
             Err(error) => Err(error),
         };
-        served.map_err(|error| self.abort(error))
+        served.map_err(|error| self.kill_after_error(error))
     }
 
     fn send_sockets(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
@@ -249,7 +251,7 @@ impl Successor {
     }
 
     /// Waits for the byte that the new process sends after each step of its startup.
-    async fn wait_for_progress(&self, timeout: Duration) -> io::Result<()> {
+    async fn wait_for_startup_step(&self, timeout: Duration) -> io::Result<()> {
         let link = self.link.try_clone()?;
         link.set_nonblocking(true)?;
         let mut link = tokio::net::UnixStream::from_std(link)?;
@@ -263,7 +265,7 @@ impl Successor {
         }
     }
 
-    fn abort(&mut self, error: io::Error) -> io::Error {
+    fn kill_after_error(&mut self, error: io::Error) -> io::Error {
         // The new process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -277,8 +279,9 @@ impl Successor {
             // The new process may already have exited.
             let _ = kill_process(pid, Signal::TERM);
         }
-        // Wait for the exit, which closes the socket. The new process may report ready before that.
-        while self.wait_for_progress(STOP_TIMEOUT).await.is_ok() {}
+        // Wait until the new process exits, which closes its Unix socket. Discard any readiness message that
+        // arrives first.
+        while self.wait_for_startup_step(STOP_TIMEOUT).await.is_ok() {}
         let _ = self.process.kill();
     }
 }
@@ -304,7 +307,7 @@ impl<'a> Handover<'a> {
                 error!(%error, "new process failed to start; still serving, retrying");
             }
             tokio::time::sleep(RETRY_DELAY).await;
-            let program = if is_own_next { Path::new(OWN_BINARY) } else { &self.binary.file };
+            let program = if is_own_next { Path::new(RUNNING_EXECUTABLE_PATH) } else { &self.binary.file };
             is_own_next = !is_own_next;
             self.successor = Successor::start(program, &self.binary.file).await;
         }

@@ -111,7 +111,7 @@ fn server_config(
     };
     let mut config = builder.with_cert_resolver(certificates);
     config.ignore_client_order = true;
-    config.alpn_protocols = alpn(protocols);
+    config.alpn_protocols = alpn_protocol_ids(protocols);
     config.ticketer = aws_lc_rs::Ticketer::new().map_err(|error| failed(&error))?;
     // One session ticket is enough for resumption, and each further ticket enlarges the handshake.
     config.send_tls13_tickets = 1;
@@ -159,7 +159,7 @@ fn client_config(
         None => builder.with_no_client_auth(),
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.key))),
     };
-    config.alpn_protocols = alpn(protocols);
+    config.alpn_protocols = alpn_protocol_ids(protocols);
     Ok(Arc::new(config))
 }
 
@@ -315,6 +315,6 @@ fn file_error(files: &[&Path], (problem, remedy): Refusal) -> String {
     format!("{files}: {problem}{remedy}")
 }
 
-fn alpn(protocols: &[&str]) -> Vec<Vec<u8>> {
+fn alpn_protocol_ids(protocols: &[&str]) -> Vec<Vec<u8>> {
     protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect()
 }

@@ -59,16 +59,16 @@ impl Connection {
     /// Sends the request and returns as soon as the response headers have arrived.
     pub(super) async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, String> {
         let response = self.sender.send_request(request);
-        drive(&mut self.driver, response).await.map_err(|error| error.to_string())
+        await_while_polling_connection(&mut self.driver, response).await.map_err(|error| error.to_string())
     }
 
     /// Awaits `work` while polling the connection, so that `work` can read the response body.
     pub(super) async fn drive_until<T>(&mut self, work: impl Future<Output = T>) -> T {
-        drive(&mut self.driver, work).await
+        await_while_polling_connection(&mut self.driver, work).await
     }
 }
 
-async fn drive<T>(
+async fn await_while_polling_connection<T>(
     driver: &mut Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     work: impl Future<Output = T>,
 ) -> T {

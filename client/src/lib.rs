@@ -125,7 +125,7 @@ pub enum Error {
 }
 
 /// The result of sending a call to one node.
-enum Attempt {
+enum AttemptOutcome {
     Responded(Reply),
     /// The node did not receive the call.
     NotSent(String),
@@ -141,14 +141,14 @@ struct Problem {
     #[serde(default)]
     detail: String,
     #[serde(default)]
-    problems: Vec<KeyProblem>,
+    problems: Vec<KeyValidationError>,
     #[serde(default)]
     nodes: BTreeMap<String, String>,
 }
 
 /// A validation error for one key of the submitted document.
 #[derive(Deserialize)]
-struct KeyProblem {
+struct KeyValidationError {
     /// The line number in the submitted document, or 0 if unknown.
     #[serde(default)]
     line: usize,
@@ -285,7 +285,7 @@ impl Client {
             match self.send_to_node(node, call).await {
                 // After a 503 nothing was written, so try another node, which may have a quorum. After a 504
                 // the outcome is unknown, so retry only an idempotent call.
-                Attempt::Responded(reply)
+                AttemptOutcome::Responded(reply)
                     if reply.status == StatusCode::SERVICE_UNAVAILABLE
                         || call.repeatable && reply.is_outcome_unknown() =>
                 {
@@ -294,27 +294,30 @@ impl Client {
                         refusal = Some(reply);
                     }
                 }
-                Attempt::Responded(reply) => {
+                AttemptOutcome::Responded(reply) => {
                     self.preferred_node.store(index, Ordering::Relaxed);
                     return Ok(reply);
                 }
-                Attempt::Interrupted(problem) if !call.method.is_safe() => {
+                AttemptOutcome::Interrupted(problem) if !call.method.is_safe() => {
                     let unknown = format!("{}://{node} received the call, but {problem}", self.scheme());
                     let unknown = Error::Unknown(unknown);
                     if !call.repeatable {
                         return Err(unknown);
                     }
-                    // Keep this error unless another node gives a definite response. A 503 from another node
-                    // does not show whether this node executed the call.
+                    // Remember that the outcome is unknown, and report that unless another node gives a
+                    // definite response. A 503 from another node does not show whether this node executed the
+                    // call.
                     unknown_outcome.get_or_insert(unknown);
                 }
-                Attempt::NotSent(problem) | Attempt::Interrupted(problem) => failures.push((node, problem)),
+                AttemptOutcome::NotSent(problem) | AttemptOutcome::Interrupted(problem) => {
+                    failures.push((node, problem))
+                }
             }
         }
         match (unknown_outcome, refusal) {
             (Some(unknown_outcome), _) => Err(unknown_outcome),
             (None, Some(refusal)) => Ok(refusal),
-            (None, None) => Err(self.unreachable(&failures)),
+            (None, None) => Err(self.unreachable_error(&failures)),
         }
     }
 
@@ -324,14 +327,14 @@ impl Client {
     /// Returns an error if no node accepts the registration. Retrying is safe, because the instance has an
     /// id.
     pub async fn register(&self, instance: Instance) -> Result<Registration, Error> {
-        Registration::begin(&self.shuffled(), instance).await
+        Registration::register(&self.with_shuffled_nodes(), instance).await
     }
 
     /// Registers `instance` in the background and keeps it registered. Unlike [`Client::register`], this
     /// returns immediately and retries until a node accepts. [`Registration::status`] reports the latest
     /// error.
     pub fn keep_registered(&self, instance: Instance) -> Registration {
-        Registration::begin_unregistered(&self.shuffled(), instance)
+        Registration::register_in_background(&self.with_shuffled_nodes(), instance)
     }
 
     /// Subscribes to changes of the instances of `service`. With `None`, subscribes to all services and to
@@ -340,13 +343,13 @@ impl Client {
     /// # Errors
     /// Returns an error if no node accepts the subscription.
     pub async fn watch(&self, service: Option<&str>) -> Result<Watch, Error> {
-        Watch::begin(&self.shuffled(), service).await
+        Watch::subscribe(&self.with_shuffled_nodes(), service).await
     }
 
     /// Returns a copy of the client with its nodes in random order, for long-lived registrations and watches.
     /// Otherwise thousands of clients with the same list would all use the first node, and all fail over to
     /// the second.
-    fn shuffled(&self) -> Self {
+    fn with_shuffled_nodes(&self) -> Self {
         let (mut nodes, order) = (self.nodes.to_vec(), RandomState::new());
         nodes.sort_by_key(|node| order.hash_one(node));
         Self { nodes: nodes.into(), preferred_node: Arc::default(), ..self.clone() }
@@ -358,17 +361,17 @@ impl Client {
         (before.len()..).zip(after).chain((0..).zip(before))
     }
 
-    async fn send_to_node(&self, node: &str, call: &Call) -> Attempt {
+    async fn send_to_node(&self, node: &str, call: &Call) -> AttemptOutcome {
         let connected =
             tokio::time::timeout(self.response_timeout, Connection::open(node, self.tls.as_ref())).await;
         let mut connection = match connected {
             Ok(Ok(connection)) => connection,
-            Ok(Err(problem)) => return Attempt::NotSent(problem),
-            Err(_) => return Attempt::NotSent("connection timed out".into()),
+            Ok(Err(problem)) => return AttemptOutcome::NotSent(problem),
+            Err(_) => return AttemptOutcome::NotSent("connection timed out".into()),
         };
-        let request = match self.request(node, call) {
+        let request = match self.build_request(node, call) {
             Ok(request) => request,
-            Err(error) => return Attempt::NotSent(error.to_string()),
+            Err(error) => return AttemptOutcome::NotSent(error.to_string()),
         };
         let response = async {
             let (head, body) = connection.send(request).await?.into_parts();
@@ -379,13 +382,15 @@ impl Client {
             })
         };
         match tokio::time::timeout(self.response_timeout, response).await {
-            Ok(Ok(reply)) => Attempt::Responded(reply),
+            Ok(Ok(reply)) => AttemptOutcome::Responded(reply),
             // hyper reports this error when a TLS port responds to a plaintext request.
             Ok(Err(error)) if self.tls.is_none() && error.contains("invalid HTTP version") => {
-                Attempt::NotSent("it requires TLS: use https:// and --ca".into())
+                AttemptOutcome::NotSent("it requires TLS: use https:// and --ca".into())
             }
-            Ok(Err(error)) => Attempt::Interrupted(format!("the connection was interrupted: {error}")),
-            Err(_) => Attempt::Interrupted(format!("it did not respond within {:?}", self.response_timeout)),
+            Ok(Err(error)) => AttemptOutcome::Interrupted(format!("the connection was interrupted: {error}")),
+            Err(_) => {
+                AttemptOutcome::Interrupted(format!("it did not respond within {:?}", self.response_timeout))
+            }
         }
     }
 
@@ -393,7 +398,7 @@ impl Client {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    fn unreachable(&self, failures: &[(&String, String)]) -> Error {
+    fn unreachable_error(&self, failures: &[(&String, String)]) -> Error {
         let scheme = self.scheme();
         let messages = failures
             .iter()
@@ -401,7 +406,7 @@ impl Client {
         Error::Unreachable(messages.collect::<Vec<_>>().join("\n"))
     }
 
-    fn request(&self, node: &str, call: &Call) -> http::Result<Request<Full<Bytes>>> {
+    fn build_request(&self, node: &str, call: &Call) -> http::Result<Request<Full<Bytes>>> {
         let mut request = Request::builder().method(&call.method).uri(&call.path).header(header::HOST, node);
         for (name, value) in &call.headers {
             request = request.header(name, value);
@@ -543,7 +548,7 @@ impl fmt::Display for Problem {
     }
 }
 
-impl fmt::Display for KeyProblem {
+impl fmt::Display for KeyValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { line, path, problem, suggestion } = self;
         if *line > 0 {
@@ -647,7 +652,8 @@ mod tests {
     #[test]
     fn shuffled_client_can_produce_every_node_order() {
         let client = Client::new(["a:1", "b:1", "c:1"], None).unwrap();
-        let orders: std::collections::BTreeSet<_> = (0..1000).map(|_| client.shuffled().nodes).collect();
+        let orders: std::collections::BTreeSet<_> =
+            (0..1000).map(|_| client.with_shuffled_nodes().nodes).collect();
         assert_eq!(orders.len(), 6);
     }
 }

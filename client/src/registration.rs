@@ -22,8 +22,8 @@ use super::{Call, Client, Error, instance_path};
 /// Initial delay between registration attempts. The delay doubles after each failure, up to three times.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Delay from registration to the first heartbeat. It is short because, if another service has since
-/// registered the same address, this instance receives no requests until its next heartbeat.
+/// Delay from registration to the first heartbeat. When two services register the same address, gateways stop
+/// routing to the older instance until its next heartbeat. A short delay limits that gap.
 const FIRST_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum server-side timeout of a heartbeat, equal to the admin API's default timeout.
@@ -46,7 +46,7 @@ pub struct Instance {
     /// The `host:port` to which gateways forward requests.
     pub address: String,
     /// How long the instance stays registered without a heartbeat. Zero disables expiry.
-    #[serde(serialize_with = "write_ttl", deserialize_with = "read_ttl")]
+    #[serde(serialize_with = "serialize_ttl", deserialize_with = "deserialize_ttl")]
     pub ttl: Duration,
     /// The weight for weighted load balancing. Must be at least 1.
     pub weight: u32,
@@ -119,14 +119,14 @@ impl Instance {
     }
 }
 
-fn write_ttl<S: Serializer>(ttl: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_ttl<S: Serializer>(ttl: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     match ttl.as_millis() {
         ms if ms % 1000 == 0 => serializer.collect_str(&format_args!("{}s", ms / 1000)),
         ms => serializer.collect_str(&format_args!("{ms}ms")),
     }
 }
 
-fn read_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+fn deserialize_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(deserializer)?;
     let number = |unit: &str| text.strip_suffix(unit).and_then(|number| number.parse::<u64>().ok());
     let ttl = number("ms").map(Duration::from_millis).or_else(|| number("s").map(Duration::from_secs));
@@ -135,14 +135,14 @@ fn read_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::E
 
 impl Registration {
     /// Registers `instance`, then starts the background task that keeps it registered.
-    pub(super) async fn begin(client: &Client, instance: Instance) -> Result<Self, Error> {
+    pub(super) async fn register(client: &Client, instance: Instance) -> Result<Self, Error> {
         let mut heartbeats = HeartbeatTask::new(client, instance);
         let instance = heartbeats.register(client).await?;
         Ok(Self::spawn(heartbeats, instance))
     }
 
     /// Starts the background task without waiting for the first registration.
-    pub(super) fn begin_unregistered(client: &Client, instance: Instance) -> Self {
+    pub(super) fn register_in_background(client: &Client, instance: Instance) -> Self {
         Self::spawn(HeartbeatTask::new(client, instance.clone()), instance)
     }
 
@@ -237,7 +237,7 @@ impl HeartbeatTask {
                 _ = &mut stopped => break,
                 () = tokio::time::sleep(pause) => {}
             }
-            let mut renewal = pin!(self.renew());
+            let mut renewal = pin!(self.heartbeat_or_register());
             tokio::select! {
                 next = &mut renewal => pause = next,
                 _ = &mut stopped => {
@@ -252,16 +252,16 @@ impl HeartbeatTask {
     }
 
     /// Sends a heartbeat, or registers the instance if necessary. Returns the delay until the next renewal.
-    async fn renew(&mut self) -> Duration {
+    async fn heartbeat_or_register(&mut self) -> Duration {
         if let Some(epoch) = self.epoch {
-            match self.heartbeat(epoch).await {
+            match self.send_heartbeat(epoch).await {
                 Ok(()) => {
                     self.record_success();
                     return self.period;
                 }
                 Err(Error::Refused { status: 404, .. }) => self.epoch = None,
-                // Keep sending heartbeats even after a 409, because the process that took over the id may
-                // exit first.
+                // The heartbeat failed and will be retried. That includes a 409 (another process has
+                // registered the same id), because the other process may exit before this one.
                 Err(error) => {
                     self.failures += 1;
                     let is_refused = matches!(error, Error::Refused { status: 400..=499, .. });
@@ -285,7 +285,7 @@ impl HeartbeatTask {
         }
     }
 
-    async fn heartbeat(&self, epoch: u64) -> Result<(), Error> {
+    async fn send_heartbeat(&self, epoch: u64) -> Result<(), Error> {
         // Limit how long a node waits for a leader, so that three nodes can be tried within two heartbeat
         // intervals.
         let timeout = (self.period / 2).min(HEARTBEAT_TIMEOUT_MAX).as_millis();

@@ -95,7 +95,7 @@ struct EventStream {
     body: Incoming,
     /// Received bytes that have not been parsed yet.
     buffer: Vec<u8>,
-    /// The number of bytes of `buffer` already searched for the end of a block.
+    /// The number of bytes of `buffer` already searched for the blank line that ends a server-sent event.
     searched: usize,
     /// The time at which data last arrived.
     last_received: Instant,
@@ -134,7 +134,7 @@ impl Event {
 }
 
 impl Watch {
-    pub(super) async fn begin(client: &Client, service: Option<&str>) -> Result<Self, Error> {
+    pub(super) async fn subscribe(client: &Client, service: Option<&str>) -> Result<Self, Error> {
         let path = match service {
             Some(name) => format!("/v1/watch?name={}", encode(name)),
             None => "/v1/watch".to_owned(),
@@ -164,9 +164,9 @@ impl Watch {
                 if block.name == "end" {
                     break;
                 }
-                if let Some(event) = block.event() {
-                    // Accept a lower index too, because a snapshot can go backwards after a restore from
-                    // backup.
+                if let Some(event) = block.into_event() {
+                    // Remember where to resume, even if the index has decreased, as it can after the cluster
+                    // was restored from a backup.
                     self.last_index = Some(event.index());
                     return Ok(event);
                 }
@@ -203,7 +203,7 @@ impl Watch {
             }
             self.node_index += 1;
         }
-        Err(self.client.unreachable(&failures))
+        Err(self.client.unreachable_error(&failures))
     }
 
     async fn open(&self, node: &str) -> Result<EventStream, SubscribeError> {
@@ -211,7 +211,7 @@ impl Watch {
         if let Some(last_index) = self.last_index {
             call.headers.push((http::HeaderName::from_static("last-event-id"), last_index.to_string()));
         }
-        let request = self.client.request(node, &call);
+        let request = self.client.build_request(node, &call);
         let request = request.map_err(|error| SubscribeError::Fatal(Error::Address(error.to_string())))?;
         let opened = async {
             let mut connection = Connection::open(node, self.client.tls.as_ref()).await?;
@@ -264,7 +264,7 @@ impl EventStream {
         self.buffer.len() <= RESPONSE_BYTES_MAX
     }
 
-    /// Removes and returns the next complete block from the buffer.
+    /// Removes and returns the next complete server-sent event or keep-alive comment from the buffer.
     fn next_block(&mut self) -> Option<SseBlock> {
         let Some(end) = memchr::memmem::find(&self.buffer[self.searched..], b"\n\n") else {
             // Search the last byte again next time, because it may be the first of the two terminating
@@ -297,7 +297,7 @@ impl SseBlock {
     }
 
     /// Converts the block to an event. Returns `None` for a comment or an event type from a newer release.
-    fn event(self) -> Option<Event> {
+    fn into_event(self) -> Option<Event> {
         let Value::Object(mut fields) = serde_json::from_str(&self.data).ok()? else { return None };
         fields.insert("event".to_owned(), self.name.into());
         serde_json::from_value(Value::Object(fields)).ok()
@@ -312,15 +312,15 @@ mod tests {
     fn server_sent_events_and_keep_alive_comments_are_parsed() {
         let instance = r#"{"id":"a","name":"api","address":"h:1","ttl":"1500ms","weight":1,"metadata":{},"tags":["x"],"epoch":7,"expires_in_ms":1500,"index":7}"#;
         let block = SseBlock::parse(&format!("id: 7\nevent: registered\ndata: {instance}"));
-        let Some(Event::Registered { index: 7, instance }) = block.event() else {
+        let Some(Event::Registered { index: 7, instance }) = block.into_event() else {
             panic!("expected a `registered` event at index 7")
         };
         assert_eq!((instance.ttl, instance.epoch), (Duration::from_millis(1500), 7));
         let snapshot = SseBlock::parse("id: 9\nevent: snapshot\ndata: {\"index\":9,\"instances\":[]}");
         let expected = Event::Snapshot { index: 9, instances: Vec::new(), config_version: None };
-        assert_eq!(snapshot.event(), Some(expected));
+        assert_eq!(snapshot.into_event(), Some(expected));
         assert_eq!(SseBlock::parse(": index=12").reached, Some(12));
-        assert_eq!(SseBlock::parse("event: later\ndata: {\"index\":1}").event(), None);
-        assert_eq!(SseBlock::parse(":").event(), None);
+        assert_eq!(SseBlock::parse("event: later\ndata: {\"index\":1}").into_event(), None);
+        assert_eq!(SseBlock::parse(":").into_event(), None);
     }
 }

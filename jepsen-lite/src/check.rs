@@ -66,7 +66,7 @@ fn worse_verdict(one: Verdict, other: Verdict) -> Verdict {
 }
 
 fn check_file<M: LogModel>(arguments: &Arguments, file: &Path) -> Verdict {
-    let limits = Limits::within(Duration::from_secs(arguments.timeout));
+    let limits = Limits::with_timeout(Duration::from_secs(arguments.timeout));
     let log = File::open(file).map_err(logs::LogError::Io);
     let mut keys = match log.and_then(|log| logs::read::<M>(arguments.format, BufReader::new(log))) {
         Ok(keys) => keys,

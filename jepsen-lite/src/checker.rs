@@ -149,7 +149,7 @@ pub fn check_workload(work: WorkloadKind, events: &[Event], requirements: &Requi
                 membership::check(operations, requirements, judgement);
             }
         }
-        judgement.flag_unread_nodes(operations, &members);
+        judgement.flag_nodes_without_final_read(operations, &members);
     })
 }
 
@@ -163,7 +163,7 @@ fn check_with_rules(
     for event in events {
         if let Event::Finding { at_us, node, problem, log } = event {
             let text = format!("{:.3} s: {node}: {problem}\n{log}", seconds(*at_us));
-            judgement.violation("a process failed", text, Vec::new());
+            judgement.add_violation("a process failed", text, Vec::new());
         }
     }
     leadership::check_one_leader_per_term(&operations, &mut judgement);
@@ -190,7 +190,7 @@ impl CheckResult {
         }
     }
 
-    fn violation(&mut self, rule: &'static str, text: String, operations: Vec<&Operation>) {
+    fn add_violation(&mut self, rule: &'static str, text: String, operations: Vec<&Operation>) {
         let operations = operations.into_iter().cloned().collect();
         self.violations.push(Violation { rule, text, operations });
     }
@@ -225,7 +225,7 @@ impl CheckResult {
     }
 
     /// Marks the run as inconclusive if a node has no successful final read.
-    fn flag_unread_nodes(&mut self, operations: &[Operation], nodes: &[String]) {
+    fn flag_nodes_without_final_read(&mut self, operations: &[Operation], nodes: &[String]) {
         let read = |operation: &&Operation| {
             operation.client == FINAL_CLIENT
                 && operation.call == Call::List { stale: false }
@@ -282,7 +282,7 @@ fn unexpected_response(operation: &Operation) -> Option<(u16, &str)> {
                 Call::Deregister { .. } | Call::Heartbeat { .. } | Call::Get { .. } => status == 404,
                 Call::GetConfig { version, .. } => version.is_some() && status == 404,
                 Call::PutConfig { flaw: None, .. } => status == 409 || status == 412,
-                // The proxy responds with 404 until the first document adds the marker route.
+                // A 404 is expected until the first gateway document adds the route that this call requests.
                 Call::Serve => status == 404,
                 Call::HeartbeatEpoch { .. } | Call::DeregisterEpoch { .. } | Call::Change(_) => {
                     status == 404 || status == 409

@@ -101,15 +101,15 @@ impl Client {
     }
 
     /// Returns the number of nodes.
-    pub fn nodes(&self) -> usize {
+    pub fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
     /// Adds or replaces an instance.
     pub fn register(&mut self, node: usize, instance: &Instance) -> Outcome {
-        let call = instance.registration(None);
+        let call = instance.registration_call(None);
         let body = instance.body().to_string();
-        self.call(node, &call, "POST", "/v1/services", Some(&body), None, |response| {
+        self.send_and_record(node, &call, "POST", "/v1/services", Some(&body), None, |response| {
             let epoch = response.json()?.get("epoch")?.as_u64()?;
             Some(Observation::Registered { created: response.status == 201, epoch })
         })
@@ -118,14 +118,16 @@ impl Client {
     /// Sends an invalid registration `body`, which the node must reject. `instance` identifies the write in
     /// the history, and `flaw` describes the error.
     pub fn register_invalid(&mut self, node: usize, instance: &Instance, flaw: &str, body: &str) -> Outcome {
-        let call = instance.registration(Some(flaw.to_owned()));
-        self.call(node, &call, "POST", "/v1/services", Some(body), None, |_| Some(Observation::Nothing))
+        let call = instance.registration_call(Some(flaw.to_owned()));
+        self.send_and_record(node, &call, "POST", "/v1/services", Some(body), None, |_| {
+            Some(Observation::Nothing)
+        })
     }
 
     pub fn deregister(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}");
         let call = Call::Deregister { id: id.to_owned() };
-        self.call(node, &call, "DELETE", &path, None, None, |response| {
+        self.send_and_record(node, &call, "DELETE", &path, None, None, |response| {
             Some(Observation::Removed { index: response.header("x-gogate-index")?.parse().ok()? })
         })
     }
@@ -133,28 +135,28 @@ impl Client {
     pub fn heartbeat(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}/heartbeat");
         let call = Call::Heartbeat { id: id.to_owned() };
-        self.call(node, &call, "PUT", &path, None, None, |_| Some(Observation::Nothing))
+        self.send_and_record(node, &call, "PUT", &path, None, None, |_| Some(Observation::Nothing))
     }
 
     /// Sends a heartbeat for the registration with this epoch.
     pub fn heartbeat_epoch(&mut self, node: usize, id: &str, epoch: u64) -> Outcome {
         let path = format!("/v1/services/{id}/heartbeat?epoch={epoch}");
         let call = Call::HeartbeatEpoch { id: id.to_owned(), epoch };
-        self.call(node, &call, "PUT", &path, None, None, |_| Some(Observation::Nothing))
+        self.send_and_record(node, &call, "PUT", &path, None, None, |_| Some(Observation::Nothing))
     }
 
     /// Removes an instance if it still has this epoch.
     pub fn deregister_epoch(&mut self, node: usize, id: &str, epoch: u64) -> Outcome {
         let path = format!("/v1/services/{id}?epoch={epoch}");
         let call = Call::DeregisterEpoch { id: id.to_owned(), epoch };
-        self.call(node, &call, "DELETE", &path, None, None, |_| Some(Observation::Nothing))
+        self.send_and_record(node, &call, "DELETE", &path, None, None, |_| Some(Observation::Nothing))
     }
 
     /// Reads an instance.
     pub fn get(&mut self, node: usize, id: &str) -> Outcome {
         let path = format!("/v1/services/{id}");
         let call = Call::Get { id: id.to_owned() };
-        self.call(node, &call, "GET", &path, None, None, |response| {
+        self.send_and_record(node, &call, "GET", &path, None, None, |response| {
             let json = response.json()?;
             let content = parse_instance(&json)?.1;
             Some(Observation::Instance { content, epoch: json.get("epoch")?.as_u64()? })
@@ -164,14 +166,14 @@ impl Client {
     /// Reads all instances.
     pub fn list(&mut self, node: usize, stale: bool) -> Outcome {
         let path = if stale { "/v1/services?stale" } else { "/v1/services" };
-        self.call(node, &Call::List { stale }, "GET", path, None, None, parse_list_response)
+        self.send_and_record(node, &Call::List { stale }, "GET", path, None, None, parse_list_response)
     }
 
     /// Replaces the gateway document with one that contains `marker`, if the current version is `if_match`.
     /// If `flaw` is set, the node must reject the call.
     pub fn put_config(&mut self, node: usize, marker: &str, if_match: u64, flaw: Option<&str>) -> Outcome {
         let body = match flaw {
-            Some(BAD_DOCUMENT) => json!({ "services": { marker: { "endpoints": "none" } } }),
+            Some(INVALID_DOCUMENT_FLAW) => json!({ "services": { marker: { "endpoints": "none" } } }),
             _ => json!({ "services": { marker: { "endpoints": [{ "address": "127.0.0.1:9" }] } } }),
         };
         self.put_document(node, &body, marker, if_match, flaw)
@@ -196,7 +198,7 @@ impl Client {
         let flaw = flaw.map(str::to_owned);
         let call = Call::PutConfig { marker: marker.to_owned(), if_match, flaw };
         let body = body.to_string();
-        self.call(node, &call, "PUT", "/v1/config", Some(&body), Some(if_match), |response| {
+        self.send_and_record(node, &call, "PUT", "/v1/config", Some(&body), Some(if_match), |response| {
             Some(Observation::Version { version: response.json()?.get("version")?.as_u64()? })
         })
     }
@@ -209,22 +211,30 @@ impl Client {
             (false, Some(version)) => format!("/v1/config?version={version}"),
             (true, Some(version)) => format!("/v1/config?version={version}&stale"),
         };
-        self.call(node, &Call::GetConfig { stale, version }, "GET", &path, None, None, |response| {
-            let version = response.header("x-gogate-version")?.parse().ok()?;
-            Some(Observation::Document { version, marker: find_marker(&response.text()) })
-        })
+        self.send_and_record(
+            node,
+            &Call::GetConfig { stale, version },
+            "GET",
+            &path,
+            None,
+            None,
+            |response| {
+                let version = response.header("x-gogate-version")?.parse().ok()?;
+                Some(Observation::Document { version, marker: find_marker(&response.text()) })
+            },
+        )
     }
 
     /// Reads the leader, term and applied index from a node.
     pub fn status(&mut self, node: usize) -> Outcome {
-        self.call(node, &Call::Status, "GET", "/v1/cluster", None, None, |response| {
+        self.send_and_record(node, &Call::Status, "GET", "/v1/cluster", None, None, |response| {
             parse_leader(&response.json()?)
         })
     }
 
     /// Reads the member list from a node.
     pub fn members(&mut self, node: usize) -> Outcome {
-        self.call(node, &Call::Members, "GET", "/v1/cluster", None, None, |response| {
+        self.send_and_record(node, &Call::Members, "GET", "/v1/cluster", None, None, |response| {
             parse_members(&response.json()?).map(|members| Observation::Members { members })
         })
     }
@@ -234,7 +244,7 @@ impl Client {
         let call = Call::Change(Change::Add { name: name.to_owned(), learner });
         let role = if learner { "learner" } else { "voter" };
         let body = json!({ "address": address.to_string(), "role": role }).to_string();
-        self.call(node, &call, "POST", "/v1/cluster/members", Some(&body), None, |response| {
+        self.send_and_record(node, &call, "POST", "/v1/cluster/members", Some(&body), None, |response| {
             Some(Observation::Node { id: response.json()?.get("id")?.as_u64()? })
         })
     }
@@ -243,29 +253,35 @@ impl Client {
     pub fn promote(&mut self, node: usize, id: u64) -> Outcome {
         let path = format!("/v1/cluster/members/{id}/promote");
         let call = Call::Change(Change::Promote { id });
-        self.call(node, &call, "POST", &path, None, None, |_| Some(Observation::Node { id }))
+        self.send_and_record(node, &call, "POST", &path, None, None, |_| Some(Observation::Node { id }))
     }
 
     /// Removes a member from the cluster.
     pub fn remove(&mut self, node: usize, id: u64) -> Outcome {
         let path = format!("/v1/cluster/members/{id}");
         let call = Call::Change(Change::Remove { id });
-        self.call(node, &call, "DELETE", &path, None, None, |_| Some(Observation::Node { id }))
+        self.send_and_record(node, &call, "DELETE", &path, None, None, |_| Some(Observation::Node { id }))
     }
 
     /// Transfers leadership to the member `to`, or to a member that the leader chooses.
-    pub fn transfer(&mut self, node: usize, to: Option<u64>) -> Outcome {
+    pub fn transfer_leadership(&mut self, node: usize, to: Option<u64>) -> Outcome {
         let call = Call::Change(Change::Transfer { to });
         let body = to.map(|to| json!({ "to": to }).to_string());
-        self.call(node, &call, "POST", "/v1/cluster/transfer-leader", body.as_deref(), None, |response| {
-            Some(Observation::Node { id: response.json()?.get("leader")?.as_u64()? })
-        })
+        self.send_and_record(
+            node,
+            &call,
+            "POST",
+            "/v1/cluster/transfer-leader",
+            body.as_deref(),
+            None,
+            |response| Some(Observation::Node { id: response.json()?.get("leader")?.as_u64()? }),
+        )
     }
 
     /// Waits until `node` reports that the member `dead` has been replaced by a new voter with the same name.
     pub fn await_replacement(&mut self, node: usize, name: &str, dead: u64, within: Duration) -> Outcome {
         let call = Call::Change(Change::Replace { name: name.to_owned(), dead });
-        let op = self.recorder.invoke(&self.name, &self.nodes[node].0, call);
+        let op = self.recorder.record_invocation(&self.name, &self.nodes[node].0, call);
         let deadline = Instant::now() + within;
         let outcome = loop {
             let response = self.exchange(node, "GET", "/v1/cluster", None, None);
@@ -285,14 +301,14 @@ impl Client {
             }
             std::thread::sleep(REPLACEMENT_POLL_INTERVAL);
         };
-        self.recorder.done(op, outcome.clone());
+        self.recorder.record_completion(op, outcome.clone());
         outcome
     }
 
     /// Requests the unique marker string that identifies a proxy's active gateway document. The client must
     /// have been created with proxy addresses.
     pub fn served_marker(&mut self, node: usize) -> Outcome {
-        self.call(node, &Call::Serve, "GET", MARKER_PATH, None, None, |response| {
+        self.send_and_record(node, &Call::Serve, "GET", MARKER_PATH, None, None, |response| {
             Some(Observation::Served { marker: response.text() })
         })
     }
@@ -300,24 +316,24 @@ impl Client {
     /// Sends a request through a proxy, which must respond with the body `expected`. The client must have
     /// been created with proxy addresses.
     pub fn request(&mut self, node: usize, path: &str, expected: &str) -> Outcome {
-        self.call(node, &Call::Request, "GET", path, None, None, |response| {
+        self.send_and_record(node, &Call::Request, "GET", path, None, None, |response| {
             (response.text() == expected).then_some(Observation::Nothing)
         })
     }
 
     /// Requests the renewal of a certificate.
-    pub fn renew(&mut self, node: usize, name: &str) -> Outcome {
+    pub fn renew_certificate(&mut self, node: usize, name: &str) -> Outcome {
         let (call, path) = (Call::Renew { name: name.to_owned() }, format!("/v1/certificates/{name}/renew"));
-        self.call(node, &call, "POST", &path, None, None, |_| Some(Observation::Nothing))
+        self.send_and_record(node, &call, "POST", &path, None, None, |_| Some(Observation::Nothing))
     }
 
     /// Performs a TLS handshake and records the proxy's certificate. The client must have been created with
     /// the addresses of TLS listeners.
     pub fn tls_handshake(&self, node: usize, host: &str) -> Outcome {
         let (name, address) = &self.nodes[node];
-        let op = self.recorder.invoke(&self.name, name, Call::Handshake { host: host.to_owned() });
+        let op = self.recorder.record_invocation(&self.name, name, Call::Handshake { host: host.to_owned() });
         let outcome = handshake::tls_handshake(*address, host, self.timeouts.client);
-        self.recorder.done(op, outcome.clone());
+        self.recorder.record_completion(op, outcome.clone());
         outcome
     }
 
@@ -366,11 +382,11 @@ impl Client {
         path.extend(service.map(|service| format!("&name={service}")));
         path.extend(since.map(|since| format!("&index={since}")));
         let call = Call::Wait { service: service.map(str::to_owned), since };
-        self.call(node, &call, "GET", &path, None, None, parse_list_response)
+        self.send_and_record(node, &call, "GET", &path, None, None, parse_list_response)
     }
 
-    /// Sends an unrecorded GET request and returns whether the status is 200.
-    pub fn probe(&mut self, node: usize, path: &str) -> bool {
+    /// Sends a GET request without recording it in the history, and returns whether the status is 200.
+    pub fn get_returns_200(&mut self, node: usize, path: &str) -> bool {
         let response = self.exchange(node, "GET", path, None, None);
         response.is_ok_and(|response| response.status == 200)
     }
@@ -387,27 +403,28 @@ impl Client {
         Some((response.status, response.text()))
     }
 
-    /// Sends an unrecorded request and parses its response. Returns null if there is no response in JSON.
+    /// Sends a request without recording it in the history. Returns the JSON response, or null if there is
+    /// none.
     pub fn json(&mut self, node: usize, method: &str, path: &str) -> Value {
         let response = self.exchange(node, method, path, None, None);
         response.ok().and_then(|response| response.json()).unwrap_or_default()
     }
 
     /// Returns the entry for the member `name` in the cluster status of `node`, or null if there is none.
-    pub fn member(&mut self, node: usize, name: &str) -> Value {
+    pub fn fetch_member_status(&mut self, node: usize, name: &str) -> Value {
         let status = self.json(node, "GET", "/v1/cluster");
         let mut members = status["nodes"].as_array().into_iter().flatten();
         members.find(|member| member["name"] == name).cloned().unwrap_or_default()
     }
 
     /// Returns the content hashes of all instances by id, from a linearizable read that is not recorded.
-    pub fn instances(&mut self, node: usize) -> Option<BTreeMap<String, String>> {
+    pub fn fetch_instance_hashes(&mut self, node: usize) -> Option<BTreeMap<String, String>> {
         let response = self.exchange(node, "GET", "/v1/services", None, None).ok()?;
         parse_instances(&response.json().filter(|_| response.status == 200)?)
     }
 
     #[expect(clippy::too_many_arguments, reason = "a private helper that takes each part of a request")]
-    fn call(
+    fn send_and_record(
         &mut self,
         node: usize,
         call: &Call,
@@ -424,10 +441,10 @@ impl Client {
                 format!("{path}{separator}timeout={}ms", server.as_millis())
             }
         };
-        let op = self.recorder.invoke(&self.name, &self.nodes[node].0, call.clone());
+        let op = self.recorder.record_invocation(&self.name, &self.nodes[node].0, call.clone());
         let response = self.exchange(node, method, &path, body, if_match);
         let outcome = classify_response(call, response, observe);
-        self.recorder.done(op, outcome.clone());
+        self.recorder.record_completion(op, outcome.clone());
         outcome
     }
 
@@ -479,7 +496,7 @@ impl Session {
 }
 
 /// The `flaw` that makes [`Client::put_config`] send a document with a type error.
-pub const BAD_DOCUMENT: &str = "endpoints is not a list";
+pub const INVALID_DOCUMENT_FLAW: &str = "endpoints is not a list";
 
 /// Classifies a response or transport error as success, failure or unknown outcome.
 fn classify_response(
@@ -498,15 +515,15 @@ fn classify_response(
             Some(seen) => Outcome::Ok { seen },
             None => Outcome::Unknown {
                 status,
-                reason: format!("cannot parse the response: {}", response.excerpt()),
+                reason: format!("cannot parse the response: {}", response.body_excerpt()),
             },
         },
         404 if matches!(call, Call::GetConfig { version: None, .. }) => {
             Outcome::Ok { seen: Observation::Document { version: 0, marker: None } }
         }
         // The API guarantees that nothing was written if the status is 503.
-        400..=499 | 503 => Outcome::Fail { status, reason: response.excerpt() },
-        _ => Outcome::Unknown { status, reason: response.excerpt() },
+        400..=499 | 503 => Outcome::Fail { status, reason: response.body_excerpt() },
+        _ => Outcome::Unknown { status, reason: response.body_excerpt() },
     }
 }
 
@@ -518,12 +535,12 @@ impl Instance {
     }
 
     /// Returns the content hash, which later reads of this instance must match.
-    pub fn content(&self) -> String {
+    pub fn content_hash(&self) -> String {
         content_hash([&*self.id, &*self.name, &*self.address, &*self.payload])
     }
 
-    fn registration(&self, flaw: Option<String>) -> Call {
-        Call::Register { id: self.id.clone(), content: self.content(), ttl_ms: self.ttl_ms, flaw }
+    fn registration_call(&self, flaw: Option<String>) -> Call {
+        Call::Register { id: self.id.clone(), content: self.content_hash(), ttl_ms: self.ttl_ms, flaw }
     }
 
     /// Returns the JSON body of the registration. The payload is split over several metadata values, because
@@ -607,15 +624,15 @@ fn parse_members(value: &Value) -> Option<BTreeMap<u64, Member>> {
     value.get("nodes")?.as_array()?.iter().map(member).collect()
 }
 
-/// Returns the first word in `document` that starts with [`MARKER`].
+/// Returns the first word in `document` that starts with [`DOCUMENT_MARKER_PREFIX`].
 fn find_marker(document: &str) -> Option<String> {
-    let rest = &document[document.find(MARKER)?..];
+    let rest = &document[document.find(DOCUMENT_MARKER_PREFIX)?..];
     let end = rest.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
     Some(rest[..end.unwrap_or(rest.len())].to_owned())
 }
 
 /// The prefix of every marker. A marker is a unique string that identifies one gateway document.
-pub const MARKER: &str = "marker-";
+pub const DOCUMENT_MARKER_PREFIX: &str = "marker-";
 
 /// The path at which [`marker_route`] responds with the document's marker.
 const MARKER_PATH: &str = "/marker";
@@ -659,9 +676,9 @@ mod tests {
             ttl_ms: 0,
         };
         let read = parse_instance(&instance.body()).unwrap();
-        assert_eq!(read, ("a".to_owned(), instance.content()));
+        assert_eq!(read, ("a".to_owned(), instance.content_hash()));
         let listed = parse_instances(&json!([instance.body()])).unwrap();
-        assert_eq!(listed.get("a"), Some(&instance.content()));
+        assert_eq!(listed.get("a"), Some(&instance.content_hash()));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use self::{files::Files, fuse::Request};
 /// The number of unsynced sectors (512 KiB) from which a sync counts as large.
 const LARGE_SYNC_SECTORS_MIN: usize = 1024;
 
-const NOT_POISONED: &str = "no thread panics while it holds a disk";
+const LOCK_NOT_POISONED_MESSAGE: &str = "no thread panics while it holds a disk";
 
 /// The simulated disk of one node, which persists across restarts.
 #[derive(Default)]
@@ -65,13 +65,13 @@ struct SharedDisk {
 #[derive(Default)]
 struct DiskState {
     files: Files,
-    power: Power,
+    power: PowerState,
     sync_delay: Duration,
     delayed_syncs: u64,
 }
 
 #[derive(Default)]
-enum Power {
+enum PowerState {
     #[default]
     On,
     Failing(StallPlan),
@@ -112,33 +112,36 @@ impl Disk {
     /// Starts a thread that serves FUSE requests until the file system is unmounted.
     pub fn attach(&mut self, device: File) {
         let shared = self.shared.clone();
-        self.server = Some(thread::spawn(move || shared.serve(&device)));
+        self.server = Some(thread::spawn(move || shared.serve_fuse_requests(&device)));
     }
 
     /// Fails the pending requests of a killed process and waits for the unmount. Unsynced data stays
     /// unsynced.
     pub fn detach(&mut self) -> io::Result<()> {
-        self.shared.lock_state().power = Power::Off;
+        self.shared.lock_state().power = PowerState::Off;
         self.shared.changed.notify_all();
         if let Some(server) = self.server.take() {
             server.join().map_err(|_| io::Error::other("the file system of the harness failed"))?;
         }
         let mut drive = self.shared.lock_state();
         drive.files.free_unlinked();
-        drive.power = Power::On;
+        drive.power = PowerState::On;
         Ok(())
     }
 
-    pub fn stall(&self, stall: StallPlan) {
-        self.shared.lock_state().power = Power::Failing(stall);
+    pub fn schedule_sync_stall(&self, stall: StallPlan) {
+        self.shared.lock_state().power = PowerState::Failing(stall);
     }
 
     /// Waits until the disk blocks in a sync, or until `deadline`.
-    pub fn await_stall(&self, deadline: Instant) {
+    pub fn await_stalled_sync(&self, deadline: Instant) {
         let left = deadline.saturating_duration_since(Instant::now());
-        let runs = |drive: &mut DiskState| !matches!(drive.power, Power::Stalled);
+        let runs = |drive: &mut DiskState| !matches!(drive.power, PowerState::Stalled);
         drop(
-            self.shared.changed.wait_timeout_while(self.shared.lock_state(), left, runs).expect(NOT_POISONED),
+            self.shared
+                .changed
+                .wait_timeout_while(self.shared.lock_state(), left, runs)
+                .expect(LOCK_NOT_POISONED_MESSAGE),
         );
     }
 
@@ -150,10 +153,10 @@ impl Disk {
 
 impl SharedDisk {
     fn lock_state(&self) -> MutexGuard<'_, DiskState> {
-        self.drive.lock().expect(NOT_POISONED)
+        self.drive.lock().expect(LOCK_NOT_POISONED_MESSAGE)
     }
 
-    fn serve(&self, mut device: &File) {
+    fn serve_fuse_requests(&self, mut device: &File) {
         let mut buffer = vec![0; fuse::REQUEST_BYTES_MAX];
         thread::scope(|scope| {
             loop {
@@ -184,37 +187,39 @@ impl SharedDisk {
         });
     }
 
-    /// Waits for the delay of a sync. A kill ends the wait, because the process cannot exit before it has the response.
+    /// Sleeps for the simulated duration of a slow fsync. Returns early if the node is killed, because a
+    /// process cannot exit while its FUSE request is unanswered.
     fn delay_sync(&self) {
         let mut drive = self.lock_state();
         drive.delayed_syncs += 1;
-        let (delay, runs) = (drive.sync_delay, |drive: &mut DiskState| !matches!(drive.power, Power::Off));
-        drop(self.changed.wait_timeout_while(drive, delay, runs).expect(NOT_POISONED));
+        let (delay, runs) =
+            (drive.sync_delay, |drive: &mut DiskState| !matches!(drive.power, PowerState::Off));
+        drop(self.changed.wait_timeout_while(drive, delay, runs).expect(LOCK_NOT_POISONED_MESSAGE));
     }
 
     fn execute(&self, request: &Request<'_>) -> Result<Vec<u8>, Errno> {
         let mut drive = self.lock_state();
         let DiskState { files, power, .. } = &mut *drive;
-        if let Power::Failing(stall) = power
+        if let PowerState::Failing(stall) = power
             && request.is_sync()
             && match stall.filter {
                 SyncFilter::All => true,
                 SyncFilter::Full => !request.is_data_sync(),
-                SyncFilter::Large => files.unsynced() >= LARGE_SYNC_SECTORS_MIN,
+                SyncFilter::Large => files.unsynced_change_count() >= LARGE_SYNC_SECTORS_MIN,
             }
         {
             match stall.after.checked_sub(1) {
                 Some(after) => stall.after = after,
-                None => *power = Power::Stalled,
+                None => *power = PowerState::Stalled,
             }
             self.changed.notify_all();
         }
         drive = self
             .changed
-            .wait_while(drive, |drive| matches!(drive.power, Power::Stalled))
-            .expect(NOT_POISONED);
+            .wait_while(drive, |drive| matches!(drive.power, PowerState::Stalled))
+            .expect(LOCK_NOT_POISONED_MESSAGE);
         match drive.power {
-            Power::Off => Err(Errno::IO),
+            PowerState::Off => Err(Errno::IO),
             _ => request.execute(&mut drive.files),
         }
     }

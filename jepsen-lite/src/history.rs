@@ -131,7 +131,7 @@ pub enum Call {
     Members,
     /// Change the membership or transfer leadership.
     Change(Change),
-    /// Request the marker that identifies the proxy's active document.
+    /// Request the unique string with which a proxy identifies its active gateway document.
     Serve,
     /// Send a request through the proxy to a route that is always available.
     Request,
@@ -296,7 +296,8 @@ pub enum FaultKind {
     Cut,
     /// The partition of a follower was healed.
     Heal,
-    /// The rejoined follower has caught up, and the observation period after its partition has ended.
+    /// A partitioned follower has rejoined and caught up. This ends the period in which the leader must not
+    /// change.
     Settled,
     /// The node serves requests again after a restart.
     Serves,
@@ -322,9 +323,11 @@ pub enum FaultKind {
     /// The node's resource limit was restored.
     #[serde(rename = "relieve")]
     ExhaustEnd,
-    /// Links or disks were impaired. The record names the nodes that must still acknowledge writes.
+    /// Links or disks were slowed down or partly blocked. The fault record lists the healthy nodes, which
+    /// must still acknowledge writes.
     Impair,
-    /// The impairment is about to be removed. The status shows whether it delayed or blocked anything.
+    /// The link or disk fault that began with `Impair` is about to end. The fault's status shows whether it
+    /// delayed or blocked anything.
     Repair,
 }
 
@@ -407,7 +410,7 @@ impl Recorder {
     }
 
     /// Records the start of an operation and returns its id. Call this before sending the first byte.
-    pub fn invoke(&self, client: &str, node: &str, call: Call) -> u64 {
+    pub fn record_invocation(&self, client: &str, node: &str, call: Call) -> u64 {
         let op = self.next_op.fetch_add(1, Ordering::Relaxed);
         self.push(|at_us| Event::Invoke {
             at_us,
@@ -420,7 +423,7 @@ impl Recorder {
     }
 
     /// Records the end of an operation. Call this after reading the response.
-    pub fn done(&self, op: u64, outcome: Outcome) {
+    pub fn record_completion(&self, op: u64, outcome: Outcome) {
         let counter = match &outcome {
             Outcome::Ok { .. } => &self.outcome_counts.ok,
             Outcome::Fail { .. } => &self.outcome_counts.fail,
@@ -442,7 +445,7 @@ impl Recorder {
     }
 
     /// Records a fault that happened at the earlier time `at_us`.
-    pub fn fault_at(&self, at_us: u64, fault: Fault) {
+    pub fn record_fault_at(&self, at_us: u64, fault: Fault) {
         self.push(|_| Event::Fault { at_us, fault });
     }
 
@@ -555,16 +558,16 @@ mod tests {
         let path = dir.path().join("history.jsonl");
         let recorder = Recorder::create(&path).unwrap();
         let call = Call::Register { id: "a".to_owned(), content: content_hash(["x"]), ttl_ms: 0, flaw: None };
-        let op = recorder.invoke("c0", "n1", call);
+        let op = recorder.record_invocation("c0", "n1", call);
         recorder.fault(Fault {
             kind: FaultKind::Kill,
             nodes: vec!["n1".to_owned()],
             status: FaultStatus::Installed,
             note: String::new(),
         });
-        recorder.done(op, Outcome::Ok { seen: Observation::Nothing });
+        recorder.record_completion(op, Outcome::Ok { seen: Observation::Nothing });
         recorder.record_violation("n1", "it ended by itself".to_owned(), "log".to_owned());
-        let open = recorder.invoke("c0", "n2", Call::Status);
+        let open = recorder.record_invocation("c0", "n2", Call::Status);
         let events = recorder.finish().unwrap();
 
         assert_eq!(read(&path).unwrap(), events);

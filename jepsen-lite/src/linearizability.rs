@@ -58,7 +58,7 @@ const CACHE_BYTES_MAX: usize = 2 << 30;
 
 impl Limits {
     /// Returns limits with a deadline `time` from now and the default memory limit.
-    pub fn within(time: Duration) -> Self {
+    pub fn with_timeout(time: Duration) -> Self {
         Self { deadline: Instant::now() + time, memory_max: CACHE_BYTES_MAX }
     }
 }

@@ -105,7 +105,7 @@ struct Connection {
     reset: AtomicBool,
 }
 
-const NOT_POISONED: &str = "no thread panics while it holds the link state's lock";
+const LOCK_NOT_POISONED_MESSAGE: &str = "no thread panics while it holds the link state's lock";
 
 impl Links {
     /// Starts a relay for each node, given the node's real peer address and the relay's listener.
@@ -124,62 +124,63 @@ impl Links {
 
     /// Puts a relay in front of the peer port `peer`. The node replaces any earlier node with the same index.
     pub fn add(&self, node: usize, peer: SocketAddr, listener: TcpListener) -> io::Result<()> {
-        self.shared.state().peer_addresses.insert(node, peer);
-        self.move_to(node, listener)
+        self.shared.lock_state().peer_addresses.insert(node, peer);
+        self.move_relay(node, listener)
     }
 
-    /// Starts a thread that relays connections to the node `to`, until that node moves or the links are
-    /// dropped.
+    /// Starts a thread that relays connections to the node `to`, until the relay's address changes or `Links`
+    /// is dropped.
     fn accept(&self, to: usize, listener: TcpListener) -> io::Result<()> {
         let (shared, relay) = (self.shared.clone(), listener.local_addr()?);
         thread::spawn(move || {
             while let Ok((dialler, _)) = listener.accept() {
-                let state = shared.state();
+                let state = shared.lock_state();
                 if state.stopped || state.relay_addresses[&to] != relay {
                     return;
                 }
                 drop(state);
                 let shared = shared.clone();
                 // Ignore relay errors, because nodes must cope with broken connections.
-                thread::spawn(move || drop(shared.relay(dialler, to)));
+                thread::spawn(move || drop(shared.relay_connection(dialler, to)));
             }
         });
         Ok(())
     }
 
     /// Moves a node's relay to `listener`. New connections to the old address are no longer relayed.
-    pub fn move_to(&self, node: usize, listener: TcpListener) -> io::Result<()> {
-        self.shared.state().relay_addresses.insert(node, listener.local_addr()?);
+    pub fn move_relay(&self, node: usize, listener: TcpListener) -> io::Result<()> {
+        self.shared.lock_state().relay_addresses.insert(node, listener.local_addr()?);
         self.accept(node, listener)
     }
 
     /// Registers a node's process id, so that relays can identify its outgoing connections.
-    pub fn set_process(&self, node: usize, pid: u32) {
-        self.shared.state().pids.insert(node, pid);
+    pub fn set_node_pid(&self, node: usize, pid: u32) {
+        self.shared.lock_state().pids.insert(node, pid);
         self.shared.changed.notify_all();
     }
 
     /// Partitions a node from all other nodes, in both directions.
-    pub fn cut(&self, node: usize) {
+    pub fn isolate_node(&self, node: usize) {
         self.cut_edges(&self.all_edges_of(node));
     }
 
-    /// Ends the partition that [`Self::cut`] started for this node.
-    pub fn heal(&self, node: usize, heal: HealMode) {
+    /// Ends the partition that [`Self::isolate_node`] started for this node.
+    pub fn reconnect_node(&self, node: usize, heal: HealMode) {
         self.heal_edges(&self.all_edges_of(node), heal);
     }
 
     /// Blocks all traffic on these edges.
     pub fn cut_edges(&self, edges: &[Edge]) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.lock_state();
         for edge in edges {
             *state.cut.entry(*edge).or_default() += 1;
         }
     }
 
-    /// Undoes one cut of these edges. An edge reopens when all of its cuts are undone.
+    /// Undoes one call of [`Self::cut_edges`]. An edge carries traffic again once no other partition blocks
+    /// it.
     pub fn heal_edges(&self, edges: &[Edge], heal: HealMode) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.lock_state();
         for edge in edges {
             if let Some(cuts) = state.cut.get_mut(edge) {
                 *cuts -= 1;
@@ -187,60 +188,60 @@ impl Links {
         }
         state.cut.retain(|_, cuts| *cuts > 0);
         if heal == HealMode::Reset {
-            state.reset(|Connection { from, to, .. }| {
+            state.reset_matching_connections(|Connection { from, to, .. }| {
                 edges.contains(&(*from, *to)) || edges.contains(&(*to, *from))
             });
         }
         self.shared.changed.notify_all();
     }
 
-    pub fn slow_down(&self, edges: &[Edge], latency: Latency) {
-        self.shared.state().slow.extend(edges.iter().map(|edge| (*edge, latency)));
+    pub fn add_latency(&self, edges: &[Edge], latency: Latency) {
+        self.shared.lock_state().slow.extend(edges.iter().map(|edge| (*edge, latency)));
     }
 
     /// Removes the latency and bandwidth limit from these edges.
-    pub fn speed_up(&self, edges: &[Edge]) {
-        self.shared.state().slow.retain(|edge, _| !edges.contains(edge));
+    pub fn remove_latency(&self, edges: &[Edge]) {
+        self.shared.lock_state().slow.retain(|edge, _| !edges.contains(edge));
         self.shared.changed.notify_all();
     }
 
     /// Blocks the connections that the first node of each edge opens to the second. Connections that the
     /// second node opens keep working in both directions.
     pub fn add_firewall(&self, edges: &[Edge], firewall: Firewall) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.lock_state();
         state.firewalls.extend(edges.iter().map(|edge| (*edge, firewall)));
         if firewall == Firewall::Reject {
-            state.reset(|connection| edges.contains(&(connection.from, connection.to)));
+            state.reset_matching_connections(|connection| edges.contains(&(connection.from, connection.to)));
         }
     }
 
     pub fn remove_firewall(&self, edges: &[Edge]) {
-        self.shared.state().firewalls.retain(|edge, _| !edges.contains(edge));
+        self.shared.lock_state().firewalls.retain(|edge, _| !edges.contains(edge));
         self.shared.changed.notify_all();
     }
 
     /// Returns how many chunks and connections have been blocked or delayed on these edges.
-    pub fn affected(&self, edges: &[Edge]) -> u64 {
-        let state = self.shared.state();
+    pub fn blocked_or_delayed_count(&self, edges: &[Edge]) -> u64 {
+        let state = self.shared.lock_state();
         edges.iter().filter_map(|edge| state.affected.get(edge)).sum()
     }
 
     fn all_edges_of(&self, node: usize) -> Vec<Edge> {
-        let others = (0..self.shared.state().peer_addresses.len()).filter(|other| *other != node);
+        let others = (0..self.shared.lock_state().peer_addresses.len()).filter(|other| *other != node);
         others.flat_map(|other| [(node, other), (other, node)]).collect()
     }
 
     /// Returns how many connections were closed because the connecting node could not be identified.
-    pub fn unattributed(&self) -> u64 {
+    pub fn unidentified_connection_count(&self) -> u64 {
         self.shared.unattributed.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Links {
     fn drop(&mut self) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.lock_state();
         state.stopped = true;
-        state.reset(|_| true);
+        state.reset_matching_connections(|_| true);
         let relay_addresses = state.relay_addresses.clone();
         drop(state);
         self.shared.changed.notify_all();
@@ -252,11 +253,11 @@ impl Drop for Links {
 }
 
 impl LinkState {
-    fn blocks(&self, connection: &Connection, edge: Edge) -> bool {
+    fn is_blocked(&self, connection: &Connection, edge: Edge) -> bool {
         self.cut.contains_key(&edge) || self.firewalls.contains_key(&(connection.from, connection.to))
     }
 
-    fn reset(&mut self, which: impl Fn(&Connection) -> bool) {
+    fn reset_matching_connections(&mut self, which: impl Fn(&Connection) -> bool) {
         self.connections.retain(|connection| connection.strong_count() > 0);
         for connection in self.connections.iter().filter_map(Weak::upgrade).filter(|one| which(one)) {
             connection.reset.store(true, Ordering::Relaxed);
@@ -267,18 +268,18 @@ impl LinkState {
 }
 
 impl SharedLinkState {
-    fn state(&self) -> MutexGuard<'_, LinkState> {
-        self.state.lock().expect(NOT_POISONED)
+    fn lock_state(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock().expect(LOCK_NOT_POISONED_MESSAGE)
     }
 
-    fn relay(&self, dialler: TcpStream, to: usize) -> io::Result<()> {
+    fn relay_connection(&self, dialler: TcpStream, to: usize) -> io::Result<()> {
         let Some(from) = self.connecting_node(&dialler)? else {
             self.unattributed.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         };
         let connection = Arc::new(Connection { from, to, dialler, reset: AtomicBool::new(false) });
         let peer = {
-            let mut state = self.state();
+            let mut state = self.lock_state();
             if state.firewalls.get(&(from, to)) == Some(&Firewall::Reject) {
                 *state.affected.entry((from, to)).or_default() += 1;
                 return Ok(());
@@ -288,7 +289,10 @@ impl SharedLinkState {
         };
         // Simulate the TCP handshake, which needs packets in both directions.
         let edges = [(from, to), (to, from)];
-        if !edges.into_iter().all(|edge| self.deliver(&connection, edge, self.transmit(edge, 0))) {
+        if !edges
+            .into_iter()
+            .all(|edge| self.await_delivery(&connection, edge, self.await_transmission(edge, 0)))
+        {
             return Ok(());
         }
         let peer = TcpStream::connect(peer)?;
@@ -311,19 +315,22 @@ impl SharedLinkState {
             scope.spawn(move || {
                 let mut chunk = [0; CHUNK_BYTES];
                 while let Ok(received @ 1..) = from.read(&mut chunk) {
-                    if sender.send((self.transmit(edge, received), chunk[..received].to_vec())).is_err() {
+                    if sender
+                        .send((self.await_transmission(edge, received), chunk[..received].to_vec()))
+                        .is_err()
+                    {
                         break;
                     }
                 }
             });
             for (arrival, chunk) in in_flight {
-                if !self.deliver(connection, edge, arrival) || to.write_all(&chunk).is_err() {
+                if !self.await_delivery(connection, edge, arrival) || to.write_all(&chunk).is_err() {
                     break;
                 }
             }
             // Apply the link's latency and partitions to the connection close too, as they would affect a FIN
             // packet.
-            self.deliver(connection, edge, self.transmit(edge, 0));
+            self.await_delivery(connection, edge, self.await_transmission(edge, 0));
             for stream in [from, to] {
                 let _ = stream.shutdown(Shutdown::Both);
             }
@@ -331,8 +338,8 @@ impl SharedLinkState {
     }
 
     /// Waits until `bytes` have been transmitted at the link's bandwidth, and returns their arrival time.
-    fn transmit(&self, edge: Edge, bytes: usize) -> Instant {
-        let (mut state, now) = (self.state(), Instant::now());
+    fn await_transmission(&self, edge: Edge, bytes: usize) -> Instant {
+        let (mut state, now) = (self.lock_state(), Instant::now());
         let Some(latency) = state.slow.get(&edge).copied() else { return now };
         let duration = latency
             .bits_per_second
@@ -346,17 +353,17 @@ impl SharedLinkState {
 
     /// Waits until `arrival`, and then until the edge is not blocked. Returns false if the connection was
     /// reset.
-    fn deliver(&self, connection: &Connection, edge: Edge, arrival: Instant) -> bool {
+    fn await_delivery(&self, connection: &Connection, edge: Edge, arrival: Instant) -> bool {
         let is_reset = || connection.reset.load(Ordering::Relaxed);
-        let mut state = self.state();
-        if state.blocks(connection, edge) || state.slow.contains_key(&edge) {
+        let mut state = self.lock_state();
+        if state.is_blocked(connection, edge) || state.slow.contains_key(&edge) {
             *state.affected.entry(edge).or_default() += 1;
         }
         let left = arrival.saturating_duration_since(Instant::now());
         let is_slow = |state: &mut LinkState| !is_reset() && state.slow.contains_key(&edge);
-        state = self.changed.wait_timeout_while(state, left, is_slow).expect(NOT_POISONED).0;
-        let is_blocked = |state: &mut LinkState| !is_reset() && state.blocks(connection, edge);
-        drop(self.changed.wait_while(state, is_blocked).expect(NOT_POISONED));
+        state = self.changed.wait_timeout_while(state, left, is_slow).expect(LOCK_NOT_POISONED_MESSAGE).0;
+        let is_blocked = |state: &mut LinkState| !is_reset() && state.is_blocked(connection, edge);
+        drop(self.changed.wait_while(state, is_blocked).expect(LOCK_NOT_POISONED_MESSAGE));
         !is_reset()
     }
 
@@ -365,7 +372,7 @@ impl SharedLinkState {
         let (theirs, ours) = (accepted.peer_addr()?, accepted.local_addr()?);
         let Some(inode) = socket_inode(theirs, ours)? else { return Ok(None) };
         let socket = format!("socket:[{inode}]");
-        let pids = self.state().pids.clone();
+        let pids = self.lock_state().pids.clone();
         Ok(pids.into_iter().find(|(_, pid)| owns_socket(*pid, &socket)).map(|(node, _)| node))
     }
 }
@@ -423,7 +430,7 @@ mod tests {
         let (node, relay) = (listen(), listen());
         let (peer, front_address) = (node.local_addr().unwrap(), relay.local_addr().unwrap());
         let links = Links::create(vec![(peer, relay), (peer, listen())]).unwrap();
-        links.set_process(1, std::process::id());
+        links.set_node_pid(1, std::process::id());
         (links, node, front_address)
     }
 
@@ -436,7 +443,7 @@ mod tests {
         (dialler, accepted)
     }
 
-    fn delay(base: Duration) -> Latency {
+    fn fixed_latency(base: Duration) -> Latency {
         Latency { base, jitter: Duration::ZERO, bits_per_second: None }
     }
 
@@ -454,11 +461,11 @@ mod tests {
         let mut bytes = [0; 2];
         dialler.write_all(b"ab").unwrap();
         accepted.read_exact(&mut bytes).unwrap();
-        links.cut(1);
+        links.isolate_node(1);
         dialler.write_all(b"cd").unwrap();
         accepted.write_all(b"ef").unwrap();
         assert!(receives_no_data(&accepted) && receives_no_data(&dialler));
-        links.heal(1, HealMode::Resume);
+        links.reconnect_node(1, HealMode::Resume);
         accepted.read_exact(&mut bytes).unwrap();
         assert_eq!(&bytes, b"cd");
         dialler.read_exact(&mut bytes).unwrap();
@@ -469,10 +476,10 @@ mod tests {
     fn healing_with_a_reset_discards_buffered_data() {
         let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
-        links.cut(0);
+        links.isolate_node(0);
         dialler.write_all(b"ab").unwrap();
         assert!(receives_no_data(&accepted));
-        links.heal(0, HealMode::Reset);
+        links.reconnect_node(0, HealMode::Reset);
         assert!(!matches!(accepted.read(&mut [0; 2]), Ok(1..)));
         // A new connection works after the reset.
         let (mut dialler, mut accepted) = connect(&node, relay);
@@ -487,12 +494,15 @@ mod tests {
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
         links.cut_edges(&[(1, 0)]);
-        assert_eq!(links.affected(&[(1, 0)]), 0);
+        assert_eq!(links.blocked_or_delayed_count(&[(1, 0)]), 0);
         dialler.write_all(b"b").unwrap();
         accepted.write_all(b"c").unwrap();
         dialler.read_exact(&mut [0]).unwrap();
         assert!(receives_no_data(&accepted));
-        assert_eq!((links.affected(&[(1, 0)]), links.affected(&[(0, 1)])), (1, 0));
+        assert_eq!(
+            (links.blocked_or_delayed_count(&[(1, 0)]), links.blocked_or_delayed_count(&[(0, 1)])),
+            (1, 0)
+        );
         links.heal_edges(&[(1, 0)], HealMode::Resume);
         accepted.read_exact(&mut [0]).unwrap();
     }
@@ -504,11 +514,11 @@ mod tests {
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
         links.cut_edges(&[(1, 0)]);
-        links.cut(1);
+        links.isolate_node(1);
         links.heal_edges(&[(1, 0)], HealMode::Resume);
         dialler.write_all(b"b").unwrap();
         assert!(receives_no_data(&accepted));
-        links.heal(1, HealMode::Resume);
+        links.reconnect_node(1, HealMode::Resume);
         accepted.read_exact(&mut [0]).unwrap();
     }
 
@@ -516,19 +526,20 @@ mod tests {
     fn slow_link_delays_data_until_the_latency_is_removed() {
         let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
-        let latency = Latency { jitter: Duration::from_millis(10), ..delay(Duration::from_millis(100)) };
-        links.slow_down(&[(1, 0)], latency);
+        let latency =
+            Latency { jitter: Duration::from_millis(10), ..fixed_latency(Duration::from_millis(100)) };
+        links.add_latency(&[(1, 0)], latency);
         let sent = Instant::now();
         dialler.write_all(b"a").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
         assert!(sent.elapsed() >= latency.base);
-        assert_eq!(links.affected(&[(1, 0)]), 1);
+        assert_eq!(links.blocked_or_delayed_count(&[(1, 0)]), 1);
         // Removing the latency immediately releases chunks that are being delayed.
         let endless = Latency { base: Duration::from_secs(3600), ..latency };
-        links.slow_down(&[(1, 0)], endless);
+        links.add_latency(&[(1, 0)], endless);
         dialler.write_all(b"b").unwrap();
         assert!(receives_no_data(&accepted));
-        links.speed_up(&[(1, 0)]);
+        links.remove_latency(&[(1, 0)]);
         accepted.read_exact(&mut [0]).unwrap();
     }
 
@@ -537,7 +548,7 @@ mod tests {
         let (links, node, relay) = two_node_links();
         let (mut dialler, mut accepted) = connect(&node, relay);
         let (base, chunks) = (Duration::from_millis(200), 40);
-        links.slow_down(&[(1, 0)], delay(base));
+        links.add_latency(&[(1, 0)], fixed_latency(base));
         let (sent, mut bytes) = (Instant::now(), vec![0; chunks as usize * CHUNK_BYTES]);
         dialler.write_all(&bytes).unwrap();
         accepted.read_exact(&mut bytes).unwrap();
@@ -548,7 +559,10 @@ mod tests {
     fn connections_share_the_bandwidth_of_a_link() {
         let (links, node, relay) = two_node_links();
         let mut connections = [connect(&node, relay), connect(&node, relay)];
-        links.slow_down(&[(1, 0)], Latency { bits_per_second: Some(800_000), ..delay(Duration::ZERO) });
+        links.add_latency(
+            &[(1, 0)],
+            Latency { bits_per_second: Some(800_000), ..fixed_latency(Duration::ZERO) },
+        );
         let (sent, mut bytes) = (Instant::now(), [0; 10_000]);
         connections.iter_mut().for_each(|(dialler, _)| dialler.write_all(&bytes).unwrap());
         connections.iter_mut().for_each(|(_, accepted)| accepted.read_exact(&mut bytes).unwrap());
@@ -578,11 +592,11 @@ mod tests {
     fn connection_from_an_unidentified_process_is_closed() {
         let (links, _node, relay) = two_node_links();
         // No process has pid 0, so the relay cannot identify the connecting node.
-        links.set_process(1, 0);
+        links.set_node_pid(1, 0);
         let mut dialler = TcpStream::connect(relay).unwrap();
         dialler.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         assert!(!matches!(dialler.read(&mut [0]), Ok(1..)));
-        assert_eq!(links.unattributed(), 1);
+        assert_eq!(links.unidentified_connection_count(), 1);
     }
 
     #[test]

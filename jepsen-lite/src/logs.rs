@@ -65,14 +65,14 @@ pub enum LogError {
 /// One parsed log line.
 struct Line {
     process: String,
-    kind: Kind,
+    kind: LineKind,
     function: String,
     key: Option<String>,
     value: Edn,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum LineKind {
     Invoke,
     Ok,
     Fail,
@@ -131,7 +131,7 @@ fn parse_jepsen_line(text: &str) -> Result<Option<Line>, String> {
         function.strip_prefix(':').ok_or_else(|| format!("`{function}` is not a function like :read"))?;
     let value = edn::read(rest).map_err(|problem| format!("invalid value: {problem}"))?;
     let (process, function) = (process.to_owned(), function.to_owned());
-    Ok(Some(Line { process, kind: Kind::named(kind)?, function, key: None, value }))
+    Ok(Some(Line { process, kind: LineKind::from_keyword(kind)?, function, key: None, value }))
 }
 
 /// Splits `text` into its first word and the rest.
@@ -165,11 +165,11 @@ fn parse_edn_line(text: &str) -> Result<Option<Line>, String> {
         .to_owned();
     let key = field(":key").filter(|key| *key != Edn::Nil).map(|key| key.to_string());
     let value = field(":value").unwrap_or(Edn::Nil);
-    Ok(Some(Line { process, kind: Kind::named(&kind)?, function, key, value }))
+    Ok(Some(Line { process, kind: LineKind::from_keyword(&kind)?, function, key, value }))
 }
 
-impl Kind {
-    fn named(name: &str) -> Result<Self, String> {
+impl LineKind {
+    fn from_keyword(name: &str) -> Result<Self, String> {
         match name {
             ":invoke" => Ok(Self::Invoke),
             ":ok" => Ok(Self::Ok),
@@ -183,7 +183,7 @@ impl Kind {
 impl<M: LogModel> Reader<M> {
     fn add_line(&mut self, number: u64, line: Line) -> Result<(), String> {
         self.seen = true;
-        if line.kind == Kind::Invoke {
+        if line.kind == LineKind::Invoke {
             // Validate the call now, so that an error reports the line of the call.
             M::default().operation(&line.function, &line.value, None)?;
             let process = line.process.clone();
@@ -204,9 +204,9 @@ impl<M: LogModel> Reader<M> {
             ));
         }
         match line.kind {
-            Kind::Ok => self.complete_call(&open, Some((number, &line.value))),
-            Kind::Info => self.complete_call(&open, None),
-            Kind::Fail | Kind::Invoke => Ok(()),
+            LineKind::Ok => self.complete_call(&open, Some((number, &line.value))),
+            LineKind::Info => self.complete_call(&open, None),
+            LineKind::Fail | LineKind::Invoke => Ok(()),
         }
     }
 

@@ -189,7 +189,7 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
     let nemeses = match &*arguments.nemesis {
         [] => {
             let all = Nemesis::value_variants().iter().copied();
-            all.filter(|one| scenario.has_by_default(*one) && one.nodes_min() <= nodes).collect()
+            all.filter(|one| scenario.injects_by_default(*one) && one.nodes_min() <= nodes).collect()
         }
         chosen => chosen.to_vec(),
     };
@@ -212,9 +212,9 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
         program: program("--bin", &arguments.bin)?,
         old_program: arguments.old_bin.as_ref().map(|path| program("--old-bin", path)).transpose()?,
         scenario,
-        rounds: arguments.rounds.unwrap_or_else(|| scenario.rounds(&faults)),
-        clients: arguments.clients.unwrap_or_else(|| scenario.clients()),
-        parallel: arguments.parallel.unwrap_or_else(|| scenario.parallel()),
+        rounds: arguments.rounds.unwrap_or_else(|| scenario.default_rounds(&faults)),
+        clients: arguments.clients.unwrap_or_else(|| scenario.default_client_count()),
+        parallel: arguments.parallel.unwrap_or_else(|| scenario.default_cluster_count()),
         nodes,
         faults,
         seed,

@@ -37,7 +37,7 @@ const UPTIME_BEFORE_KILL_MS_MAX: u64 = 1000;
 /// Maximum delay from a node's start to a kill that is meant to interrupt its startup.
 const STARTUP_KILL_DELAY_MS_MAX: u64 = 300;
 
-/// On average, one in this many pairs of rounds kills all nodes at once.
+/// The odds of killing all nodes at once. The choice is made once for every two consecutive kills.
 const KILL_ALL_ONE_IN: u32 = 10;
 
 /// Maximum time from a node's start until it serves requests. Taking longer is a violation.
@@ -91,7 +91,8 @@ pub fn kill(processes: &mut Processes, recorder: &Recorder, nodes: &[usize], not
         (false, true) => FaultStatus::Indeterminate,
     };
     let names = nodes.iter().map(|node| processes.name(*node).to_owned()).collect();
-    recorder.fault_at(at_us, Fault { kind: FaultKind::Kill, nodes: names, status, note: note.to_owned() });
+    recorder
+        .record_fault_at(at_us, Fault { kind: FaultKind::Kill, nodes: names, status, note: note.to_owned() });
     for (node, status) in failed {
         recorder.record_violation(
             processes.name(node),
@@ -128,7 +129,7 @@ pub fn await_serving(
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let mut waiting = nodes.to_vec();
     loop {
-        waiting.retain(|node| !probe.probe(*node, "/v1/services?name=none"));
+        waiting.retain(|node| !probe.get_returns_200(*node, "/v1/services?name=none"));
         let Some(node) = waiting.first().copied() else { return true };
         // Check all nodes for an exit, because the awaited nodes may need the others for a quorum.
         let ended = (0..processes.len()).find_map(|node| Some((node, processes.exit_status(node)?)));

@@ -170,7 +170,7 @@ impl Processes {
     }
 
     /// Returns the indexes of the nodes that have been started and not killed.
-    pub fn running(&self) -> Vec<usize> {
+    pub fn running_nodes(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some()).collect()
     }
 
@@ -180,12 +180,12 @@ impl Processes {
             *disk = Disk::default();
         }
         let node = &self.nodes[node];
-        remove_directory(&node.data())?;
+        remove_directory(&node.data_dir())?;
         let cluster = match joins {
             JoinMode::AsVoter => "join: true, role: voter".to_owned(),
             JoinMode::AsLearner => "join: true, role: learner".to_owned(),
-            // List all nodes as peers, so that this node cannot bootstrap a second cluster with a few waiting
-            // nodes.
+            // List every node as a peer. With a shorter list, this node and other nodes with empty disks
+            // could bootstrap a second cluster.
             JoinMode::Automatic => format!("peers: {:?}", peer_addresses(&self.nodes)),
         };
         node.write_config(&self.secret, &cluster)
@@ -215,7 +215,11 @@ impl Processes {
     pub fn recover(&self, node: usize) -> io::Result<()> {
         let node = &self.nodes[node];
         let mut command = Command::new(&node.program);
-        run(command.args(["cluster", "recover", "--confirm", CLUSTER_NAME, "--data-dir"]).arg(node.data()))
+        run_to_completion(
+            command
+                .args(["cluster", "recover", "--confirm", CLUSTER_NAME, "--data-dir"])
+                .arg(node.data_dir()),
+        )
     }
 
     /// Replaces the state of a node's cluster with a backup, with `gogate cluster restore`.
@@ -223,15 +227,15 @@ impl Processes {
         let Node { program, admin, .. } = &self.nodes[node];
         let mut command = Command::new(program);
         command.args(["cluster", "restore", "--force", "--without-secrets", "--admin"]);
-        run(command.arg(format!("http://{admin}")).arg(backup))
+        run_to_completion(command.arg(format!("http://{admin}")).arg(backup))
     }
 
     /// Confirms a voter's new address as an operator would, with `gogate cluster add`. Waits for at most a second.
-    pub fn confirm_move(&self, node: usize) -> io::Result<()> {
+    pub fn confirm_address_change(&self, node: usize) -> io::Result<()> {
         let Node { program, admin, advertise, .. } = &self.nodes[node];
         let mut command = Command::new("timeout");
         command.arg("1").arg(program).args(["cluster", "add", "--admin"]);
-        run(command.arg(format!("http://{admin}")).arg(advertise.to_string()))
+        run_to_completion(command.arg(format!("http://{admin}")).arg(advertise.to_string()))
     }
 
     /// Returns the contents of the files in a node's data directory whose names begin with `prefix`.
@@ -240,7 +244,7 @@ impl Processes {
         if let Some(disk) = &node.disk {
             return disk.read_files(prefix);
         }
-        let entries = fs::read_dir(node.data())?.flatten();
+        let entries = fs::read_dir(node.data_dir())?.flatten();
         let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
         // A running node may rename or remove a file after it was listed.
         Ok(named.filter_map(|entry| fs::read(entry.path()).ok()).collect())
@@ -248,7 +252,8 @@ impl Processes {
 
     /// Returns whether a node has stored a snapshot.
     pub fn has_snapshot(&self, node: usize) -> bool {
-        fs::read_dir(self.nodes[node].data().join("snapshots")).is_ok_and(|mut files| files.next().is_some())
+        fs::read_dir(self.nodes[node].data_dir().join("snapshots"))
+            .is_ok_and(|mut files| files.next().is_some())
     }
 
     pub fn name(&self, node: usize) -> &str {
@@ -256,32 +261,32 @@ impl Processes {
     }
 
     /// Returns the index of the node with this name.
-    pub fn by_name(&self, name: &str) -> Option<usize> {
+    pub fn node_index_by_name(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.name == name)
     }
 
     /// Returns the admin API address of each node.
-    pub fn admin(&self) -> Nodes {
+    pub fn admin_addresses(&self) -> Nodes {
         self.nodes.iter().map(|node| (node.name.clone(), node.admin)).collect()
     }
 
     /// Returns the plaintext proxy address of each node.
-    pub fn web(&self) -> Nodes {
+    pub fn http_proxy_addresses(&self) -> Nodes {
         self.nodes.iter().map(|node| (node.name.clone(), node.listener_address(WEB_PORT_OFFSET))).collect()
     }
 
     /// Returns the TLS proxy address of each node, for a listener named `secure`.
-    pub fn secure(&self) -> Nodes {
+    pub fn tls_proxy_addresses(&self) -> Nodes {
         self.nodes.iter().map(|node| (node.name.clone(), node.listener_address(TLS_PORT_OFFSET))).collect()
     }
 
     /// Returns a node's real peer address and its advertised address.
-    pub fn peer(&self, node: usize) -> (SocketAddr, SocketAddr) {
+    pub fn peer_and_advertised_address(&self, node: usize) -> (SocketAddr, SocketAddr) {
         (self.nodes[node].peer, self.nodes[node].advertise)
     }
 
     /// Returns the relay listener that is bound to a node's advertised address.
-    pub fn link(&self, node: usize) -> io::Result<TcpListener> {
+    pub fn relay_listener(&self, node: usize) -> io::Result<TcpListener> {
         let link = self.nodes[node].link.as_ref();
         link.ok_or_else(|| io::Error::other("these nodes have no links"))?.try_clone()
     }
@@ -289,7 +294,7 @@ impl Processes {
     /// Saves a copy of the disk of a stopped or paused node.
     pub fn copy_disk(&self, node: usize, copy: DiskCopy) -> io::Result<()> {
         self.nodes[node].store_disk()?;
-        replace_directory(&self.nodes[node].data(), &self.nodes[node].disk_copy_path(copy))
+        replace_directory(&self.nodes[node].data_dir(), &self.nodes[node].disk_copy_path(copy))
     }
 
     /// Replaces a stopped node's disk with a copy that [`Self::copy_disk`] saved.
@@ -298,7 +303,7 @@ impl Processes {
         let copy = node.disk_copy_path(copy);
         match &mut node.disk {
             Some(disk) => *disk = Disk::load(&copy)?,
-            None => replace_directory(&copy, &node.data())?,
+            None => replace_directory(&copy, &node.data_dir())?,
         }
         Ok(())
     }
@@ -321,7 +326,7 @@ impl Processes {
             clock: None,
             disk: None,
         };
-        replace_directory(&original.disk_copy_path(DiskCopy::Recent), &clone.data())?;
+        replace_directory(&original.disk_copy_path(DiskCopy::Recent), &clone.data_dir())?;
         clone.write_config(&self.secret, &self.bootstrap_settings())?;
         self.nodes.push(clone);
         Ok(self.nodes.len() - 1)
@@ -370,7 +375,7 @@ impl Processes {
         let log = OpenOptions::new().create(true).append(true).open(node.log_path())?;
         let harness = std::env::current_exe()?;
         let (mut command, mounted) = match node.disk {
-            Some(_) => (mount::in_namespace(&harness), node.data()),
+            Some(_) => (mount::in_namespace(&harness), node.data_dir()),
             None => (Command::new(harness), PathBuf::new()),
         };
         if let Some((library, file)) = &node.clock {
@@ -432,7 +437,12 @@ impl Processes {
     }
 
     /// Sets a resource limit of a node, to zero if `limit` is `None`. Returns the previous limit.
-    pub fn limit(&self, node: usize, limited: LimitedResource, limit: Option<Rlimit>) -> io::Result<Rlimit> {
+    pub fn set_resource_limit(
+        &self,
+        node: usize,
+        limited: LimitedResource,
+        limit: Option<Rlimit>,
+    ) -> io::Result<Rlimit> {
         let child = self.nodes[node]
             .child
             .as_ref()
@@ -441,7 +451,8 @@ impl Processes {
             LimitedResource::FileSize => Resource::Fsize,
             LimitedResource::Descriptors => Resource::Nofile,
         };
-        // The node inherited its hard limit from this process.
+        // By default, set the soft limit to zero and keep the hard limit, which the node inherited from this
+        // process.
         let limit = limit.unwrap_or_else(|| Rlimit { current: Some(0), ..getrlimit(resource) });
         Ok(prlimit(Some(Pid::from_child(child)), resource, limit)?)
     }
@@ -541,7 +552,7 @@ impl Node {
 
     /// Spawns the node's process and attaches its simulated disk, if it has one.
     fn spawn(&mut self, mut command: Command) -> io::Result<Child> {
-        let data = self.data();
+        let data = self.data_dir();
         let Some(disk) = &mut self.disk else { return command.spawn() };
         fs::create_dir_all(data)?;
         let (ours, theirs) = UnixStream::pair()?;
@@ -560,15 +571,15 @@ impl Node {
     /// Copies the contents of the simulated disk to the node's real data directory.
     fn store_disk(&self) -> io::Result<()> {
         let Some(disk) = &self.disk else { return Ok(()) };
-        remove_directory(&self.data())?;
-        disk.store(&self.data())
+        remove_directory(&self.data_dir())?;
+        disk.store(&self.data_dir())
     }
 
     fn listener_address(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.admin.ip(), self.admin.port() + port)
     }
 
-    fn data(&self) -> PathBuf {
+    fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
@@ -582,7 +593,7 @@ impl Node {
     /// Writes `node.yaml`. `cluster` contains the keys of the `cluster` section other than `name`.
     fn write_config(&self, secret: &Path, cluster: &str) -> io::Result<()> {
         let Self { name, dir, admin, peer, advertise, .. } = self;
-        let (data, secret) = (self.data(), secret.display());
+        let (data, secret) = (self.data_dir(), secret.display());
         // Override the listener addresses with `bind`, because the gateway document has the same addresses
         // for all nodes.
         let (web, secure) = (self.listener_address(WEB_PORT_OFFSET), self.listener_address(TLS_PORT_OFFSET));
@@ -604,7 +615,7 @@ fn peer_addresses(nodes: &[Node]) -> Vec<String> {
 }
 
 /// Runs a command to its end. If the command fails, the error contains its standard error.
-fn run(command: &mut Command) -> io::Result<()> {
+fn run_to_completion(command: &mut Command) -> io::Result<()> {
     let output = command.output()?;
     if output.status.success() {
         return Ok(());
@@ -650,7 +661,7 @@ fn is_stopped(pid: u32) -> io::Result<bool> {
 /// The relay listener is kept open, because binding it again could fail. A child that another thread forks
 /// holds copies of all sockets until it calls `exec`.
 fn free_addresses(count: u8) -> io::Result<Vec<(SocketAddr, SocketAddr, TcpListener)>> {
-    // Do not use the seed, because two runs with the same seed may be active at once.
+    // Choose addresses independently of `--seed`, so that concurrent runs with the same seed do not collide.
     let mut rng = rand::rng();
     for _ in 0..BIND_ATTEMPTS_MAX {
         let (a, b) = (rng.random_range(64..=254), rng.random_range(0..=255));
@@ -712,12 +723,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut processes = Processes::create(Path::new("/bin/true"), dir.path(), 3, 1, true).unwrap();
         let file = fs::read_to_string(dir.path().join("n2/node.yaml")).unwrap();
-        let (peer, advertise) = processes.peer(1);
+        let (peer, advertise) = processes.peer_and_advertised_address(1);
         assert_ne!(peer, advertise);
         for part in ["name: n2", "expect: 3", &peer.to_string(), &advertise.to_string(), "secret_file"] {
             assert!(file.contains(part), "{part} is not in {file}");
         }
-        let (_, spare) = processes.peer(3);
+        let (_, spare) = processes.peer_and_advertised_address(3);
         assert!(!file.contains(&spare.to_string()), "a spare must not be listed as an initial peer: {file}");
         processes.reset_node(3, JoinMode::AsLearner).unwrap();
         let file = fs::read_to_string(dir.path().join("n4/node.yaml")).unwrap();

@@ -70,7 +70,7 @@ impl<'a> Report<'a> {
     /// Creates the report for `runs`. If `strict` is true, a slow failover is a violation.
     pub fn new(settings: &Settings, strict: bool, runs: &'a [Run]) -> Self {
         let failover = (settings.scenario == Scenario::Failover).then(|| FailoverReport::new(runs));
-        let too_slow = failover.as_ref().filter(|_| strict).and_then(FailoverReport::too_slow);
+        let too_slow = failover.as_ref().filter(|_| strict).and_then(FailoverReport::slow_failover_message);
         let verdicts = || runs.iter().map(|run| run.judgement.verdict());
         let verdict = if too_slow.is_some() || verdicts().any(|verdict| verdict == Verdict::Violated) {
             Verdict::Violated
@@ -84,7 +84,7 @@ impl<'a> Report<'a> {
             .map(|run| ClusterReport {
                 dir: run.dir.clone(),
                 judgement: &run.judgement,
-                timeline: timeline(run),
+                timeline: fault_timeline(run),
             })
             .collect();
         let (scenario, seed, dir) = (settings.scenario, settings.seed, settings.dir.clone());
@@ -201,7 +201,7 @@ impl ClusterReport<'_> {
     }
 }
 
-fn timeline(run: &Run) -> Vec<&Event> {
+fn fault_timeline(run: &Run) -> Vec<&Event> {
     run.events.iter().filter(|event| matches!(event, Event::Fault { .. } | Event::Finding { .. })).collect()
 }
 
@@ -260,7 +260,7 @@ impl FailoverReport {
         }
     }
 
-    fn too_slow(&self) -> Option<String> {
+    fn slow_failover_message(&self) -> Option<String> {
         let never = self.samples.iter().filter(|sample| sample.took_us.is_none()).count();
         if never > 0 {
             return Some(format!("{never} times no write was acknowledged before the killed node came back"));

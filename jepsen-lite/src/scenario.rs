@@ -133,9 +133,8 @@ struct Testbed {
 impl Scenario {
     pub fn supports(self, nemesis: Nemesis) -> bool {
         match self {
-            // The `faults` scenario cannot pause its clients, which faults that fork the Raft history
-            // require. It also cannot copy a running node's simulated disk, which a partitioned clone
-            // requires.
+            // The `faults` scenario excludes two kinds of faults. Those that fork the Raft log need clients
+            // that can pause, and `ClonePartitioned` needs a copy of a running node's simulated disk.
             Self::Faults => !nemesis.forks_history() && nemesis != Nemesis::ClonePartitioned,
             _ => self.fault_weights().iter().any(|(one, _)| *one == nemesis),
         }
@@ -144,22 +143,22 @@ impl Scenario {
     /// Returns the scenario's faults with their default counts, or an empty list if it has no fixed mix.
     fn fault_weights(self) -> &'static [restarts::FaultWeight] {
         match self {
-            Self::Restarts => &restarts::RESTARTS,
-            Self::Restores => &restarts::RESTORES,
-            Self::Clones => &restarts::CLONES,
+            Self::Restarts => &restarts::RESTART_FAULT_WEIGHTS,
+            Self::Restores => &restarts::RESTORE_FAULT_WEIGHTS,
+            Self::Clones => &restarts::CLONE_FAULT_WEIGHTS,
             _ => &[],
         }
     }
 
     /// Returns whether the fault is used without `--nemesis`. The `faults` scenario leaves out power cuts,
     /// which need FUSE, and clones, which take too long.
-    pub fn has_by_default(self, nemesis: Nemesis) -> bool {
+    pub fn injects_by_default(self, nemesis: Nemesis) -> bool {
         self.supports(nemesis)
             && (self != Self::Faults || !(nemesis.cuts_power() || nemesis == Nemesis::Clone))
     }
 
     /// Returns the default number of rounds.
-    pub fn rounds(self, faults: &FaultSettings) -> usize {
+    pub fn default_rounds(self, faults: &FaultSettings) -> usize {
         match self {
             Self::Kill => 200,
             Self::ReturningFollower => 100,
@@ -175,7 +174,7 @@ impl Scenario {
     }
 
     /// Returns the default number of clients.
-    pub fn clients(self) -> usize {
+    pub fn default_client_count(self) -> usize {
         match self {
             Self::Kill => 16,
             Self::ReturningFollower => 2,
@@ -187,7 +186,7 @@ impl Scenario {
     }
 
     /// Returns the default number of parallel clusters.
-    pub fn parallel(self) -> usize {
+    pub fn default_cluster_count(self) -> usize {
         match self {
             Self::ReturningFollower => 10,
             _ => 1,
@@ -206,7 +205,8 @@ impl Settings {
             Scenario::Restarts | Scenario::Restores => (vec![FaultKind::Kill], rounds, 5 * rounds),
             Scenario::Progress => (vec![FaultKind::Repair], rounds, checker::WRITES_IN_A_ROW * rounds),
             Scenario::Clones => (vec![FaultKind::Rejoin], rounds, 3 * rounds),
-            // Each node is stopped for its upgrade, and each round stops a leader of each version.
+            // Expect one stop for the upgrade of each of the 3 nodes, plus 2 per round (an old-version and a
+            // new-version leader).
             Scenario::Upgrade => (vec![FaultKind::Stop], 3 + 2 * rounds, 100 * rounds),
             Scenario::Failover => (vec![FaultKind::Kill], rounds, 2 * rounds),
             Scenario::Faults => {
@@ -268,7 +268,8 @@ fn run_cluster(settings: &Settings, cluster: usize, clusters: usize, rounds: usi
         }
         Scenario::Faults => faults::run(testbed, faults, *clients, seed),
         Scenario::Progress => {
-            // Distribute the impairments round-robin, so that the clusters together cover all of them.
+            // Assign the link and disk faults to the parallel clusters round-robin, so that together they
+            // cover all of them.
             let turns = faults.impairments.iter().copied().cycle().skip(cluster).step_by(clusters);
             progress::run(testbed, &Vec::from_iter(turns.take(rounds)), faults.time, *clients, seed)
         }
@@ -328,26 +329,25 @@ impl Testbed {
     /// Forms the cluster like [`Self::form_cluster`], and registers the nodes' processes with their links.
     fn form_with_links(&mut self, links: &Links) -> io::Result<bool> {
         self.form_cluster(|pids| {
-            pids.into_iter().enumerate().for_each(|(node, pid)| links.set_process(node, pid));
+            pids.into_iter().enumerate().for_each(|(node, pid)| links.set_node_pid(node, pid));
         })
     }
 
     /// Starts a relay for each node. The caller must register the nodes' process ids with the relays.
-    fn links(&self) -> io::Result<Links> {
+    fn start_link_relays(&self) -> io::Result<Links> {
         let ports = (0..self.processes.len()).map(|node| {
-            let (peer, _) = self.processes.peer(node);
-            Ok((peer, self.processes.link(node)?))
+            let (peer, _) = self.processes.peer_and_advertised_address(node);
+            Ok((peer, self.processes.relay_listener(node)?))
         });
         Links::create(ports.collect::<io::Result<_>>()?)
     }
 
-    /// Returns the indexes of the running nodes.
-    fn running(&self) -> Vec<usize> {
-        self.processes.running()
+    fn running_nodes(&self) -> Vec<usize> {
+        self.processes.running_nodes()
     }
 
     fn client(&self, name: &str, timeouts: Timeouts) -> Client {
-        Client::new(name.to_owned(), self.processes.admin(), self.recorder.clone(), timeouts)
+        Client::new(name.to_owned(), self.processes.admin_addresses(), self.recorder.clone(), timeouts)
     }
 
     fn print_progress(&self, text: &str) {
@@ -368,11 +368,11 @@ impl Testbed {
 
     /// Waits until all nodes report the same leader, and returns it. Records a violation and returns `None`
     /// on a timeout.
-    fn leader(&mut self) -> Option<usize> {
+    fn await_agreed_leader(&mut self) -> Option<usize> {
         let mut client = self.client("observer", PROBE_TIMEOUTS);
         let deadline = Instant::now() + nemesis::RECOVERY_TIMEOUT;
         while Instant::now() < deadline {
-            let statuses: Vec<_> = self.running().into_iter().map(|node| client.status(node)).collect();
+            let statuses: Vec<_> = self.running_nodes().into_iter().map(|node| client.status(node)).collect();
             let mut leaders = statuses.iter().map(|outcome| match outcome {
                 Outcome::Ok { seen: Observation::Leader { leader: Some(leader), term, .. } } => {
                     Some((leader, term))
@@ -381,11 +381,11 @@ impl Testbed {
             });
             let first = leaders.next().flatten();
             if let Some((leader, _)) = first.filter(|_| leaders.all(|other| other == first)) {
-                return self.processes.by_name(leader);
+                return self.processes.node_index_by_name(leader);
             }
             thread::sleep(Duration::from_millis(50));
         }
-        for node in self.running() {
+        for node in self.running_nodes() {
             let log = self.processes.log_tail(node);
             self.recorder.record_violation(
                 self.processes.name(node),
@@ -401,12 +401,15 @@ impl Testbed {
         // Wait for one client timeout, because writes with an unknown outcome may still be in flight.
         thread::sleep(workload::TIMEOUTS.client);
         // Use short timeouts if a node has exited, because the run has already failed.
-        let down = self.running().into_iter().any(|node| self.processes.exit_status(node).is_some());
+        let down = self.running_nodes().into_iter().any(|node| self.processes.exit_status(node).is_some());
         let mut client = self.client(FINAL_CLIENT, if down { PROBE_TIMEOUTS } else { FINAL_READ_TIMEOUTS });
-        let newest =
-            self.running().into_iter().map(|node| observed_cluster_index(&client.list(node, false))).max();
-        for node in self.running() {
-            read_stale(&mut client, node, newest.unwrap_or_default());
+        let newest = self
+            .running_nodes()
+            .into_iter()
+            .map(|node| observed_cluster_index(&client.list(node, false)))
+            .max();
+        for node in self.running_nodes() {
+            poll_stale_reads_until_index(&mut client, node, newest.unwrap_or_default());
             let version = match client.get_config(node, false, None) {
                 Outcome::Ok { seen: Observation::Document { version, .. } } => version,
                 _ => 0,
@@ -416,7 +419,7 @@ impl Testbed {
                 client.get_config(node, false, Some(version));
             }
         }
-        for node in self.running() {
+        for node in self.running_nodes() {
             if let Some(status) = self.processes.exit_status(node) {
                 let problem = format!("the process exited unexpectedly ({status})");
                 self.recorder.record_violation(
@@ -435,7 +438,7 @@ impl Testbed {
 }
 
 /// Repeats a stale read until the node has reached the index `newest`, for up to 10 s.
-fn read_stale(client: &mut Client, node: usize, newest: u64) {
+fn poll_stale_reads_until_index(client: &mut Client, node: usize, newest: u64) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while observed_cluster_index(&client.list(node, true)) < newest && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(100));

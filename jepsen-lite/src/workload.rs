@@ -28,7 +28,9 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::{
-    client::{BAD_DOCUMENT, Client, Instance, MARKER, Nodes, Timeouts, marker_route},
+    client::{
+        Client, DOCUMENT_MARKER_PREFIX, INVALID_DOCUMENT_FLAW, Instance, Nodes, Timeouts, marker_route,
+    },
     history::{Observation, Outcome, Recorder},
 };
 
@@ -224,8 +226,8 @@ impl WorkloadEnv {
         Client::new(name.to_owned(), self.web.clone(), self.recorder.clone(), timeouts)
     }
 
-    /// Applies `document` and waits until every proxy serves `path`. Returns a client that keeps applying the
-    /// same document with a new marker.
+    /// Applies `document` and waits until every proxy serves `path`. Returns a client that keeps creating new
+    /// versions of the document, which differ only in a unique string.
     fn document_updater(&self, document: Value, path: &str) -> io::Result<Step> {
         let mut client = self.client("c0", TIMEOUTS);
         let mut web = self.web_client("probe", TIMEOUTS);
@@ -236,7 +238,7 @@ impl WorkloadEnv {
             else {
                 return false;
             };
-            let marker = format!("{MARKER}{}-{number}", client.name());
+            let marker = format!("{DOCUMENT_MARKER_PREFIX}{}-{number}", client.name());
             number += 1;
             let mut document = document.clone();
             document["routes"]
@@ -247,7 +249,7 @@ impl WorkloadEnv {
         };
         let mut is_first_served = || {
             thread::sleep(Duration::from_millis(100));
-            replace(0) && (0..self.web.len()).all(|node| web.probe(node, path))
+            replace(0) && (0..self.web.len()).all(|node| web.get_returns_200(node, path))
         };
         if !(0..100).any(|_| is_first_served()) {
             return Err(io::Error::other(
@@ -269,7 +271,7 @@ fn leader_polling_client(env: &WorkloadEnv) -> Step {
     let mut turn = 0;
     Box::new(move || {
         turn += 1;
-        client.status(turn % client.nodes());
+        client.status(turn % client.node_count());
         LEADER_POLL_INTERVAL
     })
 }
@@ -283,13 +285,13 @@ impl Writer {
 
     fn into_step(mut self, pause_ms_max: u64) -> Step {
         Box::new(move || {
-            self.step();
+            self.send_random_operation();
             Duration::from_millis(self.rng.random_range(0..=pause_ms_max))
         })
     }
 
-    fn step(&mut self) {
-        let node = self.rng.random_range(0..self.client.nodes());
+    fn send_random_operation(&mut self) {
+        let node = self.rng.random_range(0..self.client.node_count());
         let registers = if self.owned.len() < INSTANCES_PER_CLIENT_MAX { 50 } else { 15 };
         match self.rng.random_range(0..100) {
             choice if choice < registers => self.register(node),
@@ -298,12 +300,12 @@ impl Writer {
             54..56 if self.writes_documents => self.put_config(node),
             56..60 => self.replace(node),
             60..68 => self.heartbeat(node),
-            68..76 => self.get(node),
+            68..76 => self.read_own_instance(node),
             _ => self.deregister(node),
         }
     }
 
-    fn instance(&mut self, id: String) -> Instance {
+    fn random_instance(&mut self, id: String) -> Instance {
         let length = match self.rng.random_range(0..1000) {
             0..950 => PAYLOAD_BYTES[0],
             950..995 => PAYLOAD_BYTES[1],
@@ -330,7 +332,7 @@ impl Writer {
 
     fn register(&mut self, node: usize) {
         let id = self.next_id();
-        let instance = self.instance(id);
+        let instance = self.random_instance(id);
         if let Outcome::Ok { .. } = self.client.register(node, &instance) {
             self.owned.push(instance);
         }
@@ -339,7 +341,7 @@ impl Writer {
     /// Registers new content under an existing id.
     fn replace(&mut self, node: usize) {
         let Some(previous) = self.take_random_instance() else { return };
-        let instance = self.instance(previous.id.clone());
+        let instance = self.random_instance(previous.id.clone());
         match self.client.register(node, &instance) {
             Outcome::Ok { .. } => self.owned.push(instance),
             Outcome::Fail { .. } => self.owned.push(previous),
@@ -362,7 +364,7 @@ impl Writer {
         }
     }
 
-    fn get(&mut self, node: usize) {
+    fn read_own_instance(&mut self, node: usize) {
         if let Some(index) = self.random_owned_index() {
             self.client.get(node, &self.owned[index].id);
         }
@@ -370,7 +372,7 @@ impl Writer {
 
     fn register_invalid(&mut self, node: usize) {
         let id = self.next_id();
-        let instance = self.instance(id);
+        let instance = self.random_instance(id);
         let mut body = instance.body();
         let flaw = match self.rng.random_range(0..5) {
             0 => {
@@ -402,13 +404,13 @@ impl Writer {
     /// Reads the document and replaces it, as an operator would.
     fn put_config(&mut self, node: usize) {
         let Some(version) = self.read_document_version(node) else { return };
-        let marker = format!("{MARKER}{}", self.next_id());
+        let marker = format!("{DOCUMENT_MARKER_PREFIX}{}", self.next_id());
         self.client.put_config(node, &marker, version, None);
     }
 
     fn put_invalid_config(&mut self, node: usize) {
         let Some(version) = self.read_document_version(node) else { return };
-        let marker = format!("{MARKER}{}", self.next_id());
+        let marker = format!("{DOCUMENT_MARKER_PREFIX}{}", self.next_id());
         if self.rng.random() {
             self.client.put_config(
                 node,
@@ -417,7 +419,7 @@ impl Writer {
                 Some("its If-Match names a version that does not exist"),
             );
         } else {
-            self.client.put_config(node, &marker, version, Some(BAD_DOCUMENT));
+            self.client.put_config(node, &marker, version, Some(INVALID_DOCUMENT_FLAW));
         }
     }
 

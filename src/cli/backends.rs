@@ -16,7 +16,7 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
         None => "/v1/backends".to_owned(),
     };
     let (backends, value) = fetch::<Backends>(client, &Call::get(path)).await?;
-    show(output, &value, || table(&backends))?;
+    show(output, &value, || endpoints_table(&backends))?;
     if backends.services.iter().all(|service| service.endpoints.is_empty()) {
         eprintln!("there are no endpoints");
     }
@@ -39,7 +39,7 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
 }
 
 /// Builds one row per endpoint and group of nodes that agree on its state. Failing endpoints come first.
-fn table(backends: &Backends) -> Table {
+fn endpoints_table(backends: &Backends) -> Table {
     let mut table =
         Table::new(&["SERVICE", "ENDPOINT", "NODES", "HEALTH", "BREAKER", "SINCE", "LAST ERROR", "AT"]);
     let services = backends.services.iter();

@@ -1,4 +1,4 @@
-//! `gogate budget`: shows the cluster-wide budgets with each node's lease and usage.
+//! `gogate budget`: shows the cluster-wide rate limits (budgets), with each node's share and usage.
 
 use clap::Subcommand;
 use gogate_api as api;
@@ -46,7 +46,7 @@ fn budgets_table(budgets: &[api::Budget]) -> Table {
             budget.name.clone(),
             format_rate(budget),
             budget.burst.to_string(),
-            format_amount(budget, nodes().filter_map(|node| node.demand).sum()),
+            format_rate_or_concurrency(budget, nodes().filter_map(|node| node.demand).sum()),
             nodes().filter_map(|node| node.admitted).sum::<u64>().to_string(),
             format_refused_count(budget, nodes().filter_map(|node| node.refused).sum::<u64>().to_string()),
             text_or_dash(&partitioned.map(|node| node.node.as_str()).collect::<Vec<_>>().join(",")),
@@ -58,7 +58,7 @@ fn budgets_table(budgets: &[api::Budget]) -> Table {
 fn node_shares_table(budget: &api::Budget) -> Table {
     let mut table = Table::new(&["NODE", "LEASE", "DEMAND", "ADMITTED", "REFUSED", "CUT OFF"]);
     for node in &budget.nodes {
-        let number = |rate: Option<f64>| or_dash(&rate.map(|rate| format_amount(budget, rate)));
+        let number = |rate: Option<f64>| or_dash(&rate.map(|rate| format_rate_or_concurrency(budget, rate)));
         let since = match node.floor_ms {
             Some(ms) => format!("{} s", ms / 1000),
             None if is_unreachable(node) => "no response".into(),
@@ -76,7 +76,8 @@ fn node_shares_table(budget: &api::Budget) -> Table {
     table
 }
 
-/// Returns whether the node is unreachable, which the API reports as a missing lease.
+/// Returns whether the node is unreachable. The API reports no share of the rate limit (`lease`) for such a
+/// node.
 fn is_unreachable(node: &api::BudgetShare) -> bool {
     node.lease.is_none()
 }
@@ -97,7 +98,7 @@ fn format_rate(budget: &api::Budget) -> String {
     }
 }
 
-fn format_amount(budget: &api::Budget, rate: f64) -> String {
+fn format_rate_or_concurrency(budget: &api::Budget, rate: f64) -> String {
     match budget.in_flight.is_some() {
         true => format!("{rate:.0}"),
         false if rate < 10.0 => format!("{rate:.1}/s"),

@@ -38,7 +38,7 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
         // name.
         scan_directory(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), DIRECTORY_DEPTH_MAX)
     } else {
-        read(path).and_then(|text| parse_traefik_store(path, &text))
+        read_text_file(path).and_then(|text| parse_traefik_store(path, &text))
     };
     let mut imported = Vec::new();
     for ImportCandidate { location, pair } in found.map_err(CliError::Failed)? {
@@ -117,11 +117,11 @@ fn scan_directory(folder: &Path, depth: usize) -> Result<Vec<ImportCandidate>, S
         [["fullchain.pem".into(), "privkey.pem".into()], [format!("{name}.crt"), format!("{name}.key")]];
     let pairs = pairs.map(|names| names.map(|name| folder.join(name)));
     if let Some([chain, key]) = pairs.iter().find(|[chain, _]| chain.is_symlink() || chain.is_file()) {
-        // A missing file only skips this certificate, so that leftovers of a deleted certificate do not abort
-        // the import. An unreadable file is an error.
+        // Skip this certificate if its chain or key file is missing, so that leftovers of a deleted
+        // certificate do not abort the import. A file that exists but cannot be read does abort it.
         let pair = match [chain, key].into_iter().find(|file| matches!(file.try_exists(), Ok(false))) {
             Some(missing) => Err(format!("{} is missing", missing.display())),
-            None => Ok((read(chain)?, read(key)?)),
+            None => Ok((read_text_file(chain)?, read_text_file(key)?)),
         };
         return Ok(vec![ImportCandidate { location: chain.display().to_string(), pair }]);
     }
@@ -134,7 +134,7 @@ fn scan_directory(folder: &Path, depth: usize) -> Result<Vec<ImportCandidate>, S
     Ok(found.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect())
 }
 
-fn read(file: &Path) -> Result<String, String> {
+fn read_text_file(file: &Path) -> Result<String, String> {
     config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
 }
 

@@ -28,9 +28,9 @@ const DOCUMENT_SECTIONS: [(&str, &str); 6] = [
 const PRINTED_NAMES_MAX: usize = 10;
 
 /// A gateway document as untyped JSON, with its secrets redacted.
-pub(super) struct Outline(Map<String, Value>);
+pub(super) struct RedactedDocument(Map<String, Value>);
 
-impl Outline {
+impl RedactedDocument {
     /// Parses a gateway document and redacts its secrets. Returns `None` if the text is not a YAML or JSON
     /// mapping.
     pub(super) fn parse(text: &str) -> Option<Self> {
@@ -43,7 +43,7 @@ impl Outline {
     }
 
     /// The entries of a section by name.
-    fn entries(&self, section: &str) -> BTreeMap<String, &Value> {
+    fn section_entries(&self, section: &str) -> BTreeMap<String, &Value> {
         match self.0.get(section) {
             Some(Value::Object(entries)) => {
                 entries.iter().map(|(name, value)| (name.clone(), value)).collect()
@@ -58,11 +58,11 @@ impl Outline {
 
     /// Returns a summary such as `removes 1 listener, 4 routes; adds 1 service`, followed by the names of the
     /// removed entries. The summary is empty if no entry differs.
-    pub(super) fn changes_to(&self, new: &Self) -> String {
+    pub(super) fn summarize_changes_to(&self, new: &Self) -> String {
         let (mut removed, mut added, mut changed, mut names) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (section, one) in DOCUMENT_SECTIONS {
-            let (old, new) = (self.entries(section), new.entries(section));
+            let (old, new) = (self.section_entries(section), new.section_entries(section));
             let count = |count: usize| match count {
                 1 => format!("1 {one}"),
                 count => format!("{count} {section}"),
@@ -103,7 +103,7 @@ impl Outline {
 /// previous or similar service name, the warning mentions that name.
 pub(super) async fn missing_endpoint_warnings(
     client: &Client,
-    old: Option<&Outline>,
+    old: Option<&RedactedDocument>,
     document: &Document,
 ) -> Vec<String> {
     let empty: Vec<(&String, Vec<&str>)> = document
@@ -129,7 +129,7 @@ pub(super) async fn missing_endpoint_warnings(
     for instance in &instances {
         *registered.entry(&instance.name).or_default() += 1;
     }
-    let before = old.map(|old| old.entries("services")).unwrap_or_default();
+    let before = old.map(|old| old.section_entries("services")).unwrap_or_default();
     let is_undeclared = |name: &str| !document.services.contains_key(name);
     let lost: Vec<&str> =
         registered.keys().copied().filter(|name| is_undeclared(name) && before.contains_key(*name)).collect();
@@ -143,7 +143,7 @@ pub(super) async fn missing_endpoint_warnings(
         };
         report.push(match renamed {
             Some(name) => {
-                let count = count_with_verb(registered[name]);
+                let count = format_count_with_is_or_are(registered[name]);
                 format!("`{service}` has no instance; {count} registered as `{name}`, which is not in this document")
             }
             None => format!(
@@ -155,7 +155,7 @@ pub(super) async fn missing_endpoint_warnings(
     report
 }
 
-fn count_with_verb(count: usize) -> String {
+fn format_count_with_is_or_are(count: usize) -> String {
     if count == 1 { "1 is".to_owned() } else { format!("{count} are") }
 }
 
@@ -184,11 +184,11 @@ limits: { headers: 50 }
 ";
         let new = "{\"listeners\": {\"web\": {\"address\": \"127.0.0.1:80\"}}, \"services\": {\"shop\": {}, \"api\": {}, \"blog\": {}},
 \"routes\": [{\"name\": \"a\", \"service\": \"api\"}]}";
-        let [old, new] = [old, new].map(|text| Outline::parse(text).unwrap());
+        let [old, new] = [old, new].map(|text| RedactedDocument::parse(text).unwrap());
         assert_eq!(
-            old.changes_to(&new),
+            old.summarize_changes_to(&new),
             "removes 1 listener, 2 routes; adds 1 service; changes 1 route, `limits`\nremoved: listener inner; routes b, c"
         );
-        assert_eq!(new.changes_to(&new), "");
+        assert_eq!(new.summarize_changes_to(&new), "");
     }
 }

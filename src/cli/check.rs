@@ -23,7 +23,7 @@ type CheckReport = (String, Vec<Problem>);
 /// When `output` cannot be written.
 pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
     let name = file.display().to_string();
-    match check(file) {
+    match check_file(file) {
         Ok((what, warnings)) => {
             for warning in &warnings {
                 writeln!(output, "{}: warning: {}", warning.place_in(&name), warning.message())?;
@@ -45,7 +45,7 @@ pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
     }
 }
 
-fn check(file: &Path) -> Result<CheckReport, Vec<Problem>> {
+fn check_file(file: &Path) -> Result<CheckReport, Vec<Problem>> {
     let text = &config::read_argument(file).map_err(|problem| vec![problem])?;
     match config::kind(text) {
         Kind::Document => {
@@ -53,8 +53,8 @@ fn check(file: &Path) -> Result<CheckReport, Vec<Problem>> {
             warnings.extend(find_auth_bypasses(&document));
             let (problems, more) = certificate_files::validate(&document);
             warnings.extend(more);
-            warnings.extend(unusable_files(text));
-            if problems.is_empty() { Ok((summary(&document), warnings)) } else { Err(problems) }
+            warnings.extend(unreadable_file_warnings(text));
+            if problems.is_empty() { Ok((summarize_document(&document), warnings)) } else { Err(problems) }
         }
         Kind::NodeFile => {
             config::node_file::check(text).map(|warnings| ("a valid node file".to_owned(), warnings))
@@ -70,7 +70,7 @@ fn check(file: &Path) -> Result<CheckReport, Vec<Problem>> {
 
 /// Reports referenced files that cannot be read. These are only warnings, because documents are also checked
 /// on machines that run no node.
-fn unusable_files(text: &str) -> impl Iterator<Item = Problem> {
+fn unreadable_file_warnings(text: &str) -> impl Iterator<Item = Problem> {
     // Skip certificate files, which `certificate_files` checks, and DNS commands, which may be found via
     // `PATH`.
     let is_skipped = |key: &FileKey| {
@@ -85,7 +85,7 @@ fn unusable_files(text: &str) -> impl Iterator<Item = Problem> {
     })
 }
 
-fn summary(document: &Document) -> String {
+fn summarize_document(document: &Document) -> String {
     format!(
         "a valid gateway document: {}, {}, {}{}",
         pluralize(document.listeners.len(), "listener"),
@@ -125,7 +125,7 @@ mod tests {
     use crate::config::check::EXAMPLE;
 
     /// Runs `gogate check` on a file with this content, and asserts the output and the exit status.
-    fn check(content: &[u8], expected: &str, valid: bool) {
+    fn assert_check_output(content: &[u8], expected: &str, valid: bool) {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("f.yaml");
         fs::write(&file, content).unwrap();
@@ -140,12 +140,12 @@ mod tests {
     #[test]
     fn a_valid_document_is_summarized() {
         let expected = "f.yaml: a valid gateway document: 1 listener, 1 service, 1 route\n";
-        check(EXAMPLE.as_bytes(), expected, true);
+        assert_check_output(EXAMPLE.as_bytes(), expected, true);
     }
 
     #[test]
     fn the_summary_lists_listener_policies_and_exempt_routes() {
-        check(
+        assert_check_output(
             b"listeners: { web: { address: '0.0.0.0:80', policies: [office] } }
 policies: { office: { ip_allow: [10.0.0.0/8] } }
 routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, respond: {}, without: [office] }]",
@@ -156,8 +156,8 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
 
     #[test]
     fn a_node_file_is_recognized_by_its_keys() {
-        check(b"node: { name: n1 }\n", "f.yaml: a valid node file\n", true);
-        check(
+        assert_check_output(b"node: { name: n1 }\n", "f.yaml: a valid node file\n", true);
+        assert_check_output(
             b"node: { nam: n1 }\nlog: { format: xml }\n",
             "f.yaml:1: node.nam: unknown key `nam` (did you mean `name`?)\n\
              f.yaml:2: log.format: expected `text` or `json`, found `xml`\n\
@@ -168,13 +168,13 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
 
     #[test]
     fn valid_files_are_reported_with_their_warnings() {
-        check(
+        assert_check_output(
             b"policies:\n  login:\n    jwt: { algorithms: [HS512], secret: hunter2 }\n",
             "f.yaml:3: warning: policies.login.jwt.secret: 7 bytes are fewer than the 64 that HS512 requires (`openssl rand -hex 32` makes one that is long enough)\n\
              f.yaml: a valid gateway document: 1 listener, 0 services, 0 routes; 1 warning\n",
             true,
         );
-        check(
+        assert_check_output(
             b"admin: { listen: '0.0.0.0:7070', tokens_file: /nowhere }\npeer: { listen: '0.0.0.0:7170' }\n",
             "f.yaml:2: warning: peer.listen: 0.0.0.0:7170 is not loopback, and `peer.secret_file` is missing (add peer.secret_file (a file with the same secret on all nodes) or peer.tls, or pass --insecure)\n\
              f.yaml: warning: admin.tls: missing: admin.listen is not loopback, so tokens are sent unencrypted (add admin.tls with cert and key)\n\
@@ -184,12 +184,12 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
         let tokens = b"tokens: [{ name: a, role: read, certificate: a }]\n";
         let expected = "f.yaml: warning: other users can read or write this file: chmod 600 (mode 644)\n\
                     f.yaml: a valid tokens file: 1 token; 1 warning\n";
-        check(tokens, expected, true);
+        assert_check_output(tokens, expected, true);
     }
 
     #[test]
     fn each_missing_referenced_file_causes_a_warning() {
-        check(
+        assert_check_output(
             b"policies:
   login: { basic_auth: { users_file: /nowhere/users } }
   pages: { error_pages: { '503': { file: /nowhere/sorry.html } } }
@@ -208,13 +208,13 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
         fs::write(&keys, b"\xff\xfea\0:\0b\0").unwrap();
         let document =
             format!("policies:\n  keys: {{ api_key: {{ keys_file: {} }} }}\n", keys.path().display());
-        let warnings: Vec<_> = unusable_files(&document).collect();
+        let warnings: Vec<_> = unreadable_file_warnings(&document).collect();
         assert!(warnings.len() == 1 && warnings[0].problem.contains("UTF-16"), "{warnings:?}");
     }
 
     #[test]
     fn every_problem_is_listed_by_line_and_counted() {
-        check(
+        assert_check_output(
             b"services:\n  api: { endpoints: [{ address: x }] }\nroutes:\n  - name: r\n    service: apj\n",
             "f.yaml:2: services.api.endpoints[0].address: `x` has no port (add a port: \"x:8080\")\n\
              f.yaml:5: routes[0].service: there is no service `apj` (did you mean `api`?)\n\
@@ -226,6 +226,6 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
     #[test]
     fn a_file_that_is_not_utf_8_is_refused_with_its_line() {
         let expected = "f.yaml:2: this is not UTF-8 (save the file as UTF-8)\nf.yaml: 1 problem\n";
-        check(b"services: {} #\n\xff\n", expected, false);
+        assert_check_output(b"services: {} #\n\xff\n", expected, false);
     }
 }

@@ -126,17 +126,17 @@ impl ClusterCommand {
                 }
                 Ok(())
             }
-            Self::Add { address, learner } => add(client, output, &address, learner).await,
+            Self::Add { address, learner } => add_member(client, output, &address, learner).await,
             Self::Promote { node } => {
                 let id = resolve_node_id(client, &node).await?;
                 let path = format!("/v1/cluster/members/{id}/promote?timeout={CHANGE_SERVER_TIMEOUT}");
                 let (member, value) =
-                    request_change(client, Call::new(Method::POST, path).repeatable()).await?;
+                    request_cluster_change(client, Call::new(Method::POST, path).repeatable()).await?;
                 show(output, &value, || member_table(&member))
             }
             Self::Remove { node } => {
                 let id = resolve_node_id(client, &node).await?;
-                remove(client, id).await?;
+                remove_member(client, id).await?;
                 let name = if node.parse::<u64>().is_ok() { format!("node {id}") } else { node };
                 eprintln!("{name} is no longer a member; if it still runs, it can be stopped");
                 Ok(())
@@ -149,7 +149,7 @@ impl ClusterCommand {
                     None => None,
                 };
                 let call = Call::new(Method::POST, path).json(&json!(api::NewLeader { to }));
-                let (api::Leader { leader, .. }, value) = request_change(client, call).await?;
+                let (api::Leader { leader, .. }, value) = request_cluster_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["LEADER"]);
                     table.row([leader.to_string()]);
@@ -160,7 +160,7 @@ impl ClusterCommand {
                 let call =
                     Call::new(Method::POST, format!("/v1/cluster/snapshot?timeout={CHANGE_SERVER_TIMEOUT}"))
                         .repeatable();
-                let (api::Snapshots { nodes, .. }, value) = request_change(client, call).await?;
+                let (api::Snapshots { nodes, .. }, value) = request_cluster_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "INDEX"]);
                     for (name, index) in nodes {
@@ -178,7 +178,7 @@ impl ClusterCommand {
                 let method = if hold && !finish { Method::PUT } else { Method::DELETE };
                 let call = Call::new(method, format!("/v1/cluster/hold?timeout={CHANGE_SERVER_TIMEOUT}"))
                     .repeatable();
-                let (api::FormatHold { nodes, .. }, value) = request_change(client, call).await?;
+                let (api::FormatHold { nodes, .. }, value) = request_cluster_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "DONE"]);
                     for (name, done) in nodes {
@@ -209,7 +209,10 @@ async fn resolve_node_id(client: &Client, node: &str) -> Result<u64, CliError> {
     Err(CliError::Failed(format!("{problem}; the nodes are {}", known.join(", "))))
 }
 
-async fn request_change<T: DeserializeOwned>(client: &Client, call: Call) -> Result<(T, Value), CliError> {
+async fn request_cluster_change<T: DeserializeOwned>(
+    client: &Client,
+    call: Call,
+) -> Result<(T, Value), CliError> {
     Ok(fetch(&client.with_timeout(CHANGE_TIMEOUT), &call).await?)
 }
 
@@ -219,8 +222,8 @@ fn nodes_table(cluster: &api::Cluster) -> Table {
     for node in &cluster.nodes {
         let [name, role, admin, peer] = [&node.name, &node.role, &node.admin, &node.peer].map(String::clone);
         let state = format!("{}{}", node.state, if node.draining { ", draining" } else { "" });
-        // A node may support a newer storage format than the cluster uses, because the format is upgraded
-        // only once all nodes support it.
+        // Show the storage format as "USED of SUPPORTED" if the node supports a newer format than the cluster
+        // uses.
         let format = match node.format {
             Some(supported) if supported > cluster.format => format!("{} of {supported}", cluster.format),
             supported => or_dash(&supported),
@@ -253,12 +256,12 @@ fn member_table(member: &api::Member) -> Table {
     table
 }
 
-async fn add(client: &Client, output: Format, address: &str, learner: bool) -> Result<(), CliError> {
+async fn add_member(client: &Client, output: Format, address: &str, learner: bool) -> Result<(), CliError> {
     let wanted = if learner { "learner" } else { "voter" };
     let path = format!("/v1/cluster/members?timeout={CHANGE_SERVER_TIMEOUT}");
     let body = json!(api::NewMember { address: address.into(), role: Some(wanted.into()) });
     let call = Call::new(Method::POST, path).json(&body).repeatable();
-    let (mut member, mut value) = request_change::<api::Member>(client, call).await?;
+    let (mut member, mut value) = request_cluster_change::<api::Member>(client, call).await?;
     let mut reported_lag = None;
     while member.role.as_deref() != Some(wanted) {
         let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
@@ -276,7 +279,7 @@ async fn add(client: &Client, output: Format, address: &str, learner: bool) -> R
     show(output, &value, || member_table(&member))
 }
 
-async fn remove(client: &Client, id: u64) -> Result<(), CliError> {
+async fn remove_member(client: &Client, id: u64) -> Result<(), CliError> {
     let path = format!("/v1/cluster/members/{id}?timeout={CHANGE_SERVER_TIMEOUT}");
     client.with_timeout(CHANGE_TIMEOUT).call(&Call::new(Method::DELETE, path)).await?;
     Ok(())
@@ -290,7 +293,7 @@ async fn scale_down(client: &Client, name: &str, replicas: u64) -> Result<(), Cl
     beyond.retain(|(ordinal, _)| *ordinal >= replicas);
     beyond.sort_unstable_by(|one, other| other.cmp(one));
     for (ordinal, id) in &beyond {
-        remove(client, *id).await?;
+        remove_member(client, *id).await?;
         eprintln!("{name}-{ordinal} is no longer a member");
     }
     if beyond.is_empty() {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     CliError, Environment, Format,
-    change::{self, Outline},
+    change::{self, RedactedDocument},
     client::{self, Call, Client},
     fetch::{self, fetch, parse},
     output::{Table, or_dash, print, printable, show, text_or_dash},
@@ -37,7 +37,7 @@ pub(super) enum Config {
         #[arg(long, value_name = "N")]
         version: Option<u64>,
         /// Print only this part of the document
-        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
         /// Include secrets; requires the role admin
         #[arg(long)]
@@ -58,7 +58,7 @@ pub(super) enum Config {
         if_version: Option<u64>,
         /// Replace only this part [default: the part `default`, or the whole document if entries in the file
         /// specify parts]
-        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
     },
     /// List the parts of the document
@@ -66,7 +66,7 @@ pub(super) enum Config {
     /// Remove a part of the document, with all its entries
     Remove {
         /// Name of the part to remove
-        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: String,
     },
     /// Show what changed between two versions
@@ -76,7 +76,7 @@ pub(super) enum Config {
         /// New version number or file [default: the current version]
         b: Option<String>,
         /// Compare only this part [default: for a file, the part that `apply` would replace]
-        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
         /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
@@ -89,7 +89,7 @@ pub(super) enum Config {
     /// List the stored versions
     Log {
         /// List only the versions that changed this part
-        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
         /// Read the node's local, possibly stale state without contacting the leader
         #[arg(long)]
@@ -102,18 +102,18 @@ pub(super) enum Config {
         /// Version to roll back to; if omitted, the stored versions are listed
         version: Option<u64>,
         /// Roll back only this part of the document
-        #[arg(long, value_name = "NAME", value_parser = part_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
     },
 }
 
 /// The portion of the document that an applied file replaces.
 #[derive(Clone, Copy)]
-enum Scope<'a> {
+enum ApplyScope<'a> {
     Whole,
     Part(&'a str),
-    /// The whole document if the file's entries specify parts (as in the output of `gogate config get`),
-    /// otherwise the default part.
+    /// Decided by the file's content. If its entries are assigned to named parts (subsets that teams manage
+    /// separately), the file replaces the whole document. Otherwise it replaces only the part `default`.
     ByFile,
 }
 
@@ -136,7 +136,7 @@ impl Config {
                 print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
             }
             Self::Apply { file, dry_run, if_version, part } => {
-                let scope = part.as_deref().map_or(Scope::ByFile, Scope::Part);
+                let scope = part.as_deref().map_or(ApplyScope::ByFile, ApplyScope::Part);
                 apply(client, output, file, scope, dry_run, if_version).await
             }
             Self::Parts => {
@@ -185,7 +185,8 @@ impl Config {
     }
 }
 
-/// Prints container problems as a second table of `config status`. JSON and YAML output already include them.
+/// Prints the problems that Docker discovery found in containers, as a second table of `config status`. JSON
+/// and YAML output already include them.
 fn print_container_problems(output: Format, notices: Vec<api::ContainerNotice>) -> Result<(), CliError> {
     if output != Format::Table || notices.is_empty() {
         return Ok(());
@@ -219,11 +220,12 @@ async fn print_version_history(
     })
 }
 
-fn part_name(name: &str) -> Result<String, &'static str> {
+fn parse_part_name(name: &str) -> Result<String, &'static str> {
     config::check_name(name).map(|()| name.to_owned())
 }
 
-/// Returns the API path of a part, or of the whole document if `part` is `None`.
+/// Returns the API path of the named part of the gateway document, or of the whole document if `part` is
+/// `None`.
 fn document_api_path(part: Option<&str>) -> String {
     part.map_or_else(|| "/v1/config".to_owned(), |part| format!("/v1/config/parts/{part}"))
 }
@@ -237,7 +239,7 @@ async fn apply(
     client: &Client,
     output: Format,
     file: PathBuf,
-    scope: Scope<'_>,
+    scope: ApplyScope<'_>,
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<(), CliError> {
@@ -245,13 +247,14 @@ async fn apply(
     let content =
         content.map_err(|problem| CliError::Failed(problem.in_file(&file.display().to_string())))?;
     let part = match scope {
-        Scope::Part(part) => Some(part),
-        Scope::ByFile if !has_named_parts(&content) => Some(DEFAULT_PART),
-        Scope::ByFile | Scope::Whole => None,
+        ApplyScope::Part(part) => Some(part),
+        ApplyScope::ByFile if !has_named_parts(&content) => Some(DEFAULT_PART),
+        ApplyScope::ByFile | ApplyScope::Whole => None,
     };
-    // The request fails if no document exists yet. The change summary is then omitted.
+    // Fetch the current document to summarize the changes later. If that fails, for example because none
+    // exists yet, the summary is omitted.
     let before = match client.call(&get_document_call(part, None, false, true)).await {
-        Ok(reply) => Outline::parse(&String::from_utf8_lossy(&reply.body)),
+        Ok(reply) => RedactedDocument::parse(&String::from_utf8_lossy(&reply.body)),
         Err(_) => None,
     };
     let name = file.display().to_string();
@@ -264,9 +267,11 @@ async fn apply(
             eprintln!("{name}: warning: {}", printable(&warning));
         }
     }
-    let changes = before.zip(Outline::parse(&content)).map(|(old, new)| old.changes_to(&new));
+    let changes =
+        before.zip(RedactedDocument::parse(&content)).map(|(old, new)| old.summarize_changes_to(&new));
     let value = match put_document(client, part, &content, dry_run, if_version).await {
-        // Older releases have no API for parts, so replace the whole document instead.
+        // The node runs an older release that cannot update one part of the document, so replace the whole
+        // document instead.
         Err(client::Error::Refused { status: 404, .. }) if part == Some(DEFAULT_PART) => {
             put_document(client, None, &content, dry_run, if_version).await
         }
@@ -274,7 +279,7 @@ async fn apply(
     }?;
     print_apply_result(output, &value)?;
     if !dry_run {
-        warn_of_certificates(client).await;
+        warn_about_certificate_problems(client).await;
     }
     match changes.filter(|changes| output == Format::Table && !changes.is_empty()) {
         Some(changes) => {
@@ -310,7 +315,7 @@ async fn put_document(
 }
 
 /// Prints a warning for each certificate problem that a node reports, such as an expired certificate.
-async fn warn_of_certificates(client: &Client) {
+async fn warn_about_certificate_problems(client: &Client) {
     let certificates = fetch::get::<Vec<api::Certificate>>(client, "/v1/certificates").await;
     for certificate in certificates.unwrap_or_default() {
         let nodes = certificate.nodes.into_iter().filter(|(_, state)| !state.problem.is_empty());
@@ -353,7 +358,8 @@ async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> 
     Ok(versions.first().map(|newest| newest.version))
 }
 
-/// Prints a diff. The node compares two whole versions; files and parts are compared locally.
+/// Prints the difference between two gateway documents. The node computes it for two complete stored
+/// versions, and this command computes it in all other cases.
 async fn diff(
     client: &Client,
     a: Option<String>,
@@ -385,7 +391,8 @@ async fn diff(
     };
     if part.is_some() || (names_parts(true) && !names_parts(false)) {
         for (is_version, (name, text)) in sides {
-            // Normalize both sides, because the stored document does not preserve a part's comments.
+            // Reduce each side of the diff to the selected part of the document and reformat it. Otherwise
+            // the file's comments, which are not stored, would appear as differences.
             let own =
                 if is_version || has_named_parts(text) { part.unwrap_or(DEFAULT_PART) } else { DEFAULT_PART };
             *text =
@@ -461,7 +468,7 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     if edited == reply.body {
         return print("no edits: nothing was changed\n");
     }
-    let result = apply(client, output, path.clone(), Scope::Whole, false, Some(version)).await;
+    let result = apply(client, output, path.clone(), ApplyScope::Whole, false, Some(version)).await;
     if result.is_err() && file.keep().is_ok() {
         let path = path.display();
         eprintln!(

@@ -41,13 +41,12 @@ const EXTRA_SAMPLE_PORT: u16 = 9105;
 const SAMPLE_SERVICE_NAMES: [&str; 3] = ["hello", "hello", "time"];
 
 /// Maximum time for the cluster to become ready.
-const START_DEADLINE: Duration = Duration::from_secs(60);
+const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Interval between readiness checks.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Grace period between SIGTERM and SIGKILL.
-const STOP_DEADLINE: Duration = Duration::from_secs(5);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 const SAMPLE_GATEWAY_DOCUMENT: &str = "\
 # The gateway document: one for the whole cluster. Change it, then: gogate config apply FILE
@@ -169,7 +168,7 @@ impl Dev {
             processes.start(&format!("{name}-{}", index + 1), &args, dir, environment, false)?;
         }
         self.wait_until_ready(&nodes, processes).await?;
-        let secure = secure_port(&admin).await;
+        let secure = wait_for_https_port(&admin).await;
         print_line(&format!(
             "\n{}",
             startup_guide(&nodes, processes, &admin, ports.allocate(EXTRA_SAMPLE_PORT)?, secure)?
@@ -212,7 +211,7 @@ impl Dev {
 
     /// Returns once every node is ready and requests through each of them reach both sample services.
     async fn wait_until_ready(&self, nodes: &[Node], processes: &mut Processes) -> Result<(), CliError> {
-        let deadline = Instant::now() + START_DEADLINE;
+        let deadline = Instant::now() + CLUSTER_START_TIMEOUT;
         for node in nodes {
             for (address, path, what) in [
                 (node.admin, "/readyz", "is ready"),
@@ -233,7 +232,7 @@ impl Dev {
                         break;
                     }
                     if Instant::now() > deadline {
-                        let seconds = START_DEADLINE.as_secs();
+                        let seconds = CLUSTER_START_TIMEOUT.as_secs();
                         return Err(CliError::Failed(format!(
                             "timed out after {seconds} s, waiting until {} {what}: see its log, {0}.log in the folder named above",
                             node.name
@@ -249,12 +248,12 @@ impl Dev {
 
 /// Waits for the `local` certificate and returns the port of the `secure` listener. Returns `None` on an
 /// error or timeout, or if the document in a reused directory lacks either entry.
-async fn secure_port(admin: &str) -> Option<u16> {
+async fn wait_for_https_port(admin: &str) -> Option<u16> {
     let client = Client::new(admin.split(',').map(str::to_owned), None).ok()?;
     let document = client.call(&Call::get("/v1/config")).await.ok()?.body;
     let (document, _) = check::stored_document(&String::from_utf8_lossy(&document)).ok()?;
     let port = document.listeners.get("secure")?.address.port();
-    let deadline = Instant::now() + START_DEADLINE / 3;
+    let deadline = Instant::now() + CLUSTER_START_TIMEOUT / 3;
     while Instant::now() < deadline {
         let all: Vec<api::Certificate> = fetch::get(&client, "/v1/certificates").await.ok()?;
         if all.iter().find(|one| one.name == "local")?.state == "active" {
@@ -460,19 +459,19 @@ impl Processes {
     /// that outlasts the grace period.
     async fn stop(&mut self) {
         for nodes in [false, true] {
-            self.signal(Signal::TERM, nodes);
+            self.signal_children(Signal::TERM, nodes);
             let ended = async {
                 while self.running.iter().any(|running| running.is_node == nodes) {
                     self.next_exit().await;
                 }
             };
-            if tokio::time::timeout(STOP_DEADLINE, ended).await.is_err() {
-                self.signal(Signal::KILL, nodes);
+            if tokio::time::timeout(STOP_GRACE_PERIOD, ended).await.is_err() {
+                self.signal_children(Signal::KILL, nodes);
             }
         }
     }
 
-    fn signal(&self, signal: Signal, nodes: bool) {
+    fn signal_children(&self, signal: Signal, nodes: bool) {
         for running in self.running.iter().filter(|running| running.is_node == nodes) {
             if let Some(pid) = Pid::from_raw(running.pid) {
                 let _ = kill_process(pid, signal);

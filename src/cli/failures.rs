@@ -49,7 +49,7 @@ impl Failures {
             }
         }
         let (response, value) = fetch::<api::Failures>(client, &Call::get(path)).await?;
-        show(output, &value, || table(&response))?;
+        show(output, &value, || failures_table(&response))?;
         if response.failures.is_empty() {
             eprintln!("no such request among the recent failures");
         }
@@ -63,7 +63,7 @@ impl Failures {
     }
 }
 
-fn table(response: &api::Failures) -> Table {
+fn failures_table(response: &api::Failures) -> Table {
     let mut table = Table::new(&[
         "AT",
         "NODE",

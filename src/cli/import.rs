@@ -36,12 +36,12 @@ impl Import {
             // Report an unreadable `.env` here, because the translation would silently use default values.
             if matches!(self.format, Format::Caddy | Format::Compose) && file.with_file_name(".env").is_file()
             {
-                read(&name, ".env").map_err(CliError::Failed)?;
+                read_included_files(&name, ".env").map_err(CliError::Failed)?;
             }
             Ok(Source { name, text })
         };
         let sources = self.files.iter().map(source).collect::<Result<Vec<Source>, CliError>>()?;
-        let document = translate(self.format, &sources, &read).map_err(CliError::Failed)?;
+        let document = translate(self.format, &sources, &read_included_files).map_err(CliError::Failed)?;
         output::print(&document)?;
         if let Err(problems) = config::check::document(&document) {
             // The exit code stays 0, because an imported document may need manual completion.
@@ -55,14 +55,15 @@ impl Import {
 /// Reads the files that `pattern` includes from the file `from`. The directory of `from` and its parent are
 /// searched first, even for paths such as `/etc/nginx/…`, so that importing a copy does not read this
 /// machine's live configuration.
-fn read(from: &str, pattern: &str) -> Result<Vec<Source>, String> {
+fn read_included_files(from: &str, pattern: &str) -> Result<Vec<Source>, String> {
     if pattern.contains('[') {
         return Err("patterns with `[` are not read: use `*`".to_owned());
     }
     let directory = Path::new(from).parent().unwrap_or(Path::new("."));
     let own = ["/etc/nginx/", "/etc/traefik/", "/etc/caddy/"];
     let relative = own.iter().find_map(|own| pattern.strip_prefix(own)).unwrap_or(pattern);
-    // If the pattern is absolute, `join` returns it unchanged.
+    // Search the including file's directory, then its parent, and finally the path as written, which may be
+    // absolute.
     let candidates = [directory.join(relative), directory.join("..").join(relative), directory.join(pattern)];
     let is_pattern = |path: &Path| path.to_string_lossy().contains(['*', '?']);
     for candidate in candidates {
@@ -150,7 +151,7 @@ mod tests {
         }
         fs::write(copy.join("sites/a.conf"), "a;").unwrap();
         let names = |directory: &Path, pattern: &str| -> Result<Vec<String>, String> {
-            let files = read(&directory.join("nginx.conf").to_string_lossy(), pattern)?;
+            let files = read_included_files(&directory.join("nginx.conf").to_string_lossy(), pattern)?;
             Ok(files.into_iter().map(|file| file.name.rsplit('/').next().unwrap().to_owned()).collect())
         };
         let missing = Err("no such file".to_owned());

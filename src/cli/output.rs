@@ -15,7 +15,7 @@ pub(super) fn show(format: Format, value: &Value, table: impl FnOnce() -> Table)
     let text = match format {
         Format::Json => format!("{value:#}\n"),
         Format::Yaml => yaml(value),
-        Format::Table => table().text(io::stdout().is_terminal()),
+        Format::Table => table().render(io::stdout().is_terminal()),
     };
     print(&text)
 }
@@ -66,7 +66,7 @@ impl Table {
         self.rows.push(fields.into_iter().map(|field| printable(&field)).collect());
     }
 
-    fn text(&self, colour: bool) -> String {
+    fn render(&self, colour: bool) -> String {
         let width = |column: usize| {
             let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
             cells.max().unwrap_or(0).max(self.head[column].len())
@@ -89,12 +89,13 @@ impl Table {
     }
 }
 
-/// Formats an optional field as a cell.
+/// Formats an optional value for a table cell, with a dash for `None`.
 pub(super) fn or_dash(field: &Option<impl Display>) -> String {
     field.as_ref().map_or_else(|| "-".into(), ToString::to_string)
 }
 
-/// Formats a string as a cell. The string is empty if the response lacks the field.
+/// Formats a string for a table cell, with a dash if it is empty, as it is for a field that the response
+/// lacks.
 pub(super) fn text_or_dash(text: &str) -> String {
     if text.is_empty() { "-" } else { text }.into()
 }
@@ -200,13 +201,13 @@ mod tests {
     fn columns_are_as_wide_as_their_widest_cell() {
         let mut table = Table::new(&["ID", "NAME"]);
         table.row(["long-id".into(), "a".into()]);
-        assert_eq!(table.text(false), "ID       NAME\nlong-id  a\n");
+        assert_eq!(table.render(false), "ID       NAME\nlong-id  a\n");
     }
 
     #[test]
     fn table_cells_escape_control_characters() {
         let mut table = Table::new(&["NAME"]);
         table.row(["a\x1b[2J\nb\u{202e}é".into()]);
-        assert_eq!(table.text(false), "NAME\na\\u{1b}[2J\\nb\\u{202e}é\n");
+        assert_eq!(table.render(false), "NAME\na\\u{1b}[2J\\nb\\u{202e}é\n");
     }
 }

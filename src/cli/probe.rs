@@ -8,12 +8,14 @@ use super::{
 };
 use crate::{config::node_file, node, tls};
 
-/// Returns a client for the local node, whose admin address is derived from the same environment variables.
+/// Returns a client for the node on this machine. Its admin address is found by loading the node's settings
+/// from `environment`.
 pub(super) fn local_node_client(environment: &Environment) -> Result<Client, CliError> {
     let file = environment.get("GOGATE_CONFIG").filter(|file| !file.is_empty()).map(Path::new);
     let failed =
         |problems: Vec<_>| CliError::Failed(format!("{} of the node's settings are invalid", problems.len()));
-    // Load the settings as with `--insecure`, because requiring credentials is up to the node itself.
+    // Load the node's settings without checking that authentication is configured, because the node may have
+    // been started with `--insecure`.
     let config = node_file::load(file, environment.clone(), &[], true).map_err(failed)?;
     let url = node::admin_url(&config);
     if !url.starts_with("https:") {

@@ -56,7 +56,7 @@ impl Proxy {
         }
         self.from.sort();
         self.from.dedup();
-        let document = self.document()?;
+        let document = self.generate_document()?;
         let mut config = serve::load(None, environment, &self.set, false)?;
         for (flag, address) in [("--http", self.http), ("--https", self.https)] {
             // Fail early if a port cannot be bound, because the node would keep running without listeners.
@@ -71,9 +71,10 @@ impl Proxy {
             })?;
         }
         let file = config.data_dir.join("proxy.yaml");
-        let _lock = lock_and_write(&config.data_dir, &file, &document).map_err(|problem| {
-            CliError::Failed(format!("{problem}; choose another folder with --set node.data_dir=FOLDER"))
-        })?;
+        let _lock =
+            lock_directory_and_write_document(&config.data_dir, &file, &document).map_err(|problem| {
+                CliError::Failed(format!("{problem}; choose another folder with --set node.data_dir=FOLDER"))
+            })?;
         let port = if self.https.port() == 443 { String::new() } else { format!(":{}", self.https.port()) };
         for domain in &self.from {
             eprintln!("https://{domain}{port} -> {}", self.to.join(", "));
@@ -83,7 +84,9 @@ impl Proxy {
             config.data_dir.display()
         );
         eprintln!("a start with other flags replaces the gateway document, also one that you have applied");
-        if check::document(&document).is_ok_and(|document| document.certificates.values().any(is_internal)) {
+        if check::document(&document)
+            .is_ok_and(|document| document.certificates.values().any(uses_internal_ca))
+        {
             eprintln!("clients trust gogate's own CA by this file: gogate certificate root > gogate.crt");
         }
         (config.gateway_file, config.gateway_watch) = (Some(file), true);
@@ -91,7 +94,7 @@ impl Proxy {
     }
 
     /// Generates the gateway document as YAML and validates it.
-    fn document(&self) -> Result<String, CliError> {
+    fn generate_document(&self) -> Result<String, CliError> {
         let has_port =
             |domain: &&String| domain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if let Some(domain) = self.from.iter().find(has_port) {
@@ -149,7 +152,7 @@ impl Proxy {
 
 /// Locks the data directory and writes the document. The lock is held until the returned file is dropped.
 /// Without it, another `gogate proxy` running in the directory would load this document.
-fn lock_and_write(folder: &Path, file: &Path, document: &str) -> Result<File, String> {
+fn lock_directory_and_write_document(folder: &Path, file: &Path, document: &str) -> Result<File, String> {
     let failed = |error| format!("cannot write {}: {error}", file.display());
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let lock = File::create(folder.join("proxy.lock")).map_err(failed)?;
@@ -158,7 +161,7 @@ fn lock_and_write(folder: &Path, file: &Path, document: &str) -> Result<File, St
     Ok(lock)
 }
 
-fn is_internal(certificate: &Certificate) -> bool {
+fn uses_internal_ca(certificate: &Certificate) -> bool {
     matches!(certificate, Certificate::Acme { acme, .. } if acme.directories().contains(&Directory::Internal))
 }
 

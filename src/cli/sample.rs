@@ -45,14 +45,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a registration to reach all nodes, including busy nodes.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(250);
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// How long new requests are still accepted after deregistration, which reaches all nodes within
 /// milliseconds.
 const DEREGISTRATION_GRACE: Duration = Duration::from_millis(100);
 
 /// Maximum time for in-flight requests to finish at shutdown.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(super) struct Sample {
@@ -82,7 +82,7 @@ struct Service {
 }
 
 #[derive(Serialize)]
-struct Echo<'a> {
+struct EchoResponse<'a> {
     service: &'a str,
     instance: &'a str,
     address: &'a str,
@@ -134,7 +134,7 @@ impl Sample {
                 }
             }
         }
-        let listener = socket.listen(BACKLOG).map_err(failed)?;
+        let listener = socket.listen(LISTEN_BACKLOG).map_err(failed)?;
         let (stopping, stopped) = watch::channel(false);
         let mut connections = JoinSet::new();
         let until_deregistered = async {
@@ -152,7 +152,7 @@ impl Sample {
         }
         drop(listener);
         stopping.send_replace(true);
-        let _ = timeout(FINISH_TIMEOUT, connections.join_all()).await;
+        let _ = timeout(DRAIN_TIMEOUT, connections.join_all()).await;
         Ok(())
     }
 }
@@ -222,7 +222,7 @@ impl Service {
         };
         let headers =
             head.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
-        let echo = Echo {
+        let echo = EchoResponse {
             service: &self.name,
             instance: &self.id,
             address: &self.address,

@@ -130,7 +130,7 @@ impl Service {
                 if !is_page {
                     rows.sort_by_key(|instance| instance.expires_in_ms.unwrap_or(u64::MAX));
                 }
-                show(output, &value, || table(rows))?;
+                show(output, &value, || instances_table(rows))?;
                 if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
                     eprintln!("more may follow: add --after {}", last.id);
                 }
@@ -139,25 +139,27 @@ impl Service {
             Self::Get { id, stale } => {
                 let path = format!("{}?stale={stale}", instance_path(&id));
                 let (instance, value) = fetch::<api::Instance<'_>>(client, &Call::get(path)).await?;
-                show(output, &value, || table([&instance]))
+                show(output, &value, || instances_table([&instance]))
             }
             Self::Disable { id, r#for: lasts } => {
                 let body = json!(api::Disabled { r#for: lasts.clone() });
-                let call = Call::new(Method::PUT, disabled_path(&id)).json(&body).once();
+                let call = Call::new(Method::PUT, disabled_instance_api_path(&id)).json(&body).once();
                 client.call(&call).await?;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
                 print(&format!("{id} gets no new requests {until}\n"))
             }
             Self::Enable { id } => {
-                client.call(&Call::new(Method::DELETE, disabled_path(&id)).once()).await?;
+                client.call(&Call::new(Method::DELETE, disabled_instance_api_path(&id)).once()).await?;
                 print(&format!("{id} is enabled\n"))
             }
-            Self::Watch { name } => watch(client, output, name.as_deref()).await,
-            Self::Register(register) if register.keep => keep_registered(client, register.instance()?).await,
+            Self::Watch { name } => print_watch_events(client, output, name.as_deref()).await,
+            Self::Register(register) if register.keep => {
+                keep_registered(client, register.into_instance()?).await
+            }
             Self::Register(register) => {
                 let (instance, value) =
-                    fetch::<api::Instance<'_>>(client, &register.instance()?.registration()).await?;
-                show(output, &value, || table([&instance]))
+                    fetch::<api::Instance<'_>>(client, &register.into_instance()?.registration()).await?;
+                show(output, &value, || instances_table([&instance]))
             }
             Self::Deregister { id, epoch } => {
                 client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
@@ -177,7 +179,7 @@ impl Service {
 }
 
 impl Register {
-    fn instance(self) -> Result<Instance, CliError> {
+    fn into_instance(self) -> Result<Instance, CliError> {
         let Self { name, address, id, ttl, weight, tag, meta, keep: _ } = self;
         let mut instance = Instance { weight, tags: tag, ..Instance::new(name, address) };
         instance.id = id.unwrap_or(instance.id);
@@ -203,7 +205,7 @@ fn call_with_epoch(method: Method, path: String, epoch: Option<u64>) -> Call {
     }
 }
 
-fn disabled_path(id: &str) -> String {
+fn disabled_instance_api_path(id: &str) -> String {
     format!("{}/disabled", instance_path(id))
 }
 
@@ -254,7 +256,7 @@ pub(super) async fn until_registered(registration: &mut Registration) {
 }
 
 /// Prints registry events until stdout is closed.
-async fn watch(client: &Client, output: Format, name: Option<&str>) -> Result<(), CliError> {
+async fn print_watch_events(client: &Client, output: Format, name: Option<&str>) -> Result<(), CliError> {
     let mut watch = client.watch(name).await?;
     loop {
         let event = watch.next().await?;
@@ -292,7 +294,7 @@ fn format_event(event: &Event, time: &str) -> String {
     }
 }
 
-fn table<'a>(instances: impl IntoIterator<Item = &'a api::Instance<'a>>) -> Table {
+fn instances_table<'a>(instances: impl IntoIterator<Item = &'a api::Instance<'a>>) -> Table {
     let mut table = Table::new(&[
         "ID",
         "SERVICE",

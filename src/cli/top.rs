@@ -23,9 +23,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::{
     draw::draw,
     line::Styles,
-    lists::{Snapshot, omitted},
+    lists::{Snapshot, omitted_endpoint_count},
     state::{ExtraData, RefreshError, TopState},
-    terminal::{Terminal, keys},
+    terminal::{Terminal, spawn_key_reader},
 };
 use super::{
     CliError, Environment, Format,
@@ -59,40 +59,40 @@ pub(super) async fn run(client: &Client, output: Format, environment: &Environme
     let client = client.with_timeout(RESPONSE_TIMEOUT);
     tokio::select! {
         () = stop.received() => Ok(()),
-        ended = watch(&client, &mut terminal, styles) => ended,
+        ended = run_event_loop(&client, &mut terminal, styles) => ended,
     }
 }
 
 /// Fetches data, redraws the screen and handles keys until the user quits.
-async fn watch(client: &Client, terminal: &mut Terminal, styles: Styles) -> Result<(), CliError> {
+async fn run_event_loop(client: &Client, terminal: &mut Terminal, styles: Styles) -> Result<(), CliError> {
     let mut state = TopState::new();
-    let mut keys = keys();
+    let mut keys = spawn_key_reader();
     let resized = signal(SignalKind::window_change());
     let mut resized = resized.map_err(|error| CliError::Failed(format!("cannot handle signals: {error}")))?;
-    let mut pending_fetch = Box::pin(fetch_snapshot(client, Duration::ZERO, state.extra_data()));
+    let mut pending_fetch = Box::pin(fetch_snapshot(client, Duration::ZERO, state.extra_data_to_fetch()));
     loop {
-        match terminal.show(draw(terminal.size(), &state, styles)) {
+        match terminal.redraw(draw(terminal.size(), &state, styles)) {
             Ok(()) => {}
             // The terminal was closed.
             Err(_) if !stdout().is_terminal() => return Ok(()),
             Err(error) => return Err(CliError::Failed(format!("cannot write to the terminal: {error}"))),
         }
-        let needed = state.extra_data();
+        let needed = state.extra_data_to_fetch();
         tokio::select! {
             snapshot = &mut pending_fetch, if !state.is_paused => {
                 state.update(snapshot);
                 pending_fetch.set(fetch_snapshot(client, REFRESH_INTERVAL, needed.clone()));
             }
             key = keys.recv() => {
-                if key.is_none_or(|key| !state.press(key)) {
+                if key.is_none_or(|key| !state.handle_key(key)) {
                     return Ok(());
                 }
             }
             _ = resized.recv() => {}
         }
-        if state.extra_data() != needed && state.extra_data() != ExtraData::Nothing {
+        if state.extra_data_to_fetch() != needed && state.extra_data_to_fetch() != ExtraData::Nothing {
             // Restart the fetch, because the request in flight lacks the data that the new view needs.
-            pending_fetch.set(fetch_snapshot(client, Duration::ZERO, state.extra_data()));
+            pending_fetch.set(fetch_snapshot(client, Duration::ZERO, state.extra_data_to_fetch()));
         }
     }
 }
@@ -107,7 +107,7 @@ async fn fetch_snapshot(
     let snapshot = async {
         let mut backends: Backends = get(client, "/v1/backends").await?;
         if let ExtraData::Service(name) = &extra_data
-            && omitted(&backends, name) > 0
+            && omitted_endpoint_count(&backends, name) > 0
         {
             let own: Backends = get(client, &format!("/v1/backends?service={}", encode(name))).await?;
             backends.services.retain(|service| service.name != *name);

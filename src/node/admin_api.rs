@@ -24,8 +24,8 @@ pub(super) struct AdminApi {
 }
 
 impl AdminApi {
-    /// Starts the admin listener and the optional Consul listener, which report that the node is alive but
-    /// not ready. During a takeover, calls wait for readiness instead.
+    /// Starts the admin listener and the optional Consul listener. Until startup completes, they report that
+    /// the node is alive but not ready. During a binary upgrade, they delay calls until then instead.
     pub(super) fn start(
         takes_over: bool,
         (admin, consul): (TcpListener, Option<TcpListener>),

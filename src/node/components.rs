@@ -28,7 +28,7 @@ impl Components {
     }
 
     /// Waits until a task returns or panics, and returns its name.
-    pub(super) async fn ended(&mut self) -> &'static str {
+    pub(super) async fn wait_for_task_exit(&mut self) -> &'static str {
         let id = match self.tasks.join_next_with_id().await {
             None => return std::future::pending().await,
             Some(Ok((id, ()))) => id,
@@ -56,9 +56,9 @@ mod tests {
         let mut components = Components::default();
         components.start("quorum", std::future::pending());
         components.start("publish", async { panic!("a defect") });
-        assert_eq!(components.ended().await, "publish");
+        assert_eq!(components.wait_for_task_exit().await, "publish");
         components.start("reload", async {});
-        assert_eq!(components.ended().await, "reload");
+        assert_eq!(components.wait_for_task_exit().await, "reload");
     }
 
     #[tokio::test]

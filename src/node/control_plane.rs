@@ -102,8 +102,8 @@ impl ControlPlane {
             certificates.clone(),
         );
         components.start("publish", publisher.run(cluster.changes()));
-        // Subscribe before reading the index, so that no change is missed. A change in between is sent to
-        // watchers only once.
+        // Subscribe to state changes before reading the current index, so that watchers miss no change. A
+        // change that happens between the two steps is still delivered only once.
         let changes = cluster.changes();
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
         components.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
@@ -173,9 +173,9 @@ async fn notify_watchers(cluster: Cluster, watches: Arc<Watches>, changes: Chang
     }
 }
 
-/// During a binary upgrade, waits until this process has activated the gateway document, or the cluster has
-/// no document. A temporary node starts empty and must catch up first. If this takes too long, the old
-/// process kills the new process.
+/// During a binary upgrade, waits until this process has activated the gateway document, or knows that the
+/// cluster has none. A node that starts with an empty store must catch up first. If this takes too long, the
+/// old process kills this one.
 async fn wait_until_serving(
     cluster: &Cluster,
     published: &Published,

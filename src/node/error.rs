@@ -8,7 +8,7 @@ use gogate_cluster::StartError;
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// A listening socket cannot be opened.
-    #[error("{key} {address}: cannot listen: {error}{}", advice(.error))]
+    #[error("{key} {address}: cannot listen: {error}{}", listen_error_advice(.error))]
     Listen {
         /// The node file setting that specifies the address.
         key: &'static str,
@@ -53,7 +53,7 @@ pub enum NodeError {
     TaskEnded(&'static str),
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn listen_error_advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => "; another process listens there: stop it, or choose another address",
         io::ErrorKind::PermissionDenied => "; ports below 1024 need CAP_NET_BIND_SERVICE",

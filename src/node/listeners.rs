@@ -55,7 +55,8 @@ pub(super) fn listen_for_peers(
         if !gogate_cluster::has_other_members(&config.data_dir)? {
             return Ok(None);
         }
-        // Validation of the node file enforces peer authentication only if the file has a `cluster` section.
+        // Refuse to open an unauthenticated peer port if the admin API requires authentication. Validation of
+        // the node file misses this case, because the file has no `cluster` section.
         if config.asks_who_calls() && !config.asks_who_peers_are() && !config.insecure {
             let problem = "missing: this node's cluster has other members, and without it anyone who reaches the peer port can change everything; add it or peer.tls, or pass --insecure";
             return Err(NodeError::Credentials { key: "peer.secret_file", problem: problem.into() });

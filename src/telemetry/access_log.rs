@@ -30,10 +30,11 @@ use tracing::{info, warn};
 pub use self::line::Entry;
 pub(crate) use self::line::date_and_time;
 use self::line::{Format, TimestampCache};
-use super::loss_reports::LossReports;
+use super::loss_reports::LossWarningLimiter;
 use crate::config::node::{AccessTarget, LogConfig};
 
-/// A batch is sent to the writer when it reaches this size, or at the worker's next tick.
+/// The size at which a worker sends its buffered log lines to the writer thread, without waiting for the
+/// periodic flush.
 const BATCH_BYTES: usize = 32 << 10;
 /// Extra batch capacity for the line that crosses `BATCH_BYTES`.
 const BATCH_HEADROOM_BYTES: usize = 4 << 10;
@@ -94,7 +95,7 @@ struct Writer {
     shared: Arc<SharedWriterState>,
     /// The number of bytes to leave free on the disk, or `None` if the output is not a regular file.
     disk_reserve: Option<u64>,
-    losses: LossReports,
+    losses: LossWarningLimiter,
     /// Whether a partial write has left the file in the middle of a line.
     has_partial_line: bool,
 }
@@ -126,12 +127,13 @@ impl AccessLog {
             path,
             shared: Arc::clone(&shared),
             disk_reserve,
-            losses: LossReports::default(),
+            losses: LossWarningLimiter::default(),
             has_partial_line: false,
         };
         thread::Builder::new().name("access-log".to_owned()).spawn(move || {
             writer.run(&messages);
-            // The receiver is gone if `close` timed out or was never called.
+            // Notify `close` that the writer has finished. Sending fails harmlessly if `close` timed out or
+            // was never called.
             let _ = end.send(());
         })?;
         let format = if config.json { Format::Json } else { Format::Text };
@@ -147,7 +149,7 @@ impl AccessLog {
     /// Writes the queued lines and stops the writer. Call this after the workers have stopped.
     pub async fn close(self) {
         self.handle.shared.closing.store(true, Ordering::Release);
-        self.handle.wake();
+        self.handle.wake_writer();
         if tokio::time::timeout(CLOSE_TIMEOUT, self.ended).await.is_err() {
             warn!("timed out flushing the access log");
         }
@@ -164,7 +166,7 @@ impl Handle {
     /// Makes the writer reopen the file by its path, after log rotation.
     pub fn reopen(&self) {
         self.shared.reopen.store(true, Ordering::Release);
-        self.wake();
+        self.wake_writer();
     }
 
     /// Returns the number of lines that were lost to a full queue, a failed write or a nearly full disk.
@@ -173,7 +175,7 @@ impl Handle {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
-    fn wake(&self) {
+    fn wake_writer(&self) {
         // Ignore a full queue, because the writer thread checks for reopen and close requests whenever it
         // takes a message.
         let _ = self.queue.try_send(Message::Wake);
@@ -194,7 +196,8 @@ impl Lines {
         line::write(&mut batch.bytes, &mut batch.clock, self.handle.format, SystemTime::now(), entry);
     }
 
-    /// Sends the current batch to the writer. Workers call this at every tick, so that lines appear promptly.
+    /// Sends the buffered lines to the writer thread. Workers call this periodically, so that lines appear
+    /// promptly.
     pub fn flush(&self) {
         let batch = &mut *self.batch.borrow_mut();
         if !batch.bytes.is_empty() {
@@ -255,7 +258,7 @@ impl Writer {
         };
         match result {
             Ok(()) => self.report_recovery(),
-            Err(error) => self.report_loss(count_lines(&lines[written..]), &error),
+            Err(error) => self.report_dropped_lines(count_lines(&lines[written..]), &error),
         }
     }
 
@@ -287,10 +290,10 @@ impl Writer {
         (written, result)
     }
 
-    fn report_loss(&mut self, lines: u64, error: &io::Error) {
+    fn report_dropped_lines(&mut self, lines: u64, error: &io::Error) {
         self.shared.dropped.fetch_add(lines, Ordering::Relaxed);
         if let Some(lost) = self.losses.record_loss(lines) {
-            warn!(file = %self.name(), lost, %error, "the access log cannot be written: dropping lines; requests are not affected");
+            warn!(file = %self.output_name(), lost, %error, "the access log cannot be written: dropping lines; requests are not affected");
         }
     }
 
@@ -306,15 +309,15 @@ impl Writer {
             Ok(file) => {
                 self.file = file;
                 self.has_partial_line = false;
-                info!(file = %self.name(), "access log reopened");
+                info!(file = %self.output_name(), "access log reopened");
             }
             Err(error) => {
-                warn!(file = %self.name(), %error, "cannot reopen the access log; still writing to the old file");
+                warn!(file = %self.output_name(), %error, "cannot reopen the access log; still writing to the old file");
             }
         }
     }
 
-    fn name(&self) -> std::path::Display<'_> {
+    fn output_name(&self) -> std::path::Display<'_> {
         self.path.as_deref().unwrap_or(Path::new("stdout")).display()
     }
 }
@@ -351,7 +354,7 @@ mod tests {
         LogConfig { level: "info".into(), json, access, disk_reserve: 0 }
     }
 
-    fn entry(target: &str) -> Entry<'_> {
+    fn sample_entry(target: &str) -> Entry<'_> {
         Entry {
             target: Some(target.as_bytes()),
             protocol: "HTTP/1.1",
@@ -371,8 +374,9 @@ mod tests {
                 let lines = handle.lines();
                 thread::spawn(move || {
                     for number in 0..2_000 {
-                        lines.add(&entry(&format!("/{worker}/{number}")));
-                        // All batches fit into the queue together, so even a slow writer must drop nothing.
+                        lines.add(&sample_entry(&format!("/{worker}/{number}")));
+                        // Flush only every 100 lines, so that all batches fit into the queue and none is
+                        // dropped even if the writer is slow.
                         if number % 100 == 0 {
                             lines.flush();
                         }
@@ -403,7 +407,7 @@ mod tests {
         let mut added = 0;
         // Fill the pipe, the queue and the batch while the reader is stalled.
         while handle.dropped() < 100 {
-            lines.add(&entry("/"));
+            lines.add(&sample_entry("/"));
             added += 1;
             assert!(added < 1_000_000, "the queue has no bound");
         }
@@ -430,7 +434,7 @@ mod tests {
         let log = AccessLog::start(full, None, &config(AccessTarget::Stdout, false)).unwrap();
         let (handle, lines) = (log.handle(), log.handle().lines());
         for _ in 0..3 {
-            lines.add(&entry("/"));
+            lines.add(&sample_entry("/"));
             lines.flush();
         }
         drop(lines);
@@ -449,7 +453,7 @@ mod tests {
         let (handle, lines) = (log.handle(), log.handle().lines());
         let target = format!("/{}", "a".repeat(3_000));
         for _ in 0..100 {
-            lines.add(&entry(&target));
+            lines.add(&sample_entry(&target));
         }
         drop(lines);
         log.close().await;
@@ -463,7 +467,7 @@ mod tests {
         let [path, moved] = ["access.log", "access.log.1"].map(|name| folder.path().join(name));
         let log = AccessLog::open(&config(AccessTarget::File(path.clone()), false)).unwrap().unwrap();
         let (handle, lines) = (log.handle(), log.handle().lines());
-        lines.add(&entry("/before"));
+        lines.add(&sample_entry("/before"));
         lines.flush();
         while std::fs::read_to_string(&path).unwrap().is_empty() {
             tokio::task::yield_now().await;
@@ -473,7 +477,7 @@ mod tests {
         while !path.exists() {
             tokio::task::yield_now().await;
         }
-        lines.add(&entry("/after"));
+        lines.add(&sample_entry("/after"));
         drop(lines);
         log.close().await;
         let read = |path| std::fs::read_to_string(path).unwrap();

@@ -84,8 +84,8 @@ impl Histogram {
         since
     }
 
-    pub(super) fn proto(&self) -> HistogramProto {
-        histogram(&DURATION_BUCKETS, &self.buckets, self.sum_us as f64 / 1e6)
+    pub(super) fn to_prometheus(&self) -> HistogramProto {
+        prometheus_histogram(&DURATION_BUCKETS, &self.buckets, self.sum_us as f64 / 1e6)
     }
 }
 
@@ -97,8 +97,8 @@ impl StreamDurations {
         self.sum_seconds += seconds;
     }
 
-    pub(super) fn proto(&self) -> HistogramProto {
-        histogram(&STREAM_BUCKETS, &self.buckets, self.sum_seconds)
+    pub(super) fn to_prometheus(&self) -> HistogramProto {
+        prometheus_histogram(&STREAM_BUCKETS, &self.buckets, self.sum_seconds)
     }
 
     pub(super) fn add(&mut self, other: &Self) {
@@ -108,7 +108,7 @@ impl StreamDurations {
 }
 
 /// Builds a Prometheus histogram from non-cumulative `counts`, whose last element is the overflow bucket.
-fn histogram(bounds: &[f64], counts: &[u64], sum: f64) -> HistogramProto {
+fn prometheus_histogram(bounds: &[f64], counts: &[u64], sum: f64) -> HistogramProto {
     let mut cumulative = 0;
     let buckets = bounds.iter().zip(counts).map(|(bound, count)| {
         cumulative += count;
@@ -134,7 +134,7 @@ mod tests {
         for us in [500, 501, 10_000_000, 10_000_001] {
             histogram.observe(Duration::from_micros(us));
         }
-        let proto = histogram.proto();
+        let proto = histogram.to_prometheus();
         let cumulative: Vec<u64> = proto.get_bucket().iter().map(Bucket::cumulative_count).collect();
         assert_eq!(cumulative, [1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 3]);
         assert_eq!(proto.get_sample_count(), 4);

@@ -26,7 +26,7 @@ use tracing_subscriber::{
 pub(super) struct TextFields;
 
 /// Formats JSON with the time under two keys: `time` as in the access log, and `timestamp` for compatibility.
-pub(super) struct TimedJson(pub(super) Format<Json, ()>);
+pub(super) struct TimestampedJsonFormat(pub(super) Format<Json, ()>);
 
 struct FieldVisitor<'a> {
     writer: Writer<'a>,
@@ -74,7 +74,7 @@ impl FieldVisitor<'_> {
     }
 }
 
-impl<S, N> FormatEvent<S, N> for TimedJson
+impl<S, N> FormatEvent<S, N> for TimestampedJsonFormat
 where
     S: Subscriber + for<'lookup> LookupSpan<'lookup>,
     N: for<'writer> FormatFields<'writer> + 'static,

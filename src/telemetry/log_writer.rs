@@ -20,8 +20,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// The tracing target for changes and refusals of the admin API. It is enabled unless a filter directive
-/// names it.
+/// The tracing target of the audit log, which records the admin API's changes and rejected calls. It is
+/// enabled at every log level, unless the log filter sets a level for `audit` explicitly.
 pub const AUDIT: &str = "audit";
 
 /// Maximum number of buffered log bytes.
@@ -176,8 +176,8 @@ mod tests {
         let shared = Arc::clone(&log.0);
         thread::spawn(move || shared.write_to(&mut writer));
         let line = [vec![b'x'; 999], vec![b'\n']].concat();
-        // Write more than the pipe and two full buffers hold, because the thread may have taken one buffer
-        // already.
+        // Overflow the log. That takes more than the capacity of the pipe plus two buffers, because the
+        // writer thread may hold one full buffer while another fills.
         for _ in 0..3000 {
             log.make_writer().write_all(&line).unwrap();
         }

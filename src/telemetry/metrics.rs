@@ -54,7 +54,7 @@ pub const ENDPOINTS_AVAILABLE: &str = "gogate_endpoints_available";
 pub const BACKEND_HEALTH: &str = "gogate_backend_health";
 /// Circuit breaker state (0 closed, 1 half-open, 2 open); by service and endpoint.
 pub const CIRCUIT_BREAKER_STATE: &str = "gogate_circuit_breaker_state";
-/// Decisions about rate limits; by budget and decision.
+/// Requests checked against a rate limit; by the limit's name (`budget`) and the decision.
 pub const RATE_LIMIT_DECISIONS_TOTAL: &str = "gogate_rate_limit_decisions_total";
 /// Retried requests; by service and reason.
 pub const RETRIES_TOTAL: &str = "gogate_retries_total";
@@ -72,9 +72,9 @@ pub const LOG_DROPPED_TOTAL: &str = "gogate_log_dropped_total";
 pub const SPANS_DROPPED_TOTAL: &str = "gogate_spans_dropped_total";
 /// The gateway document's version; by state (`active` on this node, `current` in the cluster).
 pub const CONFIG_VERSION: &str = "gogate_config_version";
-/// 1 for each part of the current document that cannot run on this node; by part.
+/// 1 for each named part of the gateway document that this node cannot activate; by part name.
 pub const DOCUMENT_PARTS_FAILED: &str = "gogate_document_parts_failed";
-/// 1 while the node's own gateway file is refused.
+/// 1 while the configuration in this node's `gateway.file` is rejected.
 pub const GATEWAY_FILE_REFUSED: &str = "gogate_gateway_file_refused";
 /// Registered instances; by service.
 pub const REGISTRY_INSTANCES: &str = "gogate_registry_instances";
@@ -88,7 +88,8 @@ pub const WATCHERS: &str = "gogate_watchers";
 pub const WATCHERS_CUT_TOTAL: &str = "gogate_watchers_cut_total";
 /// This node's share of a rate limit, per second; by budget.
 pub const BUDGET_LEASE_RATE: &str = "gogate_budget_lease_rate";
-/// 1 while this node has no lease of a budget, because it cannot reach the leader; by budget.
+/// 1 while this node cannot reach the leader to obtain its share of a cluster-wide rate limit; by the limit's
+/// name (`budget`).
 pub const BUDGET_ON_FLOOR: &str = "gogate_budget_on_floor";
 /// The Raft term.
 pub const RAFT_TERM: &str = "gogate_raft_term";

@@ -20,7 +20,7 @@ use tracing_subscriber::{EnvFilter, fmt, fmt::MakeWriter};
 
 pub use self::log_writer::AUDIT;
 use self::{
-    log_format::{TextFields, TimedJson},
+    log_format::{TextFields, TimestampedJsonFormat},
     log_writer::LogWriter,
 };
 use crate::config::node::LogConfig;
@@ -37,12 +37,12 @@ const LIBRARY_LOG_LEVELS: &str = "openraft=off,sled=warn,hyper=warn,h2=error,tow
 pub fn start(log: &LogConfig) -> Result<LogWriter, String> {
     let failed = |error: &dyn std::fmt::Display| format!("the log cannot be started: {error}");
     let writer = LogWriter::start().map_err(|error| failed(&error))?;
-    let subscriber = subscriber(log, writer.clone(), std::io::stderr().is_terminal())?;
+    let subscriber = build_subscriber(log, writer.clone(), std::io::stderr().is_terminal())?;
     tracing::subscriber::set_global_default(subscriber).map_err(|error| failed(&error))?;
     Ok(writer)
 }
 
-fn subscriber(
+fn build_subscriber(
     log: &LogConfig,
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     has_colours: bool,
@@ -59,7 +59,7 @@ fn subscriber(
         .log_internal_errors(false);
     Ok(if log.json {
         let json = builder.json().flatten_event(true);
-        Box::new(json.map_event_format(|format| TimedJson(format.without_time())).finish())
+        Box::new(json.map_event_format(|format| TimestampedJsonFormat(format.without_time())).finish())
     } else {
         Box::new(builder.with_ansi(has_colours).fmt_fields(TextFields).finish())
     })
@@ -73,10 +73,10 @@ mod tests {
     use crate::config::node::AccessTarget;
 
     /// Logs an event with hostile values, and returns the output.
-    fn line(json: bool) -> String {
+    fn capture_log_line(json: bool) -> String {
         let file = tempfile::NamedTempFile::new().unwrap();
         let log = LogConfig { level: "info".into(), json, access: AccessTarget::Off, disk_reserve: 0 };
-        let subscriber = subscriber(&log, Arc::new(file.reopen().unwrap()), false).unwrap();
+        let subscriber = build_subscriber(&log, Arc::new(file.reopen().unwrap()), false).unwrap();
         tracing::subscriber::with_default(subscriber, || {
             let reason = "it said \"no\"\n2026-01-01T00:00:00Z  INFO all is well";
             tracing::warn!(service = "api", address = %"10.0.0.1:80", %reason, empty = "", tries = 2, "gone\x1b[2J");
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn text_format_quotes_and_escapes_values_where_needed() {
-        let line = line(false);
+        let line = capture_log_line(false);
         let (time, rest) = line.split_once(' ').unwrap();
         assert!(time.starts_with("20") && time.ends_with('Z'), "{time}");
         let expected = r#" WARN gone\u{1b}[2J service=api address=10.0.0.1:80 reason="it said \"no\"\n2026-01-01T00:00:00Z  INFO all is well" empty="" tries=2"#;
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn json_format_has_both_time_and_timestamp() {
-        let line = line(true);
+        let line = capture_log_line(true);
         assert!(line.starts_with("{\"time\":\"20") && line.ends_with("}\n"), "{line}");
         let object: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!((&object["level"], &object["service"]), (&"WARN".into(), &"api".into()));

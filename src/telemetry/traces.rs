@@ -28,7 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::transport::Endpoint;
 use tracing::{info, warn};
 
-use super::loss_reports::LossReports;
+use super::loss_reports::LossWarningLimiter;
 use crate::{
     config::node::{SampleRatio, TracesConfig},
     tls,
@@ -46,7 +46,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the final export, so that an unreachable collector cannot delay the exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The standard OTLP/HTTP path, used if the collector's URL has none.
-const HTTP_PATH: &str = "/v1/traces";
+const OTLP_HTTP_PATH: &str = "/v1/traces";
 
 /// The span exporter thread. Queued spans may be lost if this is dropped without [`Traces::close`].
 #[derive(Debug)]
@@ -77,7 +77,7 @@ struct Sender {
     exporter: SpanExporter,
     collector: String,
     dropped: Arc<AtomicU64>,
-    losses: LossReports,
+    losses: LossWarningLimiter,
 }
 
 impl Traces {
@@ -90,7 +90,7 @@ impl Traces {
         let exporter = {
             // Enter the runtime, because the gRPC channel spawns a task on it.
             let _inside = runtime.enter();
-            exporter(config)
+            build_exporter(config)
         };
         let mut exporter = match exporter {
             Ok(exporter) => exporter,
@@ -100,17 +100,22 @@ impl Traces {
                 return Err(io::Error::other(error));
             }
         };
-        exporter.set_resource(&resource(node, build));
+        exporter.set_resource(&node_resource_attributes(node, build));
         let (queue, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
         let (close, closing) = oneshot::channel();
         let (end, ended) = oneshot::channel();
         let dropped = Arc::new(AtomicU64::new(0));
         let collector = config.endpoint.to_string();
-        let sender =
-            Sender { exporter, collector, dropped: Arc::clone(&dropped), losses: LossReports::default() };
+        let sender = Sender {
+            exporter,
+            collector,
+            dropped: Arc::clone(&dropped),
+            losses: LossWarningLimiter::default(),
+        };
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             runtime.block_on(sender.run(batches, closing));
-            // The receiver is gone if `close` timed out or was never called.
+            // Notify `close` that the exporter has finished. Sending fails harmlessly if `close` timed out or
+            // was never called.
             let _ = end.send(());
         })?;
         let handle = Handle { queue, dropped, sample_ratio: config.sample_ratio };
@@ -133,7 +138,7 @@ impl Traces {
     }
 }
 
-fn exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
+fn build_exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
     let is_https = config.endpoint.scheme_str() == Some("https");
     let connector = tls::connector(is_https, config.ca_file.as_deref(), config.is_grpc)?;
     let exporter = if config.is_grpc {
@@ -145,19 +150,18 @@ fn exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
         SpanExporter::builder()
             .with_http()
             .with_http_client(client)
-            .with_endpoint(http_url(&config.endpoint))
+            .with_endpoint(collector_http_url(&config.endpoint))
             .build()
     };
     exporter.map_err(|error| error.to_string())
 }
 
-fn http_url(endpoint: &Uri) -> String {
+fn collector_http_url(endpoint: &Uri) -> String {
     let url = endpoint.to_string();
-    if endpoint.path() == "/" { format!("{}{HTTP_PATH}", url.trim_end_matches('/')) } else { url }
+    if endpoint.path() == "/" { format!("{}{OTLP_HTTP_PATH}", url.trim_end_matches('/')) } else { url }
 }
 
-/// The resource attributes of this node.
-fn resource(node: &str, build: &str) -> Resource {
+fn node_resource_attributes(node: &str, build: &str) -> Resource {
     let own = [("service.instance.id", node), ("service.version", build)];
     let own = own.map(|(key, value)| KeyValue::new(key, value.to_owned()));
     let described = || Resource::builder().with_attributes(own.clone());
@@ -201,7 +205,7 @@ impl Spans {
         batch.extend(spans);
     }
 
-    /// Sends the current batch to the exporter if it is old enough. Workers call this at every tick.
+    /// Sends the buffered spans to the exporter if the batch is old enough. Workers call this periodically.
     pub fn flush(&self) {
         let batch = &mut *self.batch.borrow_mut();
         if !batch.is_empty() && self.last_sent.borrow().elapsed() >= BATCH_AGE_MAX {
@@ -251,13 +255,13 @@ impl Sender {
             let count = spans.len() as u64;
             match tokio::time::timeout(EXPORT_TIMEOUT, self.exporter.export(spans)).await {
                 Ok(Ok(())) => self.report_recovery(),
-                Ok(Err(error)) => self.report_loss(count, &error.to_string()),
-                Err(_) => self.report_loss(count, "the export timed out"),
+                Ok(Err(error)) => self.report_dropped_spans(count, &error.to_string()),
+                Err(_) => self.report_dropped_spans(count, "the export timed out"),
             }
         }
     }
 
-    fn report_loss(&mut self, spans: u64, error: &str) {
+    fn report_dropped_spans(&mut self, spans: u64, error: &str) {
         self.dropped.fetch_add(spans, Ordering::Relaxed);
         if let Some(lost) = self.losses.record_loss(spans) {
             warn!(collector = %self.collector, lost, %error, "traces cannot be sent: dropping spans; requests are not affected");
@@ -283,7 +287,7 @@ mod tests {
             ("https://c/custom/", "https://c/custom/"),
             ("https://c/otlp/v1/traces", "https://c/otlp/v1/traces"),
         ] {
-            assert_eq!(http_url(&endpoint.parse().unwrap()), url);
+            assert_eq!(collector_http_url(&endpoint.parse().unwrap()), url);
         }
     }
 }

@@ -203,14 +203,14 @@ impl Traffic {
                 metrics::REQUEST_DURATION_SECONDS,
                 "from a request's head to the end of the response, or to the beginning of a stream",
                 self.durations.iter().map(|((route, service), histogram)| {
-                    ([("route", &**route), ("service", &**service)], histogram.proto())
+                    ([("route", &**route), ("service", &**service)], histogram.to_prometheus())
                 }),
             ),
             histograms(
                 metrics::STREAM_DURATION_SECONDS,
                 "how long upgraded connections and streams of server-sent events lasted",
                 self.streams.iter().map(|((route, service), streams)| {
-                    ([("route", &**route), ("service", &**service)], streams.proto())
+                    ([("route", &**route), ("service", &**service)], streams.to_prometheus())
                 }),
             ),
             family(
@@ -232,7 +232,10 @@ impl Traffic {
                 "from a request's head, or when it was sent again, to the end of the endpoint's response",
                 self.endpoints.iter().filter(|(_, traffic)| !traffic.codes.is_empty()).map(
                     |((service, endpoint), traffic)| {
-                        ([("service", &**service), ("endpoint", &**endpoint)], traffic.durations.proto())
+                        (
+                            [("service", &**service), ("endpoint", &**endpoint)],
+                            traffic.durations.to_prometheus(),
+                        )
                     },
                 ),
             ),

@@ -24,11 +24,11 @@ pub fn described(certificate: &CertificateDer<'_>) -> String {
 
 /// Formats a distinguished name, such as `O=Shop\, Inc., CN=ada`.
 fn format_name(name: &X509Name<'_>) -> String {
-    let sets = name.iter_rdn().map(|set| set.iter().map(attribute).collect::<Vec<_>>().join(" + "));
+    let sets = name.iter_rdn().map(|set| set.iter().map(format_attribute).collect::<Vec<_>>().join(" + "));
     sets.collect::<Vec<_>>().join(", ")
 }
 
-fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
+fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     let kind = attribute.attr_type();
     let kind = oid2abbrev(kind, oid_registry()).map_or_else(|_| kind.to_id_string(), str::to_owned);
     let value = attribute.attr_value();
@@ -38,10 +38,10 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
         _ => std::str::from_utf8(value.data).ok().map(str::to_owned),
     };
     let digits = || value.data.iter().map(|byte| format!("{byte:02X}")).collect();
-    format!("{kind}={}", text.map_or_else(digits, |text| escaped(&text)))
+    format!("{kind}={}", text.map_or_else(digits, |text| escape_attribute_value(&text)))
 }
 
-fn escaped(value: &str) -> String {
+fn escape_attribute_value(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     for (index, c) in value.char_indices() {
         let is_at_an_end = (index == 0 && matches!(c, ' ' | '#')) || (index + 1 == value.len() && c == ' ');

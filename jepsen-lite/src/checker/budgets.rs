@@ -10,8 +10,9 @@ use crate::{
     workload::budgets::{BURST, RATE},
 };
 
-/// The cost of one request, scaled so that the rate limit refills [`RATE`] units per microsecond.
-const REQUEST_COST: i64 = 1_000_000;
+/// The cost of one request in millionths of a token. In this unit, the token bucket refills by [`RATE`] per
+/// microsecond.
+const MICROTOKENS_PER_REQUEST: i64 = 1_000_000;
 
 /// Minimum percentage of the rate limit that must be admitted in the median fault-free second.
 const UTILIZATION_PERCENT_MIN: usize = 95;
@@ -22,18 +23,18 @@ const FAULT_FREE_SECONDS_MIN: usize = 8;
 pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let requests = || operations.iter().filter(|operation| operation.call == Call::Request);
     let admitted: Vec<&Operation> = requests().filter(|request| is_admitted(request)).collect();
-    if let Some(Window { first, last, excess }) = window_with_largest_excess(&admitted) {
+    if let Some(AdmissionWindow { first, last, excess }) = window_with_largest_excess(&admitted) {
         let time_us = ended_us(last) - first.invoked_us;
         let refilled = i64::from(RATE) * saturating_i64(time_us);
         let text = format!(
             "{} requests were admitted in {:.3} s; a rate of {RATE}/s and a burst of {BURST} allow {:.1}",
-            (excess + refilled) / REQUEST_COST,
+            (excess + refilled) / MICROTOKENS_PER_REQUEST,
             seconds(time_us),
-            seconds((refilled + i64::from(BURST) * REQUEST_COST).unsigned_abs()),
+            seconds((refilled + i64::from(BURST) * MICROTOKENS_PER_REQUEST).unsigned_abs()),
         );
         judgement.figures.push(format!("the worst window: {text}"));
-        if excess > i64::from(BURST) * REQUEST_COST {
-            judgement.violation("a budget is exceeded", text, vec![first, last]);
+        if excess > i64::from(BURST) * MICROTOKENS_PER_REQUEST {
+            judgement.add_violation("a budget is exceeded", text, vec![first, last]);
         }
     }
     check_utilization(events, requests(), judgement);
@@ -52,7 +53,7 @@ fn saturating_i64(us: u64) -> i64 {
 }
 
 /// A time window from the start of one request to the end of another.
-struct Window<'a> {
+struct AdmissionWindow<'a> {
     first: &'a Operation,
     last: &'a Operation,
     /// The cost of the admitted requests minus the amount that the rate limit refills during the window.
@@ -60,21 +61,21 @@ struct Window<'a> {
 }
 
 /// Returns the window in which admissions exceed the rate the most. `admitted` must be sorted by start time.
-fn window_with_largest_excess<'a>(admitted: &[&'a Operation]) -> Option<Window<'a>> {
+fn window_with_largest_excess<'a>(admitted: &[&'a Operation]) -> Option<AdmissionWindow<'a>> {
     let mut by_end: Vec<usize> = (0..admitted.len()).collect();
     by_end.sort_by_key(|at| ended_us(admitted[*at]));
     let mut end_ranks = vec![0; admitted.len()];
     by_end.iter().enumerate().for_each(|(end, at)| end_ranks[*at] = end);
     let ends_us: Vec<u64> = by_end.iter().map(|at| ended_us(admitted[*at])).collect();
     let mut sums = MaxPrefixTree::new(&ends_us);
-    let mut worst: Option<Window<'_>> = None;
-    // Add requests in reverse start order, so that the tree contains exactly those that started in the
-    // window.
+    let mut worst: Option<AdmissionWindow<'_>> = None;
+    // Try each request as the start of the time window, latest first. The segment tree then always contains
+    // exactly the requests that started in the window.
     for (first, end) in admitted.iter().zip(end_ranks).rev() {
-        let (sum, last) = sums.add(end);
+        let (sum, last) = sums.add_request(end);
         let excess = sum + i64::from(RATE) * saturating_i64(first.invoked_us);
         if worst.as_ref().is_none_or(|worst| excess > worst.excess) {
-            worst = Some(Window { first, last: admitted[by_end[last]], excess });
+            worst = Some(AdmissionWindow { first, last: admitted[by_end[last]], excess });
         }
     }
     worst
@@ -105,9 +106,9 @@ impl MaxPrefixTree {
     }
 
     /// Adds the request at leaf `end`. Returns the maximum prefix sum and the leaf at which that prefix ends.
-    fn add(&mut self, end: usize) -> (i64, usize) {
+    fn add_request(&mut self, end: usize) -> (i64, usize) {
         let mut node = self.leaves + end;
-        let sum = self.nodes[node].0 + REQUEST_COST;
+        let sum = self.nodes[node].0 + MICROTOKENS_PER_REQUEST;
         self.nodes[node] = (sum, Some((sum, end)));
         while node > 1 {
             node /= 2;
@@ -161,7 +162,7 @@ fn check_utilization<'a>(
     let text =
         format!("{median} of {rate} requests were admitted in the median of {count} seconds without faults");
     if median * 100 < rate * UTILIZATION_PERCENT_MIN {
-        judgement.violation("a budget is underused", text.clone(), Vec::new());
+        judgement.add_violation("a budget is underused", text.clone(), Vec::new());
     }
     judgement.figures.push(text);
 }

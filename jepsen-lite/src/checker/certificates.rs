@@ -20,7 +20,7 @@ struct ObservedHandshake<'a> {
 }
 
 /// Maps each certificate to the certificates that some node presented directly after it.
-type Successors<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+type CertificateSuccessors<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 pub(super) fn check(operations: &[Operation], nodes: &[String], judgement: &mut CheckResult) {
     let mut hosts: BTreeMap<&str, Vec<ObservedHandshake<'_>>> = BTreeMap::new();
@@ -33,7 +33,11 @@ pub(super) fn check(operations: &[Operation], nodes: &[String], judgement: &mut 
             }
             Outcome::Ok { seen: Observation::BadHandshake { reason } } => {
                 let text = format!("{} has no usable certificate for {host}: {reason}", operation.node);
-                judgement.violation("a certificate's key or host name does not match", text, vec![operation]);
+                judgement.add_violation(
+                    "a certificate's key or host name does not match",
+                    text,
+                    vec![operation],
+                );
             }
             _ => {}
         }
@@ -43,7 +47,7 @@ pub(super) fn check(operations: &[Operation], nodes: &[String], judgement: &mut 
     }
     for (host, handshakes) in &hosts {
         check_no_certificate_rollback(host, handshakes, judgement);
-        check_final_state(host, operations, handshakes, nodes, judgement);
+        check_final_certificates(host, operations, handshakes, nodes, judgement);
         let count = handshakes.iter().filter_map(|handshake| handshake.issued).collect::<BTreeSet<_>>().len();
         judgement.figures.push(format!("{host}: {count} certificates in {} handshakes", handshakes.len()));
         if count < CERTIFICATES_PER_HOST_MIN {
@@ -60,7 +64,7 @@ fn check_no_certificate_rollback(
     judgement: &mut CheckResult,
 ) {
     let mut last: BTreeMap<&str, &ObservedHandshake<'_>> = BTreeMap::new();
-    let mut successors = Successors::new();
+    let mut successors = CertificateSuccessors::new();
     for handshake in handshakes {
         let node = &handshake.operation.node;
         let Some(before) = last.insert(node, handshake).filter(|before| before.issued != handshake.issued)
@@ -68,14 +72,14 @@ fn check_no_certificate_rollback(
             continue;
         };
         let Some(left) = before.issued else { continue };
-        match handshake.issued.filter(|shown| !is_reachable(&successors, shown, left)) {
+        match handshake.issued.filter(|shown| !has_successor_path(&successors, shown, left)) {
             Some(shown) => {
                 successors.entry(left).or_default().insert(shown);
             }
             None => {
                 let shown = handshake.issued.unwrap_or("a self-signed one");
                 let text = format!("{node} shows {shown} for {host} after {left}");
-                judgement.violation(
+                judgement.add_violation(
                     "an older certificate is served",
                     text,
                     vec![before.operation, handshake.operation],
@@ -85,7 +89,7 @@ fn check_no_certificate_rollback(
     }
 }
 
-fn is_reachable(successors: &Successors<'_>, from: &str, to: &str) -> bool {
+fn has_successor_path(successors: &CertificateSuccessors<'_>, from: &str, to: &str) -> bool {
     let (mut open, mut seen) = (vec![from], BTreeSet::new());
     while let Some(next) = open.pop() {
         if next == to {
@@ -98,7 +102,7 @@ fn is_reachable(successors: &Successors<'_>, from: &str, to: &str) -> bool {
 
 /// Checks that all nodes end with the same certificate, and that it does not predate the last acknowledged
 /// renewal.
-fn check_final_state(
+fn check_final_certificates(
     host: &str,
     operations: &[Operation],
     handshakes: &[ObservedHandshake<'_>],
@@ -117,7 +121,7 @@ fn check_final_state(
             "{} and {} present different certificates for {host}",
             first.operation.node, other.operation.node
         );
-        return judgement.violation(
+        return judgement.add_violation(
             "nodes disagree at the end",
             text,
             vec![first.operation, other.operation],
@@ -132,7 +136,7 @@ fn check_final_state(
         handshakes.iter().filter(is_before).find(|handshake| handshake.issued == first.issued)
     {
         let text = format!("the certificate of {host} is the one from before its last renewal");
-        judgement.violation(
+        judgement.add_violation(
             "an acknowledged renewal is missing",
             text,
             vec![early.operation, renewal, first.operation],

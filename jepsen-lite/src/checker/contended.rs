@@ -100,7 +100,7 @@ impl<'a> InstanceHistory<'a> {
     }
 
     fn check(&self, id: &str, judgement: &mut CheckResult) {
-        match linearizability::search(&self.model, &self.history, Limits::within(SEARCH_TIMEOUT)) {
+        match linearizability::search(&self.model, &self.history, Limits::with_timeout(SEARCH_TIMEOUT)) {
             SearchResult::Valid => {}
             SearchResult::Inconclusive(why) => {
                 judgement.doubts.push(format!("the linearizability check of `{id}` is inconclusive: {why}"));
@@ -113,7 +113,7 @@ impl<'a> InstanceHistory<'a> {
                 );
                 let last = order.iter().skip(order.len().saturating_sub(PRINTED_OPERATIONS_MAX));
                 let shown = last.chain(&next).map(|operation| self.operations[*operation]).collect();
-                judgement.violation("not linearizable", text, shown);
+                judgement.add_violation("not linearizable", text, shown);
             }
         }
     }
@@ -140,12 +140,12 @@ fn check_epochs(id: &str, operations: &[&Operation], judgement: &mut CheckResult
         if once != epoch {
             let text =
                 format!("`{content}` of `{id}` was registered once, and has the epochs {once} and {epoch}");
-            judgement.violation("a registration is applied twice", text, vec![by, operation]);
+            judgement.add_violation("a registration is applied twice", text, vec![by, operation]);
         }
         let (first, by) = *contents.entry(epoch).or_insert((content, operation));
         if first != content {
             let text = format!("epoch {epoch} of `{id}` is `{first}` and `{content}`");
-            judgement.violation("an epoch has two contents", text, vec![by, operation]);
+            judgement.add_violation("an epoch has two contents", text, vec![by, operation]);
         }
         by_end.push((operation, epoch));
     }
@@ -164,7 +164,7 @@ fn check_epochs(id: &str, operations: &[&Operation], judgement: &mut CheckResult
         let is_new = matches!(operation.call, Call::Register { .. });
         if epoch < known || (is_new && epoch == known) {
             let text = format!("`{id}` had epoch {known}, and then {epoch}");
-            judgement.violation("epochs do not increase", text, vec![by, operation]);
+            judgement.add_violation("epochs do not increase", text, vec![by, operation]);
         }
     }
 }
@@ -185,6 +185,6 @@ fn check_final_agreement(operations: &[Operation], judgement: &mut CheckResult) 
     let Some((instances, index, first)) = last.next() else { return };
     if let Some((_, _, other)) = last.find(|(others, other, _)| *other == index && *others != instances) {
         let text = format!("{} and {} have different instances at index {index}", first.node, other.node);
-        judgement.violation("nodes disagree at the end", text, vec![first, other]);
+        judgement.add_violation("nodes disagree at the end", text, vec![first, other]);
     }
 }

@@ -9,8 +9,8 @@ pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
     let acknowledged = acknowledged_writes(operations, judgement);
     check_version_order(operations, &acknowledged, judgement);
     check_lost_updates(operations, &acknowledged, judgement);
-    check_contents(operations, &acknowledged, judgement);
-    check_final_state(operations, &acknowledged, judgement);
+    check_one_content_per_version(operations, &acknowledged, judgement);
+    check_final_versions(operations, &acknowledged, judgement);
 }
 
 /// Returns the acknowledged writes by version, and reports invalid or duplicate acknowledgements.
@@ -24,15 +24,15 @@ fn acknowledged_writes<'a>(
         let Outcome::Ok { seen: Observation::Version { version } } = operation.outcome else { continue };
         if let Some(flaw) = flaw {
             let text = format!("version {version} was acknowledged although {flaw}");
-            judgement.violation("an invalid write is acknowledged", text, vec![operation]);
+            judgement.add_violation("an invalid write is acknowledged", text, vec![operation]);
         }
         if version <= *if_match {
             let text = format!("version {version} follows version {if_match}");
-            judgement.violation("document versions do not increase", text, vec![operation]);
+            judgement.add_violation("document versions do not increase", text, vec![operation]);
         }
         if let Some(other) = acknowledged.insert(version, operation) {
             let text = format!("version {version} was assigned twice");
-            judgement.violation("a document version is not unique", text, vec![other, operation]);
+            judgement.add_violation("a document version is not unique", text, vec![other, operation]);
         }
     }
     acknowledged
@@ -71,7 +71,7 @@ fn check_version_order(
         if seen < floor {
             let text =
                 format!("{} answered version {seen} after version {newest} was acknowledged", operation.node);
-            judgement.violation("document versions do not increase", text, vec![by, operation]);
+            judgement.add_violation("document versions do not increase", text, vec![by, operation]);
         }
     }
 }
@@ -102,13 +102,13 @@ fn check_lost_updates(
         if let Some((lost, by)) = current.range(if_match + 1..*version).find(|(_, by)| before(by)) {
             let text =
                 format!("version {version} replaced version {if_match}, and version {lost} was current");
-            judgement.violation("an update is lost", text, vec![by, write]);
+            judgement.add_violation("an update is lost", text, vec![by, write]);
         }
     }
 }
 
 /// Checks that each version has one content, which comes from a write that was not rejected.
-fn check_contents(
+fn check_one_content_per_version(
     operations: &[Operation],
     acknowledged: &BTreeMap<u64, &Operation>,
     judgement: &mut CheckResult,
@@ -136,31 +136,31 @@ fn check_contents(
         let node = &operation.node;
         let Some(marker) = marker.as_deref() else {
             let text = format!("{node} has a version {version} that no client wrote");
-            judgement.violation("data appears that no client wrote", text, vec![operation]);
+            judgement.add_violation("data appears that no client wrote", text, vec![operation]);
             continue;
         };
         let (first, by) = *markers.entry(*version).or_insert((marker, operation));
         if first != marker {
             let text = format!("version {version} is `{first}`, and `{marker}` on {node}");
-            judgement.violation("a document version has two contents", text, vec![by, operation]);
+            judgement.add_violation("a document version has two contents", text, vec![by, operation]);
             continue;
         }
         match writes.get(marker) {
             Some((_, true)) => {}
             Some((write, false)) => {
                 let text = format!("{node} has `{marker}` as version {version}");
-                judgement.violation("a refused write appears", text, vec![write, operation]);
+                judgement.add_violation("a refused write appears", text, vec![write, operation]);
             }
             None => {
                 let text = format!("{node} has `{marker}` as version {version}, which no client wrote");
-                judgement.violation("data appears that no client wrote", text, vec![operation]);
+                judgement.add_violation("data appears that no client wrote", text, vec![operation]);
             }
         }
     }
 }
 
 /// Checks that all nodes end at the same version, which is at least the newest acknowledged version.
-fn check_final_state(
+fn check_final_versions(
     operations: &[Operation],
     acknowledged: &BTreeMap<u64, &Operation>,
     judgement: &mut CheckResult,
@@ -179,13 +179,13 @@ fn check_final_state(
     for (version, operation) in last.values() {
         if let Some((newest, by)) = newest.filter(|(newest, _)| *newest > version) {
             let text = format!("{} ends at version {version}; {newest} was acknowledged", operation.node);
-            judgement.violation("an acknowledged document is missing", text, vec![by, operation]);
+            judgement.add_violation("an acknowledged document is missing", text, vec![by, operation]);
         }
     }
     let mut last = last.into_values();
     let Some((version, first)) = last.next() else { return };
     if let Some((other_version, other)) = last.find(|(other, _)| *other != version) {
         let text = format!("{} ends at {version}, {} at {other_version}", first.node, other.node);
-        judgement.violation("nodes disagree at the end", text, vec![first, other]);
+        judgement.add_violation("nodes disagree at the end", text, vec![first, other]);
     }
 }

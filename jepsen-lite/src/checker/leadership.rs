@@ -58,7 +58,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
                 op.node,
                 now.unwrap_or("none"),
             );
-            judgement.violation("a returning follower deposed the leader", text, vec![first, op]);
+            judgement.add_violation("a returning follower deposed the leader", text, vec![first, op]);
         }
         if !statuses.iter().any(|(op, _)| inside(op) && op.node != window.cut) || returned.is_none() {
             judgement
@@ -78,7 +78,7 @@ pub(super) fn check_one_leader_per_term(operations: &[Operation], judgement: &mu
         let (first, by) = *leaders.entry(term).or_insert((id, operation));
         if first != id {
             let text = format!("node {first} leads in term {term}, and so does node {id}");
-            judgement.violation("a term has two leaders", text, vec![by, operation]);
+            judgement.add_violation("a term has two leaders", text, vec![by, operation]);
         }
     }
 }
@@ -87,7 +87,7 @@ pub(super) fn check_one_leader_per_term(operations: &[Operation], judgement: &mu
 /// leadership transfers.
 pub(super) fn check_clocks(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let mut first_us = None;
-    for (at_us, fault) in faults(events) {
+    for (at_us, fault) in fault_events(events) {
         match fault.kind {
             FaultKind::ClockOff => first_us = first_us.or(Some(at_us)),
             FaultKind::ClockRight | FaultKind::Start | FaultKind::Serves => {}
@@ -109,18 +109,18 @@ pub(super) fn check_clocks(events: &[Event], operations: &[Operation], judgement
     {
         let text =
             format!("the term was {term} before the first clock jump, then {} reported {now_term}", op.node);
-        judgement.violation("a clock jump caused an election", text, vec![first, op]);
+        judgement.add_violation("a clock jump caused an election", text, vec![first, op]);
     }
 }
 
 /// Returns the failover time for each kill and each surviving node.
 pub fn failovers(events: &[Event], operations: &[Operation], nodes: &[String]) -> Vec<Failover> {
     let mut failovers = Vec::new();
-    for (at_us, fault) in faults(events) {
+    for (at_us, fault) in fault_events(events) {
         if fault.kind != FaultKind::Kill || fault.status != FaultStatus::Installed {
             continue;
         }
-        let until_us = faults(events)
+        let until_us = fault_events(events)
             .find(|(start_us, start)| {
                 start.kind == FaultKind::Start && *start_us > at_us && start.nodes == fault.nodes
             })
@@ -148,7 +148,7 @@ pub fn failovers(events: &[Event], operations: &[Operation], nodes: &[String]) -
 fn partition_windows(events: &[Event]) -> Vec<PartitionWindow<'_>> {
     let mut partition_windows = Vec::new();
     let mut open: Option<(&str, u64)> = None;
-    for (at_us, fault) in faults(events) {
+    for (at_us, fault) in fault_events(events) {
         match (fault.kind, fault.nodes.first()) {
             (FaultKind::Cut, Some(cut)) => open = Some((cut, at_us)),
             (FaultKind::Settled, _) => {
@@ -161,12 +161,13 @@ fn partition_windows(events: &[Event]) -> Vec<PartitionWindow<'_>> {
             _ => {}
         }
     }
-    // A partition without a `Settled` record lasts until the end of the run.
+    // If the history never records that the partitioned follower caught up, extend its window to the end of
+    // the run.
     partition_windows.extend(open.map(|(cut, from_us)| PartitionWindow { cut, from_us, to_us: u64::MAX }));
     partition_windows
 }
 
-fn faults(events: &[Event]) -> impl Iterator<Item = (u64, &Fault)> {
+fn fault_events(events: &[Event]) -> impl Iterator<Item = (u64, &Fault)> {
     events.iter().filter_map(|event| match event {
         Event::Fault { at_us, fault } => Some((*at_us, fault)),
         _ => None,

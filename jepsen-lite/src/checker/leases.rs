@@ -20,7 +20,7 @@ const EXPIRY_DELAY_PER_ELECTION_US: u64 = 2_000_000;
 const SCHEDULING_SLACK_US: u64 = 1_000_000;
 
 /// The expiry state of one registered instance.
-struct Lease<'a> {
+struct InstanceLease<'a> {
     ttl_us: u64,
     /// The last registration or heartbeat that was acknowledged.
     last_renewal: &'a Operation,
@@ -35,7 +35,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
     let mut by_end: Vec<&Operation> =
         operations.iter().filter(|operation| operation.ended_us.is_some()).collect();
     by_end.sort_by_key(|operation| operation.ended_us);
-    let mut leases: BTreeMap<&str, Lease<'_>> = BTreeMap::new();
+    let mut leases: BTreeMap<&str, InstanceLease<'_>> = BTreeMap::new();
     let mut list_count = 0;
     for operation in by_end {
         record_renewal(&mut leases, operation);
@@ -48,7 +48,8 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
         };
         let ended_us = operation.ended_us.unwrap_or(u64::MAX);
         leases.retain(|id, lease| {
-            // A call that started before the last renewal was acknowledged need not see the instance.
+            // A missing instance counts as expired only if this call started after the instance's last
+            // heartbeat or registration was acknowledged.
             let after =
                 lease.last_renewal.ended_us.is_some_and(|renewed_us| renewed_us < operation.invoked_us);
             if !after || !absent(id) {
@@ -60,7 +61,11 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
                     seconds(ended_us - lease.last_renewal.invoked_us),
                     seconds(lease.ttl_us),
                 );
-                judgement.violation("an instance expires early", text, vec![lease.last_renewal, operation]);
+                judgement.add_violation(
+                    "an instance expires early",
+                    text,
+                    vec![lease.last_renewal, operation],
+                );
             }
             false
         });
@@ -87,7 +92,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
                     seconds(allowed_us),
                     seconds(without_quorum_us),
                 );
-                judgement.violation(
+                judgement.add_violation(
                     "an instance outlives its TTL",
                     text,
                     vec![lease.last_renewal, operation],
@@ -101,7 +106,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
 }
 
 /// Starts or extends an instance's lease if the operation is a registration or a heartbeat.
-fn record_renewal<'a>(leases: &mut BTreeMap<&'a str, Lease<'a>>, operation: &'a Operation) {
+fn record_renewal<'a>(leases: &mut BTreeMap<&'a str, InstanceLease<'a>>, operation: &'a Operation) {
     let (id, ttl_us) = match &operation.call {
         Call::Register { id, ttl_ms, .. } => (id.as_str(), Some(ttl_ms * 1000)),
         Call::Heartbeat { id } => (id.as_str(), None),
@@ -109,14 +114,18 @@ fn record_renewal<'a>(leases: &mut BTreeMap<&'a str, Lease<'a>>, operation: &'a 
     };
     match (&operation.outcome, ttl_us, leases.get_mut(id)) {
         (Outcome::Ok { .. }, Some(ttl_us), _) => {
-            leases.insert(id, Lease { ttl_us, last_renewal: operation, silent_since_us: operation.ended_us });
+            leases.insert(
+                id,
+                InstanceLease { ttl_us, last_renewal: operation, silent_since_us: operation.ended_us },
+            );
         }
         (Outcome::Ok { .. }, None, Some(lease)) => {
             lease.last_renewal = operation;
             lease.silent_since_us = lease.silent_since_us.and(operation.ended_us);
         }
-        // A registration with an unknown outcome may take effect at any time. A delayed heartbeat cannot
-        // extend the TTL further, because nodes forward its age.
+        // The outcome of a registration is unknown, so it may restart the TTL at any time and the instance
+        // has no expiry deadline. Heartbeats differ, because a node forwards a delayed heartbeat together
+        // with its age.
         (Outcome::Unknown { .. }, Some(_), Some(lease)) => lease.silent_since_us = None,
         (Outcome::Unknown { .. }, None, Some(lease)) => {
             lease.silent_since_us = lease.silent_since_us.and(operation.ended_us);

@@ -46,7 +46,7 @@ pub(super) fn check(operations: &[Operation], requirements: &Requirements, judge
             let is_new = matches!(change, Change::Add { .. } | Change::Replace { .. });
             if let Some(before) = used.insert(id, operation).filter(|_| is_new) {
                 let text = format!("a new node received the id {id}, which was used before");
-                judgement.violation("an id is used twice", text, vec![before, operation]);
+                judgement.add_violation("an id is used twice", text, vec![before, operation]);
             }
             if let Some(next) = changing.get(at + 1)
                 && next.node == operation.node
@@ -54,10 +54,10 @@ pub(super) fn check(operations: &[Operation], requirements: &Requirements, judge
                 && !reflects_change(members, change, id, &operation.node)
             {
                 let text = format!("{} acknowledged {change:?}, and then reported: {members:?}", next.node);
-                judgement.violation(RULE_CHANGE_NOT_APPLIED, text, vec![operation, next]);
+                judgement.add_violation(RULE_CHANGE_NOT_APPLIED, text, vec![operation, next]);
             }
         }
-        expected.apply(change, &operation.outcome);
+        expected.apply_change(change, &operation.outcome);
     }
     if changes < requirements.changes_min {
         judgement.doubts.push(format!(
@@ -72,9 +72,9 @@ pub(super) fn check(operations: &[Operation], requirements: &Requirements, judge
     }
     for operation in last.into_values() {
         let Some(members) = reported_members(operation) else { continue };
-        if let Some(mismatch) = expected.mismatch(members) {
+        if let Some(mismatch) = expected.describe_mismatch(members) {
             let text = format!("{} reports the final members {members:?}; {mismatch}", operation.node);
-            judgement.violation(RULE_MEMBERS_DIFFER, text, vec![operation]);
+            judgement.add_violation(RULE_MEMBERS_DIFFER, text, vec![operation]);
         }
     }
 }
@@ -123,14 +123,14 @@ fn check_unique_ids(operations: &[Operation], judgement: &mut CheckResult) {
             let (name, first) = *names.entry(*id).or_insert((&member.name, operation));
             if name != member.name {
                 let text = format!("node {id} is `{name}` and `{}`", member.name);
-                judgement.violation("an id is used twice", text, vec![first, operation]);
+                judgement.add_violation("an id is used twice", text, vec![first, operation]);
             }
         }
     }
 }
 
 impl ExpectedMembership {
-    fn apply(&mut self, change: &Change, outcome: &Outcome) {
+    fn apply_change(&mut self, change: &Change, outcome: &Outcome) {
         let id = match outcome {
             Outcome::Ok { seen: Observation::Node { id } } => Some(*id),
             _ => None,
@@ -184,7 +184,7 @@ impl ExpectedMembership {
     }
 
     /// Describes how `members` differs from the expected membership, or returns `None` if it matches.
-    fn mismatch(&self, members: &Members) -> Option<String> {
+    fn describe_mismatch(&self, members: &Members) -> Option<String> {
         let lost =
             self.members.keys().find(|id| !members.contains_key(id) && !self.maybe_removed.contains(id));
         if let Some(id) = lost {

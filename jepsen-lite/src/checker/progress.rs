@@ -66,7 +66,7 @@ fn check_impairment(fault: &Fault, from_us: u64, writes: &[&Operation], judgemen
         judgement.figures.push(format!("{name}: no progress within {} s", PROGRESS_TIMEOUT.as_secs()));
         let text = format!("{name}: {}", stalled.join(", "));
         let failed = writes.iter().copied().rfind(|write| !write.outcome.is_ok());
-        judgement.violation("a healthy majority makes no progress", text, Vec::from_iter(failed));
+        judgement.add_violation("a healthy majority makes no progress", text, Vec::from_iter(failed));
     }
 }
 

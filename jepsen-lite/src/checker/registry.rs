@@ -11,7 +11,7 @@ use crate::history::{Call, Observation, Operation, Outcome};
 
 /// The states that one instance id may be in, according to the history so far.
 #[derive(Default)]
-struct PossibleStates<'a> {
+struct PossibleInstanceStates<'a> {
     /// The content after the last acknowledged write, or `None` if the instance is absent.
     acknowledged: Option<&'a str>,
     acknowledged_by: Option<&'a Operation>,
@@ -32,7 +32,7 @@ struct FinalRead<'a> {
 }
 
 pub(super) fn check(operations: &[Operation], requirements: &Requirements, judgement: &mut CheckResult) {
-    let mut states_by_id: BTreeMap<&str, PossibleStates<'_>> = BTreeMap::new();
+    let mut states_by_id: BTreeMap<&str, PossibleInstanceStates<'_>> = BTreeMap::new();
     for operation in operations {
         let Some(id) = operation.call.instance() else { continue };
         let states = states_by_id.entry(id).or_default();
@@ -51,15 +51,15 @@ pub(super) fn check(operations: &[Operation], requirements: &Requirements, judge
         }
         for id in read.instances.keys().filter(|id| !states_by_id.contains_key(id.as_str())) {
             let text = format!("{} has `{id}`, which no client wrote", read.operation.node);
-            judgement.violation("data appears that no client wrote", text, vec![]);
+            judgement.add_violation("data appears that no client wrote", text, vec![]);
         }
     }
     for (id, states) in states_by_id.iter().filter(|(_, states)| !states.has_violation) {
-        check_agreement(id, states, &reads, judgement);
+        check_nodes_agree_on_instance(id, states, &reads, judgement);
     }
 }
 
-impl<'a> PossibleStates<'a> {
+impl<'a> PossibleInstanceStates<'a> {
     fn may_have_content(&self, content: Option<&str>) -> bool {
         self.acknowledged == content || self.pending.iter().any(|(pending, _)| *pending == content)
     }
@@ -74,42 +74,42 @@ impl<'a> PossibleStates<'a> {
                 self.sent.push((content, operation));
                 if matches!(outcome, Outcome::Ok { .. }) {
                     let text = format!("`{id}` was acknowledged although {flaw}");
-                    judgement.violation("an invalid write is acknowledged", text, vec![operation]);
+                    judgement.add_violation("an invalid write is acknowledged", text, vec![operation]);
                 }
             }
             (Call::Register { content, .. }, outcome) => {
                 self.sent.push((content, operation));
                 match outcome {
-                    Outcome::Ok { .. } => self.acknowledge(Some(content), operation),
+                    Outcome::Ok { .. } => self.record_acknowledged_write(Some(content), operation),
                     Outcome::Unknown { .. } => self.pending.push((Some(content), operation)),
                     Outcome::Fail { .. } => {}
                 }
             }
             (Call::Deregister { .. }, Outcome::Unknown { .. }) => self.pending.push((None, operation)),
             (Call::Deregister { .. }, Outcome::Ok { .. }) => {
-                self.expect_consistent(self.may_exist(), id, operation, judgement);
-                self.acknowledge(None, operation);
+                self.report_if_inconsistent(self.may_exist(), id, operation, judgement);
+                self.record_acknowledged_write(None, operation);
             }
             (Call::Heartbeat { .. }, Outcome::Ok { .. }) => {
-                self.expect_consistent(self.may_exist(), id, operation, judgement);
+                self.report_if_inconsistent(self.may_exist(), id, operation, judgement);
             }
             (Call::Get { .. }, Outcome::Ok { seen: Observation::Instance { content, .. } }) => {
-                self.expect_consistent(self.may_have_content(Some(content)), id, operation, judgement);
+                self.report_if_inconsistent(self.may_have_content(Some(content)), id, operation, judgement);
             }
             (_, Outcome::Fail { status: Some(404), .. }) => {
-                self.expect_consistent(self.may_have_content(None), id, operation, judgement);
+                self.report_if_inconsistent(self.may_have_content(None), id, operation, judgement);
             }
             _ => {}
         }
     }
 
-    fn acknowledge(&mut self, content: Option<&'a str>, operation: &'a Operation) {
+    fn record_acknowledged_write(&mut self, content: Option<&'a str>, operation: &'a Operation) {
         self.acknowledged = content;
         self.acknowledged_by = Some(operation);
     }
 
     /// Reports a violation unless the response is consistent with a possible state of the instance.
-    fn expect_consistent(
+    fn report_if_inconsistent(
         &mut self,
         fits: bool,
         id: &str,
@@ -123,7 +123,7 @@ impl<'a> PossibleStates<'a> {
         let text =
             format!("`{id}` on {}: the response does not fit what was acknowledged before", operation.node);
         let operations = self.acknowledged_by.into_iter().chain([operation]).collect();
-        judgement.violation("a response contradicts an acknowledgement", text, operations);
+        judgement.add_violation("a response contradicts an acknowledgement", text, operations);
     }
 
     fn check_final_read(&mut self, id: &str, read: &FinalRead<'a>, judgement: &mut CheckResult) {
@@ -152,14 +152,14 @@ impl<'a> PossibleStates<'a> {
         let sent = sent.into_iter().map(|(_, operation)| *operation);
         let mut operations: Vec<_> = sent.chain(self.acknowledged_by).collect();
         operations.dedup_by_key(|operation| operation.op);
-        judgement.violation(rule, text, operations);
+        judgement.add_violation(rule, text, operations);
     }
 }
 
 /// Checks that all nodes end with the same state of an instance, even if a write had an unknown outcome.
-fn check_agreement(
+fn check_nodes_agree_on_instance(
     id: &str,
-    states: &PossibleStates<'_>,
+    states: &PossibleInstanceStates<'_>,
     reads: &[FinalRead<'_>],
     judgement: &mut CheckResult,
 ) {
@@ -177,7 +177,7 @@ fn check_agreement(
     );
     let operations =
         states.pending.iter().map(|(_, operation)| *operation).chain(states.acknowledged_by).collect();
-    judgement.violation("nodes disagree at the end", text, operations);
+    judgement.add_violation("nodes disagree at the end", text, operations);
 }
 
 /// Returns the last linearizable read and the last stale read of every node. A missing read makes the run
@@ -207,11 +207,12 @@ fn final_reads<'a>(
     let newest = reads.iter().filter(|((_, stale), _)| !stale).map(|(_, read)| read.index).max();
     reads.retain(|(node, stale), read| {
         let Some(newest) = newest.filter(|newest| *stale && read.index < *newest) else {
-            // Stale reads are usable only if a linearizable read shows which index is current.
+            // This read is not known to be outdated. Keep it, unless no linearizable read exists to compare
+            // it with.
             return newest.is_some();
         };
         let text = format!("{node} ends at index {} and never reached index {newest}", read.index);
-        judgement.violation("a node is behind at the end", text, vec![read.operation]);
+        judgement.add_violation("a node is behind at the end", text, vec![read.operation]);
         false
     });
     reads.into_values().collect()

@@ -60,11 +60,11 @@ fn check_served_documents_were_accepted(
         match writes.get(marker) {
             None => {
                 let text = format!("{} serves `{marker}`, which no client wrote", probe.node);
-                judgement.violation("data appears that no client wrote", text, vec![probe]);
+                judgement.add_violation("data appears that no client wrote", text, vec![probe]);
             }
             Some(write) if matches!(write.outcome, Outcome::Fail { .. }) => {
                 let text = format!("{} serves `{marker}`", probe.node);
-                judgement.violation("a refused document is served", text, vec![write, probe]);
+                judgement.add_violation("a refused document is served", text, vec![write, probe]);
             }
             Some(_) => {}
         }
@@ -85,7 +85,7 @@ fn check_version_order(
         };
         if *version < known && before.ended_us.is_some_and(|end| end < probe.invoked_us) {
             let text = format!("{} served version {known}, and then {version}", probe.node);
-            judgement.violation("a proxy reverts to an older document", text, vec![before, probe]);
+            judgement.add_violation("a proxy reverts to an older document", text, vec![before, probe]);
         }
         if *version > known {
             newest.insert(&probe.node, (*version, probe));
@@ -120,7 +120,7 @@ fn check_served_after_acknowledgement(
             if calm && versions.get(marker).is_some_and(|served| served < version) {
                 let text =
                     format!("{} serves `{marker}` after version {version} was acknowledged", probe.node);
-                judgement.violation("an acknowledged document is not served", text, vec![write, probe]);
+                judgement.add_violation("an acknowledged document is not served", text, vec![write, probe]);
             }
         }
     }
@@ -140,7 +140,7 @@ fn check_final_state(
     for (probe, marker) in last.values() {
         if versions.get(marker) < newest {
             let text = format!("{} ends with `{marker}`, which is older than what others serve", probe.node);
-            judgement.violation("nodes disagree at the end", text, vec![probe]);
+            judgement.add_violation("nodes disagree at the end", text, vec![probe]);
         }
     }
 }

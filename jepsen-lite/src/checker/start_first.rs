@@ -1,4 +1,5 @@
-//! Checks that a replaced process can neither remove nor renew the registration of its successor.
+//! Checks that once a new process has registered an instance id, the old process with that id can neither
+//! deregister it nor send heartbeats for it.
 //!
 //! Each id has a single, sequential client, so the last acknowledged registration is the current one.
 
@@ -37,7 +38,7 @@ pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
             _ => continue,
         };
         let text = format!("`{id}` was registered with epoch {current}");
-        judgement.violation(rule, text, vec![registration, operation]);
+        judgement.add_violation(rule, text, vec![registration, operation]);
     }
     judgement.figures.push(format!("{refused} calls of replaced processes were refused"));
     if refused == 0 {

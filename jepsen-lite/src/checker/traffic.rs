@@ -18,7 +18,7 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
             answered += 1;
         } else if !fault_periods.iter().any(|one| explains_failure(one, request)) {
             let text = format!("{} was up, and a request through it failed", request.node);
-            judgement.violation("a request is lost", text, vec![request]);
+            judgement.add_violation("a request is lost", text, vec![request]);
         }
     }
     if answered < SUCCESSFUL_REQUESTS_MIN {

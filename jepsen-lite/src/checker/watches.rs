@@ -41,19 +41,19 @@ pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut 
                     "{watcher} received a change of `{id}` at index {index} from {node}, after {}",
                     before.0
                 );
-                judgement.violation("a change is delivered twice or out of order", text, vec![]);
+                judgement.add_violation("a change is delivered twice or out of order", text, vec![]);
             }
             let first = *known.entry((*index, id)).or_insert(*change);
             if first != *change {
                 let text = format!(
                     "{watcher} received `{id}` as {change:?} at index {index} from {node}; expected {first:?}"
                 );
-                judgement.violation("a change is delivered with different contents", text, vec![]);
+                judgement.add_violation("a change is delivered with different contents", text, vec![]);
             }
         }
     }
     check_applied_once(&known, operations, judgement);
-    check_completeness(&segments, &known, judgement);
+    check_watchers_received_all_changes(&segments, &known, judgement);
     check_snapshots(&segments, &known, judgement);
     check_long_polls(&segments, operations, judgement);
 }
@@ -76,7 +76,7 @@ fn split_at_snapshots<'a>(events: &'a [Event], judgement: &mut CheckResult) -> V
                     let text = format!(
                         "{watcher} received a change of `{id}` at index {index} from {node}, before any snapshot"
                     );
-                    judgement.violation("a change is delivered twice or out of order", text, vec![]);
+                    judgement.add_violation("a change is delivered twice or out of order", text, vec![]);
                 }
             },
         }
@@ -118,12 +118,12 @@ fn check_applied_once(
             };
             let text = format!("`{id}` became `{content}` at {before}, and again at {index}");
             let asked = operations.iter().filter(asked).collect();
-            judgement.violation("a registration is applied twice", text, asked);
+            judgement.add_violation("a registration is applied twice", text, asked);
         }
     }
 }
 
-fn check_completeness(
+fn check_watchers_received_all_changes(
     segments: &[WatchSegment<'_>],
     known: &BTreeMap<ChangeKey<'_>, Change<'_>>,
     judgement: &mut CheckResult,
@@ -132,14 +132,15 @@ fn check_completeness(
     for WatchSegment { watcher, snapshot, changes } in segments {
         *received_counts.entry(watcher).or_default() += changes.len();
         let told: BTreeSet<ChangeKey<'_>> = changes.iter().map(|(key, ..)| *key).collect();
-        // Exclude the last index, because the watcher may not have received all of its changes yet.
+        // Look for missed changes only below the last index that the watcher received. Several changes can
+        // share that index, and some may not have arrived yet.
         let Some(end) = told.last().map(|(index, _)| *index) else { continue };
         let covered = known.range((snapshot.0 + 1, "")..(end.max(snapshot.0 + 1), ""));
         for ((index, id), change) in covered.filter(|(key, _)| !told.contains(key)) {
             let text = format!(
                 "{watcher} missed the change of `{id}` to {change:?} at index {index}, but received later changes"
             );
-            judgement.violation("a watcher misses a change", text, vec![]);
+            judgement.add_violation("a watcher misses a change", text, vec![]);
         }
     }
     for (watcher, told) in received_counts {
@@ -178,7 +179,7 @@ fn check_snapshots(
             let text = format!(
                 "{watcher}'s snapshot at {index} is {instances:?}, but the changes result in {state:?}"
             );
-            judgement.violation("a snapshot contradicts earlier changes", text, vec![]);
+            judgement.add_violation("a snapshot contradicts earlier changes", text, vec![]);
         }
     }
 }
@@ -214,7 +215,7 @@ fn check_long_polls(segments: &[WatchSegment<'_>], operations: &[Operation], jud
     for LongPoll { operation, since, index, .. } in &polled {
         if since.is_some_and(|since| *index < since) {
             let text = format!("a long poll from index {since:?} returned index {index}");
-            judgement.violation("a long poll returns an older index", text, vec![operation]);
+            judgement.add_violation("a long poll returns an older index", text, vec![operation]);
         }
     }
     // Skip long polls that timed out, because they report the old index but may include a concurrent change.
@@ -227,8 +228,8 @@ fn check_long_polls(segments: &[WatchSegment<'_>], operations: &[Operation], jud
             snapshot.1.iter().map(|(id, content)| (id.as_str(), content.as_str())).collect();
         let mut changes = changes.iter().peekable();
         for (polled, compared) in polled.iter().zip(&mut compared) {
-            // Exclude the segment's last index, because the watcher may not have received all of its changes
-            // yet.
+            // Skip long polls that were already checked, or whose index is outside the range for which this
+            // watcher has received every change.
             if *compared || polled.index < snapshot.0 || polled.index >= *end {
                 continue;
             }
@@ -246,7 +247,7 @@ fn check_long_polls(segments: &[WatchSegment<'_>], operations: &[Operation], jud
                     "a long poll returned {:?} at index {}, but the changes result in {state:?}",
                     polled.instances, polled.index
                 );
-                judgement.violation("a long poll returns a wrong state", text, vec![polled.operation]);
+                judgement.add_violation("a long poll returns a wrong state", text, vec![polled.operation]);
             }
         }
     }
@@ -293,7 +294,7 @@ fn check_missed_changes(polled: &[LongPoll<'_>], operations: &[Operation], judge
                 let text = format!(
                     "a long poll from index {since:?} returned index {index}, but {newest} was acknowledged before"
                 );
-                judgement.violation("a long poll misses a change", text, vec![by, operation]);
+                judgement.add_violation("a long poll misses a change", text, vec![by, operation]);
             }
         }
     }

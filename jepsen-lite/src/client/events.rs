@@ -58,7 +58,8 @@ impl EventStream {
                 self.body.drain(..=end);
                 return Some(line);
             }
-            self.body.extend(self.connection.chunk(self.deadline).ok().filter(|chunk| !chunk.is_empty())?);
+            self.body
+                .extend(self.connection.read_chunk(self.deadline).ok().filter(|chunk| !chunk.is_empty())?);
         }
     }
 }

@@ -144,7 +144,6 @@ fn encode_watch_request(since: Option<u64>) -> Vec<u8> {
     framed
 }
 
-/// The value of a protobuf field.
 #[derive(Debug, PartialEq, Eq)]
 enum Field<'a> {
     Number(u64),

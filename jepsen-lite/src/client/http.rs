@@ -113,7 +113,7 @@ impl Connection {
     }
 
     /// Requests an event stream and returns the response status. If it is 200, read the body with
-    /// [`Self::chunk`].
+    /// [`Self::read_chunk`].
     pub fn request_event_stream(&mut self, path: &str, deadline: Instant) -> Result<u16, HttpError> {
         let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n");
         self.send(request.as_bytes(), deadline)
@@ -159,7 +159,7 @@ impl Connection {
     fn read_chunked_body(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         loop {
-            let chunk = self.chunk(deadline)?;
+            let chunk = self.read_chunk(deadline)?;
             if chunk.is_empty() {
                 return Ok(body);
             }
@@ -171,7 +171,7 @@ impl Connection {
     }
 
     /// Reads the next chunk of a chunked body. An empty chunk marks the end.
-    pub fn chunk(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
+    pub fn read_chunk(&mut self, deadline: Instant) -> io::Result<Vec<u8>> {
         let line = self.read_line(deadline)?;
         let length = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
         let chunk = self.take(length, deadline)?;
@@ -198,7 +198,7 @@ impl Connection {
                 self.buffer.drain(..end + 2);
                 return Ok(line);
             }
-            self.receive(deadline)?;
+            self.fill_buffer(deadline)?;
         }
     }
 
@@ -208,13 +208,13 @@ impl Connection {
             return Err(io::Error::other("the response is too long"));
         }
         while self.buffer.len() < length {
-            self.receive(deadline)?;
+            self.fill_buffer(deadline)?;
         }
         let rest = self.buffer.split_off(length);
         Ok(std::mem::replace(&mut self.buffer, rest))
     }
 
-    fn receive(&mut self, deadline: Instant) -> io::Result<()> {
+    fn fill_buffer(&mut self, deadline: Instant) -> io::Result<()> {
         let mut bytes = [0; 16 << 10];
         self.stream.set_read_timeout(Some(time_left(deadline)?))?;
         let received = match &mut self.tls {
@@ -244,7 +244,7 @@ impl Response {
     }
 
     /// Returns the first 200 characters of the body, for the history.
-    pub fn excerpt(&self) -> String {
+    pub fn body_excerpt(&self) -> String {
         self.text().chars().take(200).collect()
     }
 }

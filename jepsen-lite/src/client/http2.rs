@@ -84,7 +84,11 @@ impl Http2 {
             }
         }
         let response = Response { status: 200, headers: Vec::new(), body, closes: false };
-        if is_200 { Ok(response) } else { Err(HttpError::Lost(format!("not 200: {}", response.excerpt()))) }
+        if is_200 {
+            Ok(response)
+        } else {
+            Err(HttpError::Lost(format!("not 200: {}", response.body_excerpt())))
+        }
     }
 
     /// Sends a request, whose response is read with [`Self::next_frame`]. Pseudo-headers must come first in

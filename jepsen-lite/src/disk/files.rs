@@ -49,10 +49,10 @@ pub struct LostChanges {
 struct File {
     current: Vec<u8>,
     synced: Vec<u8>,
-    unsynced: Vec<Change>,
+    unsynced: Vec<UnsyncedChange>,
 }
 
-enum Change {
+enum UnsyncedChange {
     /// The complete content of a sector after a write.
     Sector {
         offset: usize,
@@ -91,7 +91,7 @@ impl Files {
                 } else {
                     let inode = files.create(directory, &entry.file_name(), Kind::File)?;
                     let current = fs::read(entry.path())?;
-                    *files.file(inode)? = File { synced: current.clone(), current, unsynced: Vec::new() };
+                    *files.file_mut(inode)? = File { synced: current.clone(), current, unsynced: Vec::new() };
                 }
             }
             files.sync(directory)?;
@@ -106,24 +106,28 @@ impl Files {
                 fs::write(path, &file.current)?;
             } else {
                 fs::create_dir_all(&path)?;
-                left.extend(self.names(inode)?.iter().map(|(name, inode)| (*inode, path.join(name))));
+                left.extend(
+                    self.directory_entries(inode)?.iter().map(|(name, inode)| (*inode, path.join(name))),
+                );
             }
         }
         Ok(())
     }
 
     pub(super) fn read_files(&self, prefix: &str) -> Result<Vec<Vec<u8>>, Errno> {
-        let named =
-            self.names(ROOT_INODE)?.iter().filter(|(name, _)| name.to_string_lossy().starts_with(prefix));
+        let named = self
+            .directory_entries(ROOT_INODE)?
+            .iter()
+            .filter(|(name, _)| name.to_string_lossy().starts_with(prefix));
         named.map(|(_, inode)| self.read(*inode, 0, usize::MAX).map(<[u8]>::to_vec)).collect()
     }
 
-    pub(super) fn names(&self, directory: Inode) -> Result<&DirectoryEntries, Errno> {
+    pub(super) fn directory_entries(&self, directory: Inode) -> Result<&DirectoryEntries, Errno> {
         Ok(&self.directories.get(&directory).ok_or(Errno::NOTDIR)?.current)
     }
 
     pub(super) fn find(&self, directory: Inode, name: &OsStr) -> Result<Inode, Errno> {
-        self.names(directory)?.get(name).copied().ok_or(Errno::NOENT)
+        self.directory_entries(directory)?.get(name).copied().ok_or(Errno::NOENT)
     }
 
     /// Creates a file or directory. The kernel has already checked that the name does not exist.
@@ -171,32 +175,32 @@ impl Files {
             // lose the data, which then reads as zeros.
             self.resize(inode, end)?;
         }
-        let File { current, unsynced, .. } = self.file(inode)?;
+        let File { current, unsynced, .. } = self.file_mut(inode)?;
         current[offset..end].copy_from_slice(bytes);
         for offset in (offset - offset % SECTOR_BYTES..end).step_by(SECTOR_BYTES) {
             let bytes = current[offset..current.len().min(offset + SECTOR_BYTES)].to_vec();
-            unsynced.push(Change::Sector { offset, bytes });
+            unsynced.push(UnsyncedChange::Sector { offset, bytes });
         }
         Ok(())
     }
 
     pub(super) fn resize(&mut self, inode: Inode, size: usize) -> Result<(), Errno> {
-        let file = self.file(inode)?;
+        let file = self.file_mut(inode)?;
         file.current.resize(size, 0);
-        file.unsynced.push(Change::Length(size));
+        file.unsynced.push(UnsyncedChange::Length(size));
         Ok(())
     }
 
     pub(super) fn sync(&mut self, inode: Inode) -> Result<(), Errno> {
         match self.directories.get_mut(&inode) {
             Some(directory) => directory.earlier.clear(),
-            None => self.file(inode)?.sync(),
+            None => self.file_mut(inode)?.sync(),
         }
         Ok(())
     }
 
     /// Returns the number of unsynced changes in all files.
-    pub(super) fn unsynced(&self) -> usize {
+    pub(super) fn unsynced_change_count(&self) -> usize {
         self.files.values().map(|file| file.unsynced.len()).sum()
     }
 
@@ -221,7 +225,7 @@ impl Files {
         self.directories.retain(|inode, _| named.contains(inode));
     }
 
-    fn file(&mut self, inode: Inode) -> Result<&mut File, Errno> {
+    fn file_mut(&mut self, inode: Inode) -> Result<&mut File, Errno> {
         self.files.get_mut(&inode).ok_or(Errno::ISDIR)
     }
 
@@ -232,7 +236,11 @@ impl Files {
     }
 
     fn check_empty(&self, inode: Inode) -> Result<(), Errno> {
-        if self.names(inode).is_ok_and(|names| !names.is_empty()) { Err(Errno::NOTEMPTY) } else { Ok(()) }
+        if self.directory_entries(inode).is_ok_and(|names| !names.is_empty()) {
+            Err(Errno::NOTEMPTY)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -240,8 +248,8 @@ impl File {
     fn sync(&mut self) {
         for change in self.unsynced.drain(..) {
             match change {
-                Change::Length(size) => self.synced.resize(size, 0),
-                Change::Sector { offset, bytes } => {
+                UnsyncedChange::Length(size) => self.synced.resize(size, 0),
+                UnsyncedChange::Sector { offset, bytes } => {
                     let end = offset + bytes.len();
                     self.synced.resize(end.max(self.synced.len()), 0);
                     self.synced[offset..end].copy_from_slice(&bytes);

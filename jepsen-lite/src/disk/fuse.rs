@@ -157,7 +157,8 @@ fn encode_directory_entries(
     after: u64,
     bytes_max: usize,
 ) -> Result<Vec<u8>, Errno> {
-    let mut names: Vec<_> = files.names(directory)?.iter().filter(|(_, inode)| **inode > after).collect();
+    let mut names: Vec<_> =
+        files.directory_entries(directory)?.iter().filter(|(_, inode)| **inode > after).collect();
     names.sort_by_key(|(_, inode)| **inode);
     let mut listing = Vec::new();
     for (name, inode) in names {

@@ -23,8 +23,9 @@ pub(super) struct UnknownOperationSet {
 
 #[derive(Default)]
 pub(super) struct VisitedStates {
-    /// For each state hash, the minimal sets of unknown operations with which the state was reached. An empty
-    /// list means that it was reached without any, so no later visit is useful.
+    /// Maps each visited state's hash to the minimal sets of operations with an unknown outcome that the
+    /// search applied to reach it. An empty list means that none were needed, so every later visit can be
+    /// skipped.
     states: HashMap<u128, Vec<UnknownOperationSet>, BuildHasherDefault<FoldingHasher>>,
     /// The estimated memory use of all sets in `states`, in bytes.
     set_bytes: usize,
@@ -58,7 +59,7 @@ impl UnknownOperationSet {
     }
 
     /// Returns how many operations of this group have been linearized.
-    pub(super) fn in_group(&self, group: usize) -> u32 {
+    pub(super) fn count_in_group(&self, group: usize) -> u32 {
         self.in_group[group]
     }
 
@@ -72,7 +73,7 @@ impl UnknownOperationSet {
         self.total -= 1;
     }
 
-    fn bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         SET_OVERHEAD_BYTES + size_of_val(&*self.in_group)
     }
 
@@ -83,13 +84,14 @@ impl UnknownOperationSet {
 }
 
 impl VisitedStates {
-    /// Records a visit. Returns false if the state was already reached with a subset of `used`, so that the
-    /// search can skip it.
+    /// Marks a search state as visited. `used` holds the operations with an unknown outcome that were applied
+    /// to reach it. Returns false if an earlier visit needed only a subset of them, so that the search can
+    /// skip the state.
     pub(super) fn insert(&mut self, state_hash: u128, used: &UnknownOperationSet) -> bool {
         match self.states.entry(state_hash) {
             Entry::Vacant(vacant) => {
                 let sets = if used.total == 0 { Vec::new() } else { vec![used.clone()] };
-                self.set_bytes += sets.len() * used.bytes();
+                self.set_bytes += sets.len() * used.memory_bytes();
                 vacant.insert(sets);
                 true
             }
@@ -105,14 +107,15 @@ impl VisitedStates {
                 }
                 // Update the memory estimate from the number of stored operation sets, which all have the
                 // same size.
-                self.set_bytes = self.set_bytes + sets.len() * used.bytes() - before * used.bytes();
+                self.set_bytes =
+                    self.set_bytes + sets.len() * used.memory_bytes() - before * used.memory_bytes();
                 true
             }
         }
     }
 
     /// Returns the approximate memory use of the cache.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.states.len() * ENTRY_BYTES + self.set_bytes
     }
 }
@@ -157,14 +160,14 @@ mod tests {
         assert!(visited.insert(1, &operation_set(&[70])));
         assert!(!visited.insert(1, &operation_set(&[3, 70])));
         assert_eq!(
-            visited.bytes(),
-            ENTRY_BYTES + 2 * operation_set(&[]).bytes(),
+            visited.memory_bytes(),
+            ENTRY_BYTES + 2 * operation_set(&[]).memory_bytes(),
             "expected one entry with two sets"
         );
         assert!(visited.insert(1, &operation_set(&[])));
         assert!(!visited.insert(1, &operation_set(&[])));
         assert!(!visited.insert(1, &operation_set(&[4])));
-        assert_eq!(visited.bytes(), ENTRY_BYTES);
+        assert_eq!(visited.memory_bytes(), ENTRY_BYTES);
         assert!(visited.insert(2, &operation_set(&[4])));
     }
 

@@ -34,7 +34,7 @@ pub fn search<M: Model>(model: &M, history: &[Interval<M::Operation>], limits: L
         if steps.is_multiple_of(STEPS_PER_DEADLINE_CHECK) && Instant::now() > limits.deadline {
             return SearchResult::Inconclusive("the search timed out");
         }
-        if search.visited.bytes() > limits.memory_max {
+        if search.visited.memory_bytes() > limits.memory_max {
             return SearchResult::Inconclusive("the search exceeded its memory limit");
         }
         match search.next_candidate() {
@@ -92,8 +92,8 @@ enum Candidate {
     Unknown { group: usize },
 }
 
-/// A position among the candidates. The search tries the reads called before the first return, then the
-/// writes called before it, and finally each group of operations with an unknown outcome.
+/// Tracks which operation the search tries to linearize next. The search tries the pending reads first, then
+/// the pending writes, and finally the operations with an unknown outcome.
 #[derive(Debug, Clone, Copy)]
 struct Cursor {
     reads: bool,
@@ -120,7 +120,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut unknown: Vec<OperationGroup> = Vec::new();
         for operation in open {
             let Interval { operation: done, called, .. } = &history[operation];
-            let member = (operation, timeline.position(*called));
+            let member = (operation, timeline.first_entry_at_or_after(*called));
             match unknown.iter_mut().find(|group| history[group.members[0].0].operation == *done) {
                 Some(group) => group.members.push(member),
                 None => unknown.push(OperationGroup { members: vec![member] }),
@@ -137,7 +137,7 @@ impl<'a, M: Model> Search<'a, M> {
             used: UnknownOperationSet::empty(unknown.len()),
             remaining: returned,
             choices: Vec::new(),
-            cursor: Cursor::at(timeline.first()),
+            cursor: Cursor::at_entry(timeline.first()),
             visited: VisitedStates::default(),
             longest: LongestOrder::default(),
             timeline,
@@ -156,7 +156,7 @@ impl<'a, M: Model> Search<'a, M> {
                 }
                 self.cursor.entry = self.timeline.next[entry];
             } else if self.cursor.reads {
-                self.cursor = Cursor { reads: false, ..Cursor::at(self.timeline.first()) };
+                self.cursor = Cursor { reads: false, ..Cursor::at_entry(self.timeline.first()) };
             } else {
                 break;
             }
@@ -173,7 +173,7 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Returns the history index and timeline position of the first unused operation in a group.
     fn next_in_group(&self, group: usize) -> Option<(usize, usize)> {
-        self.unknown[group].members.get(self.used.in_group(group) as usize).copied()
+        self.unknown[group].members.get(self.used.count_in_group(group) as usize).copied()
     }
 
     /// Linearizes the candidate if the model allows it and the resulting state is not pruned. Otherwise skips
@@ -186,16 +186,16 @@ impl<'a, M: Model> Search<'a, M> {
             }
         };
         let Some(state) = self.model.step(&self.state, &self.history[operation].operation) else {
-            return self.advance();
+            return self.advance_cursor();
         };
         if matches!(candidate, Candidate::Unknown { .. }) && self.is_redundant(operation, &state) {
-            return self.advance();
+            return self.advance_cursor();
         }
         self.set_linearized(candidate, true);
         let state_hash = self.linearized_hash.wrapping_add(fingerprint(&state));
         if !self.visited.insert(state_hash, &self.used) {
             self.set_linearized(candidate, false);
-            return self.advance();
+            return self.advance_cursor();
         }
         let state = std::mem::replace(&mut self.state, state);
         self.choices.push(BacktrackPoint { candidate, operation, cursor: self.cursor, state });
@@ -203,11 +203,13 @@ impl<'a, M: Model> Search<'a, M> {
             self.timeline.unlink(entry);
             self.remaining -= 1;
         }
-        self.cursor = Cursor::at(self.timeline.first());
+        self.cursor = Cursor::at_entry(self.timeline.first());
     }
 
-    /// Returns whether an operation with an unknown outcome can be skipped. That is the case if the resulting
-    /// `state` allows no new continuation, or is also reached without the preceding unknown operation.
+    /// Returns whether the search gains nothing by applying `operation`, whose outcome is unknown. That is
+    /// the case if:
+    /// - the current state already allows everything that the resulting `state` allows, or
+    /// - the previous operation also had an unknown outcome, and leaving it out gives the same `state`.
     fn is_redundant(&self, operation: usize, state: &M::State) -> bool {
         let alone = |last: &BacktrackPoint<M::State>| {
             matches!(last.candidate, Candidate::Unknown { .. })
@@ -230,14 +232,14 @@ impl<'a, M: Model> Search<'a, M> {
             self.state = state;
             self.cursor = cursor;
             if !cursor.reads {
-                self.advance();
+                self.advance_cursor();
                 return true;
             }
         }
         false
     }
 
-    fn advance(&mut self) {
+    fn advance_cursor(&mut self) {
         let entry = self.cursor.entry;
         if self.timeline.entries[entry].is_call {
             self.cursor.entry = self.timeline.next[entry];
@@ -273,7 +275,7 @@ impl<'a, M: Model> Search<'a, M> {
 }
 
 impl Cursor {
-    fn at(entry: usize) -> Self {
+    fn at_entry(entry: usize) -> Self {
         Self { reads: true, entry, group: 0 }
     }
 }
@@ -320,7 +322,7 @@ impl Timeline {
     }
 
     /// Returns the index of the first entry at or after the time `called`.
-    fn position(&self, called: u64) -> usize {
+    fn first_entry_at_or_after(&self, called: u64) -> usize {
         self.entries.partition_point(|entry| entry.at < called)
     }
 
@@ -346,7 +348,8 @@ impl Timeline {
         }
     }
 
-    /// Returns the operations that are called before the first return in the list.
+    /// Returns the operations that may be linearized next, because they were called before the earliest
+    /// remaining return.
     fn open_calls(&self) -> Vec<usize> {
         let mut calls = Vec::new();
         let mut entry = self.first();

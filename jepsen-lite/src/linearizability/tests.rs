@@ -10,7 +10,7 @@ fn register_value(number: u64) -> Option<TextHash> {
 }
 
 fn check_register(history: &[Interval<RegisterOperation>]) -> SearchResult {
-    search(&Register, history, Limits::within(Duration::from_secs(60)))
+    search(&Register, history, Limits::with_timeout(Duration::from_secs(60)))
 }
 
 #[test]
@@ -65,22 +65,22 @@ fn is_linearizable_by_brute_force(
     })
 }
 
-fn write(value: u64, called: u64) -> Interval<RegisterOperation> {
+fn unfinished_write(value: u64, called: u64) -> Interval<RegisterOperation> {
     Interval { operation: RegisterOperation::Write(register_value(value)), called, returned: None }
 }
 
-fn read(value: u64, called: u64) -> Interval<RegisterOperation> {
+fn completed_read(value: u64, called: u64) -> Interval<RegisterOperation> {
     Interval { operation: RegisterOperation::Read(register_value(value)), called, returned: Some(called + 1) }
 }
 
 #[test]
 fn writes_with_unknown_outcomes_do_not_cause_an_exponential_search() {
     // Use 60 writes with an unknown outcome, and 100 reads of which every third observes a new value.
-    let mut history: Vec<_> = (0..60).map(|value| write(value, value)).collect();
-    history.extend((0..100).map(|index| read(index / 3, 100 + 2 * index)));
+    let mut history: Vec<_> = (0..60).map(|value| unfinished_write(value, value)).collect();
+    history.extend((0..100).map(|index| completed_read(index / 3, 100 + 2 * index)));
     assert_eq!(check_register(&history), SearchResult::Valid);
     // Each value is written only once, so reading an overwritten value is a violation.
-    history.push(read(5, 300));
+    history.push(completed_read(5, 300));
     assert!(matches!(check_register(&history), SearchResult::Violated(_)));
 }
 
@@ -88,18 +88,18 @@ fn writes_with_unknown_outcomes_do_not_cause_an_exponential_search() {
 fn search_is_inconclusive_when_it_runs_out_of_time_or_memory() {
     // None of the 20 concurrent writes explains the later read, so the search must visit every subset of
     // them.
-    let at_once = |value| Interval { returned: Some(100), ..write(value, value) };
+    let at_once = |value| Interval { returned: Some(100), ..unfinished_write(value, value) };
     let mut history: Vec<_> = (0..20).map(at_once).collect();
-    history.push(read(99, 200));
-    let late = Limits { deadline: Instant::now(), ..Limits::within(Duration::ZERO) };
+    history.push(completed_read(99, 200));
+    let late = Limits { deadline: Instant::now(), ..Limits::with_timeout(Duration::ZERO) };
     assert!(matches!(search(&Register, &history, late), SearchResult::Inconclusive(_)));
-    let small = Limits { memory_max: 1000, ..Limits::within(Duration::from_secs(60)) };
+    let small = Limits { memory_max: 1000, ..Limits::with_timeout(Duration::from_secs(60)) };
     assert!(matches!(search(&Register, &history, small), SearchResult::Inconclusive(_)));
 }
 
 #[test]
 fn history_without_completed_operations_is_valid() {
     assert_eq!(check_register(&[]), SearchResult::Valid);
-    let unknown = write(1, 1);
+    let unknown = unfinished_write(1, 1);
     assert_eq!(check_register(&[unknown]), SearchResult::Valid);
 }

@@ -26,7 +26,7 @@ pub enum Edn {
 pub fn read(text: &str) -> Result<Edn, String> {
     let mut reader = Reader { text, chars: text.char_indices().peekable() };
     let value = reader.parse_value(0)?;
-    match reader.next_token() {
+    match reader.peek_after_whitespace() {
         None => Ok(value),
         Some((at, _)) => Err(format!("`{}` follows the value", &text[at..])),
     }
@@ -39,7 +39,7 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Skips whitespace and commas, and peeks at the next character.
-    fn next_token(&mut self) -> Option<(usize, char)> {
+    fn peek_after_whitespace(&mut self) -> Option<(usize, char)> {
         while self.chars.next_if(|(_, character)| character.is_whitespace() || *character == ',').is_some() {}
         self.chars.peek().copied()
     }
@@ -48,7 +48,7 @@ impl Reader<'_> {
         if depth > DEPTH_MAX {
             return Err("the value is nested too deeply".to_owned());
         }
-        let (start, first) = self.next_token().ok_or("a value is missing")?;
+        let (start, first) = self.peek_after_whitespace().ok_or("a value is missing")?;
         match first {
             '"' => self.parse_string(),
             '[' => self.parse_list(']', depth),
@@ -96,7 +96,7 @@ impl Reader<'_> {
         self.chars.next();
         let mut list = Vec::new();
         loop {
-            match self.next_token() {
+            match self.peek_after_whitespace() {
                 None => return Err(format!("`{close}` is missing")),
                 Some((_, character)) if character == close => {
                     self.chars.next();

@@ -41,7 +41,7 @@ impl Simulation {
             let process = processes[client];
             open[client] = match open[client].take() {
                 None if simulation.calls == count => None,
-                None => Some(simulation.begin(process)),
+                None => Some(simulation.begin_random_call(process)),
                 Some(Call::Begun { function, value })
                     if lost_one_in.is_some_and(|one_in| simulation.rng.random_ratio(1, one_in)) =>
                 {
@@ -70,7 +70,7 @@ impl Simulation {
         simulation.log
     }
 
-    fn begin(&mut self, process: usize) -> Call {
+    fn begin_random_call(&mut self, process: usize) -> Call {
         self.calls += 1;
         let mut number = || self.rng.random_range(0..5);
         let (function, value) = match (self.store, number()) {
@@ -121,7 +121,7 @@ fn check_log<M: LogModel>(format: Format, log: &[String]) -> (KeyLog<M>, SearchR
     let mut keys = read::<M>(format, log.join("\n").as_bytes()).unwrap();
     assert_eq!(keys.len(), 1);
     let key_log = keys.remove(0);
-    let limits = Limits::within(Duration::from_secs(60));
+    let limits = Limits::with_timeout(Duration::from_secs(60));
     let result = linearizability::search(&key_log.model, &key_log.history, limits);
     (key_log, result)
 }

@@ -5,7 +5,7 @@ use crate::linearizability::{self, Limits, SearchResult};
 
 fn check_log<M: LogModel>(format: Format, log: &str) -> SearchResult {
     let keys = read::<M>(format, log.as_bytes()).unwrap();
-    let limits = Limits::within(std::time::Duration::from_secs(60));
+    let limits = Limits::with_timeout(std::time::Duration::from_secs(60));
     let findings =
         keys.iter().map(|key_log| linearizability::search(&key_log.model, &key_log.history, limits));
     findings.into_iter().find(|result| *result != SearchResult::Valid).unwrap_or(SearchResult::Valid)

@@ -69,7 +69,8 @@ impl Model for KvModel {
         matches!(operation, KvOperation::Get(_))
     }
 
-    /// Only writes can follow a value that is never read, and writes are valid in every state.
+    /// Returns true if `other` is a value that no read observes. Only writes can follow such a value, and
+    /// every state allows those.
     fn subsumes(_state: &State, other: &State) -> bool {
         other.is_none()
     }

@@ -32,19 +32,19 @@ pub(super) fn run_beside_original(context: &mut FaultContext<'_>, original: usiz
     kill_each(context, &[original], "the node's disk is cloned")?;
     context.processes.copy_disk(original, DiskCopy::Recent)?;
     start_with_links(context, &[original])?;
-    // Wait for the original to run, because the clone would otherwise count as the same node at a new
-    // address.
+    // Start the clone only once the original node serves. Otherwise the cluster would conclude that the
+    // original has moved to the clone's address.
     if context.await_serving(&all) {
         let clone = add_clone(context, original)?;
-        context.links.set_process(clone, context.processes.start(clone)?);
+        context.links.set_node_pid(clone, context.processes.start(clone)?);
         verify_clone_does_not_vote(context, original, clone)?;
         context.processes.remove_clone()?;
     }
     Ok(all)
 }
 
-/// Partitions the cluster, and runs a clone of a node of the majority on the side of the minority. If the clone voted, both
-/// sides would have a quorum. The first of the `shuffled` nodes form the minority.
+/// Partitions the cluster, clones a node of the majority, and runs the clone on the minority's side. If the
+/// clone voted, both sides would have a quorum. The minority is taken from the start of `shuffled`.
 pub(super) fn run_beside_minority(
     context: &mut FaultContext<'_>,
     shuffled: &[usize],
@@ -54,7 +54,7 @@ pub(super) fn run_beside_minority(
     let (original, clone) = (majority[0], context.processes.len());
     let side = [minority, &[clone]].concat();
     let edges = edges_between(&side, majority);
-    let affected_before = context.links.affected(&edges);
+    let affected_before = context.links.blocked_or_delayed_count(&edges);
     let note = format!("with a clone of {}", context.processes.name(original));
     context.record(FaultKind::Partition, minority, true, note.clone());
     context.links.cut_edges(&edges);
@@ -63,16 +63,16 @@ pub(super) fn run_beside_minority(
             context.processes.remove_clone()?;
         }
         // The write makes the clone's log longer than the minority's, so that the clone could win an election.
-        context.write(original);
+        context.write_until_acknowledged(original);
         context.processes.pause(original, true)?;
         context.processes.copy_disk(original, DiskCopy::Recent)?;
         context.processes.pause(original, false)?;
         add_clone(context, original)?;
-        context.links.set_process(clone, context.processes.start(clone)?);
+        context.links.set_node_pid(clone, context.processes.start(clone)?);
         verify_clone_gives_minority_no_quorum(context, &side, clone);
     }
-    context.write(original);
-    let took_effect = context.links.affected(&edges) > affected_before;
+    context.write_until_acknowledged(original);
+    let took_effect = context.links.blocked_or_delayed_count(&edges) > affected_before;
     context.links.heal_edges(&edges, heal);
     context.record(FaultKind::Rejoin, minority, took_effect, note);
     thread::sleep(OBSERVATION_TIME);
@@ -87,15 +87,19 @@ pub(super) fn run_beside_minority(
 /// new node's index.
 fn add_clone(context: &mut FaultContext<'_>, original: usize) -> io::Result<usize> {
     let clone = context.processes.add_clone(original)?;
-    context.links.add(clone, context.processes.peer(clone).0, context.processes.link(clone)?)?;
+    context.links.add(
+        clone,
+        context.processes.peer_and_advertised_address(clone).0,
+        context.processes.relay_listener(clone)?,
+    )?;
     Ok(clone)
 }
 
 /// Checks that the clone serves its own state, and that no node on its `side` of the partition acknowledges a write.
 fn verify_clone_gives_minority_no_quorum(context: &FaultContext<'_>, side: &[usize], clone: usize) {
-    let mut probe = context.probe();
+    let mut probe = context.probe_client();
     context.wait_for(clone, "the clone serves no stale reads", || {
-        probe.probe(clone, "/v1/services?stale&name=none")
+        probe.get_returns_200(clone, "/v1/services?stale&name=none")
     });
     let ends = Instant::now() + OBSERVATION_TIME;
     let acknowledges = |mut probe: Client, node| {
@@ -109,7 +113,7 @@ fn verify_clone_gives_minority_no_quorum(context: &FaultContext<'_>, side: &[usi
     };
     thread::scope(|scope| {
         for &node in side {
-            let probe = context.probe();
+            let probe = context.probe_client();
             scope.spawn(move || {
                 if acknowledges(probe, node) {
                     context.record_violation(node, "a minority and a clone acknowledged a write");
@@ -124,8 +128,8 @@ fn verify_clone_does_not_vote(
     original: usize,
     clone: usize,
 ) -> io::Result<()> {
-    let mut probe = context.probe();
-    let address = context.processes.peer(original).1.to_string();
+    let mut probe = context.probe_client();
+    let address = context.processes.peer_and_advertised_address(original).1.to_string();
     let reports_original =
         context.wait_for(clone, "the clone does not report the original's address", || {
             let response = probe.send_unrecorded(clone, "GET", "/readyz?verbose&timeout=50ms", None);
@@ -148,7 +152,7 @@ fn verify_clone_does_not_vote(
     let mut watch = |context: &FaultContext<'_>| {
         let ends = Instant::now() + OBSERVATION_TIME;
         while Instant::now() < ends {
-            if probe.probe(clone, "/readyz") {
+            if probe.get_returns_200(clone, "/readyz") {
                 return Some("the clone is ready");
             }
             thread::sleep(POLL_INTERVAL);
@@ -158,7 +162,7 @@ fn verify_clone_does_not_vote(
         }
         original_lost_address_or_vote(context, original).then_some("the clone displaced the original member")
     };
-    let others = context.others(original);
+    let others = context.other_nodes(original);
     kill_each(context, &others, "to leave only the clone and its original running")?;
     let alone = watch(context);
     start_with_links(context, &others)?;
@@ -170,7 +174,7 @@ fn verify_clone_does_not_vote(
 
 /// Returns whether the cluster lists `original` with another address than its own, or without a vote.
 fn original_lost_address_or_vote(context: &FaultContext<'_>, original: usize) -> bool {
-    let address = context.processes.peer(original).1.to_string();
-    let member = context.probe().member(original, context.processes.name(original));
+    let address = context.processes.peer_and_advertised_address(original).1.to_string();
+    let member = context.probe_client().fetch_member_status(original, context.processes.name(original));
     member.is_object() && (member["peer"] != *address || member["role"] != "voter")
 }

@@ -36,13 +36,13 @@ pub struct FaultContext<'a> {
 
 impl FaultContext<'_> {
     /// Returns a client of all nodes, with a short timeout.
-    pub fn probe(&self) -> Client {
+    pub fn probe_client(&self) -> Client {
         let timeouts = Timeouts { server: Some(PROBE_TIMEOUT), client: 2 * PROBE_TIMEOUT };
-        Client::new("nemesis".to_owned(), self.processes.admin(), self.recorder.clone(), timeouts)
+        Client::new("nemesis".to_owned(), self.processes.admin_addresses(), self.recorder.clone(), timeouts)
     }
 
     /// Returns all nodes except `node`.
-    pub fn others(&self, node: usize) -> Vec<usize> {
+    pub fn other_nodes(&self, node: usize) -> Vec<usize> {
         self.nodes.iter().copied().filter(|other| *other != node).collect()
     }
 
@@ -59,14 +59,14 @@ impl FaultContext<'_> {
 
     /// Waits until `nodes` serve a linearizable read. Records a violation and returns false on a timeout.
     pub fn await_serving(&mut self, nodes: &[usize]) -> bool {
-        let mut probe = self.probe();
+        let mut probe = self.probe_client();
         await_serving(self.processes, self.recorder, &mut probe, nodes)
     }
 
     /// Registers new instances at `node` until one is acknowledged, and returns that instance. The history records the
     /// write, so it must survive the run. Records a violation and returns `None` on a timeout.
-    pub fn write(&self, node: usize) -> Option<Instance> {
-        let (mut probe, mut written) = (self.probe(), None);
+    pub fn write_until_acknowledged(&self, node: usize) -> Option<Instance> {
+        let (mut probe, mut written) = (self.probe_client(), None);
         self.wait_for(node, "the node acknowledged no write", || {
             written = Some(Instance::unique("nemesis")).filter(|new| probe.register(node, new).is_ok());
             written.is_some()
@@ -76,7 +76,7 @@ impl FaultContext<'_> {
 
     /// Waits until every node lists all nodes as voters. Records a violation and returns false on a timeout.
     pub fn await_all_voters(&self) -> bool {
-        let mut probe = self.probe();
+        let mut probe = self.probe_client();
         self.nodes.iter().all(|node| {
             self.wait_for(*node, "the node does not know all nodes as voters", || {
                 probe.json(*node, "GET", "/v1/cluster")["nodes"].as_array().is_some_and(|members| {
@@ -110,7 +110,7 @@ impl FaultContext<'_> {
     }
 }
 
-/// Kills nodes with one record for each, because each node serves again at its own time.
+/// Kills the nodes and records a separate fault for each, because they recover at different times.
 pub(super) fn kill_each(context: &mut FaultContext<'_>, nodes: &[usize], note: &str) -> io::Result<()> {
     nodes.iter().try_for_each(|node| kill(context.processes, context.recorder, &[*node], note))
 }
@@ -119,7 +119,7 @@ pub(super) fn kill_each(context: &mut FaultContext<'_>, nodes: &[usize], note: &
 pub fn start_with_links(context: &mut FaultContext<'_>, nodes: &[usize]) -> io::Result<()> {
     let pids = start(context.processes, context.recorder, nodes)?;
     for (node, pid) in nodes.iter().zip(pids) {
-        context.links.set_process(*node, pid);
+        context.links.set_node_pid(*node, pid);
     }
     Ok(())
 }

@@ -126,8 +126,8 @@ const CLOCK_SKEW_S_MIN: i64 = 60;
 /// The age of a disk copy when it is restored.
 const RESTORED_DISK_AGE_MS: std::ops::RangeInclusive<u64> = 100..=3000;
 
-/// The pause between two clock jumps. It spans several Raft heartbeats, and a node's two pauses together
-/// exceed one leader tick.
+/// The pause between two jumps of a node's wall clock. It spans several Raft heartbeats, and two pauses
+/// exceed the 1 s interval at which the leader replicates the time.
 const CLOCK_JUMP_INTERVAL: Duration = Duration::from_millis(700);
 
 impl Nemesis {
@@ -148,8 +148,8 @@ impl Nemesis {
         matches!(self, Self::DiskPutBack | Self::Clone)
     }
 
-    /// Returns whether a restored disk votes before it has caught up. Raft cannot keep every write then, so the clients
-    /// must pause during the fault.
+    /// Returns whether this fault lets nodes with outdated disks vote. Raft can then lose acknowledged
+    /// writes, so the clients must pause during the fault.
     pub fn forks_history(self) -> bool {
         matches!(self, Self::MajorityPutBack | Self::FirstPutBack)
     }
@@ -179,30 +179,39 @@ impl Nemesis {
             Self::Storm => return kill_repeatedly(context, &all, rng),
             Self::Flapping => return inject_flapping_partition(context, one, rng),
             Self::Delay => return Ok(inject_latency(context, rng)),
-            Self::Clock => return set_clock(context, one, rng),
-            Self::ClockLeader => return set_clock(context, leader, rng),
+            Self::Clock => return skew_clock_randomly(context, one, rng),
+            Self::ClockLeader => return skew_clock_randomly(context, leader, rng),
             Self::Hour => return jump_clocks(context, leader),
             Self::DiskPutBack => return restore_disk(context, if rng.random() { leader } else { one }, rng),
-            Self::NewAddress => return move_node(context, if rng.random() { leader } else { one }),
+            Self::NewAddress => {
+                return restart_at_new_address(context, if rng.random() { leader } else { one });
+            }
             Self::Power => {
                 let node = if rng.random() { leader } else { one };
-                return power::cut_power(context, &[node], rng).map(ActiveFault::finished);
+                return power::cut_power(context, &[node], rng).map(ActiveFault::ended_with_restart);
             }
-            Self::PowerAll => return power::cut_power(context, &all, rng).map(ActiveFault::finished),
-            Self::Clone => return clones::run_beside_original(context, one).map(ActiveFault::finished),
+            Self::PowerAll => {
+                return power::cut_power(context, &all, rng).map(ActiveFault::ended_with_restart);
+            }
+            Self::Clone => {
+                return clones::run_beside_original(context, one).map(ActiveFault::ended_with_restart);
+            }
             Self::ClonePartitioned => {
-                return clones::run_beside_minority(context, &all, heal).map(ActiveFault::finished);
+                return clones::run_beside_minority(context, &all, heal).map(ActiveFault::ended_with_restart);
             }
             Self::FirstPutBack => {
                 restores::restore_first_node(context, heal, rng)?;
                 return Ok(ActiveFault {
                     undo: UndoAction::Diverged(restores::FIRST_NODE),
-                    ..ActiveFault::finished(all)
+                    ..ActiveFault::ended_with_restart(all)
                 });
             }
             Self::MajorityPutBack => {
                 restores::restore_majority(context, one, rng)?;
-                return Ok(ActiveFault { undo: UndoAction::Diverged(one), ..ActiveFault::finished(all) });
+                return Ok(ActiveFault {
+                    undo: UndoAction::Diverged(one),
+                    ..ActiveFault::ended_with_restart(all)
+                });
             }
             // Target the leader at least half of the time.
             Self::DiskFull | Self::NoDescriptors => {
@@ -261,7 +270,7 @@ fn partition(
         .collect();
     let note = format!("{nemesis:?}: {}", names.join(", "));
     context.record(FaultKind::Partition, &nodes, true, note.clone());
-    let affected_before = context.links.affected(&edges);
+    let affected_before = context.links.blocked_or_delayed_count(&edges);
     context.links.cut_edges(&edges);
     let undo = UndoAction::Rejoin { edges, affected_before, heal };
     ActiveFault { undo, nodes, note, took_effect: true }
@@ -272,7 +281,7 @@ fn inject_flapping_partition(
     node: usize,
     rng: &mut StdRng,
 ) -> io::Result<ActiveFault> {
-    let edges = edges_between(&[node], &context.others(node));
+    let edges = edges_between(&[node], &context.other_nodes(node));
     let nemesis = Nemesis::Flapping;
     for flap in 1..=FLAPPING_PARTITION_COUNT {
         let fault = partition(nemesis, context, edges.clone(), vec![node], HealMode::Resume);
@@ -294,8 +303,8 @@ fn inject_latency(context: &mut FaultContext<'_>, rng: &mut StdRng) -> ActiveFau
     let latency = Latency { base, jitter: base, bits_per_second: None };
     let note = format!("{latency:?}");
     context.record(FaultKind::Delay, &all, true, note.clone());
-    let affected_before = context.links.affected(&edges);
-    context.links.slow_down(&edges, latency);
+    let affected_before = context.links.blocked_or_delayed_count(&edges);
+    context.links.add_latency(&edges, latency);
     ActiveFault {
         undo: UndoAction::RemoveDelay { edges, affected_before },
         nodes: all,
@@ -304,7 +313,11 @@ fn inject_latency(context: &mut FaultContext<'_>, rng: &mut StdRng) -> ActiveFau
     }
 }
 
-fn set_clock(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
+fn skew_clock_randomly(
+    context: &mut FaultContext<'_>,
+    node: usize,
+    rng: &mut StdRng,
+) -> io::Result<ActiveFault> {
     let offset_s = rng.random_range(CLOCK_SKEW_S_MIN..=CLOCK_SKEW_S_MAX) * if rng.random() { 1 } else { -1 };
     let note = format!("by {offset_s} s");
     context.record(FaultKind::ClockOff, &[node], true, note.clone());
@@ -321,7 +334,7 @@ fn exhaust_resource(
         if nemesis == Nemesis::DiskFull { LimitedResource::FileSize } else { LimitedResource::Descriptors };
     let note = format!("{nemesis:?}");
     context.record(FaultKind::Exhaust, &[node], true, note.clone());
-    let before = context.processes.limit(node, limited, None)?;
+    let before = context.processes.set_resource_limit(node, limited, None)?;
     Ok(ActiveFault { undo: UndoAction::Limit(limited, before), nodes: vec![node], note, took_effect: true })
 }
 
@@ -355,7 +368,7 @@ fn kill_repeatedly(
         start_with_links(context, &node)?;
         thread::sleep(Duration::from_millis(rng.random_range(0..=STORM_PAUSE_MS)));
     }
-    Ok(ActiveFault::finished(nodes.to_vec()))
+    Ok(ActiveFault::ended_with_restart(nodes.to_vec()))
 }
 
 fn restore_disk(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -> io::Result<ActiveFault> {
@@ -366,27 +379,27 @@ fn restore_disk(context: &mut FaultContext<'_>, node: usize, rng: &mut StdRng) -
     kill(context.processes, context.recorder, &[node], "the node's disk is restored")?;
     // Wait until the other nodes have caught up. Otherwise the restored node and a lagging node could form a
     // quorum that lacks an acknowledged write.
-    let took_effect = context.await_serving(&context.others(node));
+    let took_effect = context.await_serving(&context.other_nodes(node));
     context.processes.restore_disk(node, DiskCopy::Recent)?;
     start_with_links(context, &[node])?;
     Ok(ActiveFault { undo: UndoAction::Nothing, nodes: vec![node], note: String::new(), took_effect })
 }
 
-fn move_node(context: &mut FaultContext<'_>, node: usize) -> io::Result<ActiveFault> {
+fn restart_at_new_address(context: &mut FaultContext<'_>, node: usize) -> io::Result<ActiveFault> {
     kill(context.processes, context.recorder, &[node], "to change its address")?;
-    context.links.move_to(node, context.processes.move_node(node)?)?;
+    context.links.move_relay(node, context.processes.move_node(node)?)?;
     start_with_links(context, &[node])?;
-    Ok(ActiveFault::finished(vec![node]))
+    Ok(ActiveFault::ended_with_restart(vec![node]))
 }
 
 impl ActiveFault {
     /// Returns a fault that has already ended with a restart of these nodes.
-    fn finished(nodes: Vec<usize>) -> Self {
+    fn ended_with_restart(nodes: Vec<usize>) -> Self {
         Self { undo: UndoAction::Nothing, nodes, note: String::new(), took_effect: true }
     }
 
     /// Returns the node that had to discard its state because of the fault, if there is one.
-    pub fn diverged(&self) -> Option<usize> {
+    pub fn diverged_node(&self) -> Option<usize> {
         match self.undo {
             UndoAction::Diverged(node) => Some(node),
             _ => None,
@@ -418,13 +431,13 @@ impl ActiveFault {
                 (FaultKind::Continue, resumed)
             }
             UndoAction::Rejoin { edges, affected_before, heal } => {
-                let affected = context.links.affected(&edges) > affected_before;
+                let affected = context.links.blocked_or_delayed_count(&edges) > affected_before;
                 context.links.heal_edges(&edges, heal);
                 (FaultKind::Rejoin, affected)
             }
             UndoAction::RemoveDelay { edges, affected_before } => {
-                let affected = context.links.affected(&edges) > affected_before;
-                context.links.speed_up(&edges);
+                let affected = context.links.blocked_or_delayed_count(&edges) > affected_before;
+                context.links.remove_latency(&edges);
                 (FaultKind::DelayEnd, affected)
             }
             UndoAction::SetClock => {
@@ -437,10 +450,11 @@ impl ActiveFault {
             }
             UndoAction::Limit(limited, before) => {
                 for node in &nodes {
-                    context.processes.limit(*node, limited, Some(before))?;
+                    context.processes.set_resource_limit(*node, limited, Some(before))?;
                 }
                 context.record(FaultKind::ExhaustEnd, &nodes, took_effect, note);
-                // The node must recover without a restart.
+                // Return the nodes whose resource limit was lifted, so that the caller checks that they
+                // recover without a restart.
                 return Ok(nodes);
             }
         };

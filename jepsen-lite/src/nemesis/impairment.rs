@@ -56,15 +56,16 @@ pub enum Impairment {
 
 /// An injected link or disk fault that has not been repaired yet.
 pub struct ActiveImpairment {
-    /// The nodes that must acknowledge writes, because they are healthy and reach every node that can keep the leadership.
+    /// The nodes that must keep acknowledging writes during this fault, because they are healthy and can
+    /// reach any stable leader.
     pub writable: Vec<usize>,
     kind: Impairment,
-    effect: Effect,
+    effect: ImpairmentEffect,
     killed: Vec<usize>,
     affected_before: u64,
 }
 
-enum Effect {
+enum ImpairmentEffect {
     Slow(Vec<Edge>, Latency),
     Firewall(Vec<Edge>, Firewall),
     Cut(Vec<Edge>),
@@ -97,10 +98,10 @@ impl Impairment {
         leader: usize,
         rng: &mut StdRng,
     ) -> io::Result<ActiveImpairment> {
-        let mut followers = context.others(leader);
+        let mut followers = context.other_nodes(leader);
         followers.shuffle(rng);
-        let (effect, mut writable) = self.plan(leader, &followers);
-        let affected_before = effect.affected(context)?;
+        let (effect, mut writable) = self.effect_and_writable_nodes(leader, &followers);
+        let affected_before = effect.blocked_or_delayed_count(context)?;
         effect.apply(context)?;
         let kills = matches!(self, Self::FarLinksKill | Self::SlowDisksKill);
         let killed = Vec::from_iter(kills.then_some(leader));
@@ -111,8 +112,7 @@ impl Impairment {
         Ok(ActiveImpairment { writable, kind: self, effect, killed, affected_before })
     }
 
-    /// Returns the effect, and the nodes that must acknowledge writes despite it.
-    fn plan(self, leader: usize, followers: &[usize]) -> (Effect, Vec<usize>) {
+    fn effect_and_writable_nodes(self, leader: usize, followers: &[usize]) -> (ImpairmentEffect, Vec<usize>) {
         let all = [followers, &[leader]].concat();
         let all_edges = edges_between(&all, &all);
         let to = |node| all.iter().filter(|from| **from != node).map(|from| (*from, node)).collect();
@@ -123,36 +123,43 @@ impl Impairment {
         };
         let (bridge, unreached) = (followers[0], &followers[1..]);
         match self {
-            Self::SlowLeaderLink => (Effect::Slow(edges_between(&[leader], followers), round_trip(120)), all),
-            Self::SlowLinks => (Effect::Slow(all_edges, round_trip(120)), all),
-            Self::FarLinks | Self::FarLinksKill => (Effect::Slow(all_edges, round_trip(300)), all),
+            Self::SlowLeaderLink => {
+                (ImpairmentEffect::Slow(edges_between(&[leader], followers), round_trip(120)), all)
+            }
+            Self::SlowLinks => (ImpairmentEffect::Slow(all_edges, round_trip(120)), all),
+            Self::FarLinks | Self::FarLinksKill => (ImpairmentEffect::Slow(all_edges, round_trip(300)), all),
             Self::ThinLinks => {
                 let latency =
                     Latency { bits_per_second: Some(THROTTLED_LINK_BITS_PER_SECOND), ..round_trip(20) };
-                (Effect::Slow(all_edges, latency), all)
+                (ImpairmentEffect::Slow(all_edges, latency), all)
             }
-            Self::FirewallReject => (Effect::Firewall(to(leader), Firewall::Reject), followers.to_vec()),
-            Self::FirewallDrop => (Effect::Firewall(to(leader), Firewall::Drop), followers.to_vec()),
-            Self::DeafLeader => (Effect::Cut(to(leader)), followers.to_vec()),
-            Self::MuteLeader => {
-                (Effect::Cut(followers.iter().map(|to| (leader, *to)).collect()), followers.to_vec())
+            Self::FirewallReject => {
+                (ImpairmentEffect::Firewall(to(leader), Firewall::Reject), followers.to_vec())
             }
-            Self::DeafFollower => (Effect::Cut(to(followers[0])), all[1..].to_vec()),
+            Self::FirewallDrop => {
+                (ImpairmentEffect::Firewall(to(leader), Firewall::Drop), followers.to_vec())
+            }
+            Self::DeafLeader => (ImpairmentEffect::Cut(to(leader)), followers.to_vec()),
+            Self::MuteLeader => (
+                ImpairmentEffect::Cut(followers.iter().map(|to| (leader, *to)).collect()),
+                followers.to_vec(),
+            ),
+            Self::DeafFollower => (ImpairmentEffect::Cut(to(followers[0])), all[1..].to_vec()),
             Self::Partial => {
-                // With three nodes, the leader and the follower that it reaches form a majority, so the third
-                // node may stay without a leader.
+                // In a three-node cluster, require writes only at `bridge`, the follower that still reaches
+                // the leader. Those two form a majority, so the third node may stay without a leader.
                 let writable = if all.len() == 3 { &[bridge] } else { followers };
-                (Effect::Cut(edges_between(&[leader], unreached)), writable.to_vec())
+                (ImpairmentEffect::Cut(edges_between(&[leader], unreached)), writable.to_vec())
             }
             Self::PartialBareMajority => {
                 let (majority, isolated) = followers.split_at(all.len() / 2 + 1);
                 let edges =
                     [edges_between(&[leader], unreached), edges_between(isolated, followers)].concat();
-                (Effect::Cut(edges), majority.to_vec())
+                (ImpairmentEffect::Cut(edges), majority.to_vec())
             }
-            Self::SlowFollowerDisk => (Effect::SlowDisks(vec![followers[0]]), all[1..].to_vec()),
-            Self::SlowLeaderDisk => (Effect::SlowDisks(vec![leader]), followers.to_vec()),
-            Self::SlowDisks | Self::SlowDisksKill => (Effect::SlowDisks(all.clone()), all),
+            Self::SlowFollowerDisk => (ImpairmentEffect::SlowDisks(vec![followers[0]]), all[1..].to_vec()),
+            Self::SlowLeaderDisk => (ImpairmentEffect::SlowDisks(vec![leader]), followers.to_vec()),
+            Self::SlowDisks | Self::SlowDisksKill => (ImpairmentEffect::SlowDisks(all.clone()), all),
         }
     }
 }
@@ -166,17 +173,17 @@ impl fmt::Display for Impairment {
 impl ActiveImpairment {
     /// Removes the impairment, and restarts the nodes that it killed.
     pub fn repair(self, context: &mut FaultContext<'_>, heal: HealMode) -> io::Result<()> {
-        let took_effect = self.effect.affected(context)? > self.affected_before;
+        let took_effect = self.effect.blocked_or_delayed_count(context)? > self.affected_before;
         context.record(FaultKind::Repair, &self.writable, took_effect, self.kind.to_string());
         self.effect.remove(context, heal)?;
         if self.killed.is_empty() { Ok(()) } else { start_with_links(context, &self.killed) }
     }
 }
 
-impl Effect {
+impl ImpairmentEffect {
     fn apply(&self, context: &FaultContext<'_>) -> io::Result<()> {
         match self {
-            Self::Slow(edges, latency) => context.links.slow_down(edges, *latency),
+            Self::Slow(edges, latency) => context.links.add_latency(edges, *latency),
             Self::Firewall(edges, firewall) => context.links.add_firewall(edges, *firewall),
             Self::Cut(edges) => context.links.cut_edges(edges),
             Self::SlowDisks(nodes) => set_sync_delay(context, nodes, SYNC_DELAY)?,
@@ -186,7 +193,7 @@ impl Effect {
 
     fn remove(&self, context: &FaultContext<'_>, heal: HealMode) -> io::Result<()> {
         match self {
-            Self::Slow(edges, _) => context.links.speed_up(edges),
+            Self::Slow(edges, _) => context.links.remove_latency(edges),
             Self::Firewall(edges, _) => context.links.remove_firewall(edges),
             Self::Cut(edges) => context.links.heal_edges(edges, heal),
             Self::SlowDisks(nodes) => set_sync_delay(context, nodes, Duration::ZERO)?,
@@ -195,10 +202,10 @@ impl Effect {
     }
 
     /// Returns how many chunks, connections or syncs have been delayed or blocked so far.
-    fn affected(&self, context: &FaultContext<'_>) -> io::Result<u64> {
+    fn blocked_or_delayed_count(&self, context: &FaultContext<'_>) -> io::Result<u64> {
         match self {
             Self::Slow(edges, _) | Self::Firewall(edges, _) | Self::Cut(edges) => {
-                Ok(context.links.affected(edges))
+                Ok(context.links.blocked_or_delayed_count(edges))
             }
             Self::SlowDisks(nodes) => {
                 nodes.iter().map(|node| Ok(context.processes.disk(*node)?.delayed_syncs())).sum()
@@ -220,8 +227,10 @@ mod tests {
         for nodes in [3, 5, 7] {
             let followers = Vec::from_iter(1..usize::from(nodes));
             for impairment in Impairment::value_variants().iter().filter(|one| one.nodes_min() <= nodes) {
-                let (effect, writable) = impairment.plan(0, &followers);
-                let (Effect::Cut(blocked) | Effect::Firewall(blocked, _)) = effect else { continue };
+                let (effect, writable) = impairment.effect_and_writable_nodes(0, &followers);
+                let (ImpairmentEffect::Cut(blocked) | ImpairmentEffect::Firewall(blocked, _)) = effect else {
+                    continue;
+                };
                 let has = |set: u32, node: usize| set >> node & 1 == 1;
                 let is_connected_majority = |set: u32| {
                     set.count_ones() > u32::from(nodes / 2)

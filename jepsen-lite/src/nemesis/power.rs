@@ -9,7 +9,7 @@ use rand::{Rng, rngs::StdRng};
 
 use super::context::{FaultContext, kill_each, start_with_links};
 use crate::{
-    client::MARKER,
+    client::DOCUMENT_MARKER_PREFIX,
     disk::{LostChanges, StallPlan, SyncFilter},
     history::{FaultKind, Observation, Outcome},
 };
@@ -38,9 +38,10 @@ pub(super) fn cut_power(
     for node in nodes {
         // Let up to two syncs succeed, because a snapshot syncs first its file and then its directory.
         let after = if filter == SyncFilter::Large { 0 } else { rng.random_range(0..=2) };
-        context.processes.disk(*node)?.stall(StallPlan { after, filter });
+        context.processes.disk(*node)?.schedule_sync_stall(StallPlan { after, filter });
     }
-    let (mut probe, marker) = (context.probe(), format!("{MARKER}large-{}", rng.random::<u32>()));
+    let (mut probe, marker) =
+        (context.probe_client(), format!("{DOCUMENT_MARKER_PREFIX}large-{}", rng.random::<u32>()));
     match filter {
         SyncFilter::All => {}
         SyncFilter::Full => {
@@ -61,7 +62,7 @@ pub(super) fn cut_power(
     if rng.random() {
         for node in nodes {
             let after = rng.random_range(0..=FSYNCS_DURING_STARTUP_MAX);
-            context.processes.disk(*node)?.stall(StallPlan { after, filter: SyncFilter::All });
+            context.processes.disk(*node)?.schedule_sync_stall(StallPlan { after, filter: SyncFilter::All });
         }
         start_with_links(context, nodes)?;
         cut_power_after_stall(context, nodes, STARTUP_STALL_TIMEOUT, rng)?;
@@ -78,7 +79,7 @@ fn cut_power_after_stall(
 ) -> io::Result<()> {
     let deadline = Instant::now() + within;
     for node in nodes {
-        context.processes.disk(*node)?.await_stall(deadline);
+        context.processes.disk(*node)?.await_stalled_sync(deadline);
     }
     kill_each(context, nodes, "the power is cut")?;
     for node in nodes {

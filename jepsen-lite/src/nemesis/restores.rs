@@ -28,8 +28,8 @@ pub const FIRST_NODE: usize = 0;
 /// history can have the longer log.
 const WRITES_PER_BATCH_MAX: usize = 20;
 
-/// The maximum number of leadership transfers. They give the history that will be discarded a higher term
-/// than the majority's.
+/// Maximum number of leadership transfers before old disks are restored. Each transfer raises the Raft term,
+/// so that the node that keeps its disk has a higher term than the restored nodes.
 const LEADERSHIP_TRANSFERS_MAX: usize = 3;
 
 /// The maximum time for which a restored node stays partitioned after its last write. A random time varies
@@ -44,7 +44,7 @@ pub fn grow_from_first(
 ) -> io::Result<bool> {
     context.processes.make_standalone(FIRST_NODE)?;
     start_with_links(context, &[FIRST_NODE])?;
-    if context.write(FIRST_NODE).is_none() {
+    if context.write_until_acknowledged(FIRST_NODE).is_none() {
         return Ok(false);
     }
     context.processes.kill(&[FIRST_NODE])?;
@@ -55,7 +55,7 @@ pub fn grow_from_first(
 
 /// Starts the first node, and lets the others join it with empty disks. Returns false if the cluster does not form.
 pub fn join_first(context: &mut FaultContext<'_>) -> io::Result<bool> {
-    for node in context.others(FIRST_NODE) {
+    for node in context.other_nodes(FIRST_NODE) {
         context.processes.reset_node(node, JoinMode::Automatic)?;
     }
     let all = context.nodes.clone();
@@ -69,8 +69,8 @@ pub(super) fn restore_majority(
     newest: usize,
     rng: &mut StdRng,
 ) -> io::Result<()> {
-    let (all, others) = (context.nodes.clone(), context.others(newest));
-    let mut probe = context.probe();
+    let (all, others) = (context.nodes.clone(), context.other_nodes(newest));
+    let mut probe = context.probe_client();
     kill_each(context, &all, "the disks of a majority are copied")?;
     others.iter().try_for_each(|node| context.processes.copy_disk(*node, DiskCopy::Recent))?;
     start_with_links(context, &all)?;
@@ -82,7 +82,8 @@ pub(super) fn restore_majority(
     if rng.random() {
         probe.send_unrecorded(newest, "POST", "/v1/cluster/snapshot", None);
     }
-    // With a bare majority left, an acknowledgement proves that `newest` has this write and all earlier ones on its disk.
+    // Kill a minority and write once more. The write needs every remaining node for its quorum, which proves
+    // that the node `newest` has all writes on its disk.
     let (minority, rest) = others.split_at((all.len() - 1) / 2);
     kill_each(context, minority, "the node's disk is restored")?;
     doomed.extend(register_instances_to_be_discarded(context, newest, 1));
@@ -91,11 +92,11 @@ pub(super) fn restore_majority(
     kill_each(context, rest, "the node's disk is restored")?;
     others.iter().try_for_each(|node| context.processes.restore_disk(*node, DiskCopy::Recent))?;
     start_with_links(context, &others)?;
-    let saved = SavedStates::of(context.processes, newest)?;
+    let saved = SavedStates::read_from_node(context.processes, newest)?;
     let surviving = register_instances_that_must_survive(context, others[0], rng);
     start_with_links(context, &[newest])?;
     if await_rejoin(context, newest, surviving, applied) {
-        saved.expect_saved(context, &doomed)?;
+        saved.verify_lost_writes_were_saved(context, &doomed)?;
     }
     Ok(())
 }
@@ -107,29 +108,29 @@ pub(super) fn restore_first_node(
     heal: HealMode,
     rng: &mut StdRng,
 ) -> io::Result<()> {
-    let (first, healthy) = (FIRST_NODE, context.others(FIRST_NODE)[0]);
+    let (first, healthy) = (FIRST_NODE, context.other_nodes(FIRST_NODE)[0]);
     kill_each(context, &[first], "the node's disk from a cluster of one is restored")?;
     context.record(FaultKind::Partition, &[first], true, String::new());
-    context.links.cut(first);
+    context.links.isolate_node(first);
     context.processes.restore_disk(first, DiskCopy::Standalone)?;
-    let saved = SavedStates::of(context.processes, first)?;
+    let saved = SavedStates::read_from_node(context.processes, first)?;
     let surviving = register_instances_that_must_survive(context, healthy, rng);
     raise_term(context, healthy)?;
     let writes = if rng.random() { rng.random_range(1..=WRITES_PER_BATCH_MAX) } else { 0 };
     let doomed = register_instances_to_be_discarded(context, first, writes);
     thread::sleep(Duration::from_millis(rng.random_range(0..=PARTITIONED_MS_MAX)));
-    let applied = context.probe().json(first, "GET", "/v1/cluster")["applied"].as_u64();
-    context.links.heal(first, heal);
+    let applied = context.probe_client().json(first, "GET", "/v1/cluster")["applied"].as_u64();
+    context.links.reconnect_node(first, heal);
     context.record(FaultKind::Rejoin, &[first], true, format!("{heal:?}"));
     if await_rejoin(context, first, surviving, applied) && !doomed.is_empty() {
-        saved.expect_saved(context, &doomed)?;
+        saved.verify_lost_writes_were_saved(context, &doomed)?;
     }
     Ok(())
 }
 
 /// Restarts the first node until its term is higher than that of `healthy`, or until a restart no longer raises it.
 fn raise_term(context: &mut FaultContext<'_>, healthy: usize) -> io::Result<()> {
-    let mut probe = context.probe();
+    let mut probe = context.probe_client();
     let mut term = |node| probe.json(node, "GET", "/v1/cluster?timeout=50ms")["term"].as_u64();
     let (target, mut previous) = (term(healthy), None);
     loop {
@@ -156,7 +157,7 @@ fn register_instances_to_be_discarded(
     node: usize,
     count: usize,
 ) -> Vec<Instance> {
-    let mut probe = context.probe();
+    let mut probe = context.probe_client();
     let write = |instance: Instance| {
         let body = instance.body().to_string();
         let acknowledged = context.wait_for(node, "the node acknowledged no write", || {
@@ -173,13 +174,16 @@ fn register_instances_that_must_survive(
     node: usize,
     rng: &mut StdRng,
 ) -> Option<Instance> {
-    (0..rng.random_range(1..=WRITES_PER_BATCH_MAX)).map_while(|_| context.write(node)).last()
+    (0..rng.random_range(1..=WRITES_PER_BATCH_MAX))
+        .map_while(|_| context.write_until_acknowledged(node))
+        .last()
 }
 
-/// Waits until `node` serves the write `surviving` of the majority, and returns whether it does.
+/// Waits until the diverged `node` has adopted the majority's state, which contains the instance `surviving`.
+/// Returns false on a timeout.
 ///
-/// The node may refuse to vote until its log is as long as the one that it discarded, which ended at `applied`. The log is
-/// extended beyond that index, so that the next fault meets a cluster in which all nodes vote.
+/// `applied` is the last index of the Raft log that the node discarded. The node may refuse to vote until its
+/// new log is as long, so this function also extends the log beyond that index before the next fault.
 fn await_rejoin(
     context: &FaultContext<'_>,
     node: usize,
@@ -187,10 +191,11 @@ fn await_rejoin(
     applied: Option<u64>,
 ) -> bool {
     let Some(surviving) = surviving else { return false };
-    let (mut probe, path) = (context.probe(), format!("/v1/services/{}?timeout=500ms", surviving.id));
-    context.wait_for(node, "the node does not serve the writes of the majority", || probe.probe(node, &path))
-        && context.wait_for(node, "the node did not catch up", || {
-            probe.register(node, &Instance::unique("nemesis"));
-            probe.json(node, "GET", "/v1/cluster")["applied"].as_u64() > applied
-        })
+    let (mut probe, path) = (context.probe_client(), format!("/v1/services/{}?timeout=500ms", surviving.id));
+    context.wait_for(node, "the node does not serve the writes of the majority", || {
+        probe.get_returns_200(node, &path)
+    }) && context.wait_for(node, "the node did not catch up", || {
+        probe.register(node, &Instance::unique("nemesis"));
+        probe.json(node, "GET", "/v1/cluster")["applied"].as_u64() > applied
+    })
 }

@@ -9,7 +9,7 @@ use crate::{
     processes::Processes,
 };
 
-/// The file name prefix of saved states in the data directory.
+/// The name prefix of the backup files that a node writes before it discards a diverged state.
 const FILE_PREFIX: &str = "set-aside";
 
 /// The file name prefix of saved uncommitted writes. Raft may overwrite such writes after any failover.
@@ -29,13 +29,13 @@ pub struct SavedStates {
 
 impl SavedStates {
     /// Reads the states that `node` has saved so far.
-    pub fn of(processes: &Processes, node: usize) -> io::Result<Self> {
+    pub fn read_from_node(processes: &Processes, node: usize) -> io::Result<Self> {
         let files = processes.read_files(node, FILE_PREFIX)?;
         Ok(Self { node, files, times_logged: processes.times_logged(node, FILE_PREFIX) })
     }
 
-    /// Returns whether the node has discarded an applied state since this value was created.
-    pub fn has_discarded(&self, processes: &Processes) -> io::Result<bool> {
+    /// Returns whether the node has replaced its state with the majority's since its backup files were read.
+    pub fn has_discarded_state(&self, processes: &Processes) -> io::Result<bool> {
         let new_files = self.new_files(processes)?;
         let uncommitted = processes.read_files(self.node, UNCOMMITTED_PREFIX)?;
         Ok(new_files.iter().any(|file| !uncommitted.contains(file)))
@@ -48,15 +48,19 @@ impl SavedStates {
         Ok(files)
     }
 
-    /// Checks that the node has since saved all of the `lost` writes, and reports that in its log, in its metrics and in
-    /// the cluster status. Call this after the node has taken the majority's state.
-    pub(super) fn expect_saved(&self, context: &FaultContext<'_>, lost: &[Instance]) -> io::Result<()> {
+    /// Checks that the node saved all `lost` writes to a backup file when it adopted the majority's state.
+    /// The node must also report the divergence in its log, its metrics and the cluster status.
+    pub(super) fn verify_lost_writes_were_saved(
+        &self,
+        context: &FaultContext<'_>,
+        lost: &[Instance],
+    ) -> io::Result<()> {
         let (node, files) = (self.node, self.new_files(context.processes)?);
         let mut saved = BTreeMap::new();
         for file in &files {
             saved.extend(self.restore(context, file)?);
         }
-        let missing = lost.iter().filter(|write| saved.get(&write.id) != Some(&write.content())).count();
+        let missing = lost.iter().filter(|write| saved.get(&write.id) != Some(&write.content_hash())).count();
         if missing > 0 {
             let (lost, files) = (lost.len(), files.len());
             let problem =
@@ -64,7 +68,7 @@ impl SavedStates {
             context.record_violation(node, &format!("{problem} (new files: {files})"));
             return Ok(());
         }
-        let (mut probe, name) = (context.probe(), context.processes.name(node));
+        let (mut probe, name) = (context.probe_client(), context.processes.name(node));
         context.wait_for(node, "the node's log does not name the saved state", || {
             context.processes.times_logged(node, FILE_PREFIX) > self.times_logged
         });
@@ -73,7 +77,7 @@ impl SavedStates {
             metrics.split_once(REPLICA_DIFFERENCES_METRIC).is_some_and(|(_, value)| !value.starts_with('0'))
         });
         context.wait_for(node, "the cluster status reports no divergence", || {
-            probe.member(context.others(node)[0], name)["difference"].is_string()
+            probe.fetch_member_status(context.other_nodes(node)[0], name)["difference"].is_string()
         });
         Ok(())
     }
@@ -89,13 +93,14 @@ impl SavedStates {
         fs::write(&backup, file)?;
         cluster.start(0)?;
         let timeouts = Timeouts { server: None, client: super::RECOVERY_TIMEOUT };
-        let mut client = Client::new("restore".into(), cluster.admin(), context.recorder.clone(), timeouts);
+        let mut client =
+            Client::new("restore".into(), cluster.admin_addresses(), context.recorder.clone(), timeouts);
         if await_serving(&mut cluster, context.recorder, &mut client, &[0])
             && let Err(error) = cluster.restore(0, &backup)
         {
             context
                 .record_violation(self.node, &format!("the node's saved state cannot be restored: {error}"));
         }
-        Ok(client.instances(0).unwrap_or_default())
+        Ok(client.fetch_instance_hashes(0).unwrap_or_default())
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn run(mut testbed: Testbed, seed: u64, rounds: usize) -> io::Result<
             break;
         }
         thread::sleep(SETTLE_TIME);
-        let Some(leader) = testbed.leader() else { break };
+        let Some(leader) = testbed.await_agreed_leader() else { break };
         let writing = Duration::from_millis(rng.random_range(0..=LOAD_BEFORE_KILL_MS_MAX));
         is_healthy = kill_and_restart_leader(&mut testbed, round, leader, writing)?;
         testbed.print_progress(&format!("round {}/{rounds}", round + 1));
@@ -56,7 +56,7 @@ fn kill_and_restart_leader(
     writing: Duration,
 ) -> io::Result<bool> {
     let killed = Arc::new(AtomicBool::new(false));
-    let survivors = testbed.running().into_iter().filter(|node| *node != leader);
+    let survivors = testbed.running_nodes().into_iter().filter(|node| *node != leader);
     let writers: Vec<_> = survivors
         .map(|node| {
             let client = testbed.client(&format!("w{node}-{round}"), ATTEMPT_TIMEOUTS);

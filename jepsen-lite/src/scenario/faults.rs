@@ -74,15 +74,15 @@ pub(super) fn run(
     if nemeses.iter().any(|nemesis| nemesis.cuts_power()) {
         testbed.processes.enable_simulated_disks();
     }
-    let links = testbed.links()?;
+    let links = testbed.start_link_relays()?;
     if !testbed.form_with_links(&links)? {
         return testbed.finish();
     }
     let Testbed { processes, recorder, .. } = &testbed;
     let env = WorkloadEnv {
-        admin: processes.admin(),
-        web: processes.web(),
-        secure: processes.secure(),
+        admin: processes.admin_addresses(),
+        web: processes.http_proxy_addresses(),
+        secure: processes.tls_proxy_addresses(),
         recorder: recorder.clone(),
         seed,
         clients,
@@ -108,7 +108,7 @@ pub(super) fn run(
             // Never inject the same kind of fault twice at once.
             chosen.extend(bag.pop().filter(|nemesis| !chosen.contains(nemesis)));
         }
-        if !inject(&mut testbed, &links, &mut members, &chosen, &mut rng)? {
+        if !inject_and_undo_faults(&mut testbed, &links, &mut members, &chosen, &mut rng)? {
             break;
         }
         let quiet = Duration::from_millis(rng.random_range(PAUSE_BETWEEN_FAULTS_MS));
@@ -116,10 +116,10 @@ pub(super) fn run(
     }
     wait_while_changing_members(&mut testbed, &links, &mut members, &[], faults.work.quiet_period())?;
     if let Some(members) = members {
-        members.settle(&mut testbed)?;
+        members.finish_pending_changes(&mut testbed)?;
     }
     let clients_ok = workload.stop();
-    let all = testbed.running();
+    let all = testbed.running_nodes();
     if testbed.await_serving(&all) {
         match faults.work {
             WorkloadKind::Documents | WorkloadKind::Traffic => await_same_document(&testbed, &env),
@@ -150,14 +150,14 @@ fn wait_while_changing_members(
 }
 
 /// Injects these faults together and then undoes them. Returns false if the cluster does not recover.
-fn inject(
+fn inject_and_undo_faults(
     testbed: &mut Testbed,
     links: &Links,
     members: &mut Option<MembershipDriver>,
     nemeses: &[Nemesis],
     rng: &mut StdRng,
 ) -> io::Result<bool> {
-    let nodes = members.as_ref().map_or_else(|| testbed.running(), MembershipDriver::member_nodes);
+    let nodes = members.as_ref().map_or_else(|| testbed.running_nodes(), MembershipDriver::member_nodes);
     // Skip this round if a pending membership change temporarily leaves too few members.
     if nodes.len() < NODES_MIN {
         return Ok(true);
@@ -221,7 +221,7 @@ fn await_same_document(testbed: &Testbed, env: &WorkloadEnv) {
     let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
         let outcomes: Vec<Outcome> =
-            testbed.running().into_iter().map(|node| client.served_marker(node)).collect();
+            testbed.running_nodes().into_iter().map(|node| client.served_marker(node)).collect();
         if outcomes.windows(2).all(|pair| pair[0] == pair[1]) || Instant::now() > deadline {
             return;
         }

@@ -26,7 +26,7 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
     if !testbed.form_cluster(|_| ())? {
         return testbed.finish();
     }
-    let nodes = testbed.processes.admin();
+    let nodes = testbed.processes.admin_addresses();
     let workload = Workload::start(clients, CLIENT_PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
     let plan = nemesis::plan(rounds, all.len(), &mut StdRng::seed_from_u64(seed));
     let mut is_healthy = true;

@@ -91,11 +91,11 @@ const CHANGE_KINDS: [ChangeKind; 7] = [
 /// Returns the leader according to the node that reports the highest term.
 pub(super) fn current_leader(testbed: &Testbed) -> Option<usize> {
     let mut client = testbed.client("observer", PROBE_TIMEOUTS);
-    let reported = testbed.running().into_iter().filter_map(|node| match client.status(node) {
+    let reported = testbed.running_nodes().into_iter().filter_map(|node| match client.status(node) {
         Outcome::Ok { seen: Observation::Leader { leader: Some(leader), term, .. } } => Some((term, leader)),
         _ => None,
     });
-    testbed.processes.by_name(&reported.max()?.1)
+    testbed.processes.node_index_by_name(&reported.max()?.1)
 }
 
 impl MembershipDriver {
@@ -105,10 +105,11 @@ impl MembershipDriver {
         let Outcome::Ok { seen: Observation::Members { members } } = client.members(0) else { return None };
         let mut states = vec![MemberState::NotMember; testbed.processes.len()];
         for (id, member) in members {
-            states[testbed.processes.by_name(&member.name)?] = MemberState::Voter(id);
+            states[testbed.processes.node_index_by_name(&member.name)?] = MemberState::Voter(id);
         }
         let rng = StdRng::seed_from_u64(seed.wrapping_add(2000));
-        let first_addresses = (0..states.len()).map(|node| testbed.processes.peer(node).1).collect();
+        let first_addresses =
+            (0..states.len()).map(|node| testbed.processes.peer_and_advertised_address(node).1).collect();
         Some(Self { client, states, first_addresses, pending: None, bag: Vec::new(), rng })
     }
 
@@ -133,7 +134,7 @@ impl MembershipDriver {
                 None => self.choose(testbed, links, held)?.map(|chosen| (chosen, false)),
             };
             if let Some(((change, node), is_retry)) = begun {
-                self.execute(testbed, change, node, is_retry);
+                self.send_change(testbed, change, node, is_retry);
             }
             let pause = Duration::from_millis(self.rng.random_range(PAUSE_BETWEEN_CHANGES_MS));
             thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
@@ -143,16 +144,16 @@ impl MembershipDriver {
 
     /// After the last fault, completes the pending change, kills removed nodes, and reads the final member
     /// list from all members.
-    pub(super) fn settle(mut self, testbed: &mut Testbed) -> io::Result<()> {
+    pub(super) fn finish_pending_changes(mut self, testbed: &mut Testbed) -> io::Result<()> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while let Some((change, node)) = self.pending.take() {
-            self.execute(testbed, change, node, true);
+            self.send_change(testbed, change, node, true);
             if Instant::now() > deadline {
                 break;
             }
         }
         let is_gone = |node: &usize| self.states[*node] == MemberState::NotMember;
-        let gone: Vec<usize> = testbed.running().into_iter().filter(is_gone).collect();
+        let gone: Vec<usize> = testbed.running_nodes().into_iter().filter(is_gone).collect();
         if !gone.is_empty() {
             nemesis::kill(
                 &mut testbed.processes,
@@ -178,7 +179,7 @@ impl MembershipDriver {
         let Outcome::Ok { seen: Observation::Members { members } } = reported else { return false };
         members.len() == self.member_nodes().len()
             && members.iter().all(|(id, member)| {
-                let state = testbed.processes.by_name(&member.name).map(|node| self.states[node]);
+                let state = testbed.processes.node_index_by_name(&member.name).map(|node| self.states[node]);
                 let voter = if member.voter { MemberState::Voter(*id) } else { MemberState::Learner(*id) };
                 state == Some(voter)
             })
@@ -188,7 +189,8 @@ impl MembershipDriver {
         self.states.iter().filter(|state| matches!(state, MemberState::Voter(_))).count()
     }
 
-    /// Takes the next feasible kind of change from a shuffled list, and starts any new node that it needs.
+    /// Picks a random membership change that is currently possible, and starts a new node if the change needs
+    /// one.
     fn choose(
         &mut self,
         testbed: &mut Testbed,
@@ -265,7 +267,7 @@ impl MembershipDriver {
 
     /// Sends a change to a random member and reads the resulting member list. `is_retry` means that an earlier
     /// attempt may have succeeded.
-    fn execute(&mut self, testbed: &Testbed, change: Change, node: usize, is_retry: bool) {
+    fn send_change(&mut self, testbed: &Testbed, change: Change, node: usize, is_retry: bool) {
         testbed.print_progress(&format!("{change:?}"));
         if is_retry && matches!(change, Change::Replace { .. }) {
             self.confirm_address_changes(testbed);
@@ -283,14 +285,14 @@ impl MembershipDriver {
         let client = &mut self.client;
         let outcome = match &change {
             Change::Add { name, learner } => {
-                client.add(recipient, name, testbed.processes.peer(node).1, *learner)
+                client.add(recipient, name, testbed.processes.peer_and_advertised_address(node).1, *learner)
             }
             Change::Promote { id } => client.promote(recipient, *id),
             Change::Remove { id } => client.remove(recipient, *id),
             Change::Replace { name, dead } => {
                 client.await_replacement(recipient, name, *dead, REPLACEMENT_WAIT)
             }
-            Change::Transfer { to } => client.transfer(recipient, *to),
+            Change::Transfer { to } => client.transfer_leadership(recipient, *to),
         };
         let member_list = match &outcome {
             Outcome::Ok { .. } => self.client.members(recipient),
@@ -303,10 +305,11 @@ impl MembershipDriver {
     /// confirmation (docs/design/consensus.md).
     fn confirm_address_changes(&self, testbed: &Testbed) {
         for (node, first) in self.first_addresses.iter().enumerate() {
-            if matches!(self.states[node], MemberState::Voter(_)) && testbed.processes.peer(node).1 != *first
+            if matches!(self.states[node], MemberState::Voter(_))
+                && testbed.processes.peer_and_advertised_address(node).1 != *first
             {
-                // A failure is ignored, because the call is repeated until the replacement is done.
-                let _ = testbed.processes.confirm_move(node);
+                // Ignore a failed confirmation, because it is retried until the dead voter has been replaced.
+                let _ = testbed.processes.confirm_address_change(node);
             }
         }
     }
@@ -363,16 +366,16 @@ fn restart_as_new_node(
     joins: JoinMode,
     why: &str,
 ) -> io::Result<()> {
-    if testbed.running().contains(&node) {
+    if testbed.running_nodes().contains(&node) {
         nemesis::kill(&mut testbed.processes, &testbed.recorder, &[node], why)?;
     }
     testbed.processes.reset_node(node, joins)?;
     for pid in nemesis::start(&mut testbed.processes, &testbed.recorder, &[node])? {
-        links.set_process(node, pid);
+        links.set_node_pid(node, pid);
     }
     let mut probe = testbed.client("probe", PROBE_TIMEOUTS);
     let deadline = Instant::now() + LIVENESS_TIMEOUT;
-    while !probe.probe(node, "/livez") && Instant::now() < deadline {
+    while !probe.get_returns_200(node, "/livez") && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }
     Ok(())

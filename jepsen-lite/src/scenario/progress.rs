@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use super::{Testbed, faults::fault_context};
 use crate::{
     checker::{PROGRESS_CLIENT, PROGRESS_TIMEOUT, WRITES_IN_A_ROW},
-    client::{Client, Instance, MARKER, Timeouts},
+    client::{Client, DOCUMENT_MARKER_PREFIX, Instance, Timeouts},
     history::{Event, Observation, Outcome},
     links::{HealMode, Links},
     nemesis::Impairment,
@@ -27,7 +27,8 @@ const CLIENT_PAUSE_MS_MAX: u64 = 100;
 /// The pause between two writes at one node.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
-/// A 2 Mbit/s link needs one second for a document of this size, which is longer than an election timeout.
+/// The size of the gateway document that is written over throttled links. At 2 Mbit/s it takes one second to
+/// send, which exceeds the election timeout.
 const LARGE_DOCUMENT_BYTES: usize = 250_000;
 
 pub(super) fn run(
@@ -41,15 +42,20 @@ pub(super) fn run(
     if plan.iter().any(|impairment| impairment.slows_disks()) {
         testbed.processes.enable_simulated_disks();
     }
-    let links = testbed.links()?;
+    let links = testbed.start_link_relays()?;
     if !testbed.form_with_links(&links)? {
         return testbed.finish();
     }
-    let workload =
-        Workload::start(clients, CLIENT_PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
+    let workload = Workload::start(
+        clients,
+        CLIENT_PAUSE_MS_MAX,
+        &testbed.processes.admin_addresses(),
+        &testbed.recorder,
+        seed,
+    );
     for &impairment in plan {
-        // Pause the background clients, because their small documents would always win the race against the
-        // large document.
+        // Pause the background clients while links are throttled. Otherwise their quick document updates
+        // would always make the slow upload of the large document fail its version check.
         let _pause = (impairment == Impairment::ThinLinks).then(|| workload.pause());
         if !run_impairment_round(&mut testbed, &links, impairment, duration_min, &mut rng)? {
             break;
@@ -69,8 +75,8 @@ fn run_impairment_round(
     duration_min: Duration,
     rng: &mut StdRng,
 ) -> io::Result<bool> {
-    let all = testbed.running();
-    let Some(leader) = testbed.leader() else { return Ok(false) };
+    let all = testbed.running_nodes();
+    let Some(leader) = testbed.await_agreed_leader() else { return Ok(false) };
     testbed.print_progress(&impairment.to_string());
     let active =
         impairment.inject(&mut fault_context(testbed, links, &all, Some(leader), false), leader, rng)?;
@@ -114,11 +120,12 @@ fn write_until_progress(mut client: Client, node: usize, duration_min: Duration)
 fn write_large_document(mut client: Client, node: usize) {
     let deadline = Instant::now() + PROGRESS_TIMEOUT;
     while Instant::now() < deadline {
-        // A stale read needs no quorum, so that the write is attempted even if the cluster is stuck.
+        // Get the document's version with a stale read, which needs no quorum, so that the write below is
+        // attempted even if the cluster is stuck.
         if let Outcome::Ok { seen: Observation::Document { version, .. } } =
             client.get_config(node, true, None)
         {
-            let marker = format!("{MARKER}large-{}", rand::random::<u64>());
+            let marker = format!("{DOCUMENT_MARKER_PREFIX}large-{}", rand::random::<u64>());
             if client.put_large_config(node, &marker, version, LARGE_DOCUMENT_BYTES).is_ok() {
                 return;
             }

@@ -20,7 +20,7 @@ use crate::{
 /// A fault, and how often it occurs in the default number of rounds.
 pub type FaultWeight = (Nemesis, usize);
 
-pub const RESTARTS: [FaultWeight; 6] = [
+pub const RESTART_FAULT_WEIGHTS: [FaultWeight; 6] = [
     (Nemesis::Power, 130),
     (Nemesis::PowerAll, 70),
     (Nemesis::DiskPutBack, 50),
@@ -29,10 +29,10 @@ pub const RESTARTS: [FaultWeight; 6] = [
     (Nemesis::Clone, 1),
 ];
 
-pub const RESTORES: [FaultWeight; 3] =
+pub const RESTORE_FAULT_WEIGHTS: [FaultWeight; 3] =
     [(Nemesis::DiskPutBack, 20), (Nemesis::FirstPutBack, 15), (Nemesis::MajorityPutBack, 15)];
 
-pub const CLONES: [FaultWeight; 1] = [(Nemesis::ClonePartitioned, 20)];
+pub const CLONE_FAULT_WEIGHTS: [FaultWeight; 1] = [(Nemesis::ClonePartitioned, 20)];
 
 /// Maximum pause between two operations of a client.
 const CLIENT_PAUSE_MS_MAX: u64 = 20;
@@ -57,7 +57,7 @@ pub(super) fn run(
     if nemeses.iter().any(|nemesis| nemesis.cuts_power()) {
         testbed.processes.enable_simulated_disks();
     }
-    let links = testbed.links()?;
+    let links = testbed.start_link_relays()?;
     let serves = if nemeses.contains(&Nemesis::FirstPutBack) {
         let initial_members = testbed.processes.initial_members();
         let copy =
@@ -69,8 +69,13 @@ pub(super) fn run(
     if !serves {
         return testbed.finish();
     }
-    let workload =
-        Workload::start(clients, CLIENT_PAUSE_MS_MAX, &testbed.processes.admin(), &testbed.recorder, seed);
+    let workload = Workload::start(
+        clients,
+        CLIENT_PAUSE_MS_MAX,
+        &testbed.processes.admin_addresses(),
+        &testbed.recorder,
+        seed,
+    );
     let mut done: BTreeMap<Nemesis, usize> = BTreeMap::new();
     for (nemesis, number) in plan.into_iter().zip(1..) {
         thread::sleep(Duration::from_millis(rng.random_range(PAUSE_BETWEEN_FAULTS_MS)));
@@ -107,8 +112,8 @@ fn run_fault_round(
     nemesis: Nemesis,
     rng: &mut StdRng,
 ) -> io::Result<bool> {
-    let (all, leader) = (testbed.running(), current_leader(testbed));
-    let saved = all.iter().map(|node| SavedStates::of(&testbed.processes, *node));
+    let (all, leader) = (testbed.running_nodes(), current_leader(testbed));
+    let saved = all.iter().map(|node| SavedStates::read_from_node(&testbed.processes, *node));
     let saved = saved.collect::<io::Result<Vec<_>>>()?;
     // The fault needs no `undo` call, because the faults of this scenario are over when `inject` returns.
     let fault = nemesis.inject(
@@ -120,10 +125,10 @@ fn run_fault_round(
     )?;
     let serves = testbed.await_serving(&all);
     let context = fault_context(testbed, links, &all, leader, false);
-    // Check for discarded states, because a node that adopts the majority's state hides its own corruption
-    // from the clients.
+    // Report any node that unexpectedly replaced its state with the majority's. Such a self-repair points to
+    // corruption that clients would never observe.
     for (node, saved) in all.iter().zip(saved) {
-        if fault.diverged() != Some(*node) && saved.has_discarded(context.processes)? {
+        if fault.diverged_node() != Some(*node) && saved.has_discarded_state(context.processes)? {
             let problem = format!(
                 "the node discarded its state after {nemesis:?}, although it agreed with the majority"
             );
@@ -139,11 +144,14 @@ mod tests {
 
     #[test]
     fn short_plan_has_every_fault_and_full_plan_has_the_default_counts() {
-        let all = RESTARTS.map(|(nemesis, _)| nemesis);
+        let all = RESTART_FAULT_WEIGHTS.map(|(nemesis, _)| nemesis);
         let counts =
             |plan: Vec<Nemesis>| all.map(|nemesis| plan.iter().filter(|one| **one == nemesis).count());
-        assert_eq!(counts(plan_faults(&RESTARTS, &all, 6)), [1; 6]);
-        assert_eq!(counts(plan_faults(&RESTARTS, &all, 311)), RESTARTS.map(|(_, weight)| weight));
-        assert_eq!(plan_faults(&RESTARTS, &[Nemesis::Clone], 2), [Nemesis::Clone; 2]);
+        assert_eq!(counts(plan_faults(&RESTART_FAULT_WEIGHTS, &all, 6)), [1; 6]);
+        assert_eq!(
+            counts(plan_faults(&RESTART_FAULT_WEIGHTS, &all, 311)),
+            RESTART_FAULT_WEIGHTS.map(|(_, weight)| weight)
+        );
+        assert_eq!(plan_faults(&RESTART_FAULT_WEIGHTS, &[Nemesis::Clone], 2), [Nemesis::Clone; 2]);
     }
 }

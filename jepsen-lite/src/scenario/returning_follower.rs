@@ -42,18 +42,18 @@ struct NodeStatuses {
 pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize) -> io::Result<Vec<Event>> {
     let mut rng = StdRng::seed_from_u64(seed);
     let all = testbed.processes.initial_members();
-    let links = testbed.links()?;
+    let links = testbed.start_link_relays()?;
     if !testbed.form_with_links(&links)? {
         return testbed.finish();
     }
-    let nodes = testbed.processes.admin();
+    let nodes = testbed.processes.admin_addresses();
     let workload = Workload::start(clients, CLIENT_PAUSE_MS_MAX, &nodes, &testbed.recorder, seed);
     for round in 0..rounds {
-        let Some(leader) = testbed.leader() else { break };
+        let Some(leader) = testbed.await_agreed_leader() else { break };
         let cut = (leader + rng.random_range(1..all.len())) % all.len();
         let heal = if rng.random() { HealMode::Resume } else { HealMode::Reset };
         let caught_up = partition_and_reconnect_follower(&mut testbed, &links, leader, cut, heal);
-        let unattributed = links.unattributed();
+        let unattributed = links.unidentified_connection_count();
         testbed.print_progress(&format!(
             "round {}/{rounds} ({unattributed} connections from unidentified processes)",
             round + 1
@@ -82,7 +82,7 @@ fn partition_and_reconnect_follower(
         status,
         note,
     };
-    links.cut(cut);
+    links.isolate_node(cut);
     testbed.recorder.fault(fault(FaultKind::Cut, FaultStatus::Installed, String::new()));
     let healed_at = Instant::now() + PARTITION_TIME;
     // Wait for in-flight entries. After that, the follower's applied index must not advance.
@@ -96,7 +96,7 @@ fn partition_and_reconnect_follower(
     let (follower_index, leader_index) = (statuses.applied[cut], statuses.applied[leader]);
     let held = follower_index.is_some() && follower_index == at_first && follower_index < leader_index;
     let status = if held { FaultStatus::Installed } else { FaultStatus::Indeterminate };
-    links.heal(cut, heal);
+    links.reconnect_node(cut, heal);
     let note = format!(
         "{heal:?}; the follower was at index {at_first:?}, then at {follower_index:?}, the leader at {leader_index:?}"
     );

@@ -16,13 +16,13 @@ use crate::{
     workload::{Workload, WorkloadEnv},
 };
 
-/// The time for which each new leader carries the load before the next step.
+/// How long clients keep writing after each change of leader, before the upgrade test continues.
 const LOAD_TIME_PER_LEADER: Duration = Duration::from_millis(500);
 
 /// The index of the node that joins to receive a snapshot.
 const SPARE_NODE_INDEX: usize = 3;
 
-/// The steps of an upgrade. Each returns false if the cluster failed it, after recording a violation.
+/// Drives a rolling upgrade. Its methods record a violation and return false if the cluster misbehaves.
 struct Upgrade<'a> {
     cluster: FaultContext<'a>,
     workload: &'a Workload,
@@ -38,15 +38,15 @@ pub(super) fn run(
     let all = testbed.processes.initial_members();
     let new = testbed.processes.program(FIRST_NODE).to_owned();
     all.iter().for_each(|node| testbed.processes.set_program(*node, old));
-    let links = testbed.links()?;
+    let links = testbed.start_link_relays()?;
     if !form_cluster_with_truncated_log(&mut fault_context(&mut testbed, &links, &all, None, false))? {
         return testbed.finish();
     }
     testbed.print_progress("the old release serves");
     let workload = Workload::start_for_upgrade(&WorkloadEnv {
-        admin: testbed.processes.admin()[..SPARE_NODE_INDEX].into(),
-        web: testbed.processes.web()[..SPARE_NODE_INDEX].into(),
-        secure: testbed.processes.secure()[..SPARE_NODE_INDEX].into(),
+        admin: testbed.processes.admin_addresses()[..SPARE_NODE_INDEX].into(),
+        web: testbed.processes.http_proxy_addresses()[..SPARE_NODE_INDEX].into(),
+        secure: testbed.processes.tls_proxy_addresses()[..SPARE_NODE_INDEX].into(),
         recorder: testbed.recorder.clone(),
         seed,
         clients,
@@ -55,10 +55,10 @@ pub(super) fn run(
     for (upgraded, sole) in [(0, Some(0)), (1, Some(2)), (2, None)] {
         let cluster = fault_context(&mut testbed, &links, &all, None, false);
         let mut upgrade = Upgrade { cluster, workload: &workload };
-        is_healthy = upgrade.replace_build(upgraded, &new)?
+        is_healthy = upgrade.restart_with_executable(upgraded, &new)?
             && match sole {
                 Some(sole) => upgrade.exercise_mixed_versions(sole, rounds)?,
-                None => upgrade.await_newest_format(),
+                None => upgrade.await_newest_storage_format(),
             };
         if !is_healthy {
             break;
@@ -91,23 +91,25 @@ fn form_cluster_with_truncated_log(cluster: &mut FaultContext<'_>) -> io::Result
 }
 
 impl Upgrade<'_> {
-    fn replace_build(&mut self, node: usize, program: &Path) -> io::Result<bool> {
+    fn restart_with_executable(&mut self, node: usize, program: &Path) -> io::Result<bool> {
         self.stop(node)?;
         self.cluster.processes.set_program(node, program);
         self.restart(node)
     }
 
-    /// Moves the leadership between `sole`, the only voter of its version, and the other version.
+    /// Moves leadership back and forth between the node `sole` and the other voters, which run a different
+    /// gogate version than `sole`.
     fn exercise_mixed_versions(&mut self, sole: usize, rounds: usize) -> io::Result<bool> {
-        let others = self.cluster.others(sole);
+        let others = self.cluster.other_nodes(sole);
         for round in 0..rounds {
             let other = others[round % others.len()];
-            let is_healthy = [other, sole, other, sole].into_iter().all(|node| self.transfer_to(node))
-                && self.send_snapshot(sole, other)?
-                && self.transfer_to(sole)
-                && self.fail_over(sole, Self::stop)?
-                && self.transfer_to(sole)
-                && self.fail_over(sole, Self::kill)?;
+            let is_healthy =
+                [other, sole, other, sole].into_iter().all(|node| self.transfer_leadership_to(node))
+                    && self.send_snapshot(sole, other)?
+                    && self.transfer_leadership_to(sole)
+                    && self.fail_over(sole, Self::stop)?
+                    && self.transfer_leadership_to(sole)
+                    && self.fail_over(sole, Self::kill)?;
             if !is_healthy {
                 return Ok(false);
             }
@@ -115,15 +117,15 @@ impl Upgrade<'_> {
         Ok(true)
     }
 
-    fn transfer_to(&self, node: usize) -> bool {
-        let (mut probe, name) = (self.cluster.probe(), self.cluster.processes.name(node));
+    fn transfer_leadership_to(&self, node: usize) -> bool {
+        let (mut probe, name) = (self.cluster.probe_client(), self.cluster.processes.name(node));
         let leads = self.cluster.wait_for(node, "the leadership was not transferred to it", || {
-            let member = probe.member(node, name);
+            let member = probe.fetch_member_status(node, name);
             if member["state"] == "leader" {
                 return true;
             }
             if let Some(id) = member["id"].as_u64() {
-                probe.transfer(node, Some(id));
+                probe.transfer_leadership(node, Some(id));
             }
             false
         });
@@ -134,7 +136,7 @@ impl Upgrade<'_> {
     /// it.
     fn fail_over(&mut self, leader: usize, end: fn(&mut Self, usize) -> io::Result<()>) -> io::Result<bool> {
         end(self, leader)?;
-        Ok(self.verify_writes_under_load(&self.cluster.others(leader)) && self.restart(leader)?)
+        Ok(self.verify_writes_under_load(&self.cluster.other_nodes(leader)) && self.restart(leader)?)
     }
 
     /// Adds an empty learner that runs the build of `other`, compares its state with the leader's, and removes it.
@@ -143,26 +145,34 @@ impl Upgrade<'_> {
         self.cluster.processes.set_program(SPARE_NODE_INDEX, &program);
         self.cluster.processes.reset_node(SPARE_NODE_INDEX, JoinMode::AsLearner)?;
         start_with_links(&mut self.cluster, &[SPARE_NODE_INDEX])?;
-        let (cluster, mut probe) = (&self.cluster, self.cluster.probe());
-        let (name, address) =
-            (cluster.processes.name(SPARE_NODE_INDEX), cluster.processes.peer(SPARE_NODE_INDEX).1);
+        let (cluster, mut probe) = (&self.cluster, self.cluster.probe_client());
+        let (name, address) = (
+            cluster.processes.name(SPARE_NODE_INDEX),
+            cluster.processes.peer_and_advertised_address(SPARE_NODE_INDEX).1,
+        );
         // Take a new snapshot, because the leader might otherwise send one that the other version wrote.
-        let received = cluster.wait_for(leader, "the node took no snapshot", || {
-            probe.json(leader, "POST", "/v1/cluster/snapshot")["nodes"][cluster.processes.name(leader)]
-                .is_u64()
-        }) && cluster.wait_for(SPARE_NODE_INDEX, "the node was not added", || {
-            probe.member(leader, name).is_object() || probe.add(leader, name, address, true).is_ok()
-        }) && cluster.wait_for(SPARE_NODE_INDEX, "the node received no snapshot", || {
-            cluster.processes.has_snapshot(SPARE_NODE_INDEX)
-        }) && cluster
-            .wait_for(SPARE_NODE_INDEX, "the node is not ready", || probe.probe(SPARE_NODE_INDEX, "/readyz"))
-            && cluster.wait_for(SPARE_NODE_INDEX, "the node's instances differ from the leader's", || {
+        let received =
+            cluster.wait_for(leader, "the node took no snapshot", || {
+                probe.json(leader, "POST", "/v1/cluster/snapshot")["nodes"][cluster.processes.name(leader)]
+                    .is_u64()
+            }) && cluster.wait_for(SPARE_NODE_INDEX, "the node was not added", || {
+                probe.fetch_member_status(leader, name).is_object()
+                    || probe.add(leader, name, address, true).is_ok()
+            }) && cluster.wait_for(SPARE_NODE_INDEX, "the node received no snapshot", || {
+                cluster.processes.has_snapshot(SPARE_NODE_INDEX)
+            }) && cluster.wait_for(SPARE_NODE_INDEX, "the node is not ready", || {
+                probe.get_returns_200(SPARE_NODE_INDEX, "/readyz")
+            }) && cluster.wait_for(SPARE_NODE_INDEX, "the node's instances differ from the leader's", || {
                 let _pause = self.workload.pause();
-                probe.instances(SPARE_NODE_INDEX).is_some_and(|own| Some(own) == probe.instances(leader))
+                probe
+                    .fetch_instance_hashes(SPARE_NODE_INDEX)
+                    .is_some_and(|own| Some(own) == probe.fetch_instance_hashes(leader))
             });
         let removed = received
             && cluster.wait_for(SPARE_NODE_INDEX, "the node was not removed", || {
-                probe.member(leader, name)["id"].as_u64().is_none_or(|id| probe.remove(leader, id).is_ok())
+                probe.fetch_member_status(leader, name)["id"]
+                    .as_u64()
+                    .is_none_or(|id| probe.remove(leader, id).is_ok())
             });
         nemesis::kill(
             self.cluster.processes,
@@ -174,8 +184,8 @@ impl Upgrade<'_> {
     }
 
     /// Waits until the cluster uses the stored format of the new build, and writes in that format.
-    fn await_newest_format(&self) -> bool {
-        let mut probe = self.cluster.probe();
+    fn await_newest_storage_format(&self) -> bool {
+        let mut probe = self.cluster.probe_client();
         self.cluster.wait_for(FIRST_NODE, "the cluster does not use the newest format", || {
             let status = probe.json(FIRST_NODE, "GET", "/v1/cluster");
             let members = status["nodes"].as_array();
@@ -184,7 +194,7 @@ impl Upgrade<'_> {
     }
 
     fn verify_writes_under_load(&self, nodes: &[usize]) -> bool {
-        let acknowledged = nodes.iter().all(|node| self.cluster.write(*node).is_some());
+        let acknowledged = nodes.iter().all(|node| self.cluster.write_until_acknowledged(*node).is_some());
         thread::sleep(LOAD_TIME_PER_LEADER);
         acknowledged
     }
@@ -205,8 +215,8 @@ impl Upgrade<'_> {
     /// Starts a node and waits until it is ready. From then on, its proxy must respond to every request.
     fn restart(&mut self, node: usize) -> io::Result<bool> {
         start_with_links(&mut self.cluster, &[node])?;
-        let mut probe = self.cluster.probe();
-        if !self.cluster.wait_for(node, "the node is not ready", || probe.probe(node, "/readyz")) {
+        let mut probe = self.cluster.probe_client();
+        if !self.cluster.wait_for(node, "the node is not ready", || probe.get_returns_200(node, "/readyz")) {
             return Ok(false);
         }
         self.cluster.record(FaultKind::Serves, &[node], true, self.executable_path(node));

@@ -1,8 +1,8 @@
 //! Sends requests at three times a cluster-wide rate limit, to a route that the proxies serve directly.
 //!
 //! The load goes to a single node for a few seconds, then to all nodes evenly, then to the next single node.
-//! Leases must follow the load, and a partitioned node may hold almost the whole budget while other nodes
-//! need it.
+//! The cluster must keep redistributing the nodes' shares of the limit, even when a partitioned node holds
+//! almost all of it.
 
 use std::{
     io,
@@ -23,12 +23,12 @@ pub const BURST: u32 = 20;
 /// The offered load, in requests per second.
 const OFFERED_REQUESTS_PER_SECOND: u32 = 3 * RATE;
 
-/// How long all load goes to a single node. The load is then spread evenly for twice this time, which
-/// outlasts a lease and so exposes any use of an expired lease.
+/// How long all load goes to a single node. The load is then spread evenly for twice this time, which is long
+/// enough to detect a node that keeps using an expired share of the rate limit.
 const SINGLE_NODE_PHASE: Duration = Duration::from_secs(3);
 
-/// Limits how long a paused node can block a client. The timeout is not shorter, because abandoned requests
-/// consume budget unobserved when the node resumes.
+/// Limits how long a paused node can block a client. A shorter timeout would abandon more requests, which
+/// still count against the rate limit when the node resumes but are invisible to the checker.
 const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(2) };
 
 /// Waits until the rate limit is active on every node, and returns the clients.

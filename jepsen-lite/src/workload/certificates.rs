@@ -54,7 +54,10 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
         let mut client = env.client(&format!("renew{index}"), RENEW_TIMEOUTS);
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
         Box::new(move || {
-            client.renew(rng.random_range(0..client.nodes()), HOSTS[rng.random_range(0..HOSTS.len())]);
+            client.renew_certificate(
+                rng.random_range(0..client.node_count()),
+                HOSTS[rng.random_range(0..HOSTS.len())],
+            );
             Duration::from_millis(rng.random_range(0..=RENEWAL_PAUSE_MS_MAX))
         }) as Step
     });
@@ -76,7 +79,7 @@ pub fn await_same_certificates(env: &WorkloadEnv, name: &str) {
     for host in HOSTS {
         loop {
             let outcomes: Vec<Outcome> =
-                (0..client.nodes()).map(|node| client.tls_handshake(node, host)).collect();
+                (0..client.node_count()).map(|node| client.tls_handshake(node, host)).collect();
             if outcomes.windows(2).all(|pair| pair[0] == pair[1]) || Instant::now() > deadline {
                 break;
             }

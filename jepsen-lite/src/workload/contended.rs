@@ -32,7 +32,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
 }
 
 fn send_random_operation(client: &mut Client, rng: &mut StdRng, number: u64) {
-    let node = rng.random_range(0..client.nodes());
+    let node = rng.random_range(0..client.node_count());
     let id = format!("{SERVICE}-{}", rng.random_range(0..SHARED_INSTANCE_COUNT));
     match rng.random_range(0..100) {
         0..40 => {

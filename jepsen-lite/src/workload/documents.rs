@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{Step, TIMEOUTS, WorkloadEnv};
 use crate::{
-    client::{Client, MARKER, Timeouts, marker_route},
+    client::{Client, DOCUMENT_MARKER_PREFIX, Timeouts, marker_route},
     history::{Observation, Outcome},
 };
 
@@ -47,13 +47,13 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
 }
 
 fn replace_document(client: &mut Client, rng: &mut StdRng, number: u64) {
-    let node = rng.random_range(0..client.nodes());
+    let node = rng.random_range(0..client.node_count());
     let Outcome::Ok { seen: Observation::Document { version, .. } } = client.get_config(node, false, None)
     else {
         return;
     };
-    let marker = format!("{MARKER}{}-{number}", client.name());
+    let marker = format!("{DOCUMENT_MARKER_PREFIX}{}-{number}", client.name());
     let document = json!({ "routes": [marker_route(&marker)] });
-    let node = rng.random_range(0..client.nodes());
+    let node = rng.random_range(0..client.node_count());
     client.put_document(node, &document, &marker, version, None);
 }

@@ -54,7 +54,7 @@ pub(super) fn expiring_clients(env: &WorkloadEnv, count: usize) -> impl Iterator
     })
 }
 
-fn instance(id: String) -> Instance {
+fn instance_with_ttl(id: String) -> Instance {
     let ttl_ms = u64::try_from(TTL.as_millis()).expect("the TTL in milliseconds fits in a u64");
     // Give each instance its own address, because sharing one with another service would cause an extra
     // update event.
@@ -71,10 +71,10 @@ fn random_pause(rng: &mut StdRng, ms: std::ops::RangeInclusive<u64>) -> Duration
 }
 
 fn heartbeat_client(mut client: Client, mut rng: StdRng) -> Step {
-    let instance = instance(format!("kept-{}", client.name()));
+    let instance = instance_with_ttl(format!("kept-{}", client.name()));
     let mut registered = false;
     Box::new(move || {
-        let node = rng.random_range(0..client.nodes());
+        let node = rng.random_range(0..client.node_count());
         if registered {
             let outcome = client.heartbeat(node, &instance.id);
             registered = !matches!(outcome, Outcome::Fail { status: Some(404), .. });
@@ -89,12 +89,12 @@ fn expiring_client(mut client: Client, mut rng: StdRng) -> Step {
     let mut number = 0;
     Box::new(move || {
         number += 1;
-        let instance = instance(format!("left-{}-{number}", client.name()));
-        let mut node = rng.random_range(0..client.nodes());
+        let instance = instance_with_ttl(format!("left-{}-{number}", client.name()));
+        let mut node = rng.random_range(0..client.node_count());
         client.register(node, &instance);
         for _ in 0..rng.random_range(0..3) {
             std::thread::sleep(random_pause(&mut rng, HEARTBEAT_PAUSE_MS));
-            node = rng.random_range(0..client.nodes());
+            node = rng.random_range(0..client.node_count());
             client.heartbeat(node, &instance.id);
         }
         random_pause(&mut rng, REGISTRATION_PAUSE_MS)
@@ -103,7 +103,7 @@ fn expiring_client(mut client: Client, mut rng: StdRng) -> Step {
 
 fn listing_client(mut client: Client, mut rng: StdRng) -> Step {
     Box::new(move || {
-        let node = rng.random_range(0..client.nodes());
+        let node = rng.random_range(0..client.node_count());
         client.list(node, false);
         random_pause(&mut rng, LIST_PAUSE_MS)
     })

@@ -24,7 +24,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
     (0..env.clients).map(|index| {
         let mut client = env.client(&format!("c{index}"), TIMEOUTS);
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
-        let (nodes, mut given_up, mut process, mut running) = (client.nodes(), 0, 0, None);
+        let (nodes, mut given_up, mut process, mut running) = (client.node_count(), 0, 0, None);
         Box::new(move || {
             process += 1;
             let id = format!("{}-{given_up}", client.name());

@@ -24,7 +24,6 @@ const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::fr
 /// The pause between two requests of a client.
 const PAUSE_BETWEEN_REQUESTS: Duration = Duration::from_millis(10);
 
-/// The backend's response body.
 const BACKEND_RESPONSE_BODY: &str = "served";
 
 /// Waits until the route is active on every node, and returns the clients, which are spread evenly over the

@@ -35,7 +35,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(1000 + index as u64));
         let mut last = None;
         Box::new(move || {
-            let node = rng.random_range(0..client.nodes());
+            let node = rng.random_range(0..client.node_count());
             let until = Instant::now() + Duration::from_millis(rng.random_range(CONNECTION_DURATION_MS));
             last = watch(&mut client, node, last, until);
             RECONNECT_DELAY
@@ -46,7 +46,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(2000 + index as u64));
         let mut last = None;
         Box::new(move || {
-            let node = rng.random_range(0..client.nodes());
+            let node = rng.random_range(0..client.node_count());
             let wait = Duration::from_millis(rng.random_range(LONG_POLL_MS));
             if let Outcome::Ok { seen: Observation::Instances { index, .. } } =
                 client.long_poll(node, service, last, wait)

@@ -6,9 +6,9 @@
 use gogate_api::{Service, Totals};
 
 use super::{
-    line::{BOLD, GAP, Line, PLAIN, REVERSED, Styles, width as columns},
-    lists::{List, Snapshot, is_unreachable, omitted},
-    row::{Column, View, milliseconds, percent, rate},
+    line::{BOLD, COLUMN_GAP, Line, PLAIN, REVERSED, Styles, width as columns},
+    lists::{List, Snapshot, is_unreachable, omitted_endpoint_count},
+    row::{Column, View, format_milliseconds, format_percent, format_rate},
     state::{TABS, TopState},
 };
 use crate::cli::output::printable;
@@ -41,7 +41,7 @@ const HELP: &[&str] = &[
 /// Renders the whole screen for the given terminal size.
 pub(super) fn draw((width, height): (u16, u16), state: &TopState, styles: Styles) -> Vec<String> {
     let (height, available) = (usize::from(height), usize::from(height.saturating_sub(3)));
-    let (list, selected) = state.list();
+    let (list, selected) = state.visible_rows_and_selection();
     let has_more = list.rows.len() >= available;
     let position = if has_more { format!("{}/{}", selected + 1, list.rows.len()) } else { String::new() };
     let mut lines = vec![render_summary(width, state, styles), render_tabs(width, state, &position)];
@@ -72,9 +72,9 @@ pub(super) fn draw((width, height): (u16, u16), state: &TopState, styles: Styles
 fn render_summary(width: u16, state: &TopState, styles: Styles) -> String {
     let mut line = Line::new(width, PLAIN);
     if let Some(problem) = &state.problem {
-        line.write(&format!("{}, trying again", problem.title()), styles.bad());
+        line.write(&format!("{}, trying again", problem.title()), styles.problem_style());
         if let Some(snapshot) = &state.snapshot {
-            line.write(&format!("; last seen at {}", snapshot.at), styles.bad());
+            line.write(&format!("; last seen at {}", snapshot.at), styles.problem_style());
         }
         return line.finish();
     }
@@ -83,14 +83,14 @@ fn render_summary(width: u16, state: &TopState, styles: Styles) -> String {
     // Sort problems first, so that a narrow terminal drops the healthy indicators instead.
     indicators.sort_by_key(|(_, is_bad)| !is_bad);
     if indicators[0].1 {
-        line.write("PROBLEM", styles.alarm());
+        line.write("PROBLEM", styles.alarm_style());
     } else {
-        line.write("OK", styles.good());
+        line.write("OK", styles.healthy_style());
     }
     for (indicator, is_bad) in indicators {
-        line.skip(GAP);
-        if line.available() >= columns(&indicator) {
-            line.write(&indicator, if is_bad { styles.bad() } else { PLAIN });
+        line.skip(COLUMN_GAP);
+        if line.remaining_columns() >= columns(&indicator) {
+            line.write(&indicator, if is_bad { styles.problem_style() } else { PLAIN });
         }
     }
     line.finish()
@@ -119,9 +119,9 @@ fn health_indicators(snapshot: &Snapshot) -> Vec<(String, bool)> {
         (format!("{up}/{} nodes", nodes.len()), up < nodes.len()),
         leader
             .map_or(("no leader".into(), true), |node| (format!("leader {}", printable(&node.name)), false)),
-        (format!("{} req/s", rate(requests)), false),
-        (format!("{} 5xx", percent(ratio)), ratio >= ERROR_RATIO_MAX),
-        (format!("p99 {}", p99.map_or_else(|| "-".into(), milliseconds)), false),
+        (format!("{} req/s", format_rate(requests)), false),
+        (format!("{} 5xx", format_percent(ratio)), ratio >= ERROR_RATIO_MAX),
+        (format!("p99 {}", p99.map_or_else(|| "-".into(), format_milliseconds)), false),
         (format!("{healthy}/{count} endpoints"), healthy < count),
     ];
     indicators.into_iter().chain(empty).collect()
@@ -134,18 +134,18 @@ fn render_tabs(width: u16, state: &TopState, position: &str) -> String {
     let opened = &state.path[1..];
     if opened.is_empty() {
         for (index, (name, _)) in TABS.iter().enumerate() {
-            let is_shown = index == state.tab();
+            let is_shown = index == state.active_tab_index();
             line.write(&format!(" {} {name} ", index + 1), if is_shown { REVERSED } else { PLAIN });
         }
     } else {
-        line.write(TABS[state.tab()].0, PLAIN);
+        line.write(TABS[state.active_tab_index()].0, PLAIN);
         for level in opened {
             line.write(&format!(" > {}", level.view.title()), PLAIN);
         }
     }
     if let Some(snapshot) = &state.snapshot {
-        if let View::Service(name) = &state.current().view
-            && let omitted @ 1.. = omitted(&snapshot.backends, name)
+        if let View::Service(name) = &state.current_view().view
+            && let omitted @ 1.. = omitted_endpoint_count(&snapshot.backends, name)
         {
             line.write(&format!("  ({omitted} more endpoints are not listed)"), BOLD);
         }
@@ -161,13 +161,18 @@ fn render_rows(width: u16, available: usize, list: &List, selected: usize, style
     let widths = column_widths(list, width);
     let mut head = Line::new(width, PLAIN);
     for (column, width) in list.columns.iter().zip(&widths) {
-        head.cell(column.head(), *width, column.is_number(), BOLD);
+        head.write_cell(column.header_text(), *width, column.is_number(), BOLD);
     }
     let first = selected.saturating_sub(available / 2).min(list.rows.len().saturating_sub(available));
     let rows = list.rows.iter().enumerate().skip(first).take(available).map(|(index, row)| {
         let mut line = Line::new(width, if index == selected { REVERSED } else { PLAIN });
         for ((column, cell), width) in list.columns.iter().zip(&row.cells).zip(&widths) {
-            line.cell(&cell.text, *width, column.is_number(), if cell.is_bad { styles.bad() } else { PLAIN });
+            line.write_cell(
+                &cell.text,
+                *width,
+                column.is_number(),
+                if cell.is_bad { styles.problem_style() } else { PLAIN },
+            );
         }
         line.finish()
     });
@@ -178,7 +183,7 @@ fn render_rows(width: u16, available: usize, list: &List, selected: usize, style
 fn column_widths(list: &List, available: u16) -> Vec<u16> {
     let wanted = |(index, column): (usize, &Column)| {
         let cells = list.rows.iter().filter_map(|row| row.cells.get(index)).map(|cell| columns(&cell.text));
-        let widest = cells.max().unwrap_or(0).max(columns(column.head()));
+        let widest = cells.max().unwrap_or(0).max(columns(column.header_text()));
         match column {
             Column::Text(_) => (widest.min(TEXT_WIDTH_MIN), widest),
             Column::Number(_) => (widest.max(NUMBER_WIDTH_MIN), widest.max(NUMBER_WIDTH_MIN)),
@@ -187,7 +192,7 @@ fn column_widths(list: &List, available: u16) -> Vec<u16> {
     let mut left = available;
     let mut widths = Vec::new();
     for (least, wanted) in list.columns.iter().enumerate().map(wanted) {
-        let taken = if widths.is_empty() { least } else { least.saturating_add(GAP) };
+        let taken = if widths.is_empty() { least } else { least.saturating_add(COLUMN_GAP) };
         let Some(rest) = left.checked_sub(taken) else { break };
         left = rest;
         widths.push((least, wanted));
@@ -203,16 +208,16 @@ fn column_widths(list: &List, available: u16) -> Vec<u16> {
 /// Renders the bottom line, which shows the filter being typed, the latest error or the key hints.
 fn render_footer(width: u16, state: &TopState, is_sortable: bool, styles: Styles) -> String {
     let mut line = Line::new(width, PLAIN);
-    let filter = &state.current().filter;
+    let filter = &state.current_view().filter;
     if state.is_typing {
         line.write(&format!("/{filter}_"), BOLD);
         line.write("   Enter keep  Esc clear", PLAIN);
     } else if let (Some(_), Some(problem)) = (&state.snapshot, &state.problem) {
-        line.write(problem.message.lines().next().unwrap_or_default(), styles.bad());
+        line.write(problem.message.lines().next().unwrap_or_default(), styles.problem_style());
     } else {
         if !filter.is_empty() {
             line.write(&format!("/{filter}"), BOLD);
-            line.skip(GAP);
+            line.skip(COLUMN_GAP);
         }
         line.write("q quit  ? help  Enter open  Esc back  / filter  Space pause", PLAIN);
         if is_sortable {

@@ -10,7 +10,7 @@ use gogate_api::{
 use super::row::{
     Cell,
     Column::{self, Number, Text},
-    NO_ROUTE, Row, TRAFFIC, View, milliseconds,
+    NO_ROUTE_LABEL, Row, TRAFFIC_COLUMNS, View, format_milliseconds,
 };
 use crate::cli::output::printable;
 
@@ -36,7 +36,7 @@ pub(super) struct List {
 
 impl List {
     pub(super) fn new(view: &View, snapshot: &Snapshot) -> Self {
-        let with_traffic = |own: &[Column]| [own, &TRAFFIC].concat();
+        let with_traffic = |own: &[Column]| [own, &TRAFFIC_COLUMNS].concat();
         let (columns, rows) = match view {
             View::Routes => (with_traffic(&[Text("ROUTE")]), route_rows(&snapshot.stats)),
             View::Route(name) => (with_traffic(&[Text("SERVICE")]), route_detail_rows(&snapshot.stats, name)),
@@ -69,9 +69,9 @@ impl List {
 
 fn route_rows(stats: &Stats) -> Vec<Row> {
     let row = |route: &RouteStats| {
-        let name = if route.name.is_empty() { NO_ROUTE } else { &route.name };
+        let name = if route.name.is_empty() { NO_ROUTE_LABEL } else { &route.name };
         let detail = (!route.services.is_empty()).then(|| View::Route(route.name.clone()));
-        Row::new(&route.name, [name.into()], detail).traffic(Some(&route.totals))
+        Row::new(&route.name, [name.into()], detail).with_traffic_cells(Some(&route.totals))
     };
     stats.routes.iter().map(row).collect()
 }
@@ -80,7 +80,8 @@ fn route_detail_rows(stats: &Stats, name: &str) -> Vec<Row> {
     let services = stats.routes.iter().filter(|route| route.name == name).flat_map(|route| &route.services);
     let row = |service: &RouteServiceStats| {
         let detail = View::Service(service.name.clone());
-        Row::new(&service.name, [service.name.as_str().into()], Some(detail)).traffic(Some(&service.totals))
+        Row::new(&service.name, [service.name.as_str().into()], Some(detail))
+            .with_traffic_cells(Some(&service.totals))
     };
     services.map(row).collect()
 }
@@ -93,12 +94,12 @@ fn service_rows(snapshot: &Snapshot) -> Vec<Row> {
         snapshot.stats.services.iter().map(|service| (service.name.as_str(), &service.totals)).collect();
     let names: BTreeSet<&str> = known.keys().chain(traffic.keys()).copied().collect();
     let row = |name: &str| {
-        let up = known.get(name).map_or_else(Cell::none, |service| {
+        let up = known.get(name).map_or_else(Cell::dash, |service| {
             let (up, total) = service.up();
-            Cell::from(format!("{up}/{total}")).bad(up < total || service.lacks_endpoints())
+            Cell::from(format!("{up}/{total}")).highlighted_if(up < total || service.lacks_endpoints())
         });
         let detail = View::Service(name.to_owned());
-        Row::new(name, [name.into(), up], Some(detail)).traffic(traffic.get(name).copied())
+        Row::new(name, [name.into(), up], Some(detail)).with_traffic_cells(traffic.get(name).copied())
     };
     names.into_iter().filter(|name| !name.is_empty()).map(row).collect()
 }
@@ -116,18 +117,18 @@ fn endpoint_rows(snapshot: &Snapshot, service: &str) -> Vec<Row> {
         .map(|endpoint| (endpoint.address.as_str(), &endpoint.totals))
         .collect();
     let addresses: BTreeSet<&str> = states.keys().chain(traffic.keys()).copied().collect();
-    let absent = if omitted(&snapshot.backends, service) > 0 { "not listed" } else { "gone" };
+    let absent = if omitted_endpoint_count(&snapshot.backends, service) > 0 { "not listed" } else { "gone" };
     let row = |address: &str| {
         let health = states.get(address).map_or_else(|| absent.into(), |endpoint| health_cell(endpoint));
         let detail = View::Endpoint { service: service.to_owned(), address: address.to_owned() };
         let detail = states.contains_key(address).then_some(detail);
-        Row::new(address, [address.into(), health], detail).traffic(traffic.get(address).copied())
+        Row::new(address, [address.into(), health], detail).with_traffic_cells(traffic.get(address).copied())
     };
     addresses.into_iter().map(row).collect()
 }
 
 /// Returns how many endpoints of a service were omitted from a truncated API response.
-pub(super) fn omitted(backends: &Backends, name: &str) -> usize {
+pub(super) fn omitted_endpoint_count(backends: &Backends, name: &str) -> usize {
     let services = backends.services.iter().filter(|service| service.name == name);
     services.map(|service| service.up().1 - service.endpoints.len()).sum()
 }
@@ -136,7 +137,7 @@ pub(super) fn omitted(backends: &Backends, name: &str) -> usize {
 /// state.
 fn health_cell(endpoint: &Endpoint) -> Cell {
     let groups = endpoint.state_groups();
-    let Some(worst) = groups.first() else { return Cell::none() };
+    let Some(worst) = groups.first() else { return Cell::dash() };
     let mut text = worst.state.health();
     if let Some(breaker) = worst.state.breaker.as_ref().filter(|_| worst.state.is_breaker_open()) {
         text = format!("breaker {breaker}");
@@ -144,15 +145,15 @@ fn health_cell(endpoint: &Endpoint) -> Cell {
     if groups.len() > 1 {
         text = format!("{}: {text}", worst.nodes.join(","));
     }
-    Cell::from(text).bad(worst.state.is_failing())
+    Cell::from(text).highlighted_if(worst.state.is_failing())
 }
 
 fn endpoint_states_by_node(backends: &Backends, service: &str, address: &str) -> Vec<Row> {
     let endpoints =
         backends.services.iter().filter(|known| known.name == service).flat_map(|service| &service.endpoints);
     let row = |(node, state): (&String, &EndpointState)| {
-        let breaker = Cell::from(&state.breaker).bad(state.is_breaker_open());
-        let health = Cell::from(state.health()).bad(state.health == "unhealthy" || state.ejected);
+        let breaker = Cell::from(&state.breaker).highlighted_if(state.is_breaker_open());
+        let health = Cell::from(state.health()).highlighted_if(state.health == "unhealthy" || state.ejected);
         let cells =
             [node.as_str().into(), health, breaker, (&state.since).into(), (&state.last_error).into()];
         Row::new(node, cells, None)
@@ -173,9 +174,10 @@ fn node_rows(snapshot: &Snapshot) -> Vec<Row> {
         let connections = stats.map(|stats| stats.connections.active);
         let numbers = [node.lag, node.config_version, connections];
         let numbers = numbers.map(|number| Cell::from(&number.map(|number| number.to_string())));
-        let cells = [node.name.as_str().into(), Cell::from(state).bad(is_bad)].into_iter().chain(numbers);
+        let cells =
+            [node.name.as_str().into(), Cell::from(state).highlighted_if(is_bad)].into_iter().chain(numbers);
         let detail = stats.map(|_| View::Node(node.name.clone()));
-        Row::new(&node.name, cells, detail).traffic(stats.map(|stats| &stats.totals))
+        Row::new(&node.name, cells, detail).with_traffic_cells(stats.map(|stats| &stats.totals))
     };
     snapshot.cluster.nodes.iter().map(row).collect()
 }
@@ -237,7 +239,7 @@ fn failure_fields(failure: &FailedRequest) -> Vec<Row> {
         ("route", failure.route.clone()),
         ("service", failure.service.clone()),
         ("endpoint", failure.endpoint.clone()),
-        ("duration", failure.duration_ms.map(milliseconds)),
+        ("duration", failure.duration_ms.map(format_milliseconds)),
         ("client", Some(failure.client.clone())),
         ("node", Some(failure.node.clone())),
         ("request id", Some(failure.request_id.clone())),

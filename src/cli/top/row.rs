@@ -55,10 +55,10 @@ pub(super) struct SortKeys {
 }
 
 /// The label for unnamed routes and for requests that matched no route.
-pub(super) const NO_ROUTE: &str = "(no name, or no route)";
+pub(super) const NO_ROUTE_LABEL: &str = "(no name, or no route)";
 
 /// The traffic columns shared by the route, service, endpoint and node views.
-pub(super) const TRAFFIC: [Column; 6] = [
+pub(super) const TRAFFIC_COLUMNS: [Column; 6] = [
     Column::Number("REQ/S"),
     Column::Number("ERR/S"),
     Column::Number("P99"),
@@ -78,7 +78,7 @@ fn format_count(count: u64) -> String {
 }
 
 /// Formats a ratio between 0 and 1 as a percentage.
-pub(super) fn percent(ratio: f64) -> String {
+pub(super) fn format_percent(ratio: f64) -> String {
     match ratio * 100.0 {
         none if none <= 0.0 => "0%".into(),
         little if little < 0.1 => format!("{little:.2}%"),
@@ -88,7 +88,7 @@ pub(super) fn percent(ratio: f64) -> String {
 }
 
 /// Formats a rate in requests per second.
-pub(super) fn rate(rate: f64) -> String {
+pub(super) fn format_rate(rate: f64) -> String {
     match rate {
         rate if rate <= 0.0 => "0".into(),
         rate if rate < 10.0 => format!("{rate:.1}"),
@@ -97,7 +97,7 @@ pub(super) fn rate(rate: f64) -> String {
     }
 }
 
-pub(super) fn milliseconds(milliseconds: f64) -> String {
+pub(super) fn format_milliseconds(milliseconds: f64) -> String {
     match milliseconds {
         short if short < 10.0 => format!("{short:.1} ms"),
         middle if middle < 1000.0 => format!("{middle:.0} ms"),
@@ -113,7 +113,7 @@ impl View {
             Self::Services => "services".into(),
             Self::Nodes => "nodes".into(),
             Self::Failures => "failures".into(),
-            Self::Route(name) if name.is_empty() => NO_ROUTE.into(),
+            Self::Route(name) if name.is_empty() => NO_ROUTE_LABEL.into(),
             Self::Route(name) | Self::Service(name) | Self::Node(name) => printable(name),
             Self::Endpoint { address, .. } => printable(address),
             Self::FailedRequest(failure) => printable(&failure.request_id),
@@ -122,7 +122,7 @@ impl View {
 }
 
 impl Column {
-    pub(super) fn head(self) -> &'static str {
+    pub(super) fn header_text(self) -> &'static str {
         match self {
             Self::Text(head) | Self::Number(head) => head,
         }
@@ -138,17 +138,17 @@ impl Row {
         Self { id: id.to_owned(), cells: cells.into_iter().collect(), detail, ..Self::default() }
     }
 
-    /// Appends the `TRAFFIC` cells to the row, or dashes if `totals` is `None`.
-    pub(super) fn traffic(mut self, totals: Option<&Totals>) -> Self {
+    /// Appends the `TRAFFIC_COLUMNS` cells to the row, or dashes if `totals` is `None`.
+    pub(super) fn with_traffic_cells(mut self, totals: Option<&Totals>) -> Self {
         let Some(totals) = totals else {
-            self.cells.extend(TRAFFIC.map(|_| Cell::none()));
+            self.cells.extend(TRAFFIC_COLUMNS.map(|_| Cell::dash()));
             return self;
         };
         let Latencies { p50, p95, p99 } = totals.latency_ms;
         self.sort_keys = SortKeys { rate: totals.rate, errors: totals.error_rate, p99: p99.unwrap_or(0.0) };
-        let errors = Cell::from(rate(totals.error_rate)).bad(totals.error_rate > 0.0);
-        self.cells.extend([rate(totals.rate).into(), errors]);
-        self.cells.extend([p99, p95, p50].map(|latency| Cell::from(&latency.map(milliseconds))));
+        let errors = Cell::from(format_rate(totals.error_rate)).highlighted_if(totals.error_rate > 0.0);
+        self.cells.extend([format_rate(totals.rate).into(), errors]);
+        self.cells.extend([p99, p95, p50].map(|latency| Cell::from(&latency.map(format_milliseconds))));
         self.cells.push(format_count(totals.requests).into());
         self
     }
@@ -161,12 +161,12 @@ impl Row {
 }
 
 impl Cell {
-    pub(super) fn none() -> Self {
+    pub(super) fn dash() -> Self {
         "-".into()
     }
 
     /// Sets whether the cell is highlighted as a problem.
-    pub(super) fn bad(self, is_bad: bool) -> Self {
+    pub(super) fn highlighted_if(self, is_bad: bool) -> Self {
         Self { is_bad, ..self }
     }
 }

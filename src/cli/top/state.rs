@@ -1,7 +1,7 @@
 //! The UI state of `gogate top` and its key handling. This module does no I/O and reads no clock.
 
 use super::{
-    lists::{List, Snapshot, omitted},
+    lists::{List, Snapshot, omitted_endpoint_count},
     row::{Row, View},
     terminal::Key,
 };
@@ -33,7 +33,8 @@ pub(super) enum Sort {
 pub(super) enum ExtraData {
     Nothing,
     Failures,
-    /// The endpoints of this service, which may be truncated in the list of all services.
+    /// All endpoints of this service. They need their own request, because the response for all services may
+    /// omit some.
     Service(String),
 }
 
@@ -88,8 +89,8 @@ impl TopState {
         }
     }
 
-    pub(super) fn extra_data(&self) -> ExtraData {
-        match &self.current().view {
+    pub(super) fn extra_data_to_fetch(&self) -> ExtraData {
+        match &self.current_view().view {
             View::Failures | View::FailedRequest(_) => ExtraData::Failures,
             View::Service(service) | View::Endpoint { service, .. } => ExtraData::Service(service.clone()),
             View::Routes | View::Route(_) | View::Services | View::Nodes | View::Node(_) => {
@@ -100,7 +101,7 @@ impl TopState {
 
     /// The text of a view that has no rows.
     pub(super) fn empty_message(&self) -> String {
-        let ViewState { view, filter, .. } = self.current();
+        let ViewState { view, filter, .. } = self.current_view();
         if !filter.is_empty() {
             return format!("no rows match `{filter}`");
         }
@@ -110,24 +111,26 @@ impl TopState {
             (_, View::Failures) => "no request has failed",
             (_, View::Routes) => "no requests yet",
             (_, View::Services) => "no services",
-            (Some(snapshot), View::Service(name)) if omitted(&snapshot.backends, name) > 0 => "not listed",
+            (Some(snapshot), View::Service(name)) if omitted_endpoint_count(&snapshot.backends, name) > 0 => {
+                "not listed"
+            }
             (_, View::Service(_)) => "no endpoints",
             _ => "no longer available",
         };
         text.to_owned()
     }
 
-    pub(super) fn current(&self) -> &ViewState {
+    pub(super) fn current_view(&self) -> &ViewState {
         self.path.last().expect("the navigation stack is never empty")
     }
 
-    fn current_mut(&mut self) -> &mut ViewState {
+    fn current_view_mut(&mut self) -> &mut ViewState {
         self.path.last_mut().expect("the navigation stack is never empty")
     }
 
     /// Returns the filtered and sorted rows of the current view, and the index of the selected row.
-    pub(super) fn list(&self) -> (List, usize) {
-        let current = self.current();
+    pub(super) fn visible_rows_and_selection(&self) -> (List, usize) {
+        let current = self.current_view();
         let nothing = Snapshot::default();
         let mut list = List::new(&current.view, self.snapshot.as_ref().unwrap_or(&nothing));
         let filter = current.filter.to_lowercase();
@@ -142,7 +145,7 @@ impl TopState {
     }
 
     /// Handles a key press. Returns `false` if the user quits.
-    pub(super) fn press(&mut self, key: Key) -> bool {
+    pub(super) fn handle_key(&mut self, key: Key) -> bool {
         if let Key::Control(character) = key {
             return character != 'c';
         }
@@ -160,8 +163,8 @@ impl TopState {
             Key::Character('/') => self.is_typing = true,
             Key::Character('s') => self.sort = self.sort.next(),
             Key::Character(digit @ '1'..='4') => self.open_tab(digit as usize - '1' as usize),
-            Key::Tab | Key::Right => self.open_tab(self.tab() + 1),
-            Key::BackTab | Key::Left => self.open_tab(self.tab() + TABS.len() - 1),
+            Key::Tab | Key::Right => self.open_tab(self.active_tab_index() + 1),
+            Key::BackTab | Key::Left => self.open_tab(self.active_tab_index() + TABS.len() - 1),
             Key::Up | Key::Character('k') => self.move_selection(-1),
             Key::Down | Key::Character('j') => self.move_selection(1),
             Key::PageUp => self.move_selection(-ROWS_PER_PAGE),
@@ -169,14 +172,14 @@ impl TopState {
             Key::Home => self.move_selection(isize::MIN),
             Key::End => self.move_selection(isize::MAX),
             Key::Enter => self.open_selected(),
-            Key::Escape | Key::Backspace => self.back(),
+            Key::Escape | Key::Backspace => self.clear_filter_or_go_back(),
             _ => {}
         }
         true
     }
 
     /// Returns the index of the active tab.
-    pub(super) fn tab(&self) -> usize {
+    pub(super) fn active_tab_index(&self) -> usize {
         TABS.iter().position(|(_, view)| *view == self.path[0].view).unwrap_or(0)
     }
 
@@ -185,15 +188,15 @@ impl TopState {
     }
 
     fn move_selection(&mut self, by: isize) {
-        let (list, selected) = self.list();
+        let (list, selected) = self.visible_rows_and_selection();
         let last = list.rows.len().saturating_sub(1);
         let selected = selected.saturating_add_signed(by).min(last);
         let id = list.rows.get(selected).filter(|_| selected > 0).map(|row| row.id.clone());
-        self.current_mut().selected = (selected, id);
+        self.current_view_mut().selected = (selected, id);
     }
 
     fn open_selected(&mut self) {
-        let (mut list, selected) = self.list();
+        let (mut list, selected) = self.visible_rows_and_selection();
         if selected < list.rows.len()
             && let Some(view) = list.rows.swap_remove(selected).detail
         {
@@ -202,16 +205,16 @@ impl TopState {
     }
 
     /// Clears the filter if there is one, otherwise returns to the previous view.
-    fn back(&mut self) {
-        if !self.current().filter.is_empty() {
-            self.current_mut().filter.clear();
+    fn clear_filter_or_go_back(&mut self) {
+        if !self.current_view().filter.is_empty() {
+            self.current_view_mut().filter.clear();
         } else if self.path.len() > 1 {
             self.path.pop();
         }
     }
 
     fn edit_filter(&mut self, key: Key) {
-        let filter = &mut self.current_mut().filter;
+        let filter = &mut self.current_view_mut().filter;
         match key {
             Key::Character(character) if filter.chars().count() < FILTER_CHARS_MAX => filter.push(character),
             Key::Backspace => drop(filter.pop()),

@@ -56,12 +56,12 @@ impl Terminal {
         // Restore the terminal before a panic is printed, otherwise the message would vanish with the
         // alternate screen.
         panic::set_hook(Box::new(move |info| {
-            restore(&before);
+            restore_terminal(&before);
             report(info);
         }));
         let terminal = Self { original, size: DEFAULT_SIZE, shown: Vec::new() };
         tcsetattr(stdin(), OptionalActions::Now, &raw)?;
-        write(ENTER_ALTERNATE_SCREEN)?;
+        write_to_stdout(ENTER_ALTERNATE_SCREEN)?;
         Ok(terminal)
     }
 
@@ -74,7 +74,7 @@ impl Terminal {
     }
 
     /// Redraws the lines that changed since the previous call.
-    pub(super) fn show(&mut self, lines: Vec<String>) -> io::Result<()> {
+    pub(super) fn redraw(&mut self, lines: Vec<String>) -> io::Result<()> {
         let mut text = String::new();
         let size = self.size();
         if size != self.size {
@@ -88,7 +88,7 @@ impl Terminal {
             }
         }
         self.shown = lines;
-        write(&text)
+        write_to_stdout(&text)
     }
 }
 
@@ -96,18 +96,18 @@ impl Drop for Terminal {
     fn drop(&mut self) {
         // During a panic, the panic hook has already restored the terminal.
         if !std::thread::panicking() {
-            restore(&self.original);
+            restore_terminal(&self.original);
         }
     }
 }
 
 /// Restores the terminal. Errors are ignored, because the terminal may have been closed.
-fn restore(original: &Termios) {
-    let _ = write(LEAVE_ALTERNATE_SCREEN);
+fn restore_terminal(original: &Termios) {
+    let _ = write_to_stdout(LEAVE_ALTERNATE_SCREEN);
     let _ = tcsetattr(stdin(), OptionalActions::Now, original);
 }
 
-fn write(text: &str) -> io::Result<()> {
+fn write_to_stdout(text: &str) -> io::Result<()> {
     let mut stdout = stdout().lock();
     stdout.write_all(text.as_bytes())?;
     stdout.flush()
@@ -115,7 +115,7 @@ fn write(text: &str) -> io::Result<()> {
 
 /// Spawns a thread that reads key presses. The thread may live until the process exits, because its blocking
 /// read cannot be cancelled.
-pub(super) fn keys() -> mpsc::Receiver<Key> {
+pub(super) fn spawn_key_reader() -> mpsc::Receiver<Key> {
     let (sender, receiver) = mpsc::channel(KEY_QUEUE_CAPACITY);
     std::thread::spawn(move || {
         let (mut bytes, mut buffer) = (Vec::new(), [0; 256]);

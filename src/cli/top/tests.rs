@@ -25,7 +25,7 @@ fn render_screen(state: &TopState, width: u16, height: u16) -> String {
     text
 }
 
-fn press(state: &mut TopState, keys: &str) {
+fn press_keys(state: &mut TopState, keys: &str) {
     for key in keys.chars() {
         let code = match key {
             '\n' => Key::Enter,
@@ -34,11 +34,11 @@ fn press(state: &mut TopState, keys: &str) {
             '↓' => Key::Down,
             other => Key::Character(other),
         };
-        assert!(state.press(code), "{key:?} quit unexpectedly");
+        assert!(state.handle_key(code), "{key:?} quit unexpectedly");
     }
 }
 
-fn totals(name: &str, rate: f64, errors: f64, p99: f64) -> Value {
+fn traffic_totals_json(name: &str, rate: f64, errors: f64, p99: f64) -> Value {
     let latency = json!({ "p50": 1.2, "p95": 4, "p99": p99 });
     json!({ "name": name, "address": name, "requests": 1234, "rate": rate, "error_rate": errors, "latency_ms": latency })
 }
@@ -51,14 +51,17 @@ fn with_field(mut object: Value, key: &str, value: Value) -> Value {
 /// Returns a snapshot of three nodes in which n3 is unreachable and n2 reports an unhealthy endpoint.
 fn degraded_cluster() -> Snapshot {
     let service = with_field(
-        totals("api", 90.0, 0.5, 9.1),
+        traffic_totals_json("api", 90.0, 0.5, 9.1),
         "endpoints",
-        json!([totals("10.0.0.1:9000", 45.0, 0.5, 9.1), totals("10.0.0.2:9000", 45.0, 0.0, 8.0)]),
+        json!([
+            traffic_totals_json("10.0.0.1:9000", 45.0, 0.5, 9.1),
+            traffic_totals_json("10.0.0.2:9000", 45.0, 0.0, 8.0)
+        ]),
     );
-    let canary = totals("api-canary", 10.0, 0.0, 1200.0);
+    let canary = traffic_totals_json("api-canary", 10.0, 0.0, 1200.0);
     let stats = json!({
-        "nodes": [totals("n1", 60.0, 0.5, 9.1), with_field(totals("n2", 40.0, 0.0, 1200.0), "rejections", json!({ "no_route": 3 }))],
-        "routes": [with_field(totals("api", 100.0, 0.5, 9.1), "services", json!([service, canary])), totals("", 2.0, 0.0, 0.2)],
+        "nodes": [traffic_totals_json("n1", 60.0, 0.5, 9.1), with_field(traffic_totals_json("n2", 40.0, 0.0, 1200.0), "rejections", json!({ "no_route": 3 }))],
+        "routes": [with_field(traffic_totals_json("api", 100.0, 0.5, 9.1), "services", json!([service, canary])), traffic_totals_json("", 2.0, 0.0, 0.2)],
         "services": [service, canary],
         "missing": ["n3"],
     });
@@ -131,28 +134,28 @@ fn the_summary_counts_omitted_endpoints_and_services_without_endpoints() {
     let routed = with_services(json!([{ "name": "api", "routed": true }]));
     assert_shows(&routed, &["PROBLEM  1 service without endpoints"]);
     let mut cut = with_services(json!([{ "name": "api", "total": 30, "failing": 2 }]));
-    press(&mut cut, "2");
+    press_keys(&mut cut, "2");
     assert_shows(&cut, &["PROBLEM  28/30 endpoints", "28/30  "]);
-    press(&mut cut, "\n");
+    press_keys(&mut cut, "\n");
     assert_shows(&cut, &["30 more endpoints are not listed", "10.0.0.1:9000  not listed"]);
 }
 
 #[test]
 fn enter_opens_the_detail_view_and_escape_returns() {
     let mut state = state_with(degraded_cluster());
-    press(&mut state, "2\n");
+    press_keys(&mut state, "2\n");
     assert_shows(&state, &["Services > api", "10.0.0.1:9000", "n2: unhealthy", "10.0.0.2:9000"]);
-    press(&mut state, "\n");
+    press_keys(&mut state, "\n");
     assert_shows(&state, &["> 10.0.0.1:9000", "connection refused"]);
-    press(&mut state, "\x1b\x1b3");
+    press_keys(&mut state, "\x1b\x1b3");
     assert_shows(&state, &["no response", "leader"]);
-    press(&mut state, "↓\n");
+    press_keys(&mut state, "↓\n");
     assert_shows(&state, &["Nodes > n2", "no_route"]);
-    press(&mut state, "\t");
+    press_keys(&mut state, "\t");
     assert_shows(&state, &["no_healthy_endpoint", "GET /v1/x"]);
-    press(&mut state, "\n");
+    press_keys(&mut state, "\n");
     assert_shows(&state, &["request id", "id-7"]);
-    press(&mut state, "1\n\n");
+    press_keys(&mut state, "1\n\n");
     assert_shows(&state, &["Routes > api > api", "10.0.0.2:9000"]);
 }
 
@@ -160,22 +163,22 @@ fn enter_opens_the_detail_view_and_escape_returns() {
 fn rows_are_sorted_and_filtered_and_the_selection_stays_with_its_row() {
     let mut state = state_with(degraded_cluster());
     let first = |state: &TopState| {
-        let (list, selected) = state.list();
+        let (list, selected) = state.visible_rows_and_selection();
         (list.rows[0].id.clone(), list.rows[selected].id.clone())
     };
     let both = |a: &str, b: &str| (a.to_owned(), b.to_owned());
-    press(&mut state, "2");
+    press_keys(&mut state, "2");
     assert_eq!(first(&state), both("api", "api"));
-    press(&mut state, "↓ss");
+    press_keys(&mut state, "↓ss");
     assert_eq!(first(&state), both("api-canary", "api-canary"), "the slowest");
-    press(&mut state, "s");
+    press_keys(&mut state, "s");
     assert_eq!(first(&state), both("api", "api-canary"), "by name");
-    press(&mut state, "/CANq");
+    press_keys(&mut state, "/CANq");
     assert_shows(&state, &["no rows match `CANq`", "/CANq_"]);
-    press(&mut state, "\x1b/CAN\n");
-    assert_eq!(state.list().0.rows.len(), 1);
-    press(&mut state, "\x1b");
-    assert_eq!(state.list().0.rows.len(), 2);
+    press_keys(&mut state, "\x1b/CAN\n");
+    assert_eq!(state.visible_rows_and_selection().0.rows.len(), 1);
+    press_keys(&mut state, "\x1b");
+    assert_eq!(state.visible_rows_and_selection().0.rows.len(), 2);
 }
 
 #[test]
@@ -206,7 +209,7 @@ fn control_characters_are_escaped_and_every_terminal_size_renders() {
     let shown = render_screen(&state, 80, 24);
     assert!(shown.contains("\\u{1b}[2J\\n\\u{202e}界") && !shown.contains('\x1b'), "{shown}");
     for keys in ["1", "\n", "2", "\n", "\n", "3", "4", "\n", "?", "?/x", "\n"] {
-        press(&mut state, keys);
+        press_keys(&mut state, keys);
         for (width, height) in [(0, 0), (1, 1), (3, 2), (10, 3), (40, 10), (80, 24), (300, 100)] {
             let lines = draw((width, height), &state, STYLES);
             assert!(lines.len() <= height.into(), "{lines:?}");
@@ -232,8 +235,8 @@ fn colours_can_be_disabled() {
 #[test]
 fn q_and_control_c_quit_but_q_in_the_filter_does_not() {
     let mut state = TopState::new();
-    press(&mut state, "/q");
-    assert!(!state.press(Key::Control('c')));
-    press(&mut state, "\n");
-    assert!(!state.press(Key::Character('q')));
+    press_keys(&mut state, "/q");
+    assert!(!state.handle_key(Key::Control('c')));
+    press_keys(&mut state, "\n");
+    assert!(!state.handle_key(Key::Character('q')));
 }

@@ -13,7 +13,7 @@ const TARGET_BYTES_MAX: usize = 2048;
 /// Maximum logged length of any text field other than the target.
 const TEXT_BYTES_MAX: usize = 256;
 
-const HEX: &[u8; 16] = b"0123456789abcdef";
+const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 
 /// The access log fields of one request or TCP stream. An absent value is logged as `-` in text and as null
 /// in JSON.
@@ -87,21 +87,21 @@ pub(super) fn write(
     entry: &Entry<'_>,
 ) {
     let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = Time { second: clock.text(since.as_secs()), millis: since.subsec_millis() };
+    let time = Timestamp { second: clock.format_second(since.as_secs()), millis: since.subsec_millis() };
     match format {
-        Format::Text => text(out, time, entry),
-        Format::Json => json(out, time, entry),
+        Format::Text => write_text_line(out, time, entry),
+        Format::Json => write_json_line(out, time, entry),
     }
     out.push(b'\n');
 }
 
 #[derive(Clone, Copy)]
-struct Time<'a> {
+struct Timestamp<'a> {
     second: &'a str,
     millis: u32,
 }
 
-fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
+fn write_text_line(out: &mut Vec<u8>, time: Timestamp<'_>, entry: &Entry<'_>) {
     time.write(out);
     out.push(b' ');
     write_value(out, Some(entry.client));
@@ -162,7 +162,7 @@ fn text(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
     }
 }
 
-fn json(out: &mut Vec<u8>, time: Time<'_>, entry: &Entry<'_>) {
+fn write_json_line(out: &mut Vec<u8>, time: Timestamp<'_>, entry: &Entry<'_>) {
     out.extend_from_slice(b"{\"time\":\"");
     time.write(out);
     out.push(b'"');
@@ -248,8 +248,8 @@ fn write_json_character(out: &mut Vec<u8>, character: char) {
             for unit in character.encode_utf16(&mut [0; 2]) {
                 let [high, low] = unit.to_be_bytes();
                 out.extend_from_slice(b"\\u");
-                out.extend_from_slice(&hex(high));
-                out.extend_from_slice(&hex(low));
+                out.extend_from_slice(&hex_digits(high));
+                out.extend_from_slice(&hex_digits(low));
             }
         }
     }
@@ -273,13 +273,13 @@ fn write_quoted(out: &mut Vec<u8>, value: &[u8]) {
 /// Writes a value truncated and escaped, so that it is safe between quotes.
 fn write_truncated(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
     let (value, is_cut) = truncate(value, bytes_max);
-    escape(out, value);
+    write_escaped(out, value);
     if is_cut {
         out.extend_from_slice(b"...");
     }
 }
 
-fn escape(out: &mut Vec<u8>, value: &[u8]) {
+fn write_escaped(out: &mut Vec<u8>, value: &[u8]) {
     let mut rest = value;
     while let Some(index) = rest.iter().position(|byte| !needs_no_escaping(*byte)) {
         out.extend_from_slice(&rest[..index]);
@@ -287,7 +287,7 @@ fn escape(out: &mut Vec<u8>, value: &[u8]) {
             byte @ (b'"' | b'\\') => out.extend_from_slice(&[b'\\', byte]),
             byte => {
                 out.extend_from_slice(b"\\x");
-                out.extend_from_slice(&hex(byte));
+                out.extend_from_slice(&hex_digits(byte));
             }
         }
         rest = &rest[index + 1..];
@@ -307,8 +307,8 @@ fn truncate(value: &[u8], bytes_max: usize) -> (&[u8], bool) {
     }
 }
 
-fn hex(byte: u8) -> [u8; 2] {
-    [HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]
+fn hex_digits(byte: u8) -> [u8; 2] {
+    [HEX_DIGITS[usize::from(byte >> 4)], HEX_DIGITS[usize::from(byte & 15)]]
 }
 
 fn write_decimal(out: &mut Vec<u8>, value: u64) {
@@ -339,7 +339,7 @@ impl Entry<'_> {
     }
 }
 
-impl Time<'_> {
+impl Timestamp<'_> {
     /// Writes the timestamp in RFC 3339 format, in UTC.
     fn write(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.second.as_bytes());
@@ -351,7 +351,7 @@ impl Time<'_> {
 
 impl TimestampCache {
     /// Returns the formatted Unix time `second`, from the cache if possible.
-    fn text(&mut self, second: u64) -> &str {
+    fn format_second(&mut self, second: u64) -> &str {
         if self.second != second || self.text.is_empty() {
             (self.second, self.text) = (second, date_and_time(second));
         }
@@ -371,14 +371,14 @@ pub(crate) fn date_and_time(second: u64) -> String {
 mod tests {
     use super::*;
 
-    fn line(format: Format, entry: &Entry<'_>) -> String {
+    fn format_line(format: Format, entry: &Entry<'_>) -> String {
         let mut out = Vec::new();
         let now = UNIX_EPOCH + Duration::from_millis(1_795_519_345_007);
         write(&mut out, &mut TimestampCache::default(), format, now, entry);
         String::from_utf8(out).unwrap()
     }
 
-    fn entry() -> Entry<'static> {
+    fn sample_entry() -> Entry<'static> {
         Entry {
             client: b"10.0.0.7",
             listener: "web",
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn a_request_is_one_line_of_text() {
         assert_eq!(
-            line(Format::Text, &entry()),
+            format_line(Format::Text, &sample_entry()),
             "2026-11-24T11:22:25.007Z 10.0.0.7 \"GET /v1/x?y=1 HTTP/1.1\" 200 host=api.example user=ada listener=web route=api \
              service=backend endpoint=10.0.0.1:9000 attempts=2 queue_ms=0.012 connect_ms=- first_byte_ms=3.201 \
              total_ms=1003.377 request_bytes=0 response_bytes=1024 reason=complete request_id=r-1 \
@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn a_request_is_one_json_object() {
         assert_eq!(
-            line(Format::Json, &entry()),
+            format_line(Format::Json, &sample_entry()),
             concat!(
                 r#"{"time":"2026-11-24T11:22:25.007Z","client":"10.0.0.7","method":"GET","target":"/v1/x?y=1","#,
                 r#""protocol":"HTTP/1.1","status":200,"host":"api.example","user":"ada","listener":"web","#,
@@ -440,7 +440,7 @@ mod tests {
         for (name, format) in [("text", Format::Text), ("JSON", Format::Json)] {
             crate::cost::print(&format!("a line of the access log, {name}"), || {
                 out.clear();
-                write(&mut out, &mut clock, format, now, &entry());
+                write(&mut out, &mut clock, format, now, &sample_entry());
             });
         }
     }
@@ -448,16 +448,16 @@ mod tests {
     #[test]
     fn missing_fields_are_logged_as_a_dash_or_null() {
         let nothing = Entry { client: b"::1", protocol: "HTTP/1.1", reason: "malformed", ..Entry::default() };
-        let text = line(Format::Text, &nothing);
+        let text = format_line(Format::Text, &nothing);
         assert!(text.contains(" ::1 \"- - HTTP/1.1\" - host=- user=- listener=- route=- "), "{text}");
-        let json: serde_json::Value = serde_json::from_str(&line(Format::Json, &nothing)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&format_line(Format::Json, &nothing)).unwrap();
         assert_eq!(json["target"], serde_json::Value::Null);
     }
 
     #[test]
     fn a_value_with_spaces_is_quoted_and_escaped() {
-        let entry = Entry { user: Some(b"eve\" status=200\n2026"), ..entry() };
-        let text = line(Format::Text, &entry);
+        let entry = Entry { user: Some(b"eve\" status=200\n2026"), ..sample_entry() };
+        let text = format_line(Format::Text, &entry);
         assert!(text.contains(r#" user="eve\" status=200\x0a2026" listener=web "#), "{text}");
     }
 
@@ -471,16 +471,17 @@ mod tests {
             (1_798_761_599, "2026-12-31T23:59:59"),
             (4_107_542_400, "2100-03-01T00:00:00"),
         ] {
-            assert_eq!(TimestampCache::default().text(second), expected);
+            assert_eq!(TimestampCache::default().format_second(second), expected);
         }
     }
 
     #[test]
     fn long_client_values_are_truncated() {
         let long = vec![b'a'; 100_000];
-        let entry = Entry { target: Some(&long), user_agent: Some(&long), host: Some(&long), ..entry() };
+        let entry =
+            Entry { target: Some(&long), user_agent: Some(&long), host: Some(&long), ..sample_entry() };
         for format in [Format::Text, Format::Json] {
-            let line = line(format, &entry);
+            let line = format_line(format, &entry);
             assert!(line.len() < 4096 && line.contains("aaa..."), "{} bytes", line.len());
         }
     }
@@ -494,26 +495,26 @@ mod tests {
                 user: Some(user),
                 request_id: Some(id),
                 user_agent: Some(agent),
-                ..entry()
+                ..sample_entry()
             };
             for format in [Format::Text, Format::Json] {
-                let line = line(format, &hostile);
+                let line = format_line(format, &hostile);
                 let (content, end) = line.split_at(line.len() - 1);
                 assert_eq!(end, "\n");
                 assert!(content.bytes().all(|byte| matches!(byte, b' '..=b'~')), "{content}");
             }
-            let json: serde_json::Value = serde_json::from_str(&line(Format::Json, &hostile)).unwrap();
+            let json: serde_json::Value = serde_json::from_str(&format_line(Format::Json, &hostile)).unwrap();
             assert_eq!(json.as_object().unwrap().len(), 23);
             if agent.len() <= TEXT_BYTES_MAX {
                 assert_eq!(json["user_agent"], *String::from_utf8_lossy(agent));
             }
-            let text = line(Format::Text, &hostile);
+            let text = format_line(Format::Text, &hostile);
             let in_quotes = [user, id].into_iter().filter(|value| value.contains(&b' ')).count();
-            assert_eq!(unescaped_quotes(&text), 4 + 2 * in_quotes, "{text}");
+            assert_eq!(count_unescaped_quotes(&text), 4 + 2 * in_quotes, "{text}");
         });
     }
 
-    fn unescaped_quotes(text: &str) -> usize {
+    fn count_unescaped_quotes(text: &str) -> usize {
         let mut escaped = false;
         text.bytes()
             .filter(|byte| {
@@ -528,13 +529,13 @@ mod tests {
     fn a_client_cannot_forge_log_lines() {
         let forged =
             b"/\" 200\r\n2026-01-01T00:00:00.000Z 1.2.3.4 \"GET /admin\x1b[2J\xff\xc2\x9b HTTP/1.1\" 200";
-        let entry = Entry { target: Some(forged), ..entry() };
-        let text = line(Format::Text, &entry);
+        let entry = Entry { target: Some(forged), ..sample_entry() };
+        let text = format_line(Format::Text, &entry);
         assert!(
             text.contains(r#""GET /\" 200\x0d\x0a2026-01-01T00:00:00.000Z 1.2.3.4 \"GET /admin\x1b[2J\xff\xc2\x9b HTTP/1.1\" 200 HTTP/1.1" 200 host="#),
             "{text}"
         );
-        let json: serde_json::Value = serde_json::from_str(&line(Format::Json, &entry)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&format_line(Format::Json, &entry)).unwrap();
         assert_eq!(json["target"], *String::from_utf8_lossy(forged));
     }
 }

@@ -11,7 +11,7 @@ fn assert_steps_violate(steps: &str, expected: &[&str]) {
     for (index, step) in steps.iter().enumerate() {
         let seen = match step.split_at(1) {
             ("r", _) => {
-                history.write(Call::Renew { name: "a.test".into() }, ok());
+                history.record_write(Call::Renew { name: "a.test".into() }, ok());
                 continue;
             }
             (_, "!") => Observation::BadHandshake { reason: "bad signature".into() },
@@ -19,7 +19,7 @@ fn assert_steps_violate(steps: &str, expected: &[&str]) {
         };
         let client = if index + 2 < steps.len() { "look" } else { FINAL_CLIENT };
         let call = Call::Handshake { host: "a.test".into() };
-        history.call(client, &format!("n{}", &step[..1]), call, ok_with(seen));
+        history.record_call(client, &format!("n{}", &step[..1]), call, ok_with(seen));
     }
     let judgement = check_workload(WorkloadKind::Certificates, &history.events, &requirements());
     assert_eq!(judgement.violations.iter().map(|violation| violation.rule).collect::<Vec<_>>(), expected);
@@ -35,7 +35,8 @@ fn reverting_to_an_older_certificate_is_a_violation() {
     let older = ["an older certificate is served"];
     assert_steps_violate("1a 1b 1a 1c 2c", &older);
     assert_steps_violate("1a 1- 1a 2a", &older);
-    // Only the handshakes with node 1 show that `a` is older than `c`.
+    // Node 2 goes back from certificate `c` to `a`. The checker must infer that `a` is older from the order
+    // in which node 1 presented them.
     assert_steps_violate("1a 1b 1c 2c 2a 1d 2d", &older);
 }
 

@@ -9,20 +9,20 @@ type Members = &'static [(u64, &'static str, bool)];
 const INITIAL_MEMBERS: Members = &[(1, "n1", true), (2, "n2", true), (3, "n3", true)];
 
 impl History {
-    fn members(&mut self, client: &str, node: &str, members: Members) {
+    fn record_member_list(&mut self, client: &str, node: &str, members: Members) {
         let member =
             |(id, name, voter): &(u64, &str, bool)| (*id, Member { name: (*name).to_owned(), voter: *voter });
         let members = members.iter().map(member).collect();
-        self.call(client, node, Call::Members, ok_with(Observation::Members { members }));
+        self.record_call(client, node, Call::Members, ok_with(Observation::Members { members }));
     }
 
     fn change_members(&mut self, node: &str, change: Change, outcome: Outcome) {
-        self.call(MEMBERSHIP_CLIENT, node, Call::Change(change), outcome);
+        self.record_call(MEMBERSHIP_CLIENT, node, Call::Change(change), outcome);
     }
 
     #[track_caller]
-    fn ends_with_members(mut self, members: Members, expected: &[&str]) {
-        self.members(FINAL_CLIENT, "n1", members);
+    fn assert_violations_with_final_members(mut self, members: Members, expected: &[&str]) {
+        self.record_member_list(FINAL_CLIENT, "n1", members);
         let judgement = check_workload(WorkloadKind::Membership, &self.events, &requirements());
         let rules: Vec<_> = judgement.violations.iter().map(|violation| violation.rule).collect();
         assert_eq!(rules, expected, "{:?}", judgement.violations);
@@ -31,7 +31,7 @@ impl History {
 
 fn history_with_initial_members() -> History {
     let mut history = History::default();
-    history.members(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
+    history.record_member_list(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
     history
 }
 
@@ -39,19 +39,19 @@ fn ok_with_node_id(id: u64) -> Outcome {
     ok_with(Observation::Node { id })
 }
 
-fn add(name: &str) -> Change {
+fn add_member_change(name: &str) -> Change {
     Change::Add { name: name.to_owned(), learner: false }
 }
 
-fn replace(name: &str, dead: u64) -> Change {
+fn replace_member_change(name: &str, dead: u64) -> Change {
     Change::Replace { name: name.to_owned(), dead }
 }
 
 #[test]
 fn membership_that_reflects_all_acknowledged_changes_is_valid() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", add("n4"), ok_with_node_id(4));
-    history.members(
+    history.change_members("n1", add_member_change("n4"), ok_with_node_id(4));
+    history.record_member_list(
         MEMBERSHIP_CLIENT,
         "n1",
         &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", false)],
@@ -59,79 +59,88 @@ fn membership_that_reflects_all_acknowledged_changes_is_valid() {
     history.change_members("n2", Change::Promote { id: 4 }, ok_with_node_id(4));
     history.change_members("n3", Change::Remove { id: 3 }, ok_with_node_id(3));
     // The removed node still reports the old members, because it no longer receives log entries.
-    history.members(MEMBERSHIP_CLIENT, "n3", INITIAL_MEMBERS);
-    history.change_members("n1", replace("n2", 2), ok_with_node_id(5));
+    history.record_member_list(MEMBERSHIP_CLIENT, "n3", INITIAL_MEMBERS);
+    history.change_members("n1", replace_member_change("n2", 2), ok_with_node_id(5));
     history.change_members("n1", Change::Transfer { to: Some(4) }, ok_with_node_id(4));
-    history.ends_with_members(&[(1, "n1", true), (4, "n4", true), (5, "n2", true)], &[]);
+    history.assert_violations_with_final_members(&[(1, "n1", true), (4, "n4", true), (5, "n2", true)], &[]);
 }
 
 #[test]
 fn change_may_take_effect_after_an_unknown_outcome_but_not_after_a_rejection() {
     let left_open = || {
         let mut history = history_with_initial_members();
-        history.change_members("n1", add("n4"), unknown());
-        history.change_members("n1", Change::Remove { id: 3 }, unknown());
+        history.change_members("n1", add_member_change("n4"), unknown_outcome());
+        history.change_members("n1", Change::Remove { id: 3 }, unknown_outcome());
         history
     };
-    left_open().ends_with_members(INITIAL_MEMBERS, &[]);
-    left_open().ends_with_members(&[(1, "n1", true), (2, "n2", true), (4, "n4", true)], &[]);
+    left_open().assert_violations_with_final_members(INITIAL_MEMBERS, &[]);
+    left_open()
+        .assert_violations_with_final_members(&[(1, "n1", true), (2, "n2", true), (4, "n4", true)], &[]);
 
     let refused = || {
         let mut history = history_with_initial_members();
-        history.change_members("n1", add("n4"), fail(503));
-        history.change_members("n1", Change::Remove { id: 3 }, fail(409));
+        history.change_members("n1", add_member_change("n4"), failed_outcome(503));
+        history.change_members("n1", Change::Remove { id: 3 }, failed_outcome(409));
         history
     };
     let rule = "the members are not those that were acknowledged";
-    refused().ends_with_members(INITIAL_MEMBERS, &[]);
-    refused().ends_with_members(&[(1, "n1", true), (2, "n2", true)], &[rule]);
-    refused()
-        .ends_with_members(&[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", true)], &[rule]);
+    refused().assert_violations_with_final_members(INITIAL_MEMBERS, &[]);
+    refused().assert_violations_with_final_members(&[(1, "n1", true), (2, "n2", true)], &[rule]);
+    refused().assert_violations_with_final_members(
+        &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", true)],
+        &[rule],
+    );
 }
 
 #[test]
 fn removal_counts_as_applied_when_its_retry_returns_404() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", Change::Remove { id: 3 }, unknown());
-    history.change_members("n1", Change::Remove { id: 3 }, fail(404));
-    history.ends_with_members(INITIAL_MEMBERS, &["the members are not those that were acknowledged"]);
+    history.change_members("n1", Change::Remove { id: 3 }, unknown_outcome());
+    history.change_members("n1", Change::Remove { id: 3 }, failed_outcome(404));
+    history.assert_violations_with_final_members(
+        INITIAL_MEMBERS,
+        &["the members are not those that were acknowledged"],
+    );
 }
 
 #[test]
 fn change_missing_on_the_node_that_acknowledged_it_is_a_violation() {
     let mut history = history_with_initial_members();
     history.change_members("n1", Change::Remove { id: 3 }, ok_with_node_id(3));
-    history.members(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
-    history
-        .ends_with_members(&[(1, "n1", true), (2, "n2", true)], &["an acknowledged change is not in effect"]);
+    history.record_member_list(MEMBERSHIP_CLIENT, "n1", INITIAL_MEMBERS);
+    history.assert_violations_with_final_members(
+        &[(1, "n1", true), (2, "n2", true)],
+        &["an acknowledged change is not in effect"],
+    );
 }
 
 #[test]
 fn added_voter_that_ends_as_a_learner_is_a_violation() {
     let mut history = history_with_initial_members();
-    history.change_members("n1", add("n4"), ok_with_node_id(4));
+    history.change_members("n1", add_member_change("n4"), ok_with_node_id(4));
     let members = &[(1, "n1", true), (2, "n2", true), (3, "n3", true), (4, "n4", false)];
-    history.ends_with_members(members, &["the members are not those that were acknowledged"]);
+    history
+        .assert_violations_with_final_members(members, &["the members are not those that were acknowledged"]);
 }
 
 #[test]
 fn reused_node_id_is_a_violation() {
     let mut history = history_with_initial_members();
     history.change_members("n1", Change::Remove { id: 3 }, ok_with_node_id(3));
-    history.change_members("n1", add("n3"), ok_with_node_id(3));
-    history.ends_with_members(INITIAL_MEMBERS, &["an id is used twice"]);
+    history.change_members("n1", add_member_change("n3"), ok_with_node_id(3));
+    history.assert_violations_with_final_members(INITIAL_MEMBERS, &["an id is used twice"]);
 }
 
 #[test]
 fn two_leaders_in_one_term_are_a_violation() {
     let mut history = history_with_initial_members();
-    history.status("n1", Some("n1"), 3);
-    history.status("n2", None, 4);
-    history.status("n3", Some("n2"), 4);
-    history.status("n1", Some("n1"), 3);
-    history.ends_with_members(INITIAL_MEMBERS, &[]);
+    history.record_leader_status("n1", Some("n1"), 3);
+    history.record_leader_status("n2", None, 4);
+    history.record_leader_status("n3", Some("n2"), 4);
+    history.record_leader_status("n1", Some("n1"), 3);
+    history.assert_violations_with_final_members(INITIAL_MEMBERS, &[]);
     let mut history = history_with_initial_members();
-    history.status("n1", Some("n1"), 3);
-    history.status("n3", Some("n2"), 3);
-    history.ends_with_members(INITIAL_MEMBERS, &["a term has two leaders"]);
+    history.record_leader_status("n1", Some("n1"), 3);
+    history.record_leader_status("n3", Some("n2"), 3);
+    history.assert_violations_with_final_members(INITIAL_MEMBERS, &["a term has two leaders"]);
 }

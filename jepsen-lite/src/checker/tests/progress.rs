@@ -4,19 +4,25 @@ use super::*;
 
 const NO_PROGRESS_RULE: &str = "a healthy majority makes no progress";
 
-/// Checks an impairment that n1 must survive. In `script`, `+` is an acknowledged write at n1, `?` a write with an unknown
-/// outcome, `2` an acknowledged write at n2, `d` a document with an unknown outcome, `.` a pause of 20 s, and `|` the repair.
+/// Builds and checks a history of a link or disk fault during which node n1 must keep acknowledging writes.
+/// Each character of `script` is one event:
+/// - `+`: an acknowledged write at n1
+/// - `?`: a write with an unknown outcome
+/// - `2`: an acknowledged write at n2
+/// - `d`: a document update with an unknown outcome
+/// - `.`: a pause of 20 s
+/// - `|`: the end of the fault
 fn check_script(script: &str) -> CheckResult {
     let mut history = History::default();
-    history.fault(FaultKind::Impair, "n1");
+    history.record_fault(FaultKind::Impair, "n1");
     for step in script.chars() {
         match step {
-            '+' => history.call(PROGRESS_CLIENT, "n1", register("a", "1"), ok()),
-            '?' => history.call(PROGRESS_CLIENT, "n1", register("a", "1"), unknown()),
-            '2' => history.call(PROGRESS_CLIENT, "n2", register("a", "1"), ok()),
-            'd' => history.call(PROGRESS_CLIENT, "n1", put_config("marker-1", 0), unknown()),
+            '+' => history.record_call(PROGRESS_CLIENT, "n1", register_call("a", "1"), ok()),
+            '?' => history.record_call(PROGRESS_CLIENT, "n1", register_call("a", "1"), unknown_outcome()),
+            '2' => history.record_call(PROGRESS_CLIENT, "n2", register_call("a", "1"), ok()),
+            'd' => history.record_call(PROGRESS_CLIENT, "n1", put_config("marker-1", 0), unknown_outcome()),
             '.' => history.clock_us += 20_000_000,
-            _ => history.fault(FaultKind::Repair, "n1"),
+            _ => history.record_fault(FaultKind::Repair, "n1"),
         }
     }
     let mut judgement = CheckResult::default();

@@ -8,9 +8,9 @@ fn assert_call_violates(call: Call, outcome: Outcome, expected: &[&str]) {
     let mut history = History::default();
     for epoch in [1, 2] {
         let call = Call::Register { id: "a".into(), content: "x".into(), ttl_ms: 0, flaw: None };
-        history.write(call, ok_with(Observation::Registered { created: epoch == 1, epoch }));
+        history.record_write(call, ok_with(Observation::Registered { created: epoch == 1, epoch }));
     }
-    history.write(call, outcome);
+    history.record_write(call, outcome);
     let judgement = check_workload(WorkloadKind::StartFirst, &history.events, &requirements());
     assert_eq!(judgement.violations.iter().map(|violation| violation.rule).collect::<Vec<_>>(), expected);
 }
