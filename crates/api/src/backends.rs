@@ -7,9 +7,10 @@ use crate::macros::responses;
 responses! {
     pub struct Backends {
         pub services: Vec<Service>,
-        /// The number of matching endpoints that are not listed because of the limit.
+        /// The number of matching endpoints that are not listed because the response has reached its maximum
+        /// number of endpoints.
         pub omitted: usize,
-        /// The number of omitted endpoints that are failing.
+        /// The number of failing endpoints among those that the response does not list.
         pub omitted_failing: usize,
         /// The nodes that did not respond.
         pub missing: Vec<String>,
@@ -21,7 +22,7 @@ responses! {
         pub routed: bool,
         /// Whether some node has an endpoint of the service that is not failing.
         pub available: bool,
-        /// The number of endpoints, including omitted endpoints.
+        /// The number of the service's endpoints, including those that the response does not list.
         pub total: usize,
         /// The number of endpoints that are unhealthy, ejected, or have a breaker that is not closed on some node.
         pub failing: usize,
@@ -40,7 +41,7 @@ responses! {
     pub struct EndpointState {
         #[schemars(extend("enum" = ["healthy", "unhealthy", "unknown"]))]
         pub health: String,
-        /// Null if the service has no circuit breaker.
+        /// The state of the endpoint's circuit breaker. Null if the service has no circuit breaker.
         #[schemars(extend("enum" = ["closed", "half_open", "open", null]))]
         pub breaker: Option<String>,
         pub ejected: bool,
@@ -57,12 +58,13 @@ responses! {
 #[derive(Debug, PartialEq)]
 pub struct StateGroup<'a> {
     pub nodes: Vec<&'a str>,
-    /// The state on the first node, with the earliest `since` of the group.
+    /// The endpoint state that the nodes agree on. Its `since` is the earliest time that any of them reports.
     pub state: EndpointState,
 }
 
 impl Service {
-    /// Returns the number of working endpoints and the total. Nodes up to 0.2.0 send only the list, without counts.
+    /// Returns the number of working endpoints and the total. For nodes up to release 0.2.0, which send no
+    /// counts, the listed endpoints are counted.
     pub fn up(&self) -> (usize, usize) {
         let failing =
             self.endpoints.iter().filter(|endpoint| endpoint.is_failing()).count().max(self.failing);
@@ -87,7 +89,9 @@ impl Endpoint {
                     let merged = &mut group.state;
                     merged.last_error = merged.last_error.take().or_else(|| state.last_error.clone());
                     merged.last_error_at = merged.last_error_at.take().max(state.last_error_at.clone());
-                    // `None` sorts first, and RFC 3339 timestamps in UTC sort chronologically.
+                    // Keep the earliest time at which a node saw this state. `min` works because RFC 3339
+                    // timestamps in UTC sort chronologically, and `None` (unchanged since startup) sorts
+                    // first.
                     merged.since = merged.since.take().min(state.since.clone());
                 }
                 None => groups.push(StateGroup { nodes: vec![node], state: state.clone() }),
@@ -103,7 +107,8 @@ impl Endpoint {
 }
 
 impl EndpointState {
-    /// Returns whether the endpoint receives fewer requests than its share, or none.
+    /// Returns whether the endpoint is unhealthy, is ejected as an outlier, or has a circuit breaker that is
+    /// not closed.
     pub fn is_failing(&self) -> bool {
         self.health == "unhealthy" || self.ejected || self.is_breaker_open()
     }
@@ -113,7 +118,7 @@ impl EndpointState {
         self.breaker.as_deref().is_some_and(|breaker| breaker != "closed")
     }
 
-    /// Formats the health, including an ejection.
+    /// Formats the endpoint's health for display, and notes if the endpoint is ejected as an outlier.
     pub fn health(&self) -> String {
         let health = if self.health.is_empty() { "unknown" } else { &self.health };
         if self.ejected { format!("{health}, ejected") } else { health.to_owned() }

@@ -10,7 +10,8 @@ responses! {
         pub rate: u64,
         pub per_ms: u64,
         pub burst: u64,
-        /// A limit on concurrent requests, instead of a rate. `lease` and `demand` then count concurrent requests too.
+        /// The maximum number of concurrent requests, if the budget limits concurrency instead of a rate.
+        /// Each node's `lease` and `demand` then count concurrent requests too.
         pub in_flight: Option<u64>,
         pub key: String,
         #[schemars(extend("enum" = ["floor", "allow", "deny"]))]
@@ -20,7 +21,7 @@ responses! {
         pub nodes: Vec<BudgetShare>,
     }
 
-    /// One node's share of a budget. The numbers are null if the node does not respond.
+    /// One node's share of a cluster-wide rate limit. The numbers are null if the node does not respond.
     pub struct BudgetShare => v1::BudgetShare {
         #[schemars(with = "Id")]
         pub id: u64,
@@ -31,7 +32,8 @@ responses! {
         pub demand: Option<f64>,
         pub admitted: Option<u64>,
         pub refused: Option<u64>,
-        /// How long the node has had no lease, and has therefore applied the budget's `on_partition` setting.
+        /// How long the node has been without a share of the rate limit from the leader. Meanwhile it applies
+        /// the limit's `on_partition` setting.
         pub floor_ms: Option<u64>,
     }
 }

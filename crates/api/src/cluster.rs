@@ -15,7 +15,7 @@ requests! {
     pub struct NewMember {
         /// The address of the node's peer port.
         pub address: String,
-        /// `voter` by default.
+        /// The node's Raft role: `voter` (the default) or `learner`.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(extend("enum" = ["voter", "learner", null]))]
         pub role: Option<String>,
@@ -51,7 +51,7 @@ responses! {
         pub role: String,
         pub admin: String,
         pub peer: String,
-        /// `leader`, `follower`, …, or `unreachable`.
+        /// The node's Raft state, such as `leader` or `follower`, or `unreachable` if it does not respond.
         pub state: String,
         pub draining: bool,
         /// The number of log entries that the node is behind. Null if the node does not respond.
@@ -62,7 +62,8 @@ responses! {
         pub build: Option<String>,
         /// The newest storage format that the node supports.
         pub format: Option<u8>,
-        /// Describes how the node's state diverged from the majority since it started, and where that state is saved.
+        /// Set if the node's replica has diverged from the majority since the node started. Describes the
+        /// difference, and where the diverged replica is saved.
         pub difference: Option<String>,
     }
 
@@ -87,7 +88,8 @@ responses! {
     }
 
     pub struct FormatHold {
-        /// Whether each node changed its hold on storage format upgrades. False if the node does not respond, or its release lacks the call.
+        /// For each node, whether it carried out the request to block or allow storage format upgrades. False
+        /// if the node does not respond or is too old to support the request.
         pub nodes: BTreeMap<String, bool>,
     }
 
@@ -98,12 +100,13 @@ responses! {
         pub versions: usize,
         /// The current version of the document.
         pub version: u64,
-        /// The state of the document on each node. A backup lacks the files that the document names.
+        /// The activation status of the restored gateway document on each node. Activation can fail, because
+        /// a backup does not include the files that the document references.
         pub nodes: BTreeMap<String, String>,
     }
 }
 
-/// The gRPC message lacks `config_error` and `difference`.
+/// Written by hand, because the gRPC message has no `config_error` and `difference` fields.
 impl IntoProto<v1::ClusterNode> for ClusterNode {
     fn into_proto(self) -> v1::ClusterNode {
         let Self { id, name, role, admin, peer, state, draining, lag, config_version, build, .. } = self;

@@ -11,7 +11,7 @@ requests! {
     /// A request to apply an earlier version again.
     pub struct Rollback {
         pub version: u64,
-        /// Rolls back only this part and leaves the others unchanged.
+        /// The name of a team's part of the gateway document. If set, only that part is rolled back.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(with = "String", extend("pattern" = NAME_PATTERN))]
         pub part: Option<String>,
@@ -26,7 +26,7 @@ responses! {
         pub dry_run: bool,
         /// False if the document equals the current version.
         pub changed: bool,
-        /// The state of the document on each node.
+        /// The activation status of the gateway document, by node.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         pub nodes: BTreeMap<String, String>,
     }
@@ -44,10 +44,12 @@ responses! {
         pub current: bool,
     }
 
-    /// A part of the document.
+    /// A named group of entries in the gateway document, which one team can replace independently of the
+    /// rest.
     pub struct NamedPart => v1::NamedPart {
         pub name: String,
-        /// The version in which the part last changed, or the oldest stored version.
+        /// The document version in which this part last changed, or the oldest stored version if the change
+        /// is older.
         pub version: u64,
         #[schemars(extend("format" = "date-time"))]
         pub at: String,
@@ -55,7 +57,7 @@ responses! {
         pub entries: u64,
     }
 
-    /// The current version, and its state on each node.
+    /// The current version of the gateway document, and its activation status on each node.
     pub struct DocumentStatus => v1::ConfigStatusReply {
         pub version: u64,
         pub nodes: BTreeMap<String, NodeConfig>,
@@ -66,7 +68,7 @@ responses! {
     pub struct NodeConfig => v1::NodeConfig {
         #[schemars(extend("enum" = ["active", "pending", "failed", "unreachable", "unknown"]))]
         pub state: String,
-        /// The version that the node runs.
+        /// The version of the gateway document that is active on the node.
         pub version: Option<u64>,
         /// The reason why the node cannot run the current version.
         #[serde(skip_serializing_if = "Option::is_none")]

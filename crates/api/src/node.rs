@@ -7,11 +7,11 @@ use crate::{macros::responses, schema::Codes, traffic::Connections};
 responses! {
     /// The caller's identity.
     pub struct Caller {
-        /// Null if no credential is required.
+        /// The name of the caller's credential. Null if the admin API requires no authentication.
         pub name: Option<String>,
         #[schemars(extend("enum" = ["read", "register", "write", "admin"]))]
         pub role: String,
-        /// The only part of the document that the caller may change.
+        /// If set, the caller may change only the gateway document's entries that have this `part` name.
         pub part: Option<String>,
         pub node: String,
         pub cluster: String,
@@ -32,7 +32,7 @@ responses! {
         #[serde(flatten)]
         pub totals: NodeTotals,
         pub connections: Connections,
-        /// The bytes of TCP and TLS passthrough.
+        /// The bytes transferred by TCP and TLS passthrough listeners.
         pub stream_bytes: Bytes,
         pub services: Vec<NodeServiceStats>,
     }
@@ -67,7 +67,7 @@ responses! {
         pub p99: Option<f64>,
     }
 
-    /// Connections to endpoints.
+    /// Statistics of the connection pool for upstream endpoints.
     pub struct Pool {
         pub active: u64,
         pub idle: u64,

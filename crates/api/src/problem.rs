@@ -23,7 +23,7 @@ responses! {
         /// The version that is not yet active on every node, if the status is 504.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub version: Option<u64>,
-        /// The state of the document on each node.
+        /// The activation status of the gateway document, by node.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub nodes: Option<BTreeMap<String, String>>,
         /// All validation errors, if the status is 422.

@@ -11,7 +11,7 @@ responses! {
 
     pub struct Route {
         pub name: String,
-        /// Empty if the route is on all HTTP listeners.
+        /// The names of the route's listeners. Empty if the route applies on all HTTP listeners.
         pub listeners: Vec<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub host: Option<String>,
@@ -43,17 +43,18 @@ responses! {
         pub listener: String,
         /// The address of the listener on this node.
         pub address: String,
-        /// Null if no route matches.
+        /// The name of the matching route. Null if no route matches.
         pub route: Option<String>,
-        /// Null if the gateway responds itself, or if the service is chosen from `split`.
+        /// The service that would receive the request. Null if the gateway responds itself, or if the route
+        /// splits traffic among services.
         pub service: Option<String>,
         pub split: Vec<SplitShare>,
         /// The path that the service receives.
         pub path: Option<String>,
         pub policies: Vec<String>,
-        /// The steps of the policies, in execution order.
+        /// The checks and changes that policies would apply to the request, in execution order.
         pub steps: Vec<PolicyStep>,
-        /// The entries of `policies` that the listener names.
+        /// The names of the policies that are attached to the listener.
         pub listener_policies: Vec<String>,
         /// The listener's policies that the route excludes.
         pub without: Vec<String>,
@@ -70,10 +71,10 @@ responses! {
     pub struct PolicyStep {
         pub policy: String,
         pub kind: String,
-        /// Whether the listener or the route names the policy.
+        /// Whether the policy is attached to the listener or to the route.
         #[schemars(extend("enum" = ["listener", "route"]))]
         pub from: String,
-        /// The policies of `any_of`.
+        /// For an `any_of` policy, the alternative policies, of which one must accept the request.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub members: Vec<String>,
     }

@@ -19,7 +19,7 @@ requests! {
         pub name: String,
         /// The address, as `host:port`.
         pub address: String,
-        /// By default the id is generated, so a repeated call registers another instance.
+        /// The instance's id. By default an id is generated, so a repeated call registers another instance.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(length(min = 1, max = 255))]
         pub id: Option<String>,
@@ -40,7 +40,7 @@ requests! {
 
     /// A request to disable an instance.
     pub struct Disabled {
-        /// By default the instance stays disabled until it is enabled.
+        /// How long the instance stays disabled; by default until it is enabled again.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(with = "Duration")]
         pub r#for: Option<String>,
@@ -61,11 +61,11 @@ responses! {
         pub tags: Cow<'a, [String]>,
         /// The log index at which the instance was registered.
         pub epoch: u64,
-        /// Null if the instance never expires.
+        /// The time until the instance expires unless it sends a heartbeat. Null if it never expires.
         pub expires_in_ms: Option<u64>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub held_back: Option<HeldBack>,
-        /// The index of the change that the response reports.
+        /// The Raft log index of the registry change that this response reports.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub index: Option<u64>,
     }
@@ -75,7 +75,7 @@ responses! {
     pub struct HeldBack {
         #[schemars(extend("enum" = ["disabled", "address taken", "check failed"]))]
         pub reason: String,
-        /// Null if the instance is held back indefinitely.
+        /// The time at which the instance receives requests again. Null if no end is set.
         #[schemars(extend("format" = "date-time"))]
         pub until: Option<String>,
     }
@@ -84,7 +84,7 @@ responses! {
     pub struct Heartbeat {
         /// The log index at which the instance was registered.
         pub epoch: u64,
-        /// Null if the instance never expires.
+        /// The time until the instance expires unless it sends another heartbeat. Null if it never expires.
         pub expires_in_ms: Option<u64>,
         /// Reserved. Nodes do not send this field.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,7 +92,7 @@ responses! {
         pub index: u64,
     }
 
-    /// All watched instances at one index.
+    /// All instances of the watched services, as of one Raft log index.
     pub struct Snapshot<'a> {
         pub index: u64,
         /// The current version of the document, if all services are watched.
@@ -138,7 +138,8 @@ pub struct Event {
     pub id: Option<String>,
     #[schemars(extend("enum" = ["snapshot", "registered", "updated", "deregistered", "expired", "config", "end"]))]
     pub event: String,
-    /// A `Snapshot` for `snapshot`, a `ConfigChange` for `config`, a `Problem` for `end`, and otherwise an `Instance`.
+    /// The event's JSON payload, which depends on the event type: a `Snapshot` for `snapshot`, a
+    /// `ConfigChange` for `config`, a `Problem` for `end`, and otherwise an `Instance`.
     #[schemars(schema_with = "event_data")]
     pub data: String,
 }

@@ -54,7 +54,7 @@ responses! {
     }
 
     pub struct RouteStats {
-        /// Empty if no route matched the requests, or if the route has no name.
+        /// The route's name. Empty for requests that matched no route, or if the route has no name.
         pub name: String,
         #[serde(flatten)]
         pub totals: Totals,
@@ -86,16 +86,18 @@ responses! {
         pub name: String,
         pub admitted_rate: f64,
         pub refused_rate: f64,
-        /// Requests per second that were admitted only because of `enforce: false`.
+        /// Requests per second that exceeded the rate limit but were admitted because of `enforce: false`.
         pub tolerated_rate: f64,
         /// The number of over-limit requests admitted because of `enforce: false` since the nodes started.
         pub tolerated: u64,
-        /// The five keys with the most refused or tolerated requests in the last one or two minutes.
+        /// The five rate limit keys, such as client addresses, that exceeded the limit most often in the last
+        /// one or two minutes.
         pub top_keys: Vec<RefusedKey>,
     }
 
     pub struct RefusedKey {
-        /// A consumer's name, a client's address, or `sha256:` and six digits of the hash of a header or a claim.
+        /// The rate limit key: a consumer's name, a client's address, or, for a header or a JWT claim,
+        /// `sha256:` and six digits of the value's hash.
         pub key: String,
         /// A lower bound on the number of requests with this key that exceeded the limit.
         pub refused: u64,

@@ -74,7 +74,8 @@ fn split_host_port(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Ref
             let suggestion = format!("write \"127.0.0.1:{port}\"");
             return refuse(format!("`{port}` is a port without an address"), Some(suggestion));
         }
-        // A listen address needs an IP address, so adding a port would not fix a host name.
+        // Suggest how to fix the missing port. For a listen address (`allow_port_zero`) with a host name,
+        // adding a port is not enough, because an IP address is required.
         let suggestion = match allow_port_zero && text.parse::<IpAddr>().is_err() {
             true => "write an IP address and a port: \"127.0.0.1:8080\"".to_owned(),
             false => format!("add a port: \"{}:8080\"", shown(text)),
@@ -313,8 +314,8 @@ pub fn network(text: &str) -> Result<IpNetwork, Refusal> {
     Ok(IpNetwork { address, prefix })
 }
 
-/// Clears the host bits of a CIDR range, which other programs ignore. Returns `None` if `text` is not a range
-/// or an address.
+/// Clears the host bits of a CIDR range, so that `10.1.2.3/8` becomes `10.0.0.0/8`. Returns `None` if `text`
+/// is not a range or an address.
 #[must_use]
 pub fn masked_network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {

@@ -7,7 +7,8 @@ use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate};
 
 use super::{pem, problem::Refusal};
 
-/// Operators are warned of certificates that expire sooner. Automatic renewal replaces them earlier.
+/// A certificate that expires within this many days causes a warning. Automatic renewal replaces certificates
+/// before then.
 const WARNING_DAYS: i64 = 14;
 
 /// A validated certificate chain and private key for a TLS listener.

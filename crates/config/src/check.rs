@@ -14,7 +14,7 @@ use super::{
     yaml,
 };
 
-/// The smallest document that serves something; shown where a document is empty.
+/// A minimal working gateway document, which the error for an empty document shows as an example.
 pub const EXAMPLE: &str = "\
 listeners:
   web: { address: \"127.0.0.1:8080\" }

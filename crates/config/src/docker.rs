@@ -1,4 +1,4 @@
-//! `discovery.docker` of the node file.
+//! The `discovery.docker` section of the node file, which configures the discovery of Docker containers.
 
 use std::{fmt, path::PathBuf};
 
@@ -22,7 +22,7 @@ section! {
         exposed_by_default: bool = open(BOOLEAN).or("true"),
         /// The network in which containers are reached, unless a label names another one.
         network: Option<String> = open(NAME),
-        /// The rule of routers without one, as Traefik's `defaultRule`.
+        /// The matching rule for Traefik routers whose labels specify none, like Traefik's `defaultRule`.
         default_rule: String = open(by(parse_default_rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
     }
 }

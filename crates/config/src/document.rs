@@ -127,8 +127,8 @@ fn set_default_probe_hosts(Document { services, routes, .. }: &mut Document) {
     }
 }
 
-/// Adds a service for each subset that a route uses. Such a service has only registered instances as
-/// endpoints.
+/// Adds a generated service, such as `api[v2]`, for each filter on registered instances (`subset`) that a
+/// route uses. Generated services have no static endpoints.
 fn add_subsets(services: &mut BTreeMap<String, Service>, named: subset::SubsetCollector) {
     for (name, subset) in named.subsets {
         let Some(declared) = services.get(declared_name(&name)) else { continue };

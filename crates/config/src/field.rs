@@ -80,7 +80,8 @@ impl<'a> Field<'a> {
         self.report.add(self.node.place, &self.path, problem, suggestion);
     }
 
-    /// Reports an error that older releases accepted. In a stored document it is only a warning.
+    /// Reports a validation error that older releases did not check for. If the cluster has already stored
+    /// the document, it is only a warning.
     pub fn problem_unless_stored(&self, problem: impl Into<String>, suggestion: Option<String>) {
         self.report.add_mistake(self.node.place, &self.path, problem, suggestion);
     }
@@ -101,7 +102,8 @@ impl<'a> Field<'a> {
         let problems = self.report.len();
         let names = || keys.iter().map(|key| key.name).collect::<Vec<_>>();
         let Value::Map(_) = &self.node.value else {
-            // Do not quote a scalar, because it may be a misplaced secret or the content of the wrong file.
+            // The error must not show a scalar's text, because it may be a misplaced secret or the content of
+            // the wrong file.
             let is_value = matches!(self.node.value, Value::Scalar { .. }) && !self.is_null();
             let found = if is_value { "a single value".to_owned() } else { describe_value(self.node) };
             self.problem(
@@ -112,7 +114,8 @@ impl<'a> Field<'a> {
         };
         let mut entries = Vec::new();
         for (name, place, field) in self.pairs("a mapping")? {
-            // Helm and other YAML 1.1 tools convert the key `on` to `true`.
+            // Accept the key `true` in place of `on`, because Helm and other YAML 1.1 tools convert `on` to a
+            // boolean.
             let is_on =
                 name == "true" && keys.iter().any(|key| key.name == "on") && self.child_exact("on").is_none();
             let name = if is_on { "on" } else { name };

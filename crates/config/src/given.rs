@@ -15,7 +15,7 @@ use super::{
     yaml::{Node, Style, Value},
 };
 
-/// Variables that the command line reads itself.
+/// Environment variables that configure the CLI rather than a node, and therefore override no node setting.
 const COMMAND_LINE_VARIABLES: &[&str] =
     &["GOGATE_ADMIN", "GOGATE_TOKEN", "GOGATE_CA", "GOGATE_CERT", "GOGATE_KEY", "GOGATE_CONFIG"];
 
@@ -25,7 +25,7 @@ const BUG_VARIABLE: &str = "GOGATE_BUG";
 /// The variable for the complete traces URL. `OTEL_EXPORTER_OTLP_ENDPOINT` is only a base URL.
 const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 
-/// A suffix that marks a URL as complete, so that [`collector`] appends no path.
+/// An internal suffix that marks a trace collector's URL as complete, so that `/v1/traces` is not appended.
 const COMPLETE_URL_MARKER: &str = "#";
 /// The path appended to a collector's base URL.
 const TRACES_PATH: &str = "/v1/traces";
@@ -40,7 +40,7 @@ const OPENTELEMETRY_VARIABLES: &[(&str, &str)] = &[
     ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "telemetry.ca_file"),
 ];
 
-/// Where traces are sent.
+/// The address of the OpenTelemetry collector that receives traces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Collector {
     /// The export URL. A default path is added only if the URL has none.
@@ -49,7 +49,7 @@ pub struct Collector {
     pub is_address: bool,
 }
 
-/// A key that variables and flags may set.
+/// A key of the node file that an environment variable or `--set` flag may override.
 pub struct Setting {
     /// The key path, such as `cluster.peers`.
     pub path: String,
@@ -164,7 +164,7 @@ impl Overrides {
         source.is_some_and(|source| source.starts_with("OTEL_"))
     }
 
-    /// Takes `key=value` of a `--set` flag.
+    /// Records the `key=value` argument of a `--set` flag.
     pub fn flag(&mut self, assignment: &str) {
         let source = format!("--set {}", shown(assignment));
         let Some((path, value)) = assignment.split_once('=') else {
@@ -227,8 +227,8 @@ impl Overrides {
     }
 }
 
-/// Parses an OTLP endpoint, or returns an error message and a suggestion. A URL is treated as a base unless
-/// it is marked as complete or ends with the traces path.
+/// Parses an OTLP endpoint, or returns an error message and a suggestion. `/v1/traces` is appended to a URL
+/// that has another path, unless the URL ends with [`COMPLETE_URL_MARKER`].
 pub fn collector(text: &str) -> Result<Collector, (String, String)> {
     let address = if text.contains("://") { None } else { address::reach(text).ok() };
     if let Some(url) = address.and_then(|address| format!("http://{address}").parse().ok()) {
@@ -271,8 +271,8 @@ fn to_upper_snake_case(path: &str) -> String {
     path.to_ascii_uppercase().replace(['.', '-'], "_")
 }
 
-/// Resolves the listener name in a `GOGATE_BIND_*` variable to a key under the file's `bind`, or else
-/// converts it to lower case.
+/// Recovers the listener name from the upper-case suffix of a `GOGATE_BIND_*` variable. Uses the spelling in
+/// the node file's `bind` section if the listener is there, and lower case otherwise.
 fn resolve_bind_listener_name(name: &str, file: Option<&Node>) -> String {
     let bound = file.and_then(|root| child(root, "bind")).map(|bind| &bind.value);
     if let Some(Value::Map(pairs)) = bound {
@@ -295,7 +295,8 @@ fn is_service_link(rest: &str, value: &str) -> bool {
         return false;
     }
     let spaced = format!("_{rest}");
-    // A leading slash identifies a Docker link, because node and cluster names contain none.
+    // Docker links set `*_ENV_*` and `*_NAME` variables. The value of the latter starts with a slash, unlike
+    // that of `GOGATE_NODE_NAME` or `GOGATE_CLUSTER_NAME`.
     if spaced.contains("_ENV_") || (spaced.ends_with("_NAME") && value.starts_with('/')) {
         return true;
     }
@@ -309,12 +310,11 @@ fn is_service_link(rest: &str, value: &str) -> bool {
         })
 }
 
-/// An empty mapping.
 pub fn map(place: Place) -> Node {
     Node { place, value: Value::Map(Vec::new()) }
 }
 
-/// The value of a key of a mapping.
+/// Returns the value of `key` in a YAML mapping.
 pub fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
     let Value::Map(pairs) = &node.value else { return None };
     let is_key = |node: &Node| matches!(&node.value, Value::Scalar { text, .. } if text == key);

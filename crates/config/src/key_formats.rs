@@ -1,6 +1,7 @@
-//! The stored format that introduced each key of the gateway document.
+//! Records which storage format version introduced each key of the gateway document.
 //!
-//! While a cluster uses an older format, its nodes may return to the release of that format, which could not read a newer key.
+//! A key is rejected until the cluster has upgraded to that version, because until then a node may be
+//! downgraded to a release that cannot read the key.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +11,9 @@ use super::yaml::{self, Node, Value};
 /// leader raises the version.
 const FIRST_RELEASED_FORMAT: u8 = 4;
 
-/// The keys that each format added. `*` stands for any name or list item, and a key includes the keys below it. A test
-/// compares this table with the schemas of the releases, so that no new key can be forgotten.
+/// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
+/// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
+/// no new key is forgotten.
 const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 2] = [
     (
         5,
@@ -69,9 +71,11 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 2] = [
     ),
 ];
 
-/// Checks that `document` adds no key to `current` that is newer than the cluster's `format`.
+/// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's
+/// `format`.
 ///
-/// A key that `current` already uses is accepted, because refusing it would block every other change.
+/// A key that the `current` document already uses is accepted, because refusing it would block every other
+/// change.
 ///
 /// # Errors
 /// Names the first such key, and what the operator can do.
@@ -88,7 +92,8 @@ pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<()
     ))
 }
 
-/// Returns the keys of `text` that are newer than `format`, each with its format.
+/// Returns the configuration keys in `text` that need a newer storage format than `format`, each with the
+/// version that it needs.
 fn newer_keys(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
     let newer = KEYS_ADDED_BY_FORMAT.iter().filter(|(since, _)| *since > format);
     let mut keys: BTreeSet<_> =
@@ -153,7 +158,8 @@ mod tests {
             (6, include_str!("../../../tests/data/released/0.3.0/schema.json")),
         ] {
             let released = keys_of(&serde_json::from_str(schema).unwrap());
-            // The schema of 0.2.0 reserves this key, which that release refuses.
+            // Skip `certificates.*.acme`, which the JSON Schema of release 0.2.0 lists although that release
+            // rejects the key.
             for key in all.iter().filter(|key| *key != "certificates.*.acme") {
                 let document = key.rsplit('.').fold(json!(1), |below, step| json!({ step: below }));
                 let checked = check_key_formats(&document.to_string(), "", format);

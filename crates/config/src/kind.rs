@@ -79,7 +79,7 @@ pub trait Kind<T>: Shape {
 #[derive(Clone, Copy)]
 pub struct IntegerRange(u64, u64);
 
-/// A whole number from `from` to `to`.
+/// Creates a parser for integers from `from` to `to`, inclusive.
 pub const fn whole(from: u64, to: u64) -> IntegerRange {
     IntegerRange(from, to)
 }
@@ -157,7 +157,8 @@ pub const fn words<T>(words: &'static [(&'static str, T)]) -> Words<T> {
 }
 
 impl<T> Words<T> {
-    /// Adds suggestions for unknown words whose closest spelling would be misleading.
+    /// Sets a callback that suggests a fix for an unknown keyword, in place of the keyword with the closest
+    /// spelling.
     pub const fn or_hint(self, hint: fn(&str) -> Option<&'static str>) -> Self {
         Self { words: self.words, hint }
     }
@@ -193,12 +194,14 @@ pub const fn by<T>(read: fn(&Field<'_>) -> Option<T>, schema: fn() -> Value) -> 
 }
 
 impl<T> FnParser<T> {
-    /// Declares that the value may contain sections of type `S`.
+    /// Declares that the parsed value may contain configuration sections of type `S`, so that secret
+    /// redaction knows their keys.
     pub const fn or_section<S: Table>(self) -> Self {
         Self { inside: Some(|| NestedKeys::Section(S::keys())), ..self }
     }
 
-    /// Declares that the value maps names to sections of type `S`.
+    /// Declares that the parsed value maps names to configuration sections of type `S`, so that secret
+    /// redaction knows their keys.
     pub const fn or_named<S: Table>(self) -> Self {
         Self { inside: Some(|| NestedKeys::Named(S::keys())), ..self }
     }
@@ -225,7 +228,7 @@ pub const BOOLEAN: FnParser<bool> = by(|field| field.boolean(), || json!({ "type
 /// Parses a user-defined name.
 pub const NAME: FnParser<String> = by(|field| field.name().map(str::to_owned), name_schema);
 
-/// Parses a file path and records it in the report.
+/// Parses a file path, and adds it to the list of files that the configuration references.
 pub const FILE: FnParser<PathBuf> = by(parse_file_path, text_schema);
 
 /// Parses a `host:port` to connect to.
@@ -416,7 +419,7 @@ pub fn scalar(text: &str) -> Node {
     }
 }
 
-// === pieces of the schema ===
+// === JSON Schema helpers ===
 
 /// Extends a schema to accept null, which is equivalent to omitting the key.
 pub fn or_null(mut value: Value) -> Value {

@@ -48,7 +48,8 @@ pub(super) fn json(node: &Node) -> Value {
         yaml::Value::Map(pairs) => {
             let pairs = pairs.iter().map(|(key, value)| match &key.value {
                 yaml::Value::Scalar { text, .. } => (text.clone(), json(value)),
-                // Non-scalar keys cannot occur in a valid document.
+                // Use the JSON text of a list or mapping as the key. Such keys occur only in invalid
+                // documents.
                 yaml::Value::List(_) | yaml::Value::Map(_) => (json(key).to_string(), json(value)),
             });
             Value::Object(pairs.collect())

@@ -24,7 +24,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent reads. Each uses a thread, and threads accumulate if a file system hangs.
 const CONCURRENT_READS_MAX: usize = 64;
 
-/// The number of reads in progress in this process.
 static READS_IN_PROGRESS: Mutex<usize> = Mutex::new(0);
 static READ_ENDED: Condvar = Condvar::new();
 
@@ -129,7 +128,8 @@ impl Stamp {
 }
 
 impl Changing {
-    /// Records a poll. Returns whether the files differ from the `used` versions and have stopped changing.
+    /// Records the files' latest metadata, `now`. Returns whether it differs from that of the loaded files,
+    /// `used`, and has been stable for several polls.
     pub fn is_done(&mut self, used: &[Option<Stamp>], now: &[Option<Stamp>]) -> bool {
         self.stable_polls = if now == self.last { self.stable_polls.saturating_add(1) } else { 0 };
         if self.stable_polls == 0 {
@@ -189,7 +189,7 @@ mod tests {
         for _ in 0..5 {
             assert!(!look(of(0)));
         }
-        // The writer pauses halfway through the file.
+        // Simulate a half-written file that stays unchanged for a few polls. It must not be loaded yet.
         assert_eq!([look(of(1)), look(of(1)), look(of(1))], [false; 3]);
         assert_eq!([look(of(2)), look(of(2)), look(of(2)), look(of(2))], [false, false, false, true]);
     }

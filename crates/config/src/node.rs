@@ -12,8 +12,8 @@ use super::{Problem, docker::DockerConfig, permissions};
 pub struct NodeConfig {
     /// The node's name, which is stable and unique in the cluster.
     pub name: String,
-    /// Whether the name was set explicitly. Otherwise it is [`Self::host`], and a name stored in the data
-    /// directory takes precedence.
+    /// Whether the node's name was configured explicitly. If not, the name stored in the data directory is
+    /// used, or else the host name.
     pub is_named: bool,
     /// The machine's host name.
     pub host: String,
@@ -36,8 +36,8 @@ pub struct NodeConfig {
     pub admin_change_rate: u32,
     /// The listen address for connections from other nodes.
     pub peer_listen: SocketAddr,
-    /// Whether the peer port is open even in a single-node cluster, so that others can join. Unless
-    /// `insecure` is set, it stays closed if it would bypass admin authentication.
+    /// Whether the node listens for peers. A standalone node does so only if `peer.listen` is set and, unless
+    /// `insecure` is set, peers could not bypass admin authentication.
     pub opens_peer_port: bool,
     /// The `host:port` at which other nodes reach this node; by default the listen address. An unspecified IP
     /// address is filled in at startup.
@@ -226,7 +226,7 @@ pub struct TracesConfig {
 /// traces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SampleRatio {
-    /// The exclusive upper bound of sampled 56-bit IDs.
+    /// A trace is sampled if the low 56 bits of its ID are below this threshold.
     end: u64,
 }
 
@@ -242,7 +242,8 @@ impl SampleRatio {
     /// Returns `None` unless `ratio` is between 0 and 1.
     #[must_use]
     pub fn new(ratio: f64) -> Option<Self> {
-        // An `f64` has 53 bits of precision, which is enough for a 56-bit sampling threshold.
+        // Scale the ratio to the 56-bit range of trace IDs. The rounding error of `f64` is negligible for
+        // sampling.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
         (0.0..=1.0).contains(&ratio).then_some(Self { end: (ratio * Self::ALL.end as f64) as u64 })
     }

@@ -81,8 +81,8 @@ pub fn check(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
     let report = Report::default();
     let node = resolve_node_config(&root, &report, true);
     let Some(node) = node.filter(|_| report.is_empty()) else { return Err(report.into_problems()) };
-    // Problems that `--insecure` would waive are only warnings, because the node may be started with that
-    // flag.
+    // Validate again without `--insecure`, and report the additional errors as warnings, because the node may
+    // be started with that flag.
     let report = Report::default();
     resolve_node_config(&root, &report, false);
     let mut warnings = report.into_problems();
@@ -92,7 +92,7 @@ pub fn check(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
 
 fn read_file(file: &Path) -> Result<Option<Node>, Problem> {
     let root = yaml::parse(&yaml::read(file)?)?;
-    // A file of comments only sets nothing, as a missing file would.
+    // Treat a file that is empty or contains only comments as if no node file was given.
     Ok(root.filter(|root| !is_null(root)))
 }
 
@@ -155,12 +155,14 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
             let problem = format!("{} is not loopback, and `peer.secret_file` is missing", peer.listen);
             at("peer", "listen", problem, suggestion);
         } else if cluster.is_some() && has_admin_auth {
-            // Peers have full admin rights, and any local user could connect to an unauthenticated peer port.
+            // Require peer authentication even on loopback. Peers have full admin rights, so any local user
+            // could otherwise bypass the admin API's authentication.
             let problem = "missing: whoever reaches the peers' port gets past the admin API's credentials";
             at("peer", "secret_file", problem.to_owned(), suggestion);
         }
     }
-    // Bootstrapping voters are identified by address. Other nodes can discover their address at startup.
+    // A voter that bootstraps the cluster must advertise a concrete address, because the initial members are
+    // identified by address. Other nodes can discover their address at startup.
     let forms = |cluster: &Cluster| !cluster.join && cluster.role == Role::Voter;
     if cluster.as_ref().is_some_and(forms) && peer.advertise.is_none() && peer.listen.ip().is_unspecified() {
         let problem = format!("missing: other nodes cannot reach this one at {}", peer.listen);
@@ -238,7 +240,8 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
 
 type Refusal = (&'static str, String, &'static str);
 
-/// `expect` defaults to the number of peers, this node counted once whether it is listed or not.
+/// Validates the `cluster` section. The number of nodes needed to bootstrap (`expect`) defaults to the listed
+/// peers plus this node, up to nine.
 fn resolve_cluster(file: Cluster, advertise: &str) -> (ClusterConfig, Option<Refusal>) {
     let is_listed = file.peers.iter().any(|peer| peer == advertise);
     let nodes = file.peers.len() + usize::from(!is_listed);
@@ -268,7 +271,7 @@ fn is_loopback(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
-/// The machine's name as a node's name, or `gogate`.
+/// Returns the machine's host name, or `gogate` if that is not a valid node name.
 fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = name.trim();

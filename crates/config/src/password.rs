@@ -173,7 +173,7 @@ pub fn htpasswd(text: &str, mut report: impl FnMut(Refusal)) -> BTreeMap<String,
         } else if users.contains_key(name) {
             report(on_line((format!("`{name}` is a user already"), Some("keep one of them".into()))));
         } else {
-            // nginx allows a comment behind another colon.
+            // Ignore anything after a second colon, because nginx allows `name:hash:comment`.
             match PasswordHash::new(hash.split_once(':').map_or(hash, |(hash, _)| hash)) {
                 Ok(hash) => {
                     hash.warning().map(on_line).into_iter().for_each(&mut report);

@@ -41,7 +41,7 @@ pub fn matches_no_path(text: &str) -> bool {
     !text.starts_with('/') && literal_prefixes(text).is_some_and(|found| found.iter().all(begins_else))
 }
 
-/// Returns the path prefixes, other than `/`, that cover every match of the regex.
+/// Returns the path prefixes, other than `/`, under which all paths that match the regex lie.
 #[must_use]
 pub fn prefixes(text: &str) -> Vec<String> {
     let Some(found) = literal_prefixes(text) else { return Vec::new() };
@@ -58,7 +58,7 @@ pub fn prefixes(text: &str) -> Vec<String> {
     prefixes.filter(|prefix| found.iter().all(|found| is_below(prefix, found))).map(str::to_owned).collect()
 }
 
-/// Whether every `|` is within parentheses.
+/// Returns whether the regex has no top-level alternation, meaning that every `|` is within parentheses.
 #[must_use]
 pub fn is_grouped(regex: &str) -> bool {
     let (mut depth, mut escaped, mut in_class) = (0_usize, false, false);

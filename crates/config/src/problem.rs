@@ -145,7 +145,8 @@ impl Report {
         Self { is_stored: true, ..Self::default() }
     }
 
-    /// Records an error that older releases accepted. In a stored document it is only a warning.
+    /// Records a validation error that older releases did not check for. If the cluster has already stored
+    /// the document, it is only a warning.
     pub fn add_mistake(
         &self,
         place: Place,

@@ -25,7 +25,7 @@ use super::{
 /// The placeholder for a redacted secret.
 pub const MARK: &str = "***";
 
-/// Substrings that suggest that a comment contains an old secret.
+/// Substrings that mark a YAML comment as possibly containing a secret, such as a commented-out key.
 const SECRET_INDICATORS: [&str; 7] =
     ["secret:", "\"secret\"", "sha256", "private key", "$2a$", "$2b$", "$argon2"];
 
@@ -43,7 +43,7 @@ struct RedactionRule {
 /// The secrets found in a document.
 #[derive(Default)]
 struct Secrets {
-    /// The replacement text by source position. A YAML alias has the position of its anchor.
+    /// The redacted text of each secret, by source position. A YAML alias has the position of its anchor.
     shown: BTreeMap<Place, Cow<'static, str>>,
     prefix_index: PrefixIndex,
 }
@@ -200,11 +200,12 @@ impl Secrets {
         let Value::Scalar { text, .. } = &node.value else { return };
         let query = text.split_once('?').filter(|_| shown != MARK);
         let hidden = query.map_or(text.as_str(), |(_, query)| query);
-        // If aliases give one value different redactions, hide the whole value.
+        // YAML aliases can use one value under several keys. If those keys redact it differently, hide the
+        // whole value.
         let is_same = self.shown.get(&node.place).is_none_or(|known| *known == shown);
         self.shown.insert(node.place, if is_same { shown } else { MARK.into() });
-        // Comments may quote only a fragment of a secret, so index each line, the token in `Bearer TOKEN`,
-        // and each value of `a=b&c=d`.
+        // Index fragments of the secret too, so that YAML comments that quote one are redacted: each line,
+        // the token in `Bearer TOKEN`, and each value of `a=b&c=d`.
         let values = hidden.split('&').filter_map(|pair| Some(pair.split_once('=')?.1));
         let parts = hidden.lines().map(str::trim).chain(hidden.split_whitespace().next_back()).chain(values);
         parts.for_each(|part| self.prefix_index.add(part));
@@ -219,7 +220,8 @@ impl Secrets {
             self.redact_comments(&text[done..written.start], &mut out);
             done = written.start + written.raw.len();
             match self.shown.get(&written.place) {
-                // The `|` or `>` indicator has already been copied, so the placeholder needs no quotes.
+                // Write the placeholder without quotes in a YAML block scalar, whose `|` or `>` header is
+                // already in the output.
                 Some(_) if written.is_block => out.push_str(&written.with_space(MARK)),
                 Some(shown) => out.push_str(&written.quoted(shown)),
                 None => out.push_str(written.raw),
@@ -279,7 +281,7 @@ fn scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
 }
 
 impl SourceScalar<'_> {
-    /// Splits the source into its anchor, which aliases still need, and its value.
+    /// Splits the scalar's source text into its YAML anchor (`&name`), which may be empty, and its value.
     fn parts(&self) -> (&str, &str) {
         let raw = self.raw.trim_end();
         let length = raw.find(char::is_whitespace).filter(|_| raw.starts_with('&')).unwrap_or(0);

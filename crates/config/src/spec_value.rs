@@ -1,4 +1,5 @@
-//! The field types of specs, and their conversion to the tree that the validator reads.
+//! The field types of the `*Spec` structs, from which programs build a gateway document, and their conversion
+//! to a YAML tree for validation.
 //!
 //! Strings become quoted scalars, so their content is never interpreted as a number, a null or YAML syntax.
 
@@ -17,9 +18,9 @@ pub type Map<T> = indexmap::IndexMap<String, T>;
 /// A value that is either a scalar or a whole section, such as an endpoint with or without a weight.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shorthand<S, F> {
-    /// The scalar form.
+    /// The short form, a single scalar such as an address.
     Short(S),
-    /// The form with keys.
+    /// The full form, a mapping with individual settings.
     Full(F),
 }
 
@@ -32,11 +33,11 @@ pub enum Size {
     Text(String),
 }
 
-/// Maps a parsed type to the unvalidated type that represents it in a spec.
+/// Maps a validated configuration type to its unvalidated counterpart in the `*Spec` builder structs.
 pub trait HasSpec {
-    /// The representation inside a list, a mapping or an `Option`.
+    /// The builder type for this value as an element of a list, a mapping or an `Option`.
     type Item;
-    /// The representation as a field of a section, where it can be omitted.
+    /// The builder type for this value as a struct field, which must be able to express an omitted key.
     type Field;
 }
 
@@ -78,7 +79,7 @@ impl<T: HasSpec> HasSpec for BTreeMap<String, T> {
 pub trait ToYaml {
     fn to_value(&self) -> Value;
 
-    /// Returns whether a section omits the key that has this value.
+    /// Returns whether this value is unset or empty, so that its key is left out of the YAML output.
     fn is_omitted(&self) -> bool {
         false
     }

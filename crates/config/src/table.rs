@@ -42,14 +42,15 @@ pub trait Rule<T> {
     fn read(&self, section: &Section<'_>, name: &str) -> Option<T>;
 }
 
-/// A key that may be left out.
+/// The parsing rule for an optional configuration key.
 #[derive(Clone, Copy)]
 pub struct Optional<K> {
     kind: K,
     secrecy: Secrecy,
 }
 
-/// A key whose absence fails the whole section.
+/// The parsing rule for a required configuration key. If the key is missing, its whole section fails to
+/// parse.
 pub struct Required<K> {
     key: Optional<K>,
     suggestion: &'static str,
@@ -59,7 +60,7 @@ pub struct Required<K> {
 /// cause no further errors.
 pub struct RequiredOrNone<K>(Required<K>);
 
-/// A key with a default.
+/// The parsing rule for a configuration key with a default value.
 pub struct WithDefault<K> {
     key: Optional<K>,
     default: &'static str,
@@ -97,7 +98,8 @@ pub const fn secret_fields<K>(kind: K) -> Optional<K> {
     Optional { kind, secrecy: Secrecy::Fields }
 }
 
-/// Derives an additional field from `key`, with a different default.
+/// Declares a struct field that takes its value from another field's configuration key, `key`, but has its
+/// own default.
 pub const fn also<K, T>(key: &'static str, kind: K, default: T) -> DerivedField<K, T> {
     DerivedField { key, kind, default }
 }
@@ -221,7 +223,8 @@ impl<T: Clone, K: Kind<T>> Rule<T> for DerivedField<K, T> {
     }
 
     fn read(&self, section: &Section<'_>, _: &str) -> Option<T> {
-        // Discard problems, because the primary field of this key already reports them.
+        // Parse into a throwaway report, because another struct field parses the same key and already reports
+        // its errors.
         let report = Report::default();
         let value = section.get(self.key).and_then(|field| {
             self.kind.read(&Field { node: field.node, path: String::new(), report: &report })

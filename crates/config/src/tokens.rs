@@ -33,12 +33,12 @@ section! {
         name: Option<String> = open(NAME).required("add name: with who has it").or_none(),
         /// The SHA-256 hash of the token, in hexadecimal.
         sha256: Option<[u8; 32]> = secret(by(parse_token_hash, any_text_schema)),
-        /// The name in a client certificate, in place of a token.
+        /// The name that the caller's client certificate must contain, as an alternative to a token.
         certificate: Option<String> = open(by(|field| field.text_as("a name in the certificate").map(str::to_owned), text_schema)),
         /// The role that determines the caller's permissions.
         role: Option<Role> = open(words(&ROLES)).required("add role: read, register, write or admin").or_none(),
-        /// With `role: register` or `part`, the services that the caller may register or declare, such as
-        /// `api` or `web-*`.
+        /// The service names, such as `api` or `web-*`, that the caller may register instances under (with
+        /// `role: register`) or declare (with `part`).
         services: Option<Vec<ServicePattern>> = open(SERVICES),
         /// With `role: register`, the maximum number of instances that the caller may have registered.
         max_instances: Option<u64> = open(whole(1, u64::MAX)),
@@ -46,9 +46,11 @@ section! {
         max_bytes: Option<u64> = open(size(1, u64::MAX)),
         /// With `role: write`, the only part of the document that the caller may change.
         part: Option<String> = open(NAME),
-        /// With `part`, the hosts that the caller's routes may match.
+        /// The hosts that the caller's routes may match, if the token is restricted to one team's `part` of
+        /// the document.
         hosts: Option<Vec<HostPattern>> = open(HOSTS),
-        /// With `part`, the host names that the caller's services may connect to.
+        /// The host names that the caller's services may connect to, if the token is restricted to one team's
+        /// `part` of the document.
         endpoints: Option<Vec<HostPattern>> = open(HOSTS),
     }
 }
@@ -105,13 +107,15 @@ pub struct Credential {
 /// The permissions of a token that is restricted to one part of the document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartGrant {
-    /// The name of the part.
+    /// The name of the team's part of the gateway document that the token may change.
     pub name: String,
-    /// The hosts that the part's routes may match. If empty, any host that no other part uses is allowed.
+    /// The hosts that the token holder's routes may match. If empty, any host that no other team uses is
+    /// allowed.
     pub hosts: Vec<HostPattern>,
-    /// The services that the part may declare. If empty, any name without registered instances is allowed.
+    /// The service names that the token holder may declare. If empty, any name without registered instances
+    /// is allowed.
     pub services: Vec<ServicePattern>,
-    /// The host names that the part may use as upstream addresses.
+    /// The host names that the token holder may use as upstream addresses.
     pub endpoints: Vec<HostPattern>,
 }
 

@@ -71,8 +71,8 @@ pub fn is_normal(path: &[u8]) -> bool {
             ByteClass::Plain => after_slash = false,
             ByteClass::Slash if after_slash => return false,
             ByteClass::Slash => after_slash = true,
-            // `/.well-known` is normal, but anything that could be a dot segment needs the full
-            // normalization.
+            // Leave a possible `.` or `..` segment to the full normalization. Other segments that start with
+            // a dot, such as `/.well-known`, are already normal.
             ByteClass::Dot
                 if after_slash && matches!(path.get(index + 1), None | Some(b'/' | b'.' | b';')) =>
             {

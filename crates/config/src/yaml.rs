@@ -154,7 +154,8 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
             Ok((event, span)) => builder.handle_event(event, span)?,
             Err(error) => {
                 let place = Place { line: error.marker().line(), column: error.marker().col() + 1 };
-                // The library scans ahead, so deeply nested brackets reach its own recursion limit first.
+                // Report the YAML library's recursion limit as excessive nesting. The library scans ahead, so
+                // it can fail before our own depth check does.
                 if error.info().contains("recursion limit") {
                     return Err(nesting_too_deep_problem(place));
                 }

@@ -53,8 +53,8 @@ pub(super) enum Condition {
     All(Vec<Self>),
     /// True if at least one condition is true, so an empty list is false.
     Any(Vec<Self>),
-    /// True if the client is in one of the networks. This becomes an IP filter policy if one branch rejects
-    /// all requests, and fails closed otherwise.
+    /// True if the client's IP address is in one of the networks. Routes cannot match on addresses, so this
+    /// can be translated only if it allows or denies access. Otherwise the affected requests get a 503.
     Client(Vec<String>, Note),
     /// A condition that gogate cannot evaluate.
     Unknown(Note),
@@ -72,10 +72,10 @@ pub(super) struct Outcome {
     pub(super) action: Action,
     /// The name of the route in the original configuration.
     pub(super) name: Option<String>,
-    /// The index of the router in the argument of `translate_routers`.
+    /// The index of the Traefik router that produced this outcome, in the list passed to `translate_routers`.
     pub(super) router: Option<usize>,
     pub(super) policies: Vec<Policy>,
-    /// The reason why this outcome fails closed, if it does.
+    /// The untranslated setting because of which this outcome is a 503 response, if any.
     pub(super) note: Option<Note>,
 }
 
@@ -87,8 +87,8 @@ pub(super) struct Case {
     pub(super) then: Outcome,
 }
 
-/// Combines two lists of cases like an if/else: `then` applies if `condition` holds, and `other` if not. Each
-/// list must cover every request.
+/// Combines two lists of candidate routes like an if/else: `then` applies if `condition` holds, and `other`
+/// if not. Each list must cover every request.
 pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases {
     match condition {
         _ if then == other => then,
@@ -115,8 +115,8 @@ pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases 
 fn choose_by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
     let (mut cases, mut disjoint) = (Vec::new(), Vec::new());
     let (mut then, mut other) = (then.into_iter().peekable(), other.into_iter().peekable());
-    // Cases at the start of both lists apply regardless of the condition. Cases that are disjoint from the
-    // condition do not end that common prefix.
+    // Copy the leading routes that both branches share, without adding the condition to them. While looking
+    // for these, step over routes that can never meet the condition.
     loop {
         if then.peek().is_some() && then.peek() == other.peek() {
             then.next();
@@ -148,7 +148,8 @@ fn choose_by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
     cases
 }
 
-/// Prepends a policy to every case that does not already have it or reject its requests.
+/// Prepends a policy to every candidate route, except those that already have the policy or respond with an
+/// error.
 pub(super) fn prepend_policy(policy: &Policy, mut cases: Cases) -> Cases {
     for case in
         cases.iter_mut().filter(|case| !case.then.is_rejection() && !case.then.policies.contains(policy))
@@ -286,7 +287,8 @@ impl Match {
                 None => fields.push((*kind, name.clone(), value.clone())),
                 Some(existing) if existing == value || value == "*" => {}
                 Some(existing) if existing == "*" => existing.clone_from(value),
-                // Two different values can both match, because a header or parameter may be repeated.
+                // Both matches require different values for one header or parameter. A request could send
+                // both values, but a single route cannot require that.
                 Some(_) => return Intersection::Unknown,
             }
         }

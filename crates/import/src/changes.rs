@@ -18,8 +18,8 @@ pub(super) fn replace_path(regex: &str, with: &str) -> PathRewrite {
     PathRewrite::Replace(ReplacePathSpec { regex: Some(regex.into()), with: Some(with.into()) })
 }
 
-/// Puts a path rewrite in front of `cases`, and restates their conditions in terms of the original path.
-/// Fails closed where that is impossible.
+/// Adds a path rewrite that runs before the candidate routes in `cases`, and converts their conditions to
+/// match the path before the rewrite. Where that is impossible, requests get a 503.
 pub(super) fn rewrite_cases(cases: Cases, change: &PathRewrite, note: &Note) -> Cases {
     let mut result = Vec::new();
     let prefix =
@@ -40,8 +40,8 @@ pub(super) fn rewrite_cases(cases: Cases, change: &PathRewrite, note: &Note) -> 
     result
 }
 
-/// Puts a path rewrite in front of an outcome. Returns `None` if it cannot be combined with the outcome's
-/// existing rewrite.
+/// Adds a path rewrite that runs before the outcome's other policies. Returns `None` if it cannot be merged
+/// with a rewrite that the outcome already has.
 pub(super) fn rewrite_outcome(mut outcome: Outcome, change: &PathRewrite) -> Option<Outcome> {
     if let Action::Respond(_) = outcome.action {
         return Some(outcome);

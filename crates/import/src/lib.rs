@@ -61,7 +61,8 @@ pub enum Format {
     Compose,
 }
 
-/// The hint for routes that fail closed because the original serves static files.
+/// The hint for routes that respond with 503 because the imported configuration serves static files, which
+/// gogate cannot do.
 const STATIC_FILES_HINT: &str = "gogate serves no files: write the `service` of a file server";
 
 /// Translates configuration files into a typed gateway document.

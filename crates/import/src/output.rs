@@ -21,7 +21,8 @@ pub struct Translation {
     pub notes: Vec<Note>,
     /// The origin of each route, in the order of `document.routes`.
     pub origins: Vec<RouteOrigin>,
-    /// Set if gogate may determine client addresses differently than the original did. Routes that filter by IP then fail closed.
+    /// Set if gogate may determine client addresses differently from the imported proxy. Routes that filter
+    /// by IP address then respond with 503.
     pub(super) client_ip_note: Option<Note>,
 }
 
@@ -30,9 +31,11 @@ pub struct Translation {
 pub struct RouteOrigin {
     /// The untranslated setting because of which the route responds with 503.
     pub note: Option<Note>,
-    /// The index of the route's router in the argument of [`translate_routers`](crate::routers::translate_routers).
+    /// The index of the Traefik router that produced this route, in the list passed to
+    /// [`translate_routers`](crate::routers::translate_routers).
     pub router: Option<usize>,
-    /// The indexes in the route's `policies` that refer to existing policies, which the translation does not declare.
+    /// The positions in the route's `policies` list of the policies that are declared outside the translated
+    /// document.
     pub external_policies: Vec<usize>,
 }
 
@@ -49,7 +52,7 @@ pub struct Note {
 
 /// Returns the name of an entry that equals `value`, inserting one if necessary.
 ///
-/// Use [`insert_new`] for budgets, because two equal budgets must count separately.
+/// Use [`insert_new`] for rate limits, because two limits with equal settings must count requests separately.
 pub(super) fn find_or_insert<T: PartialEq>(section: &mut Map<T>, hint: &str, value: T) -> String {
     let existing = section.iter().find(|(_, entry)| **entry == value).map(|(name, _)| name.clone());
     existing.unwrap_or_else(|| insert_new(section, hint, value))

@@ -112,7 +112,8 @@ fn run_dfa(regex: &str, text: &str) -> (bool, bool) {
 fn intersect_regex(regex: &str, path: &Path) -> Intersection<Path> {
     let (Path::Subtree(text) | Path::Prefix(text)) = path else { return Intersection::Unknown };
     let start = path_regex::start(regex);
-    // For a subtree, a slash must follow, because `/ab` is not below `/a`.
+    // If the regex starts with the literal prefix, the regex itself is the intersection. For a subtree, a
+    // slash must follow the prefix, because `/ab` is not below `/a`.
     let rest = start.strip_prefix(text.as_str());
     if rest.is_some_and(|rest| rest.starts_with('/') || matches!(path, Path::Prefix(_))) {
         return Intersection::Overlap(Path::Regex(regex.to_owned()));
@@ -120,8 +121,9 @@ fn intersect_regex(regex: &str, path: &Path) -> Intersection<Path> {
     if !can_match_prefix(regex, text) {
         return Intersection::Empty;
     }
-    // An expression `.*X` can be restricted to the prefix. `X` starts either after the prefix, or inside it
-    // where the prefix's tail equals the start of `X`.
+    // Only a regex of the form `.*SUFFIX` can still be intersected: `.*\.php` under `/a` becomes
+    // `/a/.*\.php`. The result also covers matches whose suffix begins inside the prefix. First split off
+    // flags such as `(?i)`.
     let (flags, rest) = match regex.strip_prefix("(?").and_then(|rest| rest.split_once(')')) {
         Some((flags, rest)) if !flags.contains([':', '<']) => (format!("?{flags}:"), rest),
         _ => ("?:".to_owned(), regex),

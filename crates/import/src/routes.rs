@@ -1,7 +1,8 @@
-//! Converts ordered lists of cases into listeners and routes.
+//! Converts the importer's ordered lists of candidate routes, in which the first match wins, into gogate
+//! listeners and routes.
 //!
 //! gogate prefers the most specific host, then the most specific path, so each host gets its own list. Where
-//! that precedence would select the wrong case, the path becomes a `path_regex`, because regular expressions
+//! that precedence would select the wrong route, the path becomes a `path_regex`, because regular expressions
 //! are tried in document order. Prefixes that end inside a segment and Caddy's case-insensitive paths also
 //! need a `path_regex`.
 
@@ -65,8 +66,8 @@ impl Listener {
         self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
     }
 
-    /// Adds an ACME certificate. A single host uses the listener's ACME settings, unless the listener already
-    /// has different ones.
+    /// Configures ACME for `domains`. A single host is covered by the listener's own `acme` settings if they
+    /// agree with `acme`. Otherwise a separate certificate is declared.
     pub(super) fn order_certificate(
         &mut self,
         output: &mut Translation,
@@ -78,7 +79,8 @@ impl Listener {
             .advice
             .extend((acme.directory.as_deref() != Some("internal")).then_some(CERTIFICATE_IMPORT_ADVICE));
         let certificate = |acme| CertificateSpec { acme: Some(acme), ..Default::default() };
-        // An invalid email address is dropped, because CAs issue certificates without one.
+        // Validate the email address in a dummy certificate. An invalid address is dropped, because CAs issue
+        // certificates without one.
         let probe =
             AcmeSpec { domains: vec!["example.com".into()], email: acme.email.clone(), ..Default::default() };
         let certificates = [("probe".into(), certificate(probe))].into();
@@ -124,8 +126,8 @@ pub(super) fn listener_at(listeners: &mut Listeners, address: SocketAddr) -> &mu
 
 /// Adds the listeners and their routes to the document.
 pub(super) fn add_listeners(output: &mut Translation, listeners: Listeners, ignore_case: bool) {
-    // gogate redirects hosts with a listener's ACME certificate to HTTPS, unless the route names the
-    // plaintext listener explicitly.
+    // If a listener uses ACME, make every route list its listeners explicitly. Otherwise gogate would
+    // redirect the route's plain HTTP requests to HTTPS.
     let names_all = listeners.len() > 1 && listeners.iter().any(|(_, listener)| listener.acme.is_some());
     let declare =
         |(address, mut listener): (_, Listener)| (listener.add_to_document(output, address), listener.sites);
@@ -133,7 +135,8 @@ pub(super) fn add_listeners(output: &mut Translation, listeners: Listeners, igno
     add_routes(output, sites, names_all, ignore_case);
 }
 
-/// Adds routes for the sites of each named listener. Unless `names_all` is set, a route that is on every listener names none.
+/// Adds routes for the virtual hosts of each listener. A route that applies on every listener omits its
+/// `listeners` key, unless `names_all` is set.
 pub(super) fn add_routes(
     output: &mut Translation,
     listeners: Vec<(String, Sites)>,
@@ -141,7 +144,7 @@ pub(super) fn add_routes(
     ignore_case: bool,
 ) {
     let count = listeners.len();
-    // Listeners that have identical cases for a host share that host's routes.
+    // Group the listeners that have identical routes for a host, so that those routes are written only once.
     let mut groups: Vec<((String, Cases), Vec<String>)> = Vec::new();
     for (name, mut sites) in listeners {
         sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
@@ -161,8 +164,8 @@ pub(super) fn add_routes(
     }
 }
 
-/// Splits the cases into one list per host. Each list repeats the earlier cases of broader hosts, because
-/// gogate tries the specific host first.
+/// Splits the candidate routes into one list per host. Earlier wildcard and catch-all routes are copied into
+/// each list, because gogate would otherwise prefer the specific host.
 fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
     let mut lists: Vec<(String, Cases)> = Vec::new();
     for host in cases.iter().map(|case| &case.when.host) {
@@ -177,7 +180,8 @@ fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
                 own.push(Case { when, then: case.then.clone() });
             }
         }
-        // Drop a case if the next overlapping case covers it and has the same outcome.
+        // Remove redundant routes, whose requests would all fall through to a later route with the same
+        // outcome.
         for index in (0..own.len()).rev() {
             let next = own[index + 1..].iter().find(|later| !later.when.is_disjoint(&own[index].when));
             if next.is_some_and(|next| next.then == own[index].then && next.when.covers(&own[index].when)) {
@@ -186,8 +190,8 @@ fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
         }
         lists.push((host.clone(), own));
     }
-    // A final 404 needs no route if no broader host would receive the request, because 404 is gogate's
-    // default.
+    // Remove a host's final catch-all 404 route, because gogate responds with 404 by default. Keep it if the
+    // request would otherwise fall through to a wildcard or catch-all host.
     let is_404 = |case: &Case| case.when.path == Path::Any && case.then == Outcome::status(404);
     let has_redundant_404 = |lists: &[(String, Cases)], (host, cases): &(String, Cases)| {
         let mut others = lists.iter().filter(|(other, cases)| other != host && !cases.is_empty());
@@ -199,7 +203,7 @@ fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
     lists
 }
 
-/// Chooses a path pattern for each case, such that gogate's precedence selects the first matching case.
+/// Chooses a path pattern for each candidate route, so that gogate tries overlapping routes in list order.
 fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
     let folds = |text: &str| ignore_case && text.bytes().any(|b| b.is_ascii_alphabetic());
     let mut written: Vec<PathPattern> = Vec::new();
@@ -225,8 +229,8 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
             if folds(&regex) && !["(?i)", "(?-i)"].iter().any(|flag| regex.starts_with(flag)) {
                 regex.insert_str(0, "(?i)");
             }
-            // Identical expressions share one position in the matching order, so wrap a duplicate in a group
-            // to make it distinct.
+            // If an earlier route has the same regex, wrap this one in `(?:…)` to make its text distinct.
+            // Otherwise gogate would try this route at the earlier route's position.
             while earlier().any(|(_, path)| pattern_text(path) == regex) {
                 regex = format!("(?:{regex})");
             }
@@ -237,7 +241,7 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
     written
 }
 
-/// Returns whether no case has a path condition and gogate would try the cases in list order.
+/// Returns whether the candidate routes all match any path, and gogate would try them in list order.
 fn precedence_follows_list_order(cases: &[Case]) -> bool {
     let is_next = |pair: &[Case]| {
         route_takes_precedence((&pair[0].when, &PathPattern::Any), (&pair[1].when, &PathPattern::Any))
@@ -308,7 +312,8 @@ fn route_spec(name: &str, outcome: &Outcome, declared: &mut Map<PolicySpec>) -> 
             route.respond = Some(respond);
         }
     }
-    // An inline and an external policy may have the same name, and then both must apply.
+    // Remove duplicates only among the generated policies. A policy declared outside this document may have
+    // the same name as a generated one, and then both must apply.
     let (mut inline, mut external) = (BTreeSet::new(), Vec::new());
     for policy in &outcome.policies {
         match policy {
@@ -325,7 +330,8 @@ fn route_spec(name: &str, outcome: &Outcome, declared: &mut Map<PolicySpec>) -> 
     (route, external)
 }
 
-/// Validates an outcome as a document with a single route. Returns a note if the route has to fail closed.
+/// Validates a route's action and policies in a document of their own. If the route must respond with 503
+/// instead, returns a note with the reason.
 fn validate_outcome(output: &Translation, name: &str, outcome: &Outcome) -> Option<Note> {
     let (mut outcome, mut fragment) = (outcome.clone(), DocumentSpec::default());
     outcome.policies.retain(|policy| matches!(policy, Policy::Inline { .. }));

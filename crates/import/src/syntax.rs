@@ -212,7 +212,8 @@ fn tokenize(text: &str, is_caddy: bool) -> Result<Vec<Token>, (usize, String)> {
         let is_open = words.last().is_some_and(|word| !word.is_punctuation && !word.text.ends_with(','));
         let ends_line = is_caddy && first == '\n' && is_open;
         let heredoc = heredoc(rest).filter(|_| is_caddy);
-        // nginx needs no space in `location =/a`.
+        // Recognize a modifier after `location` as its own token, because nginx accepts `location =/a`
+        // without a space.
         let is_location = words.last().is_some_and(|word| word.text == "location");
         let modifier = ["=", "^~", "~*", "~"].into_iter().find(|sign| rest.starts_with(sign));
         let name = || words.iter().rev().take_while(|word| !word.is_punctuation).last();
@@ -220,7 +221,8 @@ fn tokenize(text: &str, is_caddy: bool) -> Result<Vec<Token>, (usize, String)> {
         // Determine the next word, if any, and the number of bytes to consume.
         let (word, length) = if let Some(language) = script {
             let end = language.block_end(&rest[1..]).ok_or_else(|| (line, UNCLOSED_BLOCK.to_owned()))?;
-            // The code becomes the last argument of the directive, so that notes can quote it.
+            // Store the embedded Lua or PHP code as the directive's last argument, so that messages to the
+            // operator can quote it.
             let text = rest[..end + 2].split_whitespace().collect::<Vec<_>>().join(" ");
             words.extend([
                 Token { text, line, is_punctuation: false },

@@ -134,7 +134,7 @@ pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<Strin
         let name_end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
         let (name, next) = match after.strip_prefix('{') {
             Some(braced) => braced.split_once('}')?,
-            // A reference to a capture group has only one digit.
+            // Read one digit for a capture group such as `$1`, and a whole identifier for a variable.
             None => after.split_at(if is_group { 1 } else { name_end }),
         };
         result.push_str(&if name.is_empty() { "$".to_owned() } else { value(name)? });

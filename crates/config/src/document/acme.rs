@@ -20,7 +20,8 @@ use super::{
 section! {
     /// How certificates are ordered from a CA.
     pub struct Acme => AcmeSpec {
-        /// The names that the certificate is for. A listener takes them from its routes instead.
+        /// The domain names that the certificate covers. In a listener's `acme` section, they come from the
+        /// hosts of its routes instead.
         domains: Vec<String> = open(list("domains", by(parse_domain, text_schema)).unique()).or_empty(),
         /// The contact address for the account at the CA.
         email: Option<String> = open(by(parse_email, text_schema)),
@@ -41,7 +42,8 @@ section! {
 }
 
 section! {
-    /// An account with a CA outside ACME (RFC 8555, section 7.3.4).
+    /// The credentials for ACME external account binding, which links to an existing account at the CA (RFC
+    /// 8555, section 7.3.4).
     pub struct ExternalAccount => ExternalAccountSpec {
         /// The key identifier issued by the CA.
         key_id: String = open(by(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
@@ -227,7 +229,7 @@ fn parse_domain(field: &Field<'_>) -> Option<String> {
 
 fn parse_email(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("an email address")?;
-    // RFC 8555, section 7.3: one address, without header fields.
+    // Accept only a single email address without `mailto:` parameters, as RFC 8555, section 7.3 requires.
     let is_plain = text.len() <= 254 && text.bytes().all(|b| b.is_ascii_graphic() && !b",?:".contains(&b));
     let has_parts = text.split_once('@').is_some_and(|(user, host)| !user.is_empty() && !host.is_empty());
     if !is_plain || !has_parts {

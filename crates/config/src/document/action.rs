@@ -19,7 +19,7 @@ use super::{
 };
 
 section! {
-    /// One service of a split.
+    /// A service and its weight in a route's traffic split.
     pub struct Share => ShareSpec {
         /// The name of the service. Each service or subset may appear once in a split.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
@@ -71,7 +71,6 @@ pub(super) const SPLIT: List<NestedSection<Share, Share>> = list("services with 
 
 const REDIRECT_STATUS_CODES: [u16; 5] = [301, 302, 303, 307, 308];
 const ACTION_KEYS: [&str; 4] = ["service", "split", "redirect", "respond"];
-/// Maximum number of services in a split.
 const SPLIT_SERVICES_MAX: usize = 64;
 /// Maximum length of a split's round-robin cycle, which is the sum of the weights divided by their greatest
 /// common divisor.
@@ -175,8 +174,8 @@ pub(super) fn action(
     redirect.or_else(|| Some(Action::Service(declared_service(section.get("service")?, service?, declared)?)))
 }
 
-/// Replaces the action's service names with subset names such as `api[v2]`. `subset` is the route's own
-/// `subset` key.
+/// Makes the action forward to the generated services, such as `api[v2]`, that represent subsets of a
+/// service's instances. `subset` is the value of the route's `subset` key.
 pub(super) fn name_subsets(
     action: &mut Action,
     subset: Option<&Subset>,

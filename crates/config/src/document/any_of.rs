@@ -11,7 +11,7 @@ use super::{
     values::undeclared,
 };
 
-/// Maximum number of members, because a rejected request is checked against all of them.
+/// Maximum number of policies in an `any_of` list, because a rejected request is checked against all of them.
 const MEMBERS_MAX: usize = 16;
 
 /// Reports invalid `any_of` members in all policies.
@@ -46,7 +46,8 @@ fn check_members(field: &Field<'_>, members: &[String], policies: &BTreeMap<Stri
                 format!("`{name}` accepts requests without a token, by `optional` or `skip_paths`"),
                 "remove that key, and give open paths a route of their own",
             ),
-            // An empty policy is already reported at its declaration.
+            // Accept a member that is a single access check. Also skip an empty policy, whose error is
+            // already reported where it is declared.
             []
             | [
                 PolicyKind::IpAllow(_)

@@ -41,7 +41,7 @@ section! {
         keys_file: Option<PathBuf> = open(FILE),
         /// The header that passes the key's name to the service.
         forward_name: HeaderName = open(FORWARDED_HEADER).or("X-Consumer"),
-        /// Whether the service gets the key.
+        /// Whether the API key is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("false"),
         /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
@@ -67,7 +67,7 @@ section! {
         users_file: Option<PathBuf> = open(FILE),
         /// The header that passes the user name to the service.
         forward_user: HeaderName = open(FORWARDED_HEADER).or("X-User"),
-        /// Whether the service gets the password.
+        /// Whether the password is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("false"),
         /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
@@ -93,7 +93,8 @@ section! {
 /// Parses a realm, which must be safe to quote in `WWW-Authenticate`.
 pub(super) const REALM: FnParser<String> = by(parse_realm, text_schema);
 
-/// Parses the name of an identity header, which the gateway strips from client requests.
+/// Parses the name of a header that passes the authenticated client's identity to the service. The gateway
+/// strips that header from client requests.
 pub(super) const FORWARDED_HEADER: FnParser<HeaderName> = by(parse_identity_header, text_schema);
 
 /// Parses a query parameter name that needs no percent-encoding.
@@ -329,8 +330,8 @@ fn parse_realm(field: &Field<'_>) -> Option<String> {
 fn parse_identity_header(field: &Field<'_>) -> Option<HeaderName> {
     let name = editable(field, field.text_as("the name of a header field")?, &[])?;
     if name == header::AUTHORIZATION || name == header::COOKIE {
-        // `Authorization` and `Cookie` cannot carry the client's identity, because identity headers are stripped from
-        // incoming requests, and other policies and services need them.
+        // Reject `Authorization` and `Cookie` as the header that passes the client's identity. That header is
+        // stripped from incoming requests, but other policies and services need these two.
         field.problem(
             format!("`{name}` carries credentials and cannot be used here"),
             Some("choose another field".into()),

@@ -17,7 +17,7 @@ use super::{
 };
 
 section! {
-    /// The settings of a budget, as written in the gateway document.
+    /// The settings of a rate or concurrency limit, as written under `budgets` in the gateway document.
     pub(crate) struct BudgetKeys: Default => BudgetSpec {
         /// The number of requests allowed in each `per` period.
         rate: Option<u64> = open(whole(1, 1_000_000_000)),
@@ -35,13 +35,13 @@ section! {
         on_partition: OnPartition as Option<String> = open(words(&ON_PARTITION)).or("floor"),
         /// If `false`, requests over the limit are counted but not rejected.
         enforce: bool = open(BOOLEAN).or("true"),
-        /// The document part that owns this budget; by default `default`.
+        /// The name of the team's part of the document that owns this limit; `default` if omitted.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
 
-/// Maximum rate of a budget. Higher rates would be imprecise, because the interval is rounded up to whole
-/// nanoseconds.
+/// Maximum configurable rate limit. Higher rates would be imprecise, because the interval between requests is
+/// rounded up to whole nanoseconds.
 const RATE_PER_SECOND_MAX: u128 = 1_000_000;
 
 /// A rate limit or concurrency limit.
@@ -74,7 +74,8 @@ pub enum BudgetScope {
     Node,
 }
 
-/// How a node enforces a cluster budget after its lease has expired and cannot be renewed.
+/// How a node enforces a cluster-wide rate limit when it cannot reach the leader to renew its share of the
+/// limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnPartition {
     /// Admits only the node's guaranteed minimum share.
@@ -112,7 +113,7 @@ impl BudgetKey {
 }
 
 impl Budget {
-    /// Creates a budget of `rate` requests per second with default settings.
+    /// Creates a rate limit of `rate` requests per second with default settings.
     #[must_use]
     pub fn new(rate: u64, key: BudgetKey) -> Self {
         BudgetKeys { rate: Some(rate), key, ..BudgetKeys::default() }.into()
@@ -140,8 +141,8 @@ impl From<BudgetKeys> for Budget {
 
 // === parsing and validation ===
 
-/// Parses all budgets. An invalid budget gets a placeholder, so that references to it cause no further
-/// errors.
+/// Parses the rate and concurrency limits under `budgets`. An invalid entry gets a placeholder, so that
+/// references to it cause no further errors.
 pub(crate) fn budgets(top: &Section<'_>) -> BTreeMap<String, Budget> {
     let named = top.get("budgets").and_then(Field::named).unwrap_or_default();
     let budget = |field: &Field<'_>| budget(field).unwrap_or_else(|| Budget::new(1, BudgetKey::Global));
@@ -194,8 +195,8 @@ fn budget_key_schema() -> Value {
     json!({ "type": "string", "pattern": "^(global|client_ip|route|header:.+|claim:.+)$" })
 }
 
-/// Checks that the budget `name` exists, and that it limits concurrency if `in_flight` is set and a rate
-/// otherwise.
+/// Checks that `name` is declared under `budgets`. It must be a concurrency limit if `in_flight` is set, and
+/// a rate limit otherwise.
 pub(super) fn declared_budget(
     field: &Field<'_>,
     name: String,

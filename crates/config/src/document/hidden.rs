@@ -14,7 +14,6 @@ use super::{
     route_match::{Hosts, Match, PathPattern, Wanted},
 };
 
-/// Maximum number of pairwise route comparisons per document.
 const ROUTE_COMPARISONS_MAX: usize = 1_000_000;
 
 /// The properties of a route that are needed to detect conflicts.
@@ -22,11 +21,11 @@ pub(super) struct Route<'a> {
     pub(super) name: &'a str,
     pub(super) listeners: &'a [String],
     pub(super) matches: &'a Match,
-    /// The route's source node, for reporting problems.
+    /// The route's YAML node, at which errors are reported.
     pub(super) field: &'a Field<'a>,
 }
 
-/// A normalized match, used to find routes that match identical requests.
+/// A route's match conditions in normalized form, used to find routes that match identical requests.
 #[derive(PartialEq, Eq, Hash)]
 struct MatchKey<'a> {
     listeners: Vec<&'a String>,
@@ -37,7 +36,6 @@ struct MatchKey<'a> {
     query: &'a [(String, Wanted)],
 }
 
-/// Route indexes in document order, grouped by host and path pattern.
 type RouteIndexesByHostAndPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
 /// Reports duplicate and shadowed routes. `listeners` is the number of HTTP listeners.
@@ -139,8 +137,8 @@ fn covers_conditions(one: &Match, other: &Match) -> bool {
     has_methods && includes(&one.headers, &other.headers) && includes(&one.query, &other.query)
 }
 
-/// Returns whether the router tries the first route before the second. The first route's path must be one of
-/// those [`covering_path_patterns`] the second's.
+/// Returns whether the router tries route `one` before route `other`. The path of `one` must be among the
+/// patterns that [`covering_path_patterns`] returns for the path of `other`.
 fn route_takes_precedence(
     (place, one): (usize, &Route<'_>),
     (other_place, other): (usize, &Route<'_>),
@@ -153,7 +151,7 @@ fn route_takes_precedence(
         };
         return (rank(one), place) < (rank(other), other_place);
     }
-    // A regex shared by several routes takes the precedence of its first occurrence.
+    // The router tries path regexes in document order, so find the first route that uses the same regex.
     let first = |route: &Route<'_>| by_path[&(route.matches.hosts(), &route.matches.path)].first().copied();
     match (&one.matches.path, &other.matches.path) {
         (PathPattern::Regex(_), PathPattern::Regex(_)) => first(one) < first(other),

@@ -50,8 +50,8 @@ pub(super) fn add_certificates(
     }
 }
 
-/// Returns the hosts for which a certificate can be ordered. `has_others` means that the listener has
-/// explicit certificates, which may cover the rest.
+/// Returns the route hosts for which an ACME certificate can be ordered. A wildcard that needs dns-01 is an
+/// error, or only a warning if the listener has other certificates (`has_others`).
 fn acme_eligible_hosts<'a>(
     field: &Field<'_>,
     acme: &Acme,

@@ -36,7 +36,8 @@ pub(super) fn reserve_fields(
         let named = (!route.listeners.is_empty()).then(|| inherited_lists(&route.listeners, listeners));
         let lists = named.as_ref().unwrap_or(&everywhere).keys();
         let kinds = ways(lists.clone().flat_map(|inherited| route.policies_with(inherited)).collect());
-        // A `forward_auth` service also receives the identity headers of the route's other policies.
+        // Count the route's `forward_auth` services as receivers too, because they get the headers in which
+        // other policies pass the client's identity.
         let asked = kinds.iter().filter_map(|kind| match kind {
             PolicyKind::ForwardAuth(forward_auth) => Some(&forward_auth.service),
             _ => None,
@@ -48,8 +49,8 @@ pub(super) fn reserve_fields(
                 .or_default()
                 .extend(kinds.iter().flat_map(|kind| kind.identity_fields()));
         }
-        // Clients may still send an identity header if this route verifies that header as a credential on all
-        // its listeners.
+        // Find the headers that this route verifies as credentials on all its listeners. Clients must be able
+        // to send those, so they are not stripped even if another route passes an identity in them.
         let verified = lists.map(|inherited| {
             let kinds = ways(route.policies_with(inherited).collect());
             let places = kinds.into_iter().flat_map(PolicyKind::credential_places);

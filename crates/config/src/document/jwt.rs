@@ -66,7 +66,7 @@ section! {
         skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", by(parse_skip_path, path_schema))).or_empty(),
         /// Maps claims to the headers that pass them to the service.
         forward_claims: Vec<(String, HeaderName)> = open(by(parse_forward_claims, texts_schema)).or_empty(),
-        /// Whether the service gets the token.
+        /// Whether the token is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("true"),
         /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
@@ -100,7 +100,7 @@ pub struct Jwt {
     pub audiences: Vec<String>,
     /// Other required claims, each with its accepted values.
     pub required: Vec<(String, Vec<String>)>,
-    /// How far clocks may be apart. Default 60 s.
+    /// Tolerance for clock differences when checking a token's validity period; 60 s by default.
     pub clock_skew: Duration,
     /// Whether a token without `exp` is refused. Default true.
     pub require_exp: bool,
@@ -114,7 +114,7 @@ pub struct Jwt {
     pub skip_paths: Vec<SkipPath>,
     /// Maps claims to the headers that pass them to the endpoint.
     pub forward_claims: Vec<(String, HeaderName)>,
-    /// Whether the endpoint gets the token. Default true.
+    /// Whether the token is forwarded to the upstream endpoint; true by default.
     pub forward_credential: bool,
     /// The realm in the `WWW-Authenticate` response header.
     pub realm: String,
@@ -269,7 +269,8 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
     })
 }
 
-/// Returns the name of the key source, if exactly one is set and it suits the algorithms.
+/// Returns which setting, such as `jwks_url`, supplies the verification keys. Returns `None` unless exactly
+/// one is set and it suits the algorithms.
 fn key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<&'static str> {
     let mut given = KEY_SOURCES.into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let Some((key, field)) = given.next() else {

@@ -25,14 +25,14 @@ use super::{
 section! {
     /// The settings of a listener, as written in the gateway document.
     pub(crate) struct ListenerKeys => ListenerSpec {
-        /// Where connections are accepted. A node can replace it with `bind`.
+        /// The address to listen on. The `bind` section of a node file can override it.
         address: Option<SocketAddr> = open(LISTEN).required("add address: \"0.0.0.0:8080\"").or_none(),
         /// The protocol that clients use.
         protocol: ProtocolWord as Option<String> = open(words(&PROTOCOL_NAMES)).or("http"),
         /// Terminates TLS.
         tls: Option<ListenerTls> = open(validated(listener_tls)),
-        /// The service for all connections with `tcp`, or for those that match no `sni` entry with
-        /// `tls_passthrough`.
+        /// The upstream service. With `protocol: tcp` it receives all connections, and with `tls_passthrough`
+        /// those that match no `sni` entry.
         service: Option<String> = open(NAME),
         /// With `tls_passthrough`: hosts, such as `shop.example.com` or `*.example.com`, and their services.
         sni: () as Map<String> = open(deferred(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
@@ -48,7 +48,7 @@ section! {
         idle_timeout: Option<Duration> = open(TIMEOUT),
         /// Policies that apply to all routes of this listener, before the routes' own.
         policies: () as Vec<String> = open(deferred(list("names of policies", NAME))).or_empty(),
-        /// The document part that owns this listener; by default `default`.
+        /// The name of the team's part of the document that owns this listener; `default` if omitted.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
@@ -66,13 +66,13 @@ section! {
 /// Where the gateway accepts connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listener {
-    /// The document's address; a node's `bind` may replace it.
+    /// The address to listen on, unless the `bind` section of the node file overrides it.
     pub address: SocketAddr,
     /// The protocol that clients use.
     pub protocol: Protocol,
     /// The TLS settings, or `None` if the listener does not terminate TLS.
     pub tls: Option<ListenerTls>,
-    /// Whether trusted proxies begin with a PROXY header.
+    /// Whether connections from trusted proxies begin with a PROXY protocol header.
     pub proxy_protocol: bool,
     /// Maximum number of concurrent connections per node. If `None`, only the node-wide limit applies.
     pub connections: Option<usize>,
@@ -162,8 +162,8 @@ impl Listener {
     }
 }
 
-/// Returns the distinct policy lists of the named listeners, each with the name of one listener that has it.
-/// Empty `names` means all HTTP listeners.
+/// Returns the lists of policies that a route inherits from the listeners in `names`, or from all HTTP
+/// listeners if `names` is empty. Each distinct list maps to one listener that has it.
 pub(super) fn inherited_lists<'a>(
     names: &[String],
     listeners: &'a BTreeMap<String, Listener>,
@@ -177,7 +177,7 @@ pub(super) fn inherited_lists<'a>(
 
 // === parsing and validation ===
 
-/// The listeners of a document that names none: `web` on loopback.
+/// Returns the default for a document that declares no listeners: one HTTP listener named `web` on loopback.
 #[must_use]
 pub fn default_listeners() -> BTreeMap<String, Listener> {
     BTreeMap::from([("web".to_owned(), Listener::http(SocketAddr::from(([127, 0, 0, 1], 8080))))])

@@ -17,7 +17,7 @@ use super::{
     route_match::PathPattern,
 };
 
-/// The part that owns entries without a `part` key.
+/// The owner of all entries of the gateway document that no `part` key assigns to a team.
 pub const DEFAULT_PART: &str = "default";
 
 pub(super) const PART: FnParser<()> = by(|field| field.name().map(drop), name_schema);
@@ -29,12 +29,12 @@ fn part_of<'a>(field: &Field<'a>) -> &'a str {
     part.and_then(|part| part.scalar()).unwrap_or(DEFAULT_PART)
 }
 
-/// Reports routes that have the same host and path as another part's route. Returns `true` if there is no
-/// conflict.
+/// Reports routes that have the same host and path but different owners (`part` keys). Returns `true` if
+/// there is no conflict.
 pub(super) fn report(routes: &[Route<'_>]) -> bool {
     let everything = PathPattern::Prefix("/".into());
-    // Tracks which document parts use each host and path. One route is recorded per part and list of
-    // listeners.
+    // The routes seen so far for each host and path, with their owners. Of the routes with the same owner and
+    // listeners, only the first is recorded.
     let mut taken: HashMap<(&HostPattern, &PathPattern), Vec<(&str, &Route<'_>)>> = HashMap::new();
     let mut is_good = true;
     if routes.iter().all(|route| part_of(route.field) == DEFAULT_PART) {

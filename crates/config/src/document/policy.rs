@@ -43,7 +43,7 @@ section! {
         cors: Option<Cors> = open(validated(cors)),
         /// Limits concurrent requests, either to a number per node or by a `budget` that has `in_flight`.
         max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(parse_max_in_flight, max_in_flight_schema).or_section::<BudgetRef>()),
-        /// Limits the request rate with a budget.
+        /// Limits the request rate by a limit that is declared under `budgets`.
         rate_limit: Option<BudgetRef> as Option<BudgetRefSpec> = open(inner()),
         /// Requires a JSON Web Token.
         jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(validated(jwt)),
@@ -77,15 +77,16 @@ section! {
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// Custom error pages for browsers, by status code or range, such as `"502"` or `"500-599"`.
         error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(by(parse_error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
-        /// The document part that owns this policy; by default `default`.
+        /// The name of the team's part of the document that owns this policy; `default` if omitted.
         part: () as Option<String> = open(PART).or_empty(),
-        /// Allows admin tokens of other parts to reference this policy.
+        /// Allows other teams, whose tokens are restricted to their own part of the document, to use this
+        /// policy.
         shared: () as Option<bool> = open(SHARED).or_empty(),
     }
 }
 
 section! {
-    /// The id of a request.
+    /// Settings for assigning an ID to each request.
     pub struct RequestIdPolicy: Default => RequestIdSpec {
         /// The header that carries the request ID to the service and back to the client.
         header: HeaderName = open(EDITABLE_HEADER).or("X-Request-ID"),
@@ -95,9 +96,9 @@ section! {
 }
 
 section! {
-    /// A reference to a budget.
+    /// A reference to a rate or concurrency limit that is declared under `budgets`.
     pub(crate) struct BudgetRef => BudgetRefSpec {
-        /// The name of a budget.
+        /// The name of a rate or concurrency limit under `budgets`.
         budget: String = open(NAME).required("add budget: with the name of one under `budgets`"),
     }
 }
@@ -201,7 +202,8 @@ pub enum PolicyKind {
     BasicAuth(BasicAuth),
     /// Requires approval from an authorization service.
     ForwardAuth(ForwardAuth),
-    /// Requires that one of the named policies accepts the request. Each of them has exactly one kind.
+    /// Requires that one of the named policies accepts the request. Each of them consists of a single access
+    /// check.
     AnyOf(Vec<String>),
     /// Overrides the maximum size of a request body.
     BodyLimit(u64),
@@ -301,8 +303,8 @@ impl PolicyKind {
         std::iter::once(first).chain(others.into_iter().flatten()).collect()
     }
 
-    /// Expands `any_of` into its members, each with its policy name. Any other kind yields just
-    /// `(name, self)`.
+    /// Yields the alternatives of an `any_of` policy, each as a policy name and its access check. For any
+    /// other policy, yields just `(name, self)`.
     pub fn ways<'a>(
         &'a self,
         name: &'a str,
@@ -377,9 +379,8 @@ fn parse_policy(
 ) -> Option<Policy> {
     let before = field.report.len();
     let section = field.section(PolicyKeys::keys())?;
-    // A null value for a key such as `ip_allow` disables that access check. This is valid because YAML
-    // generators emit null for omitted keys, but it gets a warning because deleting the last entry of a list
-    // also produces null.
+    // Warn if an access check such as `ip_allow` is null, which disables the check and may result from
+    // deleting the last list entry. Null is not an error, because YAML generators emit it for omitted keys.
     let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "forward_auth", "any_of"];
     for guard in guards.into_iter().filter_map(|key| field.child(key)).filter(Field::is_null) {
         guard.warning("without a value it lets everybody in", Some("give it one, or remove the key".into()));

@@ -33,7 +33,7 @@ section! {
     pub(crate) struct RouteKeys => RouteSpec {
         /// The route's name, unique in the document.
         name: Option<String> = open(NAME).required("add name: with a name of its own").or_none(),
-        /// Where the route applies; by default on every HTTP listener.
+        /// The names of the listeners on which the route applies; by default every HTTP listener.
         listeners: () as Vec<String> = open(deferred(LISTENERS)).or_empty(),
         /// The conditions that a request must meet; by default all requests match.
         r#match: () as Option<super::route_match::MatchSpec> = open(deferred(inner::<MatchKeys>())).or_empty(),
@@ -60,7 +60,7 @@ section! {
         timeout: Option<Duration> = open(TIMEOUT),
         /// Retries failed requests.
         retries: Option<Retries> = open(inner()),
-        /// The document part that owns this route; by default `default`.
+        /// The name of the team's part of the document that owns this route; `default` if omitted.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }
@@ -89,7 +89,8 @@ pub struct Route {
     pub policies: Vec<String>,
     /// Listener policies from which this route is exempt.
     pub without: Vec<String>,
-    /// Identity headers that any route sets for this route's services. Clients may not supply them.
+    /// The headers that clients may not supply, because some route uses them to pass an authenticated
+    /// identity to one of this route's services.
     pub reserved_fields: Arc<[HeaderName]>,
     /// For a `path_regex` route, the compiled regexes of its host, retained so that the routing table can
     /// reuse them.
@@ -187,7 +188,8 @@ pub(super) fn routes(
     routes
 }
 
-/// Builds a route. `everywhere` holds the policy lists that a route inherits if it names no listener.
+/// Builds a route from its parsed keys. `everywhere` holds the policies of all HTTP listeners, which the
+/// route inherits unless it is restricted to certain listeners.
 fn build_route(
     keys: RouteKeys,
     section: &Section<'_>,

@@ -15,7 +15,7 @@ use super::{
 section! {
     /// The settings under `match`, as written in the gateway document.
     pub(crate) struct MatchKeys: Default => MatchSpec {
-        /// `api.example.com`, or `*.example.com` for every name below it.
+        /// The host to match: `api.example.com`, or `*.example.com` for all its subdomains.
         host: HostPattern as Option<String> = open(by(parse_host_pattern, text_schema)).or_empty(),
         /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
         /// `a.b.example.com`.
@@ -51,7 +51,7 @@ const CONDITION_BYTES_MAX: usize = 4 << 10;
 pub struct Match {
     /// The host to match.
     pub host: HostPattern,
-    /// The wildcard of `host` stands for one label.
+    /// Whether the `*` in `host` matches only one DNS label instead of subdomains at any depth.
     pub one_level: bool,
     /// The path to match.
     pub path: PathPattern,
@@ -90,7 +90,8 @@ pub enum PathPattern {
 }
 
 impl Match {
-    /// Returns the key by which routes are grouped before their paths are compared.
+    /// Returns the host pattern with its `one_level` flag. Routes are grouped by this pair before their paths
+    /// are compared.
     #[must_use]
     pub fn hosts(&self) -> Hosts<'_> {
         (&self.host, self.one_level)

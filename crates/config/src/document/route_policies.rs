@@ -24,8 +24,8 @@ const LISTENER_POLICIES_MAX: usize = 32;
 
 type PoliciesByName = BTreeMap<String, Policy>;
 
-/// The policy kinds and credential headers already in use, each with its policy and the listener that it is
-/// inherited from.
+/// Detects two policies of a route that have the same kind or read the same credential header. Each map
+/// records which policy came first, and the listener that it is inherited from, if any.
 #[derive(Default)]
 struct ConflictChecker<'a> {
     kinds: HashMap<&'static str, (&'a str, Option<&'a str>)>,
@@ -57,8 +57,8 @@ pub(super) fn read_for_listeners(
     }
 }
 
-/// Parses a route's `policies` and `without`. `inherited` maps each inherited policy list to a listener that
-/// has it.
+/// Parses the names of a route's own policies, and of the listener policies that it opts out of (`without`).
+/// Reports conflicts with the listener policies in `inherited`.
 pub(super) fn read_for_route(
     section: &Section<'_>,
     inherited: &BTreeMap<&[String], &str>,

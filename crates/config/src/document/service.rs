@@ -39,7 +39,8 @@ section! {
         endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(by(parse_endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
         /// Finds endpoints by DNS.
         discover: Option<DnsName> as Option<DiscoverSpec> = open(validated(validate_dns_discovery)),
-        /// Endpoints with the next priority are used while fewer than this percentage are available.
+        /// Backup endpoints of the next priority are used while fewer than this percentage of the preferred
+        /// endpoints are available.
         min_healthy_percent: u32 = open(whole(1, 100)).or("50"),
         /// How long each step of a request may take.
         timeouts: Timeouts = open(inner()).or_empty(),
@@ -61,13 +62,15 @@ section! {
         tls: Option<ServiceTls> = open(validated(service_tls)),
         /// Connections begin with a PROXY header of this version, with the client's address.
         send_proxy_protocol: Option<ProxyProtocol> as Option<String> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
-        /// Lets tokens with the role `register` register loopback and link-local addresses, and those of nodes.
+        /// Allows callers with the `register` role to register instances at loopback and link-local
+        /// addresses, and at the addresses of gateway nodes.
         allow_loopback: bool = open(BOOLEAN).or("false"),
         /// Which of the registered instances are endpoints; by default all.
         subset: Option<Subset> as Option<super::subset::SubsetSpec> = open(SUBSET),
-        /// The document part that owns this service; by default `default`.
+        /// The name of the team's part of the document that owns this service; `default` if omitted.
         part: () as Option<String> = open(PART).or_empty(),
-        /// Allows admin tokens of other parts to reference this service.
+        /// Allows other teams, whose tokens are restricted to their own part of the document, to use this
+        /// service.
         shared: () as Option<bool> = open(SHARED).or_empty(),
     }
 }
@@ -82,8 +85,8 @@ section! {
         /// Idle timeout while a body is transferred, or on a TCP stream.
         idle: Duration = open(TIMEOUT).or("60s"),
     } also {
-        /// Idle timeout of TCP streams and upgraded connections. It is set by `idle` but has a longer
-        /// default.
+        /// Idle timeout of TCP streams and upgraded connections. It equals the `idle` key if that is set, and
+        /// one hour otherwise.
         stream: Duration = also("idle", TIMEOUT, Duration::from_secs(3600)),
     }
 }
@@ -98,7 +101,8 @@ section! {
         /// Maximum number of connections, including idle ones.
         max_connections: usize = open(whole(1, 1_000_000)).or("1024"),
     } also {
-        /// Maximum number of TCP streams. It is set by `max_connections` but is unlimited by default.
+        /// Maximum number of proxied TCP streams. It equals the `max_connections` key if that is set, and is
+        /// unlimited otherwise.
         max_streams: usize = also("max_connections", whole(1, 1_000_000), usize::MAX),
     }
 }
@@ -110,7 +114,7 @@ section! {
         address: String = open(ADDRESS).required("add address: \"10.0.0.1:9000\""),
         /// The endpoint's relative share of the requests.
         weight: u32 = open(whole(1, 65_535)).or("1"),
-        /// 0 is used first, higher numbers are backups.
+        /// The failover priority. Endpoints with 0 are used first, and higher numbers are backups.
         priority: u16 = open(whole(0, 65_535)).or("0"),
     }
 }
@@ -222,13 +226,13 @@ pub enum ProxyProtocol {
 pub struct Endpoint {
     /// `host:port`; the host is an IP address or a name, IPv6 in brackets.
     pub address: String,
-    /// 1 … 65535; used by the weighted balancers.
+    /// The endpoint's relative share of the requests under weighted load balancing, from 1 to 65535.
     pub weight: u32,
     /// The failover priority. Endpoints with 0 are used first, and higher numbers are backups; see
     /// [`Service::min_healthy_percent`].
     pub priority: u16,
-    /// Whether the resolved address must be checked before connecting, unless the service has
-    /// `allow_loopback`. Set for instances registered by a token with the `register` role.
+    /// Whether the proxy refuses to connect if the address resolves to a local one, such as loopback, unless
+    /// the service has `allow_loopback`. Set for instances registered by a token with the `register` role.
     pub is_checked: bool,
     /// Identifies the latest registration of an instance with this address, or is 0 if no instance is
     /// registered there.
@@ -329,8 +333,8 @@ fn parse_service(field: &Field<'_>) -> Option<Service> {
     Some(service)
 }
 
-/// Suggests a fix for protocol names of other gateways, for which the closest spelling would be the wrong
-/// protocol.
+/// Suggests the gogate equivalent of a protocol name that other gateways use. The usual spelling suggestion
+/// would pick the wrong protocol.
 fn protocol_hint(word: &str) -> Option<&'static str> {
     match word {
         "https" => Some("remove it, and add tls: {}"),

@@ -25,7 +25,6 @@ section! {
 
 /// Maximum length of a tag, metadata key or value, as in the registry.
 const LABEL_BYTES_MAX: usize = 255;
-/// Maximum number of metadata conditions in a subset.
 const METADATA_CONDITIONS_MAX: usize = 16;
 /// Maximum number of subsets per service, because each has its own connections and health checks.
 const SUBSETS_MAX: usize = 64;
@@ -45,7 +44,7 @@ pub(super) struct SubsetCollector {
     counts: HashMap<String, usize>,
 }
 
-/// The service that instances register under: `api` for `api[v2]`, and for `api`.
+/// Strips the subset suffix from a service name, so that both `api[v2]` and `api` yield `api`.
 #[must_use]
 pub fn declared_name(service: &str) -> &str {
     service.split_once('[').map_or(service, |(name, _)| name)

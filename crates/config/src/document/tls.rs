@@ -31,7 +31,7 @@ section! {
         key: Option<Secret> as Option<String> = secret(by(|field| read_pem_text(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
         acme: Option<Acme> = open(validated(acme::of_certificate)),
-        /// The document part that owns this certificate; by default `default`.
+        /// The name of the team's part of the document that owns this certificate; `default` if omitted.
         part: () as Option<String> = open(PART).or_empty(),
     }
 }

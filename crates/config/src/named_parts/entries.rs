@@ -1,4 +1,5 @@
-//! Splits a document into its entries, each with its owning part.
+//! Splits a gateway document into entries, such as routes and services, and records which team's part owns
+//! each entry.
 //!
 //! Only the top-level structure is validated. Values and their order are preserved, but comments and anchors
 //! are not.
@@ -19,15 +20,16 @@ use crate::{
     yaml::{self, Node, Style, Value},
 };
 
-/// The sections whose entries are named and can belong to a part.
+/// The top-level sections whose entries can be assigned to a team with a `part` key.
 const SECTIONS: [&str; 6] = ["listeners", "certificates", "services", "routes", "policies", "budgets"];
 
-/// The entries of a document.
+/// A gateway document, split into its individual listeners, certificates, services, routes, policies and
+/// budgets.
 #[derive(Debug, Clone, Default)]
 pub struct Entries {
     pub(super) all: Vec<Entry>,
-    /// Global settings such as `limits`, owned by the default part. Includes `listeners: {}`, because that
-    /// differs from omitting the key.
+    /// Top-level settings such as `limits`, which cannot be assigned to a team. An explicit `listeners: {}`
+    /// is stored here too, because omitting that key would create the default listener.
     pub(super) settings: Vec<(&'static str, Node)>,
     /// Whether the source was JSON, in which case the output is JSON too.
     pub(super) is_json: bool,
@@ -44,14 +46,14 @@ pub(super) struct Entry {
     pub(super) node: Node,
 }
 
-/// Whether a document has entries of another part than the default one.
+/// Returns whether any entry of the document has a `part` key other than `default`.
 #[must_use]
 pub fn has_named_parts(text: &str) -> bool {
     text.contains("part") && Entries::parse(text).is_ok_and(|entries| entries.has_named_parts())
 }
 
-/// Extracts one part as a standalone text. If there are no named parts, the default part is the unchanged
-/// document.
+/// Extracts the entries that `part` owns from the gateway document `whole`. If `default` is requested and
+/// owns everything, the text is returned unchanged.
 ///
 /// # Errors
 /// Fails if `whole` cannot be parsed.
@@ -133,13 +135,13 @@ impl Entries {
         parts
     }
 
-    /// Whether there are entries of another part than the default one.
+    /// Returns whether any entry has a `part` key other than `default`.
     #[must_use]
     pub fn has_named_parts(&self) -> bool {
         self.all.iter().any(|entry| entry.owner() != DEFAULT_PART)
     }
 
-    /// Serializes one part, including its secrets but without `part` keys.
+    /// Serializes the entries that `part` owns, including their secrets but without their `part` keys.
     #[must_use]
     pub fn text_of(&self, part: &str) -> String {
         text::write(&self.tree(Some(part)), self.is_json)
@@ -163,7 +165,8 @@ impl Entries {
         text::write(&tree, self.is_json)
     }
 
-    /// Builds the YAML tree of one part. For `None`, builds the whole document with `part` keys.
+    /// Builds a YAML tree of the entries that `part` owns. If `part` is `None`, the tree has all entries,
+    /// with `part` keys that name their owners.
     pub(super) fn tree(&self, part: Option<&str>) -> Node {
         let nowhere = Place::default();
         let has = |owner: &str| part.is_none_or(|part| part == owner);
@@ -192,12 +195,12 @@ impl Entries {
         self.all.iter().filter(move |entry| entry.section == section)
     }
 
-    /// Indexes the entries by section and name.
     pub(super) fn by_name(&self) -> HashMap<(&str, &str), &Entry> {
         self.all.iter().map(|entry| ((entry.section, entry.name.as_str()), entry)).collect()
     }
 
-    /// Clears all source positions, so that line numbers in errors refer only to the submitted part.
+    /// Clears all source positions of the stored document, so that line numbers in errors refer only to the
+    /// text that the caller submitted.
     pub(super) fn clear_positions(&mut self) {
         self.all.iter_mut().for_each(|entry| clear_positions(&mut entry.node));
         self.settings.iter_mut().for_each(|(_, node)| clear_positions(node));
@@ -230,7 +233,8 @@ impl Entries {
 impl Entry {
     fn of(section: &'static str, name: &str, field: &Field<'_>) -> Self {
         let part = field.child_exact("part").filter(|part| !part.is_null()).and_then(|part| part.name());
-        // A service with a null value, such as `cart:`, is valid.
+        // Treat a service without settings, such as `cart:`, as an empty mapping, so that a `part` key can be
+        // added to it.
         let is_bare = section == "services" && field.is_null();
         let mut node = if is_bare { map(field.node.place) } else { field.node.clone() };
         if let Value::Map(pairs) = &mut node.value {

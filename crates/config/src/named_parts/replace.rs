@@ -1,7 +1,7 @@
-//! Replaces one part of a document and validates the result.
+//! Replaces the entries that one team owns in the gateway document (its part), and validates the result.
 //!
-//! Other parts stay unchanged, and validation runs on the exact text that will be stored. A problem either
-//! points into the submitted text or names the other part that would break.
+//! Other teams' entries stay unchanged, and validation runs on the exact text that will be stored. An error
+//! either points into the submitted text or names the other team's entry that would break.
 
 use std::borrow::Cow;
 
@@ -42,8 +42,8 @@ pub fn replace_part(
         Ok(document) => document,
         Err(_) => {
             let mut problems = problems_for_part(&after, part);
-            // Ignore existing problems that an older release accepted, so that other parts cannot block this
-            // change.
+            // Ignore the errors that the stored document already had, which an older release accepted.
+            // Otherwise another team's entries could block this change.
             let known = problems_for_part(&before, part);
             problems.retain(|problem| !known.contains(problem));
             fail_if_any_problems(problems)?;
@@ -56,7 +56,8 @@ pub fn replace_part(
     Ok(Some((whole, document)))
 }
 
-/// Gives each entry of `text` that has no `part` key the owner that it has in `current`.
+/// Preserves ownership when a whole document is applied. Each entry in `text` without a `part` key inherits
+/// that key from the same entry in the `current` document.
 #[must_use]
 pub fn keep_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     if !has_named_parts(current) {
@@ -75,8 +76,8 @@ pub fn keep_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     if is_changed { Cow::Owned(new.text()) } else { Cow::Borrowed(text) }
 }
 
-/// Adds to `text` the named parts of `current` that `text` does not mention. Name collisions are left for
-/// validation to reject.
+/// Copies other teams' entries from the `current` document into `text`: those of every non-default part that
+/// has no entry in `text`. Name collisions are left for validation to reject.
 #[must_use]
 pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
     let (Ok(mut new), Ok(before)) = (Entries::read(text), Entries::read(current)) else {
@@ -115,7 +116,8 @@ fn fail_if_any_problems(mut problems: Vec<Problem>) -> Result<(), Vec<Problem>> 
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }
 
-/// Removes a position that refers to the merged document, which the caller has not seen.
+/// Clears an error's line and column, because they refer to the merged document rather than the submitted
+/// text.
 fn without_position(problem: Problem) -> Problem {
     Problem { line: 0, column: 0, ..problem }
 }
@@ -146,7 +148,8 @@ fn ownership_problems(before: &Entries, part: &str, new: &Entries) -> Vec<Proble
     problems
 }
 
-/// Validates the merged document, and expresses problems relative to the text of `part`.
+/// Validates the merged document for the team that submitted `part`. Route indexes in errors count only that
+/// team's routes, and errors in other entries name their owner.
 fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
     let routes: Vec<&Entry> = entries.of("routes").collect();
     let locate = |mut problem: Problem| {

@@ -1,4 +1,5 @@
-//! Permission checks that keep a part-scoped token from bypassing another part's authentication.
+//! Permission checks for tokens that may edit only one team's part of the gateway document. They keep a team
+//! from bypassing another team's authentication.
 //!
 //! The checks run before the document is compiled, so no referenced file is opened. Unchanged entries are
 //! accepted, because a more privileged caller may have created them.
@@ -22,15 +23,16 @@ use crate::{
 
 const ASK_ADMINISTRATOR: &str = "ask whoever may write the whole document";
 
-/// The permissions of a caller who replaces a part.
+/// The permissions of a caller who replaces one team's part of the gateway document.
 pub enum Rights {
     /// May write any entry that no other part owns.
     All,
-    /// Restricted by the grant of a part-scoped token.
+    /// May use only the hosts, services and addresses that the caller's token permits.
     Limited(Box<Limited>),
 }
 
-/// A token's grant, with the runtime state needed to enforce it.
+/// The permissions of a token that is restricted to one team's entries, with the runtime state needed to
+/// enforce them.
 pub struct Limited {
     /// The token's permissions from the tokens file.
     pub grant: PartGrant,
@@ -44,23 +46,24 @@ pub struct Limited {
 
 type Reason = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
 
-/// Forbidden actions, each with a suggestion.
+/// Descriptions of the changes that a token is not permitted to make, each with a suggested fix.
 type Refusals = Vec<(String, &'static str)>;
 
-/// A proposed change to one part, with indexes of the resources that other parts own.
+/// A proposed change to one team's entries, with indexes of the resources that other teams own.
 struct Change<'a> {
     limited: &'a Limited,
     part: &'a str,
     document: &'a Document,
     before: HashMap<(&'a str, &'a str), &'a Entry>,
     after: HashMap<(&'a str, &'a str), &'a Entry>,
-    /// The hosts of other parts, each with its owner.
+    /// The hosts that other teams serve, each with the name of the owning document part.
     hosts: HashMap<&'a HostPattern, &'a str>,
-    /// The parent domains of other parts' hosts, each with its owner.
+    /// The parent domains of the hosts that other teams serve, each with the name of the owning document
+    /// part.
     domains: HashMap<&'a str, &'a str>,
-    /// Addresses of services that are not this part's, each with its service.
+    /// The endpoint addresses of services that the caller does not own, each with the service's name.
     addresses: HashMap<String, &'a str>,
-    /// The identity headers set by other parts' authentication policies.
+    /// The headers in which other teams' authentication policies pass the client's identity.
     identities: HashSet<String>,
 }
 
@@ -181,8 +184,8 @@ impl<'a> Change<'a> {
         for route in &document.routes {
             let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
             let has_guard = policies.flat_map(|policy| &policy.kinds).any(PolicyKind::restricts_access);
-            // A route without a host or access restriction is only a fallback, so it does not keep other
-            // parts from using any host.
+            // Reserve the route's host for its owner. A route for all hosts reserves nothing unless it
+            // restricts access, because it is only a fallback.
             if route.matches.host != HostPattern::Any || has_guard {
                 hosts.extend(other("routes", &route.name).map(|owner| (&route.matches.host, owner)));
             }
@@ -225,7 +228,7 @@ impl<'a> Change<'a> {
         self.after.get(&(section, name)).is_some_and(|entry| entry.owner() == self.part)
     }
 
-    /// Rejects a reference to another part's entry unless it is shared.
+    /// Rejects a reference to another team's entry unless that entry has `shared: true`.
     fn check_reference(&self, section: &str, name: &str, refusals: &mut Refusals) {
         let entry = self.after.get(&(section, name));
         if let Some(entry) = entry.filter(|entry| entry.owner() != self.part && !entry.is_shared()) {
@@ -258,7 +261,8 @@ impl<'a> Change<'a> {
         let below = match host {
             HostPattern::Any => return Some(("have a route for all hosts".into(), "add match: { host: … }")),
             HostPattern::Exact(_) => None,
-            // A wildcard would capture unmatched requests for another part's subdomains.
+            // A wildcard conflicts with another team's hosts below it, because it would receive the requests
+            // that their routes do not match.
             HostPattern::Wildcard(_) => self.domains.get(name),
         };
         if let Some(owner) = self.hosts.get(host).or(below) {
@@ -268,12 +272,13 @@ impl<'a> Change<'a> {
         if !granted.is_empty() && grants.peek().is_none() {
             return Some(("name this host".into(), GRANT_HOST_HINT));
         }
-        // This host would take precedence over another part's wildcard or catch-all route.
+        // Look for another team's wildcard or catch-all route that covers this host, because the new route
+        // would take requests away from it.
         let wider = parent_domains(name).map(|parent| HostPattern::Wildcard(parent.into()));
         let (wider, owner) =
             wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
-        // The token may override another part's wildcard only if it was granted a narrower host pattern,
-        // which shows that the administrator intended the overlap.
+        // Allow the overlap with another team's wildcard if the token was explicitly granted a narrower host
+        // pattern, which shows that the administrator intended it.
         if grants.any(|granted| granted != *wider && covers(wider, granted)) {
             return None;
         }
@@ -283,7 +288,7 @@ impl<'a> Change<'a> {
         ))
     }
 
-    /// Rejects policies that could forge headers for another part's service, which trusts the gateway's
+    /// Rejects policies that could forge headers for another team's service, which trusts the gateway's
     /// headers.
     fn check_identity_headers(&self, route: &Route, refusals: &mut Refusals) {
         let policies = &self.document.policies;
@@ -318,7 +323,8 @@ impl<'a> Change<'a> {
         if service.allow_loopback {
             refusals.push(("set `allow_loopback`".into(), ASK_ADMINISTRATOR));
         }
-        // Declaring a service would capture any instances that others registered under its name.
+        // Check that the token may use this service name, because the new service would expose any instances
+        // that others registered under that name.
         let may_have_name = match &self.limited.grant.services[..] {
             [] => !self.limited.registered.contains(&entry.name),
             granted => granted.iter().any(|pattern| pattern.matches(&entry.name)),

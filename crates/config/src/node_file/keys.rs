@@ -40,7 +40,7 @@ section! {
         dns: Dns = open(inner()).or_empty(),
         /// Service discovery.
         discovery: Discovery = open(inner()).or_empty(),
-        /// Local permissions for obtaining certificates.
+        /// The programs that this node may run for ACME dns-01 challenges.
         acme: Acme = open(inner()).or_empty(),
         /// Graceful shutdown.
         drain: Drain = open(inner()).or_empty(),
@@ -358,7 +358,8 @@ fn log_level(field: &Field<'_>) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// `off`, `stdout` or a file. A bare word is more likely a mistake than a file's name.
+/// Parses the access log target: `off`, `stdout` or a file path. Other bare words are rejected as likely
+/// typos.
 fn parse_access_log_target(field: &Field<'_>) -> Option<AccessTarget> {
     let text = field.scalar_as("`off`, `stdout` or a file")?;
     match text {

@@ -95,7 +95,8 @@ impl Automaton {
     /// Returns the cached automaton for these regexes, or compiles a new one.
     pub fn of(texts: &[impl AsRef<str>]) -> Result<Arc<Self>, BuildError> {
         let texts = || texts.iter().map(|text| text.as_ref());
-        // 0xff is a safe separator, because it never occurs in UTF-8.
+        // Hash the regexes into a cache key. The separator 0xff is unambiguous, because it never occurs in
+        // UTF-8.
         let key = sha256(texts().flat_map(|text| text.bytes().chain([0xff])).collect::<Vec<u8>>());
         let built = || AUTOMATA.lock();
         if let Some(known) = built().get(&key).and_then(Weak::upgrade) {

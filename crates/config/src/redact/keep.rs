@@ -40,7 +40,8 @@ fn restore<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
         return Cow::Borrowed(text);
     };
     let restored = find_restorations(&new, &old);
-    // Try the secrets' original source form first, then quoted strings. JSON always needs quoted strings.
+    // First try to insert the secrets exactly as they were written, and fall back to quoting them. JSON
+    // always needs quotes.
     let ways = if text.trim_start().starts_with('{') { &[false][..] } else { &[true, false] };
     let with_secrets =
         ways.iter().map(|as_written| substitute_secrets(text, current, &restored, *as_written));
@@ -58,14 +59,15 @@ fn find_restorations<'a>(new: &Node, old: &'a Node) -> Restorations<'a> {
         let Some(text) = text_of(node).map(str::trim_end).filter(|text| text.contains(MARK)) else { return };
         let is_shown =
             |old: &&Node| secrets.shown.get(&old.place).is_some_and(|shown| text == MARK || text == shown);
-        // A value may be hidden only because a YAML alias also uses it as a secret. Restore it only if it
-        // stays redacted in the edited document.
+        // Restore a value only if it is still redacted in the edited document. Otherwise a caller could
+        // reveal a secret that a YAML alias shares with another setting, by deleting the secret setting.
         let stays_hidden = |old: &&Node| {
             new_secrets.shown.contains_key(&node.place)
                 || text_of(old).is_some_and(|text| masked(text, Secrecy::Open).is_some())
         };
         let value = old.filter(is_shown).filter(stays_hidden);
-        // Do not restore a value that an alias would copy to another path.
+        // YAML aliases can use one placeholder under several keys. Restore it only if all those keys had the
+        // same secret, so that an alias cannot copy a secret elsewhere.
         let known = restored.entry(node.place).or_insert(value);
         if known.and_then(text_of) != value.and_then(text_of) {
             *known = None;
@@ -91,7 +93,8 @@ fn visit_corresponding_scalars<'a>(
             let (mut before, now) = (by_name(before), by_name(items));
             for item in items {
                 let name = name_of(item);
-                // If the number of items with this name changed, they cannot be matched reliably.
+                // Pair the list item with an old item of the same name, unless the number of items with that
+                // name has changed, which makes the pairing ambiguous.
                 let same = before.get_mut(name).filter(|same| same.1 == now[name].1);
                 visit_corresponding_scalars(item, same.and_then(|same| same.0.next()), visit);
             }
@@ -152,7 +155,8 @@ fn substitute_secrets(text: &str, current: &str, restored: &Restorations<'_>, as
                 let line = |place: Place| format!("\n{}", " ".repeat(place.column - 1));
                 mark.with_space(&old.raw.trim_end().replace(&line(old.place), &line(mark.place)))
             }
-            // Keep the new text's anchor, because the old anchor could change what an alias refers to.
+            // Insert the secret as it was written, but with the placeholder's YAML anchor, because the old
+            // anchor could change what an alias refers to.
             (false, false) if as_written => mark.with_space(&format!("{}{}", mark.parts().0, old.parts().1)),
             _ => mark.quoted(value),
         });

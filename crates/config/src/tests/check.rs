@@ -158,7 +158,8 @@ fn every_key_is_in_the_documentation_with_its_default() {
     let reference = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference"));
     let mut pages = Vec::new();
     schema::files(reference, &mut pages);
-    // These pages do not describe the gateway document, so their keys must not count for it.
+    // Exclude the documentation pages about other files, so that a key of the same name there does not count
+    // as documenting a gateway document key.
     pages
         .retain(|page| !["commands.md", "node-file.md", "tokens.md"].iter().any(|name| page.ends_with(name)));
     let text: String = pages.iter().map(|page| std::fs::read_to_string(page).unwrap()).collect();

@@ -157,7 +157,7 @@ fn a_shadowed_route_is_rejected() {
     };
     let before = |name: &str| format!("put it before `{name}`, or remove it");
     for (first, second, expected) in [
-        // A prefix route takes precedence over a regex route, and would bypass its authentication.
+        // The regex route is unreachable, because a prefix route always takes precedence over a regex route.
         ("path_regex: '/api/admin/.*'", "path_prefix: /api", hidden(0, "b", 5, &prefix("b"))),
         ("path_regex: '/api(/.*)?'", "path_prefix: /api", hidden(0, "b", 5, &prefix("b"))),
         ("path_regex: '/api(/.*|x)'", "path_prefix: /api", String::new()),

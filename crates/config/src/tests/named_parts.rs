@@ -256,7 +256,7 @@ fn a_part_token_may_use_owned_shared_or_granted_resources() {
         "services: { a: { endpoints: ['a.shop.internal:80'] } }",
         true,
     );
-    // An authenticated catch-all route protects this host too.
+    // The token may not claim a host that another team's authenticated catch-all route covers.
     let guarded = MULTI_PART_DOCUMENT.replace("host: example.com, ", "");
     check(&guarded, "", &route_for_host("shop.example.com"), false);
     check(&guarded, "hosts: [shop.example.com]", &route_for_host("shop.example.com"), true);

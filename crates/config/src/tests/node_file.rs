@@ -154,7 +154,8 @@ fn every_key_can_be_set_by_file_variable_and_flag() {
     let paths: Vec<String> = settings().into_iter().map(|setting| setting.path).collect();
     assert!(paths.contains(&"cluster.join".to_owned()));
     for path in paths {
-        // No setting accepts a mapping, so an error proves that the key is parsed.
+        // Set the key to a mapping, which no setting accepts. The resulting error proves that the key is
+        // read.
         let keys: Vec<&str> = path.split('.').collect();
         let file = format!("{}: {{ no: value }}{}", keys.join(": { "), " }".repeat(keys.len() - 1));
         let problems = load_input(&Input { file: &file, ..EMPTY_INPUT }).expect_err(&file);

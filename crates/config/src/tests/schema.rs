@@ -93,7 +93,8 @@ fn all_examples_pass_the_validator_and_the_schema() {
                 Kind::Document => {
                     documents += 1;
                     let mut problems = document(&text).err().unwrap_or_default();
-                    // An example of routes need not repeat the services.
+                    // Ignore errors about undeclared services, because documentation snippets may show routes
+                    // alone.
                     problems.retain(|problem| {
                         text.contains("services:") || !problem.problem.starts_with("there is no service ")
                     });

@@ -83,7 +83,8 @@ fn diagnose_slash_comment(text: &str, place: Place) -> Option<Diagnosis> {
 
 /// A code fence that was copied from Markdown together with the document.
 fn diagnose_code_fence(text: &str, place: Place) -> Option<Diagnosis> {
-    // An indented fence on an earlier line may belong to a block scalar.
+    // Ignore an indented Markdown code fence above the error's line, because it may be valid content of a
+    // YAML block scalar.
     let is_outside = |line: &Line<'_>| line.indent == 0 || line.number == place.line;
     let lines = lines_until(text, place.line);
     let line = lines.iter().find(|line| line.content.starts_with("```") && is_outside(line))?;

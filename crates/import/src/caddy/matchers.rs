@@ -66,8 +66,8 @@ fn matcher_set(words: &[String], definition: &Directive) -> Condition {
     if let Some((name, arguments)) = words.split_first() {
         return single_matcher(name, arguments, definition);
     }
-    // Matchers of the same type are alternatives. Header matchers are alternatives only if they name the same
-    // header.
+    // Group the matchers by type, and header matchers by header name, because Caddy ORs the matchers within
+    // such a group and ANDs the groups.
     let mut groups: Vec<(String, Vec<Condition>)> = Vec::new();
     let is = |line: &Directive, name| line.name == "header" && line.argument(0).eq_ignore_ascii_case(name);
     let is_upgrade = definition.children().iter().any(|line| is(line, "upgrade"));

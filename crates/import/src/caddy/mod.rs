@@ -108,8 +108,8 @@ impl<'a> CaddyTranslator<'a> {
     }
 
     fn site_cases(&mut self, site: &'a Directive) -> Cases {
-        // Reordering built-in directives is unsupported. The order of plugin directives is irrelevant,
-        // because they fail closed anyway.
+        // Look for a global `order` option that reorders built-in directives, which is unsupported.
+        // Reordering plugin directives is harmless, because their routes respond with 503 anyway.
         let order =
             self.options("order").find(|option| list_contains(steps::DIRECTIVE_ORDER, option.argument(0)));
         let own = site.all("tls").find_map(|tls| tls.all("client_auth").next());

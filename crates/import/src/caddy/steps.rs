@@ -33,8 +33,9 @@ fn directive_sort_name<'a>(step: &Step<'a>) -> &'a str {
 }
 
 impl<'a> CaddyTranslator<'a> {
-    /// Evaluates the innermost of `blocks`; unhandled requests fall through to `cases`. With `is_sorted`,
-    /// directives run in Caddy's standard order instead of file order.
+    /// Translates the directives of the last block in `blocks` into candidate routes. Requests that the block
+    /// does not handle fall through to `cases`. With `is_sorted`, directives run in Caddy's standard order
+    /// instead of file order.
     pub(super) fn evaluate_block(
         &mut self,
         blocks: &[&'a [Directive]],
@@ -79,7 +80,8 @@ impl<'a> CaddyTranslator<'a> {
         cases
     }
 
-    /// Evaluates one directive. Requests that the directive does not respond to continue with `after`.
+    /// Translates one Caddy directive into candidate routes. `after` holds the routes of the later
+    /// directives, which handle the requests that this directive passes on.
     fn evaluate_step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], after: Cases) -> Cases {
         let (directive, arguments) = (step.directive, step.arguments);
         let value = arguments.first().map_or("", String::as_str);
@@ -202,7 +204,8 @@ fn translate_respond(directive: &Directive, arguments: &[String]) -> Outcome {
     if body.split('{').skip(1).filter_map(|after| after.split_once('}')).any(is_name) {
         return directive.fail_closed("`respond.body` has no placeholders");
     }
-    // Even an empty body is `Some`, so that an explicit `respond 404` is not mistaken for the default response and dropped.
+    // Drop the body for statuses that allow none. An empty body is still passed as `Some`, so that an
+    // explicit `respond 404` differs from gogate's default 404 and keeps its route.
     let body = if matches!(code, Some(204 | 205 | 304)) { "" } else { body };
     Outcome::respond(code.unwrap_or(200), Some(body.into()), None)
 }

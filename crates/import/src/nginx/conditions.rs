@@ -13,7 +13,8 @@ use gogate_config::path_regex;
 /// is unsupported.
 pub(super) fn regex_to_path(regex: &str, ignore_case: bool) -> Option<Path> {
     let whole = whole_path_regex(regex, ignore_case)?;
-    // `/a(/.*)` matches the same paths as `/a/.*`, and `/a/?(.*)` the same as `/a.*`.
+    // Simplify trailing capture groups, so that plain prefixes are recognized. `/a(/.*)` matches the same
+    // paths as `/a/.*`, and `/a/?(.*)` the same as `/a.*`.
     let same = whole.replace("(/.*)", "/.*").replace("/?(.*)", ".*");
     let start = ["(.*).*", "(.*)", ".*.*", ".*"].iter().find_map(|end| same.strip_suffix(end));
     Some(match path_regex::texts(start.unwrap_or(&whole)).as_deref() {
@@ -34,7 +35,8 @@ pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condit
         let unknown = || Condition::All(vec![Condition::path(start), unknown]);
         return regex_to_path(regex, ignore_case).map_or_else(unknown, Condition::path);
     };
-    // Exempt only the top-level `.well-known` directory, and no hidden file inside it.
+    // Replace the look-ahead with two conditions: the path names a hidden file, and is not an ordinary file
+    // in the top-level `.well-known` directory.
     let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
     let hidden = Condition::path(Path::Regex(".*/\\..*".to_owned()));
     Condition::All(vec![Condition::path(open).not(), hidden])
@@ -77,7 +79,7 @@ pub(super) fn compare(scope: &Scope<'_>, variable: &str, operator: &str, value: 
             let is_method = |name: &&str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_uppercase());
             methods.iter().all(is_method).then(|| Condition::methods(methods))
         }
-        // `$request_uri` includes the query, so a value that may refer to the query is unsupported.
+        // Translate the comparison to an exact path match, unless the value contains a query or a variable.
         ("uri" | "document_uri" | "request_uri", "=") => {
             (!value.contains(['?', '$'])).then(|| Condition::path(Path::Exact(values::path(value))))
         }

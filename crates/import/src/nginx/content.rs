@@ -38,7 +38,8 @@ impl<'a> NginxTranslator<'a> {
         pass: &Directive,
     ) -> Outcome {
         let text = pass.argument(0);
-        // A trailing variable such as `$request_uri` only passes on the request's path.
+        // Strip a trailing variable such as `$request_uri` from the target, because gogate forwards the
+        // request's path anyway.
         let own = ["$request_uri", "$uri$is_args$args", "$uri"].iter().find_map(|own| text.strip_suffix(own));
         let Some(target) = scope.constant(own.unwrap_or(text)) else {
             return pass.fail_closed("a route leads to a service that is known beforehand");
@@ -91,7 +92,8 @@ impl<'a> NginxTranslator<'a> {
                 Some(ServiceTlsSpec { verify: Some(verify), server_name, ca_file, ..Default::default() });
         }
         let wait = scope.text("proxy_read_timeout").and_then(duration);
-        // The idle timeout needs no fallback, because nginx and gogate both default to 60 seconds.
+        // Use `proxy_read_timeout` as both the request and the idle timeout. If it is unset, gogate's default
+        // idle timeout already equals nginx's 60 seconds.
         let request = Some(wait.as_deref().unwrap_or("60s").into());
         service.timeouts = Some(TimeoutsSpec { request, idle: wait, connect: None });
         match upstream {
@@ -131,8 +133,8 @@ impl<'a> NginxTranslator<'a> {
         Ok(policies)
     }
 
-    /// Declares the budget for a `limit_req` zone and returns its name. All users of the zone share the
-    /// budget, which gets their smallest `burst`.
+    /// Declares a rate limit for an nginx `limit_req` zone and returns its name. All locations that use the
+    /// zone share this limit, with the smallest `burst` among them.
     fn declare_budget(&mut self, limit: &Directive) -> Option<String> {
         let name = limit.option("zone")?;
         let start = format!("{name}:");

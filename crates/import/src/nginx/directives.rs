@@ -20,7 +20,8 @@ const HARMLESS_DIRECTIVES: &str = "\
     server_tokens slice subrequest_output_buffer_size tcp_nodelay tcp_nopush types types_hash_ underscores_in_headers uwsgi_ \
     variables_hash_ vhost_traffic_status_zone zstd_ alias autoindex_ index root gunzip_ proxy_intercept_errors proxy_pass_header";
 
-/// Untranslated directives that do not restrict access. They get a note, and their locations stay open.
+/// nginx directives that cannot be translated but do not restrict access. The import reports them to the
+/// operator, and their locations still serve requests.
 pub(super) const NOTE_ONLY_DIRECTIVES: &str = "\
     add_after_body add_before_body add_trailer error_page health_check limit_rate limit_rate_after mirror \
     mirror_request_body more_clear_headers more_set_headers proxy_bind proxy_cookie_ proxy_ignore_headers \

@@ -25,12 +25,14 @@ const TOO_COMPLEX_HINT: &str = "there are too many conditions";
 const LOOK_AROUND_HINT: &str = "gogate's expressions have no look-around";
 const REDIRECT_HINT: &str = "`redirect.to` has {scheme}, {host}, {path}, {query} and {uri}";
 
-/// A callback that evaluates the next phase, after the rewrite directives have run.
+/// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
+/// `set` and `if` have run.
 type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> Cases + 't;
 
 type DirectiveRef<'a> = &'a Directive;
 
-/// The regular expression locations in matching order, each with its cases.
+/// nginx's regular expression locations in matching order, each with the candidate routes that it translates
+/// to.
 type RegexLocations = Vec<(Condition, Cases)>;
 
 impl<'a> NginxTranslator<'a> {
@@ -141,8 +143,8 @@ impl<'a> NginxTranslator<'a> {
         }
     }
 
-    /// Returns the condition of a `rewrite` or `if` and the cases for matching requests, or `None` if the
-    /// expression of a `rewrite` is unsupported.
+    /// Translates an nginx `rewrite` or `if` into its condition and the candidate routes for requests that
+    /// meet it. Returns `None` if the regex of a `rewrite` is unsupported.
     ///
     /// This is a separate function so that the deeply recursive caller has a small stack frame.
     fn translate_if_or_rewrite(
@@ -157,8 +159,8 @@ impl<'a> NginxTranslator<'a> {
             return Some((Condition::path(path), self.translate_rewrite(step, scope, then)));
         }
         let mut condition = conditions::condition(step, scope);
-        // An unsupported `if` that only sets response headers does not restrict access, so a note is
-        // enough.
+        // Skip an `if` with an unsupported condition if it only sets response headers, and report it to the
+        // operator. It needs no 503, because it does not restrict access.
         let has_headers = step.children().iter().all(|one| list_contains("add_header expires", &one.name));
         if has_headers && let Condition::Unknown(note) = condition {
             self.output.add_note(note);
@@ -170,8 +172,8 @@ impl<'a> NginxTranslator<'a> {
         Some((condition, self.evaluate_rewrites(inner, &own, then)))
     }
 
-    /// Calls `then` for each possible value of the first `map` variable in `text`, and combines the cases.
-    /// Returns `None` if there is no such variable.
+    /// Finds the first variable in `text` that an nginx `map` defines, calls `then` for each of its possible
+    /// values, and combines the resulting routes. Returns `None` if there is no such variable.
     fn branch_on_map(&mut self, text: &str, scope: &Scope<'a>, then: &NextPhase<'a, '_>) -> Option<Cases> {
         let mut found = None;
         substitute(text, &mut |name| {

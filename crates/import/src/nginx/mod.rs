@@ -1,7 +1,7 @@
 //! Translates an nginx configuration.
 //!
-//! `locations` follows a request through a server as nginx does, and `content` translates `proxy_pass`. A
-//! directive that `directives` does not list makes the locations in its scope fail closed.
+//! The `locations` module follows a request through a server as nginx does, and the `content` module
+//! translates `proxy_pass`. Locations that are affected by an unknown directive respond with 503.
 
 mod conditions;
 mod content;
@@ -35,7 +35,8 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             "http" => http.extend(directive.block.unwrap_or_default()),
             "stream" | "mail" => streams.push(directive),
             name if list_contains(directives::PROCESS_DIRECTIVES, name) => {}
-            // A file from `sites-enabled` has no `http` block of its own, because nginx includes it there.
+            // Treat any other top-level directive as part of the `http` block, because files from
+            // `sites-enabled` are written to be included there.
             _ => http.push(directive),
         }
     }
@@ -98,7 +99,8 @@ impl<'a> NginxTranslator<'a> {
         let is_tls = listen.has("ssl");
         listener.is_tls |= is_tls;
         let file = |name: &str| scope.text(name).filter(|file| is_tls && !file.contains('$'));
-        // A server without a certificate uses that of another server on the same listener.
+        // Add the server's certificate to the listener. A server may have none, and then uses that of another
+        // server on the same listener.
         if let Some(files) = file("ssl_certificate").zip(file("ssl_certificate_key")) {
             listener.add_certificate(&mut self.output, names.first().map_or("", |name| name), Some(files));
         }

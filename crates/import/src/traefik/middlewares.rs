@@ -48,7 +48,8 @@ impl TraefikTranslator<'_> {
                     let inner = options.items_at("middlewares");
                     waiting.extend(inner.iter().rev().map(|one| qualified_name(one, &full)));
                 }
-                // Chains count towards the limit too, so that a recursive chain terminates.
+                // Record `chain` middlewares too, so that a chain that includes itself reaches the length
+                // limit instead of looping forever.
                 found.push((full.split('@').next().unwrap_or(&full).to_owned(), kind, options));
             }
         }
@@ -59,7 +60,8 @@ impl TraefikTranslator<'_> {
     }
 }
 
-/// Puts a middleware in front of `cases`. An unsupported middleware makes all of the cases fail closed.
+/// Applies a Traefik middleware to the candidate routes in `cases`, ahead of their existing policies. If the
+/// middleware is unsupported, all their requests get a 503.
 pub(super) fn apply(
     output: &mut Translation,
     (name, kind, options): (&str, &str, &Tree),
@@ -124,7 +126,7 @@ pub(super) fn apply(
     }
 }
 
-/// Declares the budget of a `rateLimit` middleware and returns its name. All routers share that budget,
+/// Declares the rate limit of a `rateLimit` middleware and returns its name. All routers share that limit,
 /// whereas Traefik counts per router.
 fn declare_budget(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree) -> Option<String> {
     let rate = options.number_at("average").filter(|average| *average > 0)?;
@@ -174,8 +176,8 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
     let is_permanent = options.is_true("permanent");
     let text = &text.replace("\\/", "/");
     if let Some(path) = trailing_slash_regex(text, with) {
-        // A route has only one path condition, so if the rule names the same path, redirect exactly that
-        // path.
+        // If the regex is `.*PATH` and the router's rule contains the same `PATH`, redirect only that exact
+        // path, because a route cannot combine two path conditions.
         let own = path.strip_prefix(".*").filter(|own| router.rule.contains(&format!("`{own}`")));
         let path = own.map_or_else(|| Path::Regex(path.clone()), |own| Path::Exact(own.to_owned()));
         return choose(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
@@ -211,8 +213,9 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
             rest.or_else(|| (!with.contains('$')).then(|| changed.to_string()))
         } else {
             let regex = whole_path_regex(&format!("^{path}"), false);
-            // Capture groups in the URL's scheme and host are resolved at import time. A group in the path is
-            // supported only if it captures the whole path.
+            // Substitute the capture groups in the redirect target. Groups in the scheme and host become
+            // literal text. A group in the path becomes `{uri}`, and is supported only if it captures the
+            // whole path.
             let mut group = |name: &str| match name.parse::<usize>().ok().filter(|number| *number > 0)? {
                 number if number < origin.captures_len() => {
                     Some(origin.captures(&here)?.get(number).map_or("", |found| found.as_str()).to_owned())
@@ -250,8 +253,8 @@ fn path_start(text: &str) -> usize {
     slash.map_or(text.len(), |(at, _)| start + at)
 }
 
-/// Matches the preflight requests that need a route of their own. Traefik answers them if any CORS option is
-/// set, but a `cors` policy exists only if origins are listed.
+/// Returns a condition that matches CORS preflight requests if the middleware sets CORS options but lists no
+/// origins. Traefik answers such preflights, but no `cors` policy is generated, so they need their own route.
 fn cors_preflight_condition(options: &Tree) -> Condition {
     let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
     let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
@@ -288,8 +291,8 @@ fn headers_policy(options: &Tree) -> PolicySpec {
         }
     }
     let list = |key: &str| Some(options.items_at(key)).filter(|items| *items != ["*"]);
-    // Without a list, gogate allows whatever a preflight requests, while Traefik allows only the
-    // CORS-safelisted values.
+    // Default the allowed methods and headers to CORS-safelisted values, as Traefik does. With an empty list,
+    // gogate would allow whatever a preflight requests.
     let allowed = |key: &str, usual: &[&str]| match list(key) {
         Some(items) if items.is_empty() => usual.iter().map(ToString::to_string).collect(),
         items => items.unwrap_or_default(),

@@ -116,8 +116,8 @@ fn redirect_to_scheme(options: &Tree, address: &str, is_permanent: bool) -> Case
     redirect(&format!("{scheme}://{{host}}{}{{uri}}", port.unwrap_or_default()), is_permanent)
 }
 
-/// Normalizes a reference to `NAME` for files or `NAME@docker` for labels. A reference without a provider
-/// inherits that of `user`.
+/// Normalizes the name of a middleware or service: `NAME` if a file defines it, and `NAME@docker` if labels
+/// do. A name without `@provider` inherits the provider of `user`, the router or chain that references it.
 fn qualified_name(name: &str, user: &str) -> String {
     let provider = user.find('@').filter(|_| !name.contains('@')).map_or("", |at| &user[at..]);
     name.trim_end_matches("@file").replace("@swarm", "@docker") + provider
@@ -216,7 +216,7 @@ impl<'a> TraefikTranslator<'a> {
         self.router_cases(name, &names, (router, is_tls), outcome)
     }
 
-    /// Applies a router's middlewares to `outcome`, and gives all resulting cases the router's name.
+    /// Applies a router's middlewares to `outcome`, and names all resulting routes after the router.
     fn router_cases(
         &mut self,
         name: &str,

@@ -66,7 +66,7 @@ pub enum Step {
 /// The definition of a Traefik middleware.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Middleware {
-    /// The name from which the names of its policy and budget are derived.
+    /// The middleware's name, after which the generated policy and rate limit are named.
     pub name: String,
     /// The middleware type, such as `basicauth`.
     pub kind: String,
@@ -90,8 +90,8 @@ pub fn translate_routers(routers: &[Router]) -> Translation {
                 Target::NotFound => always(Outcome::status(404)),
                 Target::Unavailable => always(Outcome::status(503)),
             };
-            // Do not record the router's index on a 404 outcome, so that the outcome equals gogate's default
-            // response and usually needs no route.
+            // Record which router produced each route. Skip routers that respond with 404, so that their
+            // routes equal gogate's default response and can usually be omitted.
             if router.target != Target::NotFound {
                 cases.iter_mut().for_each(|case| case.then.router = Some(index));
             }

@@ -124,8 +124,8 @@ fn translate_host_regexp(regex: &str, note: &Note) -> Condition {
     } else if let Some(names) = hosts(regex) {
         return Condition::any(&names, Condition::host);
     }
-    // If the unsupported expression ends with a literal domain, only the subdomains of that domain fail
-    // closed.
+    // The host regex is unsupported, so the requests that it might match get a 503. If it ends with a literal
+    // domain, limit that to the domain's subdomains.
     let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '.');
     let has_end = regex.ends_with('$') && !regex.contains('|');
     let end = regex.trim_end_matches('$').replace("\\.", ".");
