@@ -98,7 +98,7 @@ fn parse_port_number(text: &str, allow_port_zero: bool) -> Result<u16, Refusal> 
 }
 
 /// Parses a listen address, `IP:port`. Port 0 lets the system choose a port.
-pub fn listen(text: &str) -> Result<SocketAddr, Refusal> {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, Refusal> {
     let (host, port) = split_host_port(text, true)?;
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(address);
@@ -137,7 +137,7 @@ pub fn reach(text: &str) -> Result<String, Refusal> {
 }
 
 /// Validates a host name without a port and returns it in lower case.
-pub fn name(text: &str) -> Result<String, Refusal> {
+pub fn parse_host_name(text: &str) -> Result<String, Refusal> {
     let suggestion = || Some("write the name alone, as gogate.internal".to_owned());
     validate_host_name(text).map_err(|problem| (problem, suggestion()))?;
     Ok(text.to_ascii_lowercase())
@@ -163,7 +163,7 @@ fn validate_host_name(host: &str) -> Result<(), String> {
 }
 
 /// Parses a route's host, either an exact name or a wildcard such as `*.example.com`.
-pub fn host_pattern(text: &str) -> Result<HostPattern, Refusal> {
+pub fn parse_host_pattern(text: &str) -> Result<HostPattern, Refusal> {
     let host = text.to_ascii_lowercase();
     if host == "*" {
         return Err(("`*` is every host".into(), Some("leave `host` out".into())));
@@ -209,7 +209,7 @@ pub fn host_pattern(text: &str) -> Result<HostPattern, Refusal> {
 }
 
 /// An origin as browsers write it (RFC 6454, section 6.2): `https://app.example.com`, `https://*.example.com:8443`.
-pub fn origin(text: &str) -> Result<Origin, Refusal> {
+pub fn parse_cors_origin(text: &str) -> Result<Origin, Refusal> {
     let refuse = |suggestion: String| Err((format!("`{}` is not an origin", shown(text)), Some(suggestion)));
     let lower = text.to_ascii_lowercase();
     let Some((scheme, rest)) = lower.split_once("://") else {
@@ -235,7 +235,7 @@ pub fn origin(text: &str) -> Result<Origin, Refusal> {
     if !port_ok || !scheme_ok || scheme.is_empty() || host == "*" {
         return refuse("write one such as \"https://app.example.com\" or \"https://*.example.com\"".into());
     }
-    Ok(match host_pattern(host)? {
+    Ok(match parse_host_pattern(host)? {
         HostPattern::Wildcard(name) => Origin::Below {
             scheme: format!("{scheme}://"),
             suffix: port.map_or_else(|| format!(".{name}"), |port| format!(".{name}:{port}")),
@@ -246,7 +246,7 @@ pub fn origin(text: &str) -> Result<Origin, Refusal> {
 
 /// Checks that a route's path is normalized, percent-encoded and without a query, because requests are
 /// matched in that form.
-pub fn path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
+pub fn validate_route_path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
     let refuse = |problem: String, suggestion: String| Err((problem, Some(suggestion)));
     if !text.starts_with('/') {
         return refuse(
@@ -288,7 +288,7 @@ pub fn path(text: &str, allow_encoded_slash: bool) -> Result<(), Refusal> {
 }
 
 /// Parses a CIDR range such as `10.0.0.0/8`, or a single address.
-pub fn network(text: &str) -> Result<IpNetwork, Refusal> {
+pub fn parse_ip_network(text: &str) -> Result<IpNetwork, Refusal> {
     let refuse = || (format!("`{}` is not an IP address or a range such as 10.0.0.0/8", shown(text)), None);
     let (address, prefix) = match text.split_once('/') {
         Some((address, prefix)) => (address, Some(prefix)),

@@ -9,7 +9,7 @@ use super::{pem, problem::Refusal};
 
 /// A certificate that expires within this many days causes a warning. Automatic renewal replaces certificates
 /// before then.
-const WARNING_DAYS: i64 = 14;
+const EXPIRY_WARNING_DAYS: i64 = 14;
 
 /// A validated certificate chain and private key for a TLS listener.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl Certified {
             None => {}
         }
         let days = self.seconds_left() / 86_400;
-        if days < WARNING_DAYS {
+        if days < EXPIRY_WARNING_DAYS {
             return Some(format!("the certificate expires in {days} days: renew it"));
         }
         (!self.is_in_order).then(|| "the chain is not in order: some clients refuse it".into())

@@ -59,13 +59,13 @@ pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Probl
 pub fn files(text: &str) -> Vec<FileKey> {
     let report = Report::default();
     if let Ok(Some(root)) = yaml::parse(text) {
-        read_keys(&Field { node: &root, path: String::new(), report: &report });
+        read_document_sections(&Field { node: &root, path: String::new(), report: &report });
     }
     report.into_files()
 }
 
-fn read_keys(field: &Field<'_>) -> Option<Document> {
-    field.section(Document::keys()).and_then(|top| document::read(&top))
+fn read_document_sections(field: &Field<'_>) -> Option<Document> {
+    field.section(Document::keys()).and_then(|top| document::parse_sections(&top))
 }
 
 fn parse_and_validate(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
@@ -77,7 +77,7 @@ fn parse_and_validate(text: &str, report: Report) -> Result<(Document, Vec<Probl
 }
 
 /// Validates a parsed YAML tree, which may combine several source files.
-pub(super) fn tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
+pub(super) fn validate_yaml_tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
     read_tree(root, Report::default()).map(|(document, _)| document)
 }
 
@@ -92,8 +92,8 @@ fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
         field.problem_unless_stored(EMPTY_DOCUMENT_MESSAGE, example_suggestion());
     }
-    let document = read_keys(&field).unwrap_or_default();
-    redact::refuse_marks(root, &report);
+    let document = read_document_sections(&field).unwrap_or_default();
+    redact::reject_redaction_placeholders(root, &report);
     if report.is_empty() { Ok((document, report.into_warnings())) } else { Err(report.into_problems()) }
 }
 

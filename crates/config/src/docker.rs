@@ -5,7 +5,7 @@ use std::{fmt, path::PathBuf};
 use super::{
     address,
     field::Field,
-    kind::{BOOLEAN, NAME, accept, by, text_schema},
+    kind::{BOOLEAN, NAME, fn_parser, ok_or_report, text_schema},
     problem::shown,
     table::{open, section},
 };
@@ -17,13 +17,13 @@ section! {
     /// Settings for discovering containers from a Docker engine.
     pub struct DockerConfig {
         /// `unix://PATH`, or `tcp://HOST:PORT` of a socket proxy.
-        endpoint: DockerEndpoint = open(by(parse_docker_endpoint, text_schema)).or("unix:///var/run/docker.sock"),
+        endpoint: DockerEndpoint = open(fn_parser(parse_docker_endpoint, text_schema)).or("unix:///var/run/docker.sock"),
         /// Serves containers without the label `traefik.enable`, too.
         exposed_by_default: bool = open(BOOLEAN).or("true"),
         /// The network in which containers are reached, unless a label names another one.
         network: Option<String> = open(NAME),
         /// The matching rule for Traefik routers whose labels specify none, like Traefik's `defaultRule`.
-        default_rule: String = open(by(parse_default_rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
+        default_rule: String = open(fn_parser(parse_default_rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
     }
 }
 
@@ -50,7 +50,7 @@ fn parse_docker_endpoint(field: &Field<'_>) -> Option<DockerEndpoint> {
     match text.split_once("://") {
         Some(("unix", file)) if !file.is_empty() => Some(DockerEndpoint::Unix(file.into())),
         Some(("tcp" | "http", at)) => {
-            accept(field, address::reach(at.trim_end_matches('/'))).map(DockerEndpoint::Tcp)
+            ok_or_report(field, address::reach(at.trim_end_matches('/'))).map(DockerEndpoint::Tcp)
         }
         _ => {
             let suggestion = "write unix:///var/run/docker.sock, or tcp://HOST:PORT";

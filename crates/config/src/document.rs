@@ -36,11 +36,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     field::Section,
-    kind::{BOOLEAN, deferred, inner, list, named, validated},
+    kind::{BOOLEAN, deferred, list, map_by_name, nested_section, validated},
     table::{Map, Shorthand, Table, open, section},
 };
 use budget::BudgetKeys;
-use limits::limits;
+use limits::validate_limits;
 use listener::ListenerKeys;
 use policy::PolicyKeys;
 use route::RouteKeys;
@@ -87,23 +87,23 @@ section! {
     /// A gateway document.
     pub struct Document: Default => DocumentSpec {
         /// Where the gateway accepts connections; by default `web` at 127.0.0.1:8080.
-        listeners: BTreeMap<String, Listener> as Map<listener::ListenerSpec> = open(deferred(named(inner::<ListenerKeys>()))).or_empty(),
+        listeners: BTreeMap<String, Listener> as Map<listener::ListenerSpec> = open(deferred(map_by_name(nested_section::<ListenerKeys>()))).or_empty(),
         /// Certificates for listeners with `tls`.
-        certificates: BTreeMap<String, Certificate> as Map<tls::CertificateSpec> = open(deferred(named(inner::<CertificateKeys>()))).or_empty(),
+        certificates: BTreeMap<String, Certificate> as Map<tls::CertificateSpec> = open(deferred(map_by_name(nested_section::<CertificateKeys>()))).or_empty(),
         /// The upstream services that receive requests, by name.
         services: BTreeMap<String, Service> = open(service::SERVICES).or_empty(),
         /// Rules that match requests and choose an action. Among equally specific routes, the first wins.
-        routes: Vec<Route> as Vec<route::RouteSpec> = open(deferred(list("routes", inner::<RouteKeys>()))).or_empty(),
+        routes: Vec<Route> as Vec<route::RouteSpec> = open(deferred(list("routes", nested_section::<RouteKeys>()))).or_empty(),
         /// Named policies that routes apply to requests, such as authentication and header changes.
-        policies: BTreeMap<String, Policy> as Map<policy::PolicySpec> = open(deferred(named(inner::<PolicyKeys>()))).or_empty(),
+        policies: BTreeMap<String, Policy> as Map<policy::PolicySpec> = open(deferred(map_by_name(nested_section::<PolicyKeys>()))).or_empty(),
         /// Named rate limits and concurrency limits.
-        budgets: BTreeMap<String, Budget> as Map<budget::BudgetSpec> = open(deferred(named(inner::<BudgetKeys>()))).or_empty(),
+        budgets: BTreeMap<String, Budget> as Map<budget::BudgetSpec> = open(deferred(map_by_name(nested_section::<BudgetKeys>()))).or_empty(),
         /// Addresses of proxies whose `X-Forwarded-*` headers are trusted.
         trusted_proxies: Vec<TrustedProxy> as Vec<Shorthand<String, trusted_proxy::TrustedProxySpec>> = open(list("addresses and ranges", TRUSTED_PROXY)).or_empty(),
         /// Sends `Forwarded` (RFC 7239) to endpoints, in addition to `X-Forwarded-*`.
         forwarded: bool = open(BOOLEAN).or("false"),
         /// Limits on client requests and connections.
-        limits: Limits = open(validated(limits)).or_empty(),
+        limits: Limits = open(validated(validate_limits)).or_empty(),
     }
 }
 
@@ -129,29 +129,30 @@ fn set_default_probe_hosts(Document { services, routes, .. }: &mut Document) {
 
 /// Adds a generated service, such as `api[v2]`, for each filter on registered instances (`subset`) that a
 /// route uses. Generated services have no static endpoints.
-fn add_subsets(services: &mut BTreeMap<String, Service>, named: subset::SubsetCollector) {
+fn add_subset_services(services: &mut BTreeMap<String, Service>, named: subset::SubsetCollector) {
     for (name, subset) in named.subsets {
         let Some(declared) = services.get(declared_name(&name)) else { continue };
-        let subset = Some(subset.within(declared.subset.as_ref()));
+        let subset = Some(subset.intersect(declared.subset.as_ref()));
         services.insert(name, Service { subset, endpoints: Vec::new(), discover: None, ..declared.clone() });
     }
 }
 
 /// Parses the document's sections in dependency order, so that references can be checked.
-pub(super) fn read(top: &Section<'_>) -> Option<Document> {
+pub(super) fn parse_sections(top: &Section<'_>) -> Option<Document> {
     let mut document = Document::read(top)?;
-    document.budgets = budget::budgets(top);
-    let certificates = tls::certificates(top);
+    document.budgets = budget::parse_budgets(top);
+    let certificates = tls::parse_certificates(top);
     let (services, budgets) = (&document.services, &document.budgets);
-    document.listeners = listener::listeners(top, &certificates, services, budgets);
-    document.policies = policy::policies(top, services, budgets);
-    any_of::check(top, &document.policies);
-    route_policies::read_for_listeners(top, &mut document.listeners, &document.policies);
+    document.listeners = listener::parse_listeners(top, &certificates, services, budgets);
+    document.policies = policy::parse_policies(top, services, budgets);
+    any_of::validate_any_of_policies(top, &document.policies);
+    route_policies::parse_listener_policies(top, &mut document.listeners, &document.policies);
     let mut subsets = subset::SubsetCollector::default();
-    document.routes = route::routes(top, &document.listeners, services, &document.policies, &mut subsets);
-    identity::reserve_fields(&mut document.routes, &document.listeners, &document.policies);
+    document.routes =
+        route::parse_routes(top, &document.listeners, services, &document.policies, &mut subsets);
+    identity::reserve_identity_headers(&mut document.routes, &document.listeners, &document.policies);
     set_default_probe_hosts(&mut document);
-    add_subsets(&mut document.services, subsets);
+    add_subset_services(&mut document.services, subsets);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();
     hosts::add_certificates(top, &mut document.listeners, &document.routes, &mut document.certificates);

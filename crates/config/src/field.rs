@@ -107,7 +107,7 @@ impl<'a> Field<'a> {
             let is_value = matches!(self.node.value, Value::Scalar { .. }) && !self.is_null();
             let found = if is_value { "a single value".to_owned() } else { describe_value(self.node) };
             self.problem(
-                format!("expected a mapping with the keys {}, found {found}", listed(&names())),
+                format!("expected a mapping with the keys {}, found {found}", format_word_list(&names())),
                 None,
             );
             return None;
@@ -134,7 +134,7 @@ impl<'a> Field<'a> {
             let suggestion = match same.or_else(|| self.report.nearest(name, keys.iter().map(|key| key.name)))
             {
                 Some(key) => format!("did you mean `{key}`?"),
-                None => format!("the keys here are {}", listed(&names())),
+                None => format!("the keys here are {}", format_word_list(&names())),
             };
             self.report.add(place, &field.path, format!("unknown key `{}`", shown(name)), Some(suggestion));
         }
@@ -160,7 +160,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reads a mapping whose keys are user-defined names, and validates the names.
-    pub fn named(&self) -> Option<Vec<(&'a str, Field<'a>)>> {
+    pub fn named_entries(&self) -> Option<Vec<(&'a str, Field<'a>)>> {
         let pairs = self.pairs("a mapping from names")?;
         let mut named = Vec::with_capacity(pairs.len());
         for (name, place, field) in pairs {
@@ -176,7 +176,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reads a mapping with arbitrary string keys.
-    pub fn texts(&self, expected: impl Display) -> Option<Vec<(&'a str, Field<'a>)>> {
+    pub fn string_keyed_entries(&self, expected: impl Display) -> Option<Vec<(&'a str, Field<'a>)>> {
         let pairs = self.pairs(expected)?;
         Some(pairs.into_iter().map(|(name, _, field)| (name, field)).collect())
     }
@@ -263,7 +263,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reads a string that may be empty.
-    pub fn any_text(&self, expected: impl Display) -> Option<&'a str> {
+    pub fn possibly_empty_text(&self, expected: impl Display) -> Option<&'a str> {
         match &self.node.value {
             Value::Scalar { text, style } if text.is_empty() && *style != Style::Plain => Some(text),
             _ => self.text_as(expected),
@@ -316,7 +316,7 @@ impl<'a> Field<'a> {
 
     /// Reads one of `words` and returns its value. For an unknown word, suggests the result of `hint` or else
     /// the closest match.
-    pub fn word<T: Clone>(
+    pub fn keyword<T: Clone>(
         &self,
         words: &'static [(&'static str, T)],
         hint: impl Fn(&str) -> Option<&'static str>,
@@ -359,7 +359,8 @@ impl<'a> Field<'a> {
             }
         };
         if duration < from || duration > to {
-            let problem = format!("`{}` is not from {} to {}", shown(text), written(from), written(to));
+            let problem =
+                format!("`{}` is not from {} to {}", shown(text), format_duration(from), format_duration(to));
             self.problem(problem, None);
             return None;
         }
@@ -418,7 +419,7 @@ impl<'a> Section<'a> {
 
     /// Returns whether no problem has been reported since parsing of this section began.
     #[must_use]
-    pub fn is_good(&self) -> bool {
+    pub fn has_no_problems(&self) -> bool {
         self.field.report.len() == self.problems
     }
 
@@ -555,7 +556,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
 
 /// Formats a duration in the largest unit that represents it exactly.
 #[must_use]
-pub fn written(duration: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
     let units = [("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     match units.iter().find(|(_, unit_ms)| ms > 0 && ms.is_multiple_of(*unit_ms)) {
@@ -566,7 +567,7 @@ pub fn written(duration: Duration) -> String {
 
 /// Formats words as "`a`, `b` and `c`". Formatting is lazy, because the text is needed only for errors.
 #[must_use]
-pub fn listed<'a>(words: &'a [&'a str]) -> impl Display + 'a {
+pub fn format_word_list<'a>(words: &'a [&'a str]) -> impl Display + 'a {
     WordList { words, conjunction: "and" }
 }
 

@@ -20,10 +20,10 @@ const COMMAND_LINE_VARIABLES: &[&str] =
     &["GOGATE_ADMIN", "GOGATE_TOKEN", "GOGATE_CA", "GOGATE_CERT", "GOGATE_KEY", "GOGATE_CONFIG"];
 
 /// Selects an injected bug in builds with the `bugs` feature. Other builds reject the variable.
-const BUG_VARIABLE: &str = "GOGATE_BUG";
+const BUG_INJECTION_VARIABLE: &str = "GOGATE_BUG";
 
 /// The variable for the complete traces URL. `OTEL_EXPORTER_OTLP_ENDPOINT` is only a base URL.
-const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
+const TRACES_ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 
 /// An internal suffix that marks a trace collector's URL as complete, so that `/v1/traces` is not appended.
 const COMPLETE_URL_MARKER: &str = "#";
@@ -33,7 +33,7 @@ const TRACES_PATH: &str = "/v1/traces";
 /// The standard OpenTelemetry variables and the keys that they set. Later entries win.
 const OPENTELEMETRY_VARIABLES: &[(&str, &str)] = &[
     ("OTEL_EXPORTER_OTLP_ENDPOINT", "telemetry.otlp_endpoint"),
-    (TRACES_ENDPOINT, "telemetry.otlp_endpoint"),
+    (TRACES_ENDPOINT_VARIABLE, "telemetry.otlp_endpoint"),
     ("OTEL_EXPORTER_OTLP_PROTOCOL", "telemetry.otlp_protocol"),
     ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "telemetry.otlp_protocol"),
     ("OTEL_EXPORTER_OTLP_CERTIFICATE", "telemetry.ca_file"),
@@ -50,7 +50,7 @@ pub struct Collector {
 }
 
 /// A key of the node file that an environment variable or `--set` flag may override.
-pub struct Setting {
+pub struct OverridableKey {
     /// The key path, such as `cluster.peers`.
     pub path: String,
     /// Whether the value is a comma-separated list.
@@ -60,7 +60,7 @@ pub struct Setting {
 /// Settings from environment variables and flags, in increasing order of precedence.
 pub struct Overrides {
     /// The keys that may be overridden, in addition to `bind.<listener>`.
-    settings: Vec<Setting>,
+    settings: Vec<OverridableKey>,
     /// The overriding values by key path. They have no position in a file, so each node has line 0, and its
     /// column holds the one-based index of its variable or flag in `sources`.
     values: Vec<(String, Node)>,
@@ -71,18 +71,21 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    pub fn new(settings: Vec<Setting>) -> Self {
+    pub fn new(settings: Vec<OverridableKey>) -> Self {
         Self { settings, values: Vec::new(), sources: Vec::new(), problems: Vec::new(), ignored: Vec::new() }
     }
 
     /// Records an environment variable. Variables that do not belong to gogate are ignored.
-    pub fn variable(&mut self, name: &str, value: &str, file: Option<&Node>) {
+    pub fn add_environment_variable(&mut self, name: &str, value: &str, file: Option<&Node>) {
         let Some(rest) = name.strip_prefix("GOGATE_") else { return };
         // Treat an empty variable as unset, because Compose files and shells often produce them.
-        if value.is_empty() || COMMAND_LINE_VARIABLES.contains(&name) || is_service_link(rest, value) {
+        if value.is_empty()
+            || COMMAND_LINE_VARIABLES.contains(&name)
+            || is_container_link_variable(rest, value)
+        {
             return;
         }
-        if cfg!(feature = "bugs") && name == BUG_VARIABLE {
+        if cfg!(feature = "bugs") && name == BUG_INJECTION_VARIABLE {
             return;
         }
         if let Some(setting) =
@@ -112,7 +115,7 @@ impl Overrides {
 
     /// Records the standard OpenTelemetry variables. Call this before adding gogate's own variables, which
     /// take precedence. Unsupported values are not errors, because they may be meant for other programs.
-    pub fn opentelemetry(&mut self, environment: &BTreeMap<String, String>) {
+    pub fn add_opentelemetry_variables(&mut self, environment: &BTreeMap<String, String>) {
         let get = |name: &str| environment.get(name).map_or("", String::as_str);
         if get("OTEL_SDK_DISABLED").eq_ignore_ascii_case("true") || get("OTEL_TRACES_EXPORTER") == "none" {
             return;
@@ -121,11 +124,13 @@ impl Overrides {
             if get(name).is_empty() {
                 continue;
             }
-            let is_whole = *name == TRACES_ENDPOINT && get(name).contains("://");
+            let is_whole = *name == TRACES_ENDPOINT_VARIABLE && get(name).contains("://");
             let value = &format!("{}{}", get(name), if is_whole { COMPLETE_URL_MARKER } else { "" });
             let is_protocol = || OtlpProtocol::WORDS.iter().any(|(word, _)| *word == value);
             let problem = match *path {
-                "telemetry.otlp_endpoint" => collector(value).err().map(|(problem, _)| problem),
+                "telemetry.otlp_endpoint" => {
+                    parse_collector_endpoint(value).err().map(|(problem, _)| problem)
+                }
                 "telemetry.otlp_protocol" if !is_protocol() => Some(unsupported_value_message(value)),
                 _ => None,
             };
@@ -155,7 +160,7 @@ impl Overrides {
     }
 
     /// Returns whether the value at `path` came from an `OTEL_*` variable.
-    pub fn is_standard(&self, tree: &Node, path: &str) -> bool {
+    pub fn is_from_otel_variable(&self, tree: &Node, path: &str) -> bool {
         let found = path.split('.').try_fold(tree, |node, key| child(node, key));
         let source = found.filter(|node| node.place.line == 0).and_then(|node| {
             let index = node.place.column.checked_sub(1)?;
@@ -165,7 +170,7 @@ impl Overrides {
     }
 
     /// Records the `key=value` argument of a `--set` flag.
-    pub fn flag(&mut self, assignment: &str) {
+    pub fn add_set_flag(&mut self, assignment: &str) {
         let source = format!("--set {}", shown(assignment));
         let Some((path, value)) = assignment.split_once('=') else {
             return self.report_invalid_override(
@@ -186,9 +191,9 @@ impl Overrides {
     }
 
     /// Writes the values from environment variables and flags into the node file's YAML tree.
-    pub fn fill(&mut self, tree: &mut Node) {
+    pub fn apply_to_tree(&mut self, tree: &mut Node) {
         for (path, node) in std::mem::take(&mut self.values) {
-            insert(tree, &path, node);
+            insert_at_key_path(tree, &path, node);
         }
     }
 
@@ -219,7 +224,7 @@ impl Overrides {
     }
 
     /// Sets a problem's `source` to the variable or flag that supplied the value.
-    pub fn name_source(&self, problem: &mut Problem) {
+    pub fn set_problem_source(&self, problem: &mut Problem) {
         if problem.line == 0 && problem.column > 0 {
             problem.source = self.sources.get(problem.column - 1).cloned();
             problem.column = 0;
@@ -229,7 +234,7 @@ impl Overrides {
 
 /// Parses an OTLP endpoint, or returns an error message and a suggestion. `/v1/traces` is appended to a URL
 /// that has another path, unless the URL ends with [`COMPLETE_URL_MARKER`].
-pub fn collector(text: &str) -> Result<Collector, (String, String)> {
+pub fn parse_collector_endpoint(text: &str) -> Result<Collector, (String, String)> {
     let address = if text.contains("://") { None } else { address::reach(text).ok() };
     if let Some(url) = address.and_then(|address| format!("http://{address}").parse().ok()) {
         return Ok(Collector { url, is_address: true });
@@ -290,7 +295,7 @@ fn resolve_bind_listener_name(name: &str, file: Option<&Node>) -> String {
 /// Recognizes variables injected for a service or container named `gogate`. Kubernetes sets names such as
 /// `GOGATE_PORT` and `GOGATE_SERVICE_HOST`. Docker links also set `GOGATE_NAME=/this/gogate` and
 /// `GOGATE_ENV_*`.
-fn is_service_link(rest: &str, value: &str) -> bool {
+fn is_container_link_variable(rest: &str, value: &str) -> bool {
     if rest.starts_with("BIND_") {
         return false;
     }
@@ -310,7 +315,7 @@ fn is_service_link(rest: &str, value: &str) -> bool {
         })
 }
 
-pub fn map(place: Place) -> Node {
+pub fn empty_mapping(place: Place) -> Node {
     Node { place, value: Value::Map(Vec::new()) }
 }
 
@@ -322,7 +327,7 @@ pub fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
 }
 
 /// Sets the value at a key path, creating missing sections.
-fn insert(tree: &mut Node, path: &str, node: Node) {
+fn insert_at_key_path(tree: &mut Node, path: &str, node: Node) {
     // Replace a null section with a mapping. Any other non-mapping is left for validation to report.
     if is_null(tree) {
         tree.value = Value::Map(Vec::new());
@@ -338,13 +343,13 @@ fn insert(tree: &mut Node, path: &str, node: Node) {
         Some(index) => index,
         None => {
             let value = Value::Scalar { text: key.to_owned(), style: Style::Quoted };
-            pairs.push((Node { place: node.place, value }, map(node.place)));
+            pairs.push((Node { place: node.place, value }, empty_mapping(node.place)));
             pairs.len() - 1
         }
     };
     match rest {
         Some(rest) if key == "bind" => insert_leaf(&mut pairs[index].1, rest, node),
-        Some(rest) => insert(&mut pairs[index].1, rest, node),
+        Some(rest) => insert_at_key_path(&mut pairs[index].1, rest, node),
         None => {
             pairs[index].0.place = node.place;
             pairs[index].1 = node;

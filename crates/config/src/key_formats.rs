@@ -83,8 +83,8 @@ pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<()
     if format < FIRST_RELEASED_FORMAT {
         return Ok(());
     }
-    let used = newer_keys(document, format);
-    let accepted = if used.is_empty() { BTreeSet::new() } else { newer_keys(current, format) };
+    let used = keys_newer_than_format(document, format);
+    let accepted = if used.is_empty() { BTreeSet::new() } else { keys_newer_than_format(current, format) };
     let Some((key, since)) = used.difference(&accepted).next() else { return Ok(()) };
     Err(format!(
         "`{key}` requires the storage format {since}, and the cluster uses format {format}: upgrade every node and run \
@@ -94,7 +94,7 @@ pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<()
 
 /// Returns the configuration keys in `text` that need a newer storage format than `format`, each with the
 /// version that it needs.
-fn newer_keys(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
+fn keys_newer_than_format(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
     let newer = KEYS_ADDED_BY_FORMAT.iter().filter(|(since, _)| *since > format);
     let mut keys: BTreeSet<_> =
         newer.flat_map(|(since, keys)| keys.iter().map(|key| (*key, *since))).collect();
@@ -144,7 +144,7 @@ mod tests {
         }
     }
 
-    fn keys_of(schema: &Json) -> BTreeSet<String> {
+    fn schema_key_paths(schema: &Json) -> BTreeSet<String> {
         let mut keys = BTreeSet::new();
         collect_keys(schema, schema, &[], &mut keys);
         keys
@@ -152,12 +152,12 @@ mod tests {
 
     #[test]
     fn every_key_that_a_release_lacks_is_refused_in_its_format() {
-        let all = keys_of(&crate::check::schema());
+        let all = schema_key_paths(&crate::check::schema());
         for (format, schema) in [
             (5, include_str!("../../../tests/data/released/0.2.0/schema.json")),
             (6, include_str!("../../../tests/data/released/0.3.0/schema.json")),
         ] {
-            let released = keys_of(&serde_json::from_str(schema).unwrap());
+            let released = schema_key_paths(&serde_json::from_str(schema).unwrap());
             // Skip `certificates.*.acme`, which the JSON Schema of release 0.2.0 lists although that release
             // rejects the key.
             for key in all.iter().filter(|key| *key != "certificates.*.acme") {

@@ -30,7 +30,7 @@ pub trait Table: Sized {
 
     /// Returns the section with all keys at their defaults.
     fn empty() -> Self {
-        let (node, report) = (scalar(""), Report::default());
+        let (node, report) = (scalar_node(""), Report::default());
         let field = Field { node: &node, path: String::new(), report: &report };
         Self::read(&Section::empty(field)).expect("a section with a default has no key that is required")
     }
@@ -38,10 +38,13 @@ pub trait Table: Sized {
     /// Returns the section's JSON Schema.
     fn schema() -> Value {
         let property = |key: &Key| {
-            let mut value = if key.is_required { key.schema.clone() } else { or_null(key.schema.clone()) };
+            let mut value =
+                if key.is_required { key.schema.clone() } else { nullable_schema(key.schema.clone()) };
             if let Value::Object(value) = &mut value {
                 value.insert("description".into(), key.about.as_str().into());
-                value.extend(key.default.map(|text| ("default".to_owned(), merge::plain(text))));
+                value.extend(
+                    key.default.map(|text| ("default".to_owned(), merge::plain_scalar_to_json(text))),
+                );
             }
             (key.name.to_owned(), value)
         };
@@ -57,18 +60,18 @@ pub trait Table: Sized {
 }
 
 /// Describes the values that a parser accepts, independently of its output type.
-pub trait Shape {
+pub trait ValueSchema {
     /// Returns the JSON Schema of the accepted values.
     fn schema(&self) -> Value;
 
     /// Returns the keys of nested sections, if any.
-    fn inside(&self) -> Option<NestedKeys> {
+    fn nested_keys(&self) -> Option<NestedKeys> {
         None
     }
 }
 
 /// A parser from a YAML value to `T`.
-pub trait Kind<T>: Shape {
+pub trait ValueParser<T>: ValueSchema {
     /// Parses the value, or reports a problem and returns `None`.
     fn read(&self, field: &Field<'_>) -> Option<T>;
 }
@@ -80,17 +83,17 @@ pub trait Kind<T>: Shape {
 pub struct IntegerRange(u64, u64);
 
 /// Creates a parser for integers from `from` to `to`, inclusive.
-pub const fn whole(from: u64, to: u64) -> IntegerRange {
+pub const fn integer_range(from: u64, to: u64) -> IntegerRange {
     IntegerRange(from, to)
 }
 
-impl Shape for IntegerRange {
+impl ValueSchema for IntegerRange {
     fn schema(&self) -> Value {
         json!({ "type": "integer", "minimum": self.0, "maximum": self.1 })
     }
 }
 
-impl<T: TryFrom<u64>> Kind<T> for IntegerRange {
+impl<T: TryFrom<u64>> ValueParser<T> for IntegerRange {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         field.integer(self.0, self.1).and_then(|number| T::try_from(number).ok())
     }
@@ -98,21 +101,21 @@ impl<T: TryFrom<u64>> Kind<T> for IntegerRange {
 
 /// Parses a byte size in an inclusive range.
 #[derive(Clone, Copy)]
-pub struct Size(u64, u64);
+pub struct SizeRange(u64, u64);
 
 /// Accepts sizes such as `512` or `32KiB`, between `from` and `to` bytes.
-pub const fn size(from: u64, to: u64) -> Size {
-    Size(from, to)
+pub const fn size_range(from: u64, to: u64) -> SizeRange {
+    SizeRange(from, to)
 }
 
-impl Shape for Size {
+impl ValueSchema for SizeRange {
     fn schema(&self) -> Value {
         let pattern = r"^\s*[0-9]+\s*(B|[kK]B|[MG]B|[KMG]iB)?\s*$";
         json!({ "type": ["integer", "string"], "minimum": self.0, "maximum": self.1, "pattern": pattern })
     }
 }
 
-impl<T: TryFrom<u64>> Kind<T> for Size {
+impl<T: TryFrom<u64>> ValueParser<T> for SizeRange {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         field.size(self.0, self.1).and_then(|size| T::try_from(size).ok())
     }
@@ -120,26 +123,26 @@ impl<T: TryFrom<u64>> Kind<T> for Size {
 
 /// Parses a duration in an inclusive range.
 #[derive(Clone, Copy)]
-pub struct Time(Duration, Duration);
+pub struct DurationRange(Duration, Duration);
 
 /// Accepts durations such as `250ms` or `5s`, between `from` and `to`.
-pub const fn time(from: Duration, to: Duration) -> Time {
-    Time(from, to)
+pub const fn duration_range(from: Duration, to: Duration) -> DurationRange {
+    DurationRange(from, to)
 }
 
 /// The upper bound of most configurable durations.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Parses a timeout. Zero is rejected, because it would fail every request.
-pub const TIMEOUT: Time = time(Duration::from_millis(1), DAY);
+pub const TIMEOUT: DurationRange = duration_range(Duration::from_millis(1), DAY);
 
-impl Shape for Time {
+impl ValueSchema for DurationRange {
     fn schema(&self) -> Value {
         json!({ "type": "string", "pattern": r"^\s*([0-9]+(\.[0-9]{1,9})?\s*(ms|s|m|h))+\s*$" })
     }
 }
 
-impl Kind<Duration> for Time {
+impl ValueParser<Duration> for DurationRange {
     fn read(&self, field: &Field<'_>) -> Option<Duration> {
         field.duration(self.0, self.1)
     }
@@ -147,36 +150,36 @@ impl Kind<Duration> for Time {
 
 /// Parses a keyword from a fixed set into its associated value.
 #[derive(Clone, Copy)]
-pub struct Words<T: 'static> {
+pub struct KeywordParser<T: 'static> {
     words: &'static [(&'static str, T)],
     hint: fn(&str) -> Option<&'static str>,
 }
 
-pub const fn words<T>(words: &'static [(&'static str, T)]) -> Words<T> {
-    Words { words, hint: |_| None }
+pub const fn keywords<T>(words: &'static [(&'static str, T)]) -> KeywordParser<T> {
+    KeywordParser { words, hint: |_| None }
 }
 
-impl<T> Words<T> {
+impl<T> KeywordParser<T> {
     /// Sets a callback that suggests a fix for an unknown keyword, in place of the keyword with the closest
     /// spelling.
-    pub const fn or_hint(self, hint: fn(&str) -> Option<&'static str>) -> Self {
+    pub const fn with_hint(self, hint: fn(&str) -> Option<&'static str>) -> Self {
         Self { words: self.words, hint }
     }
 }
 
-impl<T> Shape for Words<T> {
+impl<T> ValueSchema for KeywordParser<T> {
     fn schema(&self) -> Value {
         // Accept numeric keywords such as `502` both as strings and as numbers.
-        let written = |(word, _): &(&str, T)| [Value::from(*word), merge::plain(word)];
+        let written = |(word, _): &(&str, T)| [Value::from(*word), merge::plain_scalar_to_json(word)];
         let mut words: Vec<Value> = self.words.iter().flat_map(written).collect();
         words.dedup();
         json!({ "enum": words })
     }
 }
 
-impl<T: Clone> Kind<T> for Words<T> {
+impl<T: Clone> ValueParser<T> for KeywordParser<T> {
     fn read(&self, field: &Field<'_>) -> Option<T> {
-        field.word(self.words, self.hint)
+        field.keyword(self.words, self.hint)
     }
 }
 
@@ -189,57 +192,62 @@ pub struct FnParser<T> {
     inside: Option<fn() -> NestedKeys>,
 }
 
-pub const fn by<T>(read: fn(&Field<'_>) -> Option<T>, schema: fn() -> Value) -> FnParser<T> {
+pub const fn fn_parser<T>(read: fn(&Field<'_>) -> Option<T>, schema: fn() -> Value) -> FnParser<T> {
     FnParser { read, schema, inside: None }
 }
 
 impl<T> FnParser<T> {
     /// Declares that the parsed value may contain configuration sections of type `S`, so that secret
     /// redaction knows their keys.
-    pub const fn or_section<S: Table>(self) -> Self {
+    pub const fn with_nested_section<S: Table>(self) -> Self {
         Self { inside: Some(|| NestedKeys::Section(S::keys())), ..self }
     }
 
     /// Declares that the parsed value maps names to configuration sections of type `S`, so that secret
     /// redaction knows their keys.
-    pub const fn or_named<S: Table>(self) -> Self {
+    pub const fn with_named_sections<S: Table>(self) -> Self {
         Self { inside: Some(|| NestedKeys::Named(S::keys())), ..self }
     }
 }
 
-impl<T> Shape for FnParser<T> {
+impl<T> ValueSchema for FnParser<T> {
     fn schema(&self) -> Value {
         (self.schema)()
     }
 
-    fn inside(&self) -> Option<NestedKeys> {
+    fn nested_keys(&self) -> Option<NestedKeys> {
         self.inside.map(|inside| inside())
     }
 }
 
-impl<T> Kind<T> for FnParser<T> {
+impl<T> ValueParser<T> for FnParser<T> {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         (self.read)(field)
     }
 }
 
-pub const BOOLEAN: FnParser<bool> = by(|field| field.boolean(), || json!({ "type": "boolean" }));
+pub const BOOLEAN: FnParser<bool> = fn_parser(|field| field.boolean(), || json!({ "type": "boolean" }));
 
 /// Parses a user-defined name.
-pub const NAME: FnParser<String> = by(|field| field.name().map(str::to_owned), name_schema);
+pub const NAME: FnParser<String> = fn_parser(|field| field.name().map(str::to_owned), name_schema);
 
 /// Parses a file path, and adds it to the list of files that the configuration references.
-pub const FILE: FnParser<PathBuf> = by(parse_file_path, text_schema);
+pub const FILE: FnParser<PathBuf> = fn_parser(parse_file_path, text_schema);
 
 /// Parses a `host:port` to connect to.
-pub const ADDRESS: FnParser<String> = by(
-    |field| accept(field, address::reach(field.scalar_as("an address such as 10.0.0.1:9000")?)),
+pub const ADDRESS: FnParser<String> = fn_parser(
+    |field| ok_or_report(field, address::reach(field.scalar_as("an address such as 10.0.0.1:9000")?)),
     address_schema,
 );
 
 /// Parses an `IP:port` to listen on.
-pub const LISTEN: FnParser<SocketAddr> = by(
-    |field| accept(field, address::listen(field.scalar_as("an address such as 0.0.0.0:8080")?)),
+pub const LISTEN: FnParser<SocketAddr> = fn_parser(
+    |field| {
+        ok_or_report(
+            field,
+            address::parse_listen_address(field.scalar_as("an address such as 0.0.0.0:8080")?),
+        )
+    },
     address_schema,
 );
 
@@ -254,7 +262,7 @@ fn parse_file_path(field: &Field<'_>) -> Option<PathBuf> {
 }
 
 /// Converts a result to an `Option`, reporting an error at `field`.
-pub fn accept<T>(field: &Field<'_>, result: Result<T, Refusal>) -> Option<T> {
+pub fn ok_or_report<T>(field: &Field<'_>, result: Result<T, Refusal>) -> Option<T> {
     result.map_err(|(problem, suggestion)| field.problem(problem, suggestion)).ok()
 }
 
@@ -297,7 +305,7 @@ impl<K> List<K> {
     }
 }
 
-impl<K: Shape> Shape for List<K> {
+impl<K: ValueSchema> ValueSchema for List<K> {
     fn schema(&self) -> Value {
         let mut schema = json!({ "type": "array", "items": self.item.schema() });
         if self.empty.is_some() {
@@ -306,12 +314,12 @@ impl<K: Shape> Shape for List<K> {
         schema
     }
 
-    fn inside(&self) -> Option<NestedKeys> {
-        self.item.inside()
+    fn nested_keys(&self) -> Option<NestedKeys> {
+        self.item.nested_keys()
     }
 }
 
-impl<T: PartialEq, K: Kind<T>> Kind<Vec<T>> for List<K> {
+impl<T: PartialEq, K: ValueParser<T>> ValueParser<Vec<T>> for List<K> {
     fn read(&self, field: &Field<'_>) -> Option<Vec<T>> {
         let items = self.items(field)?;
         let mut values = Vec::with_capacity(items.len());
@@ -329,29 +337,29 @@ impl<T: PartialEq, K: Kind<T>> Kind<Vec<T>> for List<K> {
 }
 
 #[derive(Clone, Copy)]
-pub struct Named<K>(K);
+pub struct NamedMapParser<K>(K);
 
 /// Creates a parser for a mapping with user-defined names as keys.
-pub const fn named<K>(kind: K) -> Named<K> {
-    Named(kind)
+pub const fn map_by_name<K>(kind: K) -> NamedMapParser<K> {
+    NamedMapParser(kind)
 }
 
-impl<K: Shape> Shape for Named<K> {
+impl<K: ValueSchema> ValueSchema for NamedMapParser<K> {
     fn schema(&self) -> Value {
-        named_schema(&self.0.schema())
+        map_by_name_schema(&self.0.schema())
     }
 
-    fn inside(&self) -> Option<NestedKeys> {
-        match self.0.inside() {
+    fn nested_keys(&self) -> Option<NestedKeys> {
+        match self.0.nested_keys() {
             Some(NestedKeys::Section(keys)) => Some(NestedKeys::Named(keys)),
             other => other,
         }
     }
 }
 
-impl<T, K: Kind<T>> Kind<BTreeMap<String, T>> for Named<K> {
+impl<T, K: ValueParser<T>> ValueParser<BTreeMap<String, T>> for NamedMapParser<K> {
     fn read(&self, field: &Field<'_>) -> Option<BTreeMap<String, T>> {
-        let values = field.named()?.into_iter();
+        let values = field.named_entries()?.into_iter();
         Some(values.filter_map(|(name, field)| Some((name.to_owned(), self.0.read(&field)?))).collect())
     }
 }
@@ -360,7 +368,7 @@ impl<T, K: Kind<T>> Kind<BTreeMap<String, T>> for Named<K> {
 pub struct NestedSection<S, T>(fn(S, &Section<'_>) -> Option<T>, PhantomData<S>);
 
 /// Creates a parser for a nested section that needs no further validation.
-pub const fn inner<S: Table>() -> NestedSection<S, S> {
+pub const fn nested_section<S: Table>() -> NestedSection<S, S> {
     validated(|section, _| Some(section))
 }
 
@@ -369,17 +377,17 @@ pub const fn validated<S: Table, T>(validate: fn(S, &Section<'_>) -> Option<T>) 
     NestedSection(validate, PhantomData)
 }
 
-impl<S: Table, T> Shape for NestedSection<S, T> {
+impl<S: Table, T> ValueSchema for NestedSection<S, T> {
     fn schema(&self) -> Value {
         S::schema()
     }
 
-    fn inside(&self) -> Option<NestedKeys> {
+    fn nested_keys(&self) -> Option<NestedKeys> {
         Some(NestedKeys::Section(S::keys()))
     }
 }
 
-impl<S: Table, T> Kind<T> for NestedSection<S, T> {
+impl<S: Table, T> ValueParser<T> for NestedSection<S, T> {
     fn read(&self, field: &Field<'_>) -> Option<T> {
         let section = field.section(S::keys())?;
         (self.0)(S::read(&section)?, &section)
@@ -387,32 +395,32 @@ impl<S: Table, T> Kind<T> for NestedSection<S, T> {
 }
 
 /// A placeholder parser for a value that refers to other sections.
-pub struct Deferred<K>(K);
+pub struct DeferredParser<K>(K);
 
 /// Provides the schema of `kind` but yields a default value. The real value is parsed later, once the
 /// sections that it refers to are known.
-pub const fn deferred<K>(kind: K) -> Deferred<K> {
-    Deferred(kind)
+pub const fn deferred<K>(kind: K) -> DeferredParser<K> {
+    DeferredParser(kind)
 }
 
-impl<K: Shape> Shape for Deferred<K> {
+impl<K: ValueSchema> ValueSchema for DeferredParser<K> {
     fn schema(&self) -> Value {
         self.0.schema()
     }
 
-    fn inside(&self) -> Option<NestedKeys> {
-        self.0.inside()
+    fn nested_keys(&self) -> Option<NestedKeys> {
+        self.0.nested_keys()
     }
 }
 
-impl<T: Default, K: Shape> Kind<T> for Deferred<K> {
+impl<T: Default, K: ValueSchema> ValueParser<T> for DeferredParser<K> {
     fn read(&self, _: &Field<'_>) -> Option<T> {
         Some(T::default())
     }
 }
 
 /// Creates a scalar node without a source position.
-pub fn scalar(text: &str) -> Node {
+pub fn scalar_node(text: &str) -> Node {
     Node {
         place: Place::default(),
         value: yaml::Value::Scalar { text: text.to_owned(), style: Style::Given },
@@ -422,18 +430,18 @@ pub fn scalar(text: &str) -> Node {
 // === JSON Schema helpers ===
 
 /// Extends a schema to accept null, which is equivalent to omitting the key.
-pub fn or_null(mut value: Value) -> Value {
+pub fn nullable_schema(mut value: Value) -> Value {
     if let Some(words) = value.get_mut("enum").and_then(Value::as_array_mut) {
         words.push(Value::Null);
     } else if value.is_object() && value["type"] != "null" {
-        value = either(value, json!({ "type": "null" }));
+        value = union_schema(value, json!({ "type": "null" }));
     }
     value
 }
 
 /// Returns the union of two schemas of different types. Their keywords can be merged, because each keyword
 /// applies to only one type.
-pub fn either(one: Value, other: Value) -> Value {
+pub fn union_schema(one: Value, other: Value) -> Value {
     let (Value::Object(mut both), Value::Object(other)) = (one, other) else { return Value::Bool(true) };
     let types = [both.remove("type"), other.get("type").cloned()].into_iter().flatten();
     let types: Vec<Value> =
@@ -449,7 +457,7 @@ pub fn name_schema() -> Value {
 }
 
 /// The schema of a mapping with user-defined names as keys.
-pub fn named_schema(value: &Value) -> Value {
+pub fn map_by_name_schema(value: &Value) -> Value {
     json!({ "type": "object", "propertyNames": name_schema(), "additionalProperties": value })
 }
 
@@ -459,12 +467,12 @@ pub fn text_schema() -> Value {
 }
 
 /// The schema of a non-blank scalar, including numbers and booleans.
-pub fn any_text_schema() -> Value {
+pub fn scalar_schema() -> Value {
     json!({ "type": ["string", "number", "boolean"], "pattern": r"\S" })
 }
 
 /// The schema of a mapping from strings to strings.
-pub fn texts_schema() -> Value {
+pub fn string_map_schema() -> Value {
     json!({ "type": "object", "additionalProperties": text_schema() })
 }
 

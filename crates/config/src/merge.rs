@@ -15,7 +15,7 @@ use super::{
 /// # Errors
 /// When `content` cannot be read; the problem names the line.
 pub fn merge(content: &str, patch: &Value) -> Result<String, Problem> {
-    let mut document = yaml::parse(content)?.map_or(Value::Null, |root| json(&root));
+    let mut document = yaml::parse(content)?.map_or(Value::Null, |root| yaml_to_json(&root));
     merge_value(&mut document, patch);
     Ok(format!("{document:#}\n"))
 }
@@ -40,17 +40,19 @@ fn merge_value(target: &mut Value, patch: &Value) {
 }
 
 /// Converts a YAML tree to a JSON value, whose equality ignores key order.
-pub(super) fn json(node: &Node) -> Value {
+pub(super) fn yaml_to_json(node: &Node) -> Value {
     match &node.value {
-        yaml::Value::Scalar { text, style: Style::Plain } => plain(text),
+        yaml::Value::Scalar { text, style: Style::Plain } => plain_scalar_to_json(text),
         yaml::Value::Scalar { text, style: Style::Quoted | Style::Given } => Value::String(text.clone()),
-        yaml::Value::List(items) => Value::Array(items.iter().map(json).collect()),
+        yaml::Value::List(items) => Value::Array(items.iter().map(yaml_to_json).collect()),
         yaml::Value::Map(pairs) => {
             let pairs = pairs.iter().map(|(key, value)| match &key.value {
-                yaml::Value::Scalar { text, .. } => (text.clone(), json(value)),
+                yaml::Value::Scalar { text, .. } => (text.clone(), yaml_to_json(value)),
                 // Use the JSON text of a list or mapping as the key. Such keys occur only in invalid
                 // documents.
-                yaml::Value::List(_) | yaml::Value::Map(_) => (json(key).to_string(), json(value)),
+                yaml::Value::List(_) | yaml::Value::Map(_) => {
+                    (yaml_to_json(key).to_string(), yaml_to_json(value))
+                }
             });
             Value::Object(pairs.collect())
         }
@@ -58,7 +60,7 @@ pub(super) fn json(node: &Node) -> Value {
 }
 
 /// Converts an unquoted scalar to JSON. It becomes a number only if that preserves its exact text.
-pub fn plain(text: &str) -> Value {
+pub fn plain_scalar_to_json(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "true" | "True" | "TRUE" => Value::Bool(true),

@@ -61,7 +61,7 @@ struct ReadPermit;
 /// Returns the metadata used to detect changes to a file, or `None` if the metadata cannot be read.
 #[must_use]
 pub fn stamp(path: &Path) -> Option<Stamp> {
-    fs::metadata(path).ok().as_ref().map(stamp_of)
+    fs::metadata(path).ok().as_ref().map(stamp_from_metadata)
 }
 
 /// Reads a text file and strips its byte-order mark. Also returns the file's metadata from before the read,
@@ -70,7 +70,7 @@ pub fn stamp(path: &Path) -> Option<Stamp> {
 /// # Errors
 /// Fails if the file is not a regular UTF-8 file, exceeds `bytes_max`, or cannot be read in time.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
-    let permit = ReadPermit::begin()?;
+    let permit = ReadPermit::acquire()?;
     let (sender, receiver) = sync_channel(1);
     let path = path.to_owned();
     thread::Builder::new().name("named-file".to_owned()).spawn(move || {
@@ -99,7 +99,7 @@ fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)>
     }
     let text = saved_text::decode(&bytes)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
-    Ok((saved_text::with_line_ends(text), stamp_of(&data)))
+    Ok((saved_text::with_line_ends(text), stamp_from_metadata(&data)))
 }
 
 fn require_regular_file(data: &Metadata) -> io::Result<()> {
@@ -109,7 +109,7 @@ fn require_regular_file(data: &Metadata) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"))
 }
 
-fn stamp_of(data: &Metadata) -> Stamp {
+fn stamp_from_metadata(data: &Metadata) -> Stamp {
     Stamp {
         inode: data.ino(),
         modified: (data.mtime(), data.mtime_nsec()),
@@ -141,7 +141,7 @@ impl Changing {
 
 impl ReadPermit {
     /// Waits for a permit, because many simultaneous file changes can briefly exhaust the limit.
-    fn begin() -> io::Result<Self> {
+    fn acquire() -> io::Result<Self> {
         let mut reads = READS_IN_PROGRESS.lock();
         READ_ENDED.wait_while_for(&mut reads, |reads| *reads >= CONCURRENT_READS_MAX, READ_TIMEOUT);
         if *reads >= CONCURRENT_READS_MAX {

@@ -8,11 +8,11 @@ mod keys;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::Path};
 
-use self::keys::{Cluster, LogFormat, settings};
+use self::keys::{Cluster, LogFormat, overridable_keys};
 use super::{
     document::Document,
     field::{Field, is_null},
-    given::{Overrides, child, map},
+    given::{Overrides, child, empty_mapping},
     key::Key,
     node::{ClusterConfig, LogConfig, NodeConfig, OtlpProtocol, Role, SecretsConfig, TracesConfig},
     problem::{Place, Problem, Report},
@@ -40,24 +40,25 @@ pub fn load(
     if let Some(problem) = root.as_ref().and_then(wrong_file_type_problem) {
         return Err(vec![problem]);
     }
-    let mut given = Overrides::new(settings());
+    let mut given = Overrides::new(overridable_keys());
     let environment: BTreeMap<String, String> = environment.into_iter().collect();
-    given.opentelemetry(&environment);
+    given.add_opentelemetry_variables(&environment);
     for (name, value) in &environment {
-        given.variable(name, value, root.as_ref());
+        given.add_environment_variable(name, value, root.as_ref());
     }
     for assignment in set {
-        given.flag(assignment);
+        given.add_set_flag(assignment);
     }
-    let tree = root.get_or_insert_with(|| map(Place::default()));
-    given.fill(tree);
+    let tree = root.get_or_insert_with(|| empty_mapping(Place::default()));
+    given.apply_to_tree(tree);
     let report = Report::default();
     let node = resolve_node_config(tree, &report, insecure);
-    let is_standard =
-        ["otlp_endpoint", "ca_file"].iter().any(|key| given.is_standard(tree, &format!("telemetry.{key}")));
+    let is_standard = ["otlp_endpoint", "ca_file"]
+        .iter()
+        .any(|key| given.is_from_otel_variable(tree, &format!("telemetry.{key}")));
     let mut problems = report.into_problems();
     for problem in &mut problems {
-        given.name_source(problem);
+        given.set_problem_source(problem);
     }
     let (refused, ignored_variables) = given.into_problems();
     problems.extend(refused);
@@ -77,7 +78,7 @@ pub fn load(
 /// Returns all problems, in source order.
 pub fn check(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
-    let root = root.filter(|root| !is_null(root)).unwrap_or_else(|| map(Place::default()));
+    let root = root.filter(|root| !is_null(root)).unwrap_or_else(|| empty_mapping(Place::default()));
     let report = Report::default();
     let node = resolve_node_config(&root, &report, true);
     let Some(node) = node.filter(|_| report.is_empty()) else { return Err(report.into_problems()) };
@@ -238,11 +239,11 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
     })
 }
 
-type Refusal = (&'static str, String, &'static str);
+type ClusterSettingError = (&'static str, String, &'static str);
 
 /// Validates the `cluster` section. The number of nodes needed to bootstrap (`expect`) defaults to the listed
 /// peers plus this node, up to nine.
-fn resolve_cluster(file: Cluster, advertise: &str) -> (ClusterConfig, Option<Refusal>) {
+fn resolve_cluster(file: Cluster, advertise: &str) -> (ClusterConfig, Option<ClusterSettingError>) {
     let is_listed = file.peers.iter().any(|peer| peer == advertise);
     let nodes = file.peers.len() + usize::from(!is_listed);
     let role = file.role;

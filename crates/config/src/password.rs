@@ -52,7 +52,7 @@ impl PasswordHash {
             };
         }
         if prefix(&["$argon2id$", "$argon2i$", "$argon2d$"]) {
-            return Self::argon2(text);
+            return Self::parse_argon2(text);
         }
         if let Some((salt, hash)) = text.strip_prefix("$apr1$").and_then(|rest| rest.split_once('$')) {
             let is_whole = (1..=8).contains(&salt.len()) && hash.len() == 22;
@@ -78,7 +78,7 @@ impl PasswordHash {
         Err((problem.to_owned(), how()))
     }
 
-    fn argon2(text: &str) -> Result<Self, Refusal> {
+    fn parse_argon2(text: &str) -> Result<Self, Refusal> {
         let broken = || ("this argon2 hash is malformed".to_owned(), Some(HOW_TO_HASH.to_owned()));
         let hash = phc::PasswordHash::new(text).map_err(|_| broken())?;
         if hash.salt.is_none() || hash.hash.is_none() || !matches!(hash.version, None | Some(0x10 | 0x13)) {

@@ -16,7 +16,7 @@ const REGEX_BYTES_MAX: usize = 256 << 10;
 
 /// Checks a regex's syntax and compiled size.
 pub fn check(text: &str) -> Result<(), Refusal> {
-    match automaton::states([text], REGEX_BYTES_MAX) {
+    match automaton::compile_nfa([text], REGEX_BYTES_MAX) {
         Ok(_) => Ok(()),
         Err(BuildError::TooLarge) => {
             let suggestion = "use smaller repetitions, or `path_prefix`".to_owned();

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{problem::Refusal, saved_text::without_mark};
 
-const BEGIN: &str = "-----BEGIN ";
+const BEGIN_MARKER: &str = "-----BEGIN ";
 const DASHES: &str = "-----";
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -20,7 +20,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// One PEM block, from `-----BEGIN` to `-----END`.
-struct Section<'a> {
+struct PemBlock<'a> {
     label: &'a str,
     /// The one-based line number of the `-----BEGIN` marker.
     line: usize,
@@ -79,25 +79,25 @@ fn not_found_error(what: &str, text: &str) -> Refusal {
     let suggestion = if text.trim().is_empty() {
         "the file is empty".to_owned()
     } else {
-        format!("it begins with {BEGIN}{}{DASHES}", what.to_uppercase())
+        format!("it begins with {BEGIN_MARKER}{}{DASHES}", what.to_uppercase())
     };
     (format!("there is no {what} in PEM"), Some(suggestion))
 }
 
-fn split_pem_blocks(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
+fn split_pem_blocks(text: &str) -> Result<Vec<PemBlock<'_>>, Refusal> {
     let text = without_mark(text);
     let mut sections = Vec::new();
     let mut rest = text;
     loop {
         let line_at = |at: usize| text[..text.len() - rest.len() + at].matches('\n').count() + 1;
-        let begin = rest.find(BEGIN);
+        let begin = rest.find(BEGIN_MARKER);
         // Detect markers whose hyphens an editor has replaced with typographic dashes.
         if let Some(end) = rest[..begin.unwrap_or(rest.len())].find("END CERTIFICATE") {
             let problem = format!("the certificate that ends on line {} has no beginning", line_at(end));
-            return Err((problem, Some(format!("its first line is {BEGIN}CERTIFICATE{DASHES}"))));
+            return Err((problem, Some(format!("its first line is {BEGIN_MARKER}CERTIFICATE{DASHES}"))));
         }
         // Detect markers with a non-breaking space, as copied from web pages and emails.
-        if let Some(other) = rest[..begin.unwrap_or(rest.len())].find(BEGIN.trim_end()) {
+        if let Some(other) = rest[..begin.unwrap_or(rest.len())].find(BEGIN_MARKER.trim_end()) {
             let problem = format!("no plain space follows the `-----BEGIN` on line {}", line_at(other));
             return Err((problem, Some("copy it again, as plain text".to_owned())));
         }
@@ -106,22 +106,23 @@ fn split_pem_blocks(text: &str) -> Result<Vec<Section<'_>>, Refusal> {
         let refuse = |problem: &str| {
             (format!("{problem}, on line {line}"), Some("check that the file is whole".to_owned()))
         };
-        let after = &rest[begin + BEGIN.len()..];
+        let after = &rest[begin + BEGIN_MARKER.len()..];
         let (label, after) = after.split_once(DASHES).ok_or_else(|| refuse("a `-----BEGIN` has no end"))?;
         if label.len() > 64 || label.contains('\n') {
             return Err(refuse("a `-----BEGIN` has no end"));
         }
         let end = format!("-----END {label}{DASHES}");
-        let Some((content, after)) = after.split_once(&end).filter(|(content, _)| !content.contains(BEGIN))
+        let Some((content, after)) =
+            after.split_once(&end).filter(|(content, _)| !content.contains(BEGIN_MARKER))
         else {
             return Err(refuse("what begins here has no `-----END`"));
         };
-        sections.push(Section { label, line, content });
+        sections.push(PemBlock { label, line, content });
         rest = after;
     }
 }
 
-impl Section<'_> {
+impl PemBlock<'_> {
     fn decode(&self) -> Result<Vec<u8>, Refusal> {
         // Remove escaped line endings from JSON or environment variables. This is safe because base64 has no
         // backslash.

@@ -1,7 +1,7 @@
 //! Redacts secrets from a gateway document, for callers that are not administrators.
 //!
 //! [`redact`] replaces secrets with [`MARK`] and preserves formatting and comments. [`keep::keep_secrets`]
-//! restores them in an edited copy, and [`refuse_marks`] rejects any remaining placeholders.
+//! restores them in an edited copy, and [`reject_redaction_placeholders`] rejects any remaining placeholders.
 //!
 //! The `section!` tables define which values are secret, and unknown keys count as secret. Redaction takes
 //! time linear in the length of the text.
@@ -70,8 +70,8 @@ pub fn redact(text: &str) -> Cow<'_, str> {
 
 fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
     let Ok(Some(root)) = yaml::parse(text) else { return Cow::Borrowed("") };
-    let secrets = Secrets::of(&root);
-    let redacted = secrets.replaced(text);
+    let secrets = Secrets::find_in(&root);
+    let redacted = secrets.redact_text(text);
     if secrets.shown.is_empty() && redacted == text {
         return Cow::Borrowed(text);
     }
@@ -84,16 +84,16 @@ fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
 /// Returns whether every secret has been replaced by a placeholder.
 fn is_fully_redacted(root: &Node) -> bool {
     let mut gone = true;
-    visit_secrets(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
-        gone &= is_mark(node, &shown);
+    visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, _| {
+        gone &= is_redaction_placeholder(node, &shown);
     });
     gone
 }
 
 /// Reports every secret whose value is the [`MARK`] placeholder.
-pub(super) fn refuse_marks(root: &Node, report: &Report) {
-    visit_secrets(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, path| {
-        if is_mark(node, &shown) {
+pub(super) fn reject_redaction_placeholders(root: &Node, report: &Report) {
+    visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, path| {
+        if is_redaction_placeholder(node, &shown) {
             let path = path.join(".").replace(".[", "[");
             let suggestion = "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one";
             report.add(node.place, &path, format!("`{MARK}` is no secret"), Some(suggestion.into()));
@@ -102,7 +102,7 @@ pub(super) fn refuse_marks(root: &Node, report: &Report) {
 }
 
 /// Returns whether `node` already equals its redacted form, `shown`.
-fn is_mark(node: &Node, shown: &str) -> bool {
+fn is_redaction_placeholder(node: &Node, shown: &str) -> bool {
     matches!(&node.value, Value::Scalar { text, .. } if text.trim_end() == shown)
 }
 
@@ -110,7 +110,7 @@ impl RedactionRule {
     /// The rule for unknown keys, which are treated as secret.
     const UNKNOWN_KEY: Self = Self { secrecy: Secrecy::Secret, inside: None };
 
-    fn document() -> Self {
+    fn for_document_root() -> Self {
         Self { secrecy: Secrecy::Open, inside: Some(NestedKeys::Section(Document::keys())) }
     }
 
@@ -124,7 +124,7 @@ impl RedactionRule {
             }
             Some(NestedKeys::Named(keys)) => Self { inside: Some(NestedKeys::Section(keys)), ..self },
             None if self.secrecy == Secrecy::Fields => Self {
-                secrecy: if is_credential(name) { Secrecy::Secret } else { Secrecy::Open },
+                secrecy: if is_credential_name(name) { Secrecy::Secret } else { Secrecy::Open },
                 inside: None,
             },
             None => self,
@@ -133,13 +133,13 @@ impl RedactionRule {
 }
 
 /// Returns whether a header or parameter name suggests a credential.
-fn is_credential(name: &str) -> bool {
+fn is_credential_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     name.ends_with("key") || CREDENTIAL_NAME_FRAGMENTS.iter().any(|word| name.contains(word))
 }
 
 /// Returns the redacted form of `text`, or `None` if it needs no redaction.
-fn masked(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
+fn redacted_form(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
     // `*` is the wildcard of match conditions and is never a secret.
     if matches!(text, "" | "*") {
         return None;
@@ -165,7 +165,7 @@ fn visit_secrets(
 ) {
     match &node.value {
         Value::Scalar { text, .. } => {
-            if let Some(shown) = masked(text, known.secrecy) {
+            if let Some(shown) = redacted_form(text, known.secrecy) {
                 visit(node, shown, path);
             }
         }
@@ -188,9 +188,9 @@ fn visit_secrets(
 }
 
 impl Secrets {
-    fn of(root: &Node) -> Self {
+    fn find_in(root: &Node) -> Self {
         let mut secrets = Self::default();
-        visit_secrets(root, &mut Vec::new(), RedactionRule::document(), &mut |node, shown, _| {
+        visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, _| {
             secrets.add(node, shown);
         });
         secrets
@@ -212,18 +212,18 @@ impl Secrets {
     }
 
     /// Returns `text` with the secrets redacted from values and comments.
-    fn replaced(&self, text: &str) -> String {
+    fn redact_text(&self, text: &str) -> String {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let mut out = String::with_capacity(text.len());
         let mut done = 0;
-        for written in scalars(text) {
+        for written in source_scalars(text) {
             self.redact_comments(&text[done..written.start], &mut out);
             done = written.start + written.raw.len();
             match self.shown.get(&written.place) {
                 // Write the placeholder without quotes in a YAML block scalar, whose `|` or `>` header is
                 // already in the output.
-                Some(_) if written.is_block => out.push_str(&written.with_space(MARK)),
-                Some(shown) => out.push_str(&written.quoted(shown)),
+                Some(_) if written.is_block => out.push_str(&written.with_trailing_whitespace(MARK)),
+                Some(shown) => out.push_str(&written.quoted_replacement(shown)),
                 None => out.push_str(written.raw),
             }
         }
@@ -241,7 +241,7 @@ impl Secrets {
             let (before, comment) = line.split_at(start);
             let lower = comment.to_ascii_lowercase();
             let has_one = SECRET_INDICATORS.iter().any(|word| lower.contains(word))
-                || self.prefix_index.any_in(comment);
+                || self.prefix_index.matches_any_prefix(comment);
             out.push_str(before);
             if has_one {
                 out.push_str("# ");
@@ -255,7 +255,7 @@ impl Secrets {
 }
 
 /// Yields the scalars that have a non-empty source span, in source order.
-fn scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
+fn source_scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
     // Convert the parser's character indexes to byte offsets.
     let mut offsets = text.char_indices().map(|(offset, _)| offset).chain([text.len()]).enumerate();
     let mut offset_of = move |index: usize| {
@@ -282,20 +282,20 @@ fn scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
 
 impl SourceScalar<'_> {
     /// Splits the scalar's source text into its YAML anchor (`&name`), which may be empty, and its value.
-    fn parts(&self) -> (&str, &str) {
+    fn split_anchor(&self) -> (&str, &str) {
         let raw = self.raw.trim_end();
         let length = raw.find(char::is_whitespace).filter(|_| raw.starts_with('&')).unwrap_or(0);
         raw.split_at(raw.len() - raw[length..].trim_start().len())
     }
 
     /// Returns source text that replaces this scalar with the quoted `value`.
-    fn quoted(&self, value: &str) -> String {
+    fn quoted_replacement(&self, value: &str) -> String {
         let value = serde_json::to_string(value).expect("a string always serializes to JSON");
-        self.with_space(&format!("{}{value}", self.parts().0))
+        self.with_trailing_whitespace(&format!("{}{value}", self.split_anchor().0))
     }
 
     /// Appends this scalar's trailing whitespace to `text`, to preserve the layout after a block scalar.
-    fn with_space(&self, text: &str) -> String {
+    fn with_trailing_whitespace(&self, text: &str) -> String {
         format!("{text}{}", &self.raw[self.raw.trim_end().len()..])
     }
 }

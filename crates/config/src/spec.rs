@@ -58,13 +58,13 @@ impl DocumentSpec {
     /// # Errors
     /// Returns every problem with its key path and suggestion. Line numbers are 0, because there is no text.
     pub fn validate(&self) -> Result<Document, Vec<Problem>> {
-        check::tree(&self.to_node())
+        check::validate_yaml_tree(&self.to_node())
     }
 
     /// Converts the document to JSON, which the admin API accepts as well as YAML.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
-        merge::json(&self.to_node())
+        merge::yaml_to_json(&self.to_node())
     }
 
     /// Writes the document as YAML.
@@ -81,6 +81,6 @@ impl DocumentSpec {
         header: &[String],
         route_comment: &dyn Fn(usize) -> Option<String>,
     ) -> String {
-        writer::document(&self.to_value(), header, route_comment)
+        writer::format_document(&self.to_value(), header, route_comment)
     }
 }

@@ -23,7 +23,7 @@
 use super::{
     field::{Field, Section},
     key::{Key, Secrecy},
-    kind::{Kind, Shape, scalar},
+    kind::{ValueParser, ValueSchema, scalar_node},
     problem::Report,
     yaml,
 };
@@ -44,30 +44,30 @@ pub trait Rule<T> {
 
 /// The parsing rule for an optional configuration key.
 #[derive(Clone, Copy)]
-pub struct Optional<K> {
+pub struct OptionalKey<K> {
     kind: K,
     secrecy: Secrecy,
 }
 
 /// The parsing rule for a required configuration key. If the key is missing, its whole section fails to
 /// parse.
-pub struct Required<K> {
-    key: Optional<K>,
+pub struct RequiredKey<K> {
+    key: OptionalKey<K>,
     suggestion: &'static str,
 }
 
 /// A required key whose absence is reported but does not fail the section, so that references to the section
 /// cause no further errors.
-pub struct RequiredOrNone<K>(Required<K>);
+pub struct NonFatalRequiredKey<K>(RequiredKey<K>);
 
 /// The parsing rule for a configuration key with a default value.
-pub struct WithDefault<K> {
-    key: Optional<K>,
+pub struct KeyWithDefault<K> {
+    key: OptionalKey<K>,
     default: &'static str,
 }
 
 /// A key that defaults to the `Default` value of its type.
-pub struct OrEmpty<K>(Optional<K>);
+pub struct KeyWithEmptyDefault<K>(OptionalKey<K>);
 
 /// A struct field without a configuration key of its own. It parses another field's key, but has a different
 /// default.
@@ -78,46 +78,46 @@ pub struct DerivedField<K, T> {
 }
 
 /// Declares a key whose value is not redacted. Nested keys have their own rules.
-pub const fn open<K>(kind: K) -> Optional<K> {
-    Optional { kind, secrecy: Secrecy::Open }
+pub const fn open<K>(kind: K) -> OptionalKey<K> {
+    OptionalKey { kind, secrecy: Secrecy::Open }
 }
 
 /// Declares a key whose value is redacted for non-administrators.
-pub const fn secret<K>(kind: K) -> Optional<K> {
-    Optional { kind, secrecy: Secrecy::Secret }
+pub const fn secret<K>(kind: K) -> OptionalKey<K> {
+    OptionalKey { kind, secrecy: Secrecy::Secret }
 }
 
 /// Declares a key whose URL query string is redacted.
-pub const fn secret_query<K>(kind: K) -> Optional<K> {
-    Optional { kind, secrecy: Secrecy::Query }
+pub const fn secret_query<K>(kind: K) -> OptionalKey<K> {
+    OptionalKey { kind, secrecy: Secrecy::Query }
 }
 
 /// Declares a mapping of headers or parameters, in which values are redacted if their names suggest a
 /// credential.
-pub const fn secret_fields<K>(kind: K) -> Optional<K> {
-    Optional { kind, secrecy: Secrecy::Fields }
+pub const fn secret_fields<K>(kind: K) -> OptionalKey<K> {
+    OptionalKey { kind, secrecy: Secrecy::Fields }
 }
 
 /// Declares a struct field that takes its value from another field's configuration key, `key`, but has its
 /// own default.
-pub const fn also<K, T>(key: &'static str, kind: K, default: T) -> DerivedField<K, T> {
+pub const fn derived_from_key<K, T>(key: &'static str, kind: K, default: T) -> DerivedField<K, T> {
     DerivedField { key, kind, default }
 }
 
-impl<K: Shape> Optional<K> {
+impl<K: ValueSchema> OptionalKey<K> {
     /// Sets the default value, as YAML text.
-    pub const fn or(self, default: &'static str) -> WithDefault<K> {
-        WithDefault { key: self, default }
+    pub const fn or(self, default: &'static str) -> KeyWithDefault<K> {
+        KeyWithDefault { key: self, default }
     }
 
     /// Uses the type's `Default` value if the key is absent.
-    pub const fn or_empty(self) -> OrEmpty<K> {
-        OrEmpty(self)
+    pub const fn or_empty(self) -> KeyWithEmptyDefault<K> {
+        KeyWithEmptyDefault(self)
     }
 
     /// Makes the key required. `suggestion` is shown if it is missing.
-    pub const fn required(self, suggestion: &'static str) -> Required<K> {
-        Required { key: self, suggestion }
+    pub const fn required(self, suggestion: &'static str) -> RequiredKey<K> {
+        RequiredKey { key: self, suggestion }
     }
 
     fn metadata(&self, name: &'static str, about: &str) -> Key {
@@ -128,15 +128,15 @@ impl<K: Shape> Optional<K> {
             default: None,
             is_required: false,
             schema: self.kind.schema(),
-            inside: self.kind.inside(),
+            inside: self.kind.nested_keys(),
         }
     }
 }
 
-impl<K> Required<K> {
+impl<K> RequiredKey<K> {
     /// Still reports a missing key, but yields `None` instead of failing the section.
-    pub const fn or_none(self) -> RequiredOrNone<K> {
-        RequiredOrNone(self)
+    pub const fn or_none(self) -> NonFatalRequiredKey<K> {
+        NonFatalRequiredKey(self)
     }
 }
 
@@ -144,7 +144,7 @@ fn field<'a, 's>(section: &'s Section<'a>, name: &str) -> Option<&'s Field<'a>> 
     section.get(name.trim_start_matches("r#"))
 }
 
-impl<T, K: Kind<T>> Rule<Option<T>> for Optional<K> {
+impl<T, K: ValueParser<T>> Rule<Option<T>> for OptionalKey<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
         Some(self.metadata(name, about))
     }
@@ -154,7 +154,7 @@ impl<T, K: Kind<T>> Rule<Option<T>> for Optional<K> {
     }
 }
 
-impl<T, K: Kind<T>> Rule<T> for Required<K> {
+impl<T, K: ValueParser<T>> Rule<T> for RequiredKey<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
         Some(Key { is_required: true, ..self.key.metadata(name, about) })
     }
@@ -169,7 +169,7 @@ impl<T, K: Kind<T>> Rule<T> for Required<K> {
     }
 }
 
-impl<T, K: Kind<T>> Rule<Option<T>> for RequiredOrNone<K> {
+impl<T, K: ValueParser<T>> Rule<Option<T>> for NonFatalRequiredKey<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
         self.0.key(name, about)
     }
@@ -179,14 +179,14 @@ impl<T, K: Kind<T>> Rule<Option<T>> for RequiredOrNone<K> {
     }
 }
 
-impl<K> WithDefault<K> {
+impl<K> KeyWithDefault<K> {
     fn default<T>(&self, name: &str) -> T
     where
-        K: Kind<T>,
+        K: ValueParser<T>,
     {
         let node = match self.default.starts_with('[') {
             true => yaml::parse(self.default).ok().flatten().expect("a default is YAML"),
-            false => scalar(self.default),
+            false => scalar_node(self.default),
         };
         let report = Report::default();
         let value = self.key.kind.read(&Field { node: &node, path: String::new(), report: &report });
@@ -194,7 +194,7 @@ impl<K> WithDefault<K> {
     }
 }
 
-impl<T, K: Kind<T>> Rule<T> for WithDefault<K> {
+impl<T, K: ValueParser<T>> Rule<T> for KeyWithDefault<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
         // Parse the default now, so that any test that uses the table detects an invalid default.
         let _: T = self.default(name);
@@ -207,7 +207,7 @@ impl<T, K: Kind<T>> Rule<T> for WithDefault<K> {
     }
 }
 
-impl<T: Default, K: Kind<T>> Rule<T> for OrEmpty<K> {
+impl<T: Default, K: ValueParser<T>> Rule<T> for KeyWithEmptyDefault<K> {
     fn key(&self, name: &'static str, about: &str) -> Option<Key> {
         Some(self.0.metadata(name, about))
     }
@@ -217,7 +217,7 @@ impl<T: Default, K: Kind<T>> Rule<T> for OrEmpty<K> {
     }
 }
 
-impl<T: Clone, K: Kind<T>> Rule<T> for DerivedField<K, T> {
+impl<T: Clone, K: ValueParser<T>> Rule<T> for DerivedField<K, T> {
     fn key(&self, _: &'static str, _: &str) -> Option<Key> {
         None
     }

@@ -10,8 +10,8 @@ use super::{
     document::{DEFAULT_PART, HOW_TO_HASH_A_KEY, sha256_hash},
     field::{Field, Section, is_null},
     kind::{
-        FnParser, List, NAME, NestedSection, accept, any_text_schema, by, deferred, inner, list, size,
-        text_schema, whole, words,
+        FnParser, List, NAME, NestedSection, deferred, fn_parser, integer_range, keywords, list,
+        nested_section, ok_or_report, scalar_schema, size_range, text_schema,
     },
     problem::{Problem, Report, shown},
     table::{Table, open, secret, section},
@@ -22,7 +22,7 @@ section! {
     /// The tokens file.
     pub(super) struct TokensFile {
         /// The credentials that the admin API accepts.
-        tokens: () = open(deferred(ENTRIES)).required(CREATE_TOKEN_HINT),
+        tokens: () = open(deferred(TOKEN_ENTRY_LIST)).required(CREATE_TOKEN_HINT),
     }
 }
 
@@ -32,36 +32,37 @@ section! {
         /// The caller's name, shown in the audit log and the configuration history.
         name: Option<String> = open(NAME).required("add name: with who has it").or_none(),
         /// The SHA-256 hash of the token, in hexadecimal.
-        sha256: Option<[u8; 32]> = secret(by(parse_token_hash, any_text_schema)),
+        sha256: Option<[u8; 32]> = secret(fn_parser(parse_token_hash, scalar_schema)),
         /// The name that the caller's client certificate must contain, as an alternative to a token.
-        certificate: Option<String> = open(by(|field| field.text_as("a name in the certificate").map(str::to_owned), text_schema)),
+        certificate: Option<String> = open(fn_parser(|field| field.text_as("a name in the certificate").map(str::to_owned), text_schema)),
         /// The role that determines the caller's permissions.
-        role: Option<Role> = open(words(&ROLES)).required("add role: read, register, write or admin").or_none(),
+        role: Option<Role> = open(keywords(&ROLES)).required("add role: read, register, write or admin").or_none(),
         /// The service names, such as `api` or `web-*`, that the caller may register instances under (with
         /// `role: register`) or declare (with `part`).
-        services: Option<Vec<ServicePattern>> = open(SERVICES),
+        services: Option<Vec<ServicePattern>> = open(SERVICE_PATTERN_LIST),
         /// With `role: register`, the maximum number of instances that the caller may have registered.
-        max_instances: Option<u64> = open(whole(1, u64::MAX)),
+        max_instances: Option<u64> = open(integer_range(1, u64::MAX)),
         /// With `role: register`, the maximum total size of the caller's instances.
-        max_bytes: Option<u64> = open(size(1, u64::MAX)),
+        max_bytes: Option<u64> = open(size_range(1, u64::MAX)),
         /// With `role: write`, the only part of the document that the caller may change.
         part: Option<String> = open(NAME),
         /// The hosts that the caller's routes may match, if the token is restricted to one team's `part` of
         /// the document.
-        hosts: Option<Vec<HostPattern>> = open(HOSTS),
+        hosts: Option<Vec<HostPattern>> = open(HOST_PATTERN_LIST),
         /// The host names that the caller's services may connect to, if the token is restricted to one team's
         /// `part` of the document.
-        endpoints: Option<Vec<HostPattern>> = open(HOSTS),
+        endpoints: Option<Vec<HostPattern>> = open(HOST_PATTERN_LIST),
     }
 }
 
-const ENTRIES: List<NestedSection<Entry, Entry>> =
-    list("entries", inner()).not_empty("the list is empty, so nobody would be accepted", CREATE_TOKEN_HINT);
-const SERVICES: List<FnParser<ServicePattern>> =
-    list("names of services", by(parse_service_pattern, text_schema))
+const TOKEN_ENTRY_LIST: List<NestedSection<Entry, Entry>> = list("entries", nested_section())
+    .not_empty("the list is empty, so nobody would be accepted", CREATE_TOKEN_HINT);
+const SERVICE_PATTERN_LIST: List<FnParser<ServicePattern>> =
+    list("names of services", fn_parser(parse_service_pattern, text_schema))
         .not_empty("the list is empty", "name a service, or \"*\" for all");
-const HOSTS: List<FnParser<HostPattern>> = list("hosts", by(parse_host_pattern, text_schema))
-    .not_empty("the list is empty", "name a host, or remove the key");
+const HOST_PATTERN_LIST: List<FnParser<HostPattern>> =
+    list("hosts", fn_parser(parse_host_pattern, text_schema))
+        .not_empty("the list is empty", "name a host, or remove the key");
 
 /// The keys that restrict callers with [`Role::Register`].
 const REGISTER_LIMIT_KEYS: [&str; 3] = ["services", "max_instances", "max_bytes"];
@@ -158,7 +159,7 @@ pub fn parse(text: &str) -> Result<Vec<Credential>, Vec<Problem>> {
 const CREATE_TOKEN_HINT: &str = "`gogate token new --name NAME --role ROLE` makes a token and its entry";
 
 fn parse_credentials(field: &Field<'_>) -> Vec<Credential> {
-    let items = ENTRIES.items(field).unwrap_or_default();
+    let items = TOKEN_ENTRY_LIST.items(field).unwrap_or_default();
     if items.len() > ENTRIES_MAX {
         field.problem(format!("{} entries are more than {ENTRIES_MAX}", items.len()), None);
         return Vec::new();
@@ -258,7 +259,10 @@ fn parse_token_hash(field: &Field<'_>) -> Option<[u8; 32]> {
 }
 
 fn parse_host_pattern(field: &Field<'_>) -> Option<HostPattern> {
-    accept(field, address::host_pattern(field.text_as("a host such as shop.example.com or *.example.com")?))
+    ok_or_report(
+        field,
+        address::parse_host_pattern(field.text_as("a host such as shop.example.com or *.example.com")?),
+    )
 }
 
 fn parse_service_pattern(field: &Field<'_>) -> Option<ServicePattern> {

@@ -81,7 +81,7 @@ struct OpenCollection {
 
 /// Builds the tree from events.
 #[derive(Default)]
-struct Builder {
+struct TreeBuilder {
     open: Vec<OpenCollection>,
     /// The node and subtree height of each anchor.
     anchors: BTreeMap<usize, (Node, usize)>,
@@ -148,7 +148,7 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
     }
     refuse_nul(text)?;
     let text = &*joined(text);
-    let mut builder = Builder::default();
+    let mut builder = TreeBuilder::default();
     for event in Parser::new_from_str(text) {
         match event {
             Ok((event, span)) => builder.handle_event(event, span)?,
@@ -160,7 +160,7 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
                     return Err(nesting_too_deep_problem(place));
                 }
                 let open = builder.open.last().map(|open| open.place);
-                return Err(syntax::explain(text, place, error.info(), open));
+                return Err(syntax::explain_syntax_error(text, place, error.info(), open));
             }
         }
     }
@@ -171,8 +171,8 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
 /// parsed tree refer to the result.
 #[must_use]
 pub fn joined(text: &str) -> Cow<'_, str> {
-    match surrogates::join(text) {
-        Cow::Borrowed(text) => closers::indent(text),
+    match surrogates::decode_surrogate_pairs(text) {
+        Cow::Borrowed(text) => closers::indent_closing_brackets(text),
         Cow::Owned(text) => Cow::Owned(text),
     }
 }
@@ -190,7 +190,7 @@ fn problem_at(place: Place, problem: String, suggestion: Option<String>) -> Prob
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
 }
 
-impl Builder {
+impl TreeBuilder {
     fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), Problem> {
         let place = Place { line: span.start.line(), column: span.start.col() + 1 };
         match event {
@@ -216,7 +216,7 @@ impl Builder {
                 };
                 let (weight, height) = (tree_size(node), *height);
                 self.add_to_tree_size(weight, place)?;
-                refuse_depth(self.open.len() + height, place)?;
+                check_nesting_depth(self.open.len() + height, place)?;
                 let node = self.anchors[&anchor].0.clone();
                 self.attach_node(node, height, 0)
             }
@@ -240,7 +240,7 @@ impl Builder {
     }
 
     fn begin_collection(&mut self, place: Place, anchor: usize, is_map: bool) -> Result<(), Problem> {
-        refuse_depth(self.open.len() + 1, place)?;
+        check_nesting_depth(self.open.len() + 1, place)?;
         self.add_to_tree_size(1, place)?;
         self.open.push(OpenCollection { place, anchor, children: Vec::new(), height: 0, is_map });
         Ok(())
@@ -298,7 +298,7 @@ fn refuse_tag(tagged: bool, place: Place) -> Result<(), Problem> {
     Ok(())
 }
 
-fn refuse_depth(levels: usize, place: Place) -> Result<(), Problem> {
+fn check_nesting_depth(levels: usize, place: Place) -> Result<(), Problem> {
     if levels > DEPTH_MAX {
         return Err(nesting_too_deep_problem(place));
     }

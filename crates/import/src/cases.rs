@@ -2,7 +2,7 @@
 //! request decides its outcome.
 //!
 //! nginx, Caddy and Traefik each have their own matching order, which the translators express with
-//! [`choose`]. `routes` then converts the list to routes.
+//! [`branch_on_condition`]. `routes` then converts the list to routes.
 //!
 //! If a condition is unsupported, or one route cannot combine two conditions, every request that could be
 //! affected gets a 503, with a note that quotes the original.
@@ -21,7 +21,7 @@ use gogate_config::{
 
 /// The maximum number of cases (candidate routes) in a list. A longer list is replaced by a single 503
 /// response.
-const CASES_MAX: usize = 2000;
+const CANDIDATE_ROUTES_MAX: usize = 2000;
 
 /// The conditions of a single route, all of which a request must meet.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -32,11 +32,11 @@ pub(super) struct Match {
     pub(super) path: Path,
     /// The allowed methods. An empty list matches any method.
     pub(super) methods: Vec<String>,
-    pub(super) fields: Vec<Field>,
+    pub(super) fields: Vec<HeaderOrQueryCondition>,
 }
 
 /// A condition on a header or query parameter: its kind, its name, and a value or `*` for any value.
-type Field = (FieldKind, String, String);
+type HeaderOrQueryCondition = (FieldKind, String, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FieldKind {
@@ -79,30 +79,38 @@ pub(super) struct Outcome {
     pub(super) note: Option<Note>,
 }
 
-pub(super) type Cases = Vec<Case>;
+pub(super) type CandidateRoutes = Vec<CandidateRoute>;
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Case {
+pub(super) struct CandidateRoute {
     pub(super) when: Match,
     pub(super) then: Outcome,
 }
 
 /// Combines two lists of candidate routes like an if/else: `then` applies if `condition` holds, and `other`
 /// if not. Each list must cover every request.
-pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases {
+pub(super) fn branch_on_condition(
+    condition: &Condition,
+    then: CandidateRoutes,
+    other: CandidateRoutes,
+) -> CandidateRoutes {
     match condition {
         _ if then == other => then,
-        Condition::Is(matches) => choose_by_match(matches, then, other),
-        Condition::Not(inner) => choose(inner, other, then),
-        Condition::All(all) => all.iter().rev().fold(then, |then, one| choose(one, then, other.clone())),
-        Condition::Any(any) => any.iter().rev().fold(other, |other, one| choose(one, then.clone(), other)),
+        Condition::Is(matches) => branch_on_match(matches, then, other),
+        Condition::Not(inner) => branch_on_condition(inner, other, then),
+        Condition::All(all) => {
+            all.iter().rev().fold(then, |then, one| branch_on_condition(one, then, other.clone()))
+        }
+        Condition::Any(any) => {
+            any.iter().rev().fold(other, |other, one| branch_on_condition(one, then.clone(), other))
+        }
         Condition::Client(networks, _) if networks.is_empty() => other,
         Condition::Client(networks, note) => {
-            let is_refused = |cases: &[Case]| cases.iter().all(|case| case.then.is_rejection());
+            let is_refused = |cases: &[CandidateRoute]| cases.iter().all(|case| case.then.is_rejection());
             match (is_refused(&then), is_refused(&other)) {
                 (_, true) => prepend_policy(&Policy::ip_filter(Some(networks.clone()), None), then),
                 (true, _) => prepend_policy(&Policy::ip_filter(None, Some(networks.clone())), other),
-                _ => choose(&Condition::Unknown(note.clone()), then, other),
+                _ => branch_on_condition(&Condition::Unknown(note.clone()), then, other),
             }
         }
         Condition::Unknown(note) => {
@@ -112,7 +120,7 @@ pub(super) fn choose(condition: &Condition, then: Cases, other: Cases) -> Cases 
     }
 }
 
-fn choose_by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
+fn branch_on_match(matches: &Match, then: CandidateRoutes, other: CandidateRoutes) -> CandidateRoutes {
     let (mut cases, mut disjoint) = (Vec::new(), Vec::new());
     let (mut then, mut other) = (then.into_iter().peekable(), other.into_iter().peekable());
     // Copy the leading routes that both branches share, without adding the condition to them. While looking
@@ -129,20 +137,20 @@ fn choose_by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
             break;
         }
     }
-    for Case { when, then } in then {
+    for CandidateRoute { when, then } in then {
         match when.intersect(matches) {
             Intersection::Empty => {}
-            Intersection::Overlap(when) => cases.push(Case { when, then }),
+            Intersection::Overlap(when) => cases.push(CandidateRoute { when, then }),
             Intersection::Unknown => {
                 let text = format!("for {} and for {}, at once", matches.path.regex(), when.path.regex());
                 let then = Outcome::fail_closed(Note::new("conditions", &text, "a route has one path"));
-                cases.push(Case { when: matches.clone(), then });
+                cases.push(CandidateRoute { when: matches.clone(), then });
                 break;
             }
         }
     }
     cases.extend(disjoint.into_iter().chain(other).filter(|case| !matches.covers(&case.when)));
-    if cases.len() > CASES_MAX {
+    if cases.len() > CANDIDATE_ROUTES_MAX {
         cases = fail_closed(Note::new("conditions", "all", "they have too many combinations"));
     }
     cases
@@ -150,7 +158,7 @@ fn choose_by_match(matches: &Match, then: Cases, other: Cases) -> Cases {
 
 /// Prepends a policy to every candidate route, except those that already have the policy or respond with an
 /// error.
-pub(super) fn prepend_policy(policy: &Policy, mut cases: Cases) -> Cases {
+pub(super) fn prepend_policy(policy: &Policy, mut cases: CandidateRoutes) -> CandidateRoutes {
     for case in
         cases.iter_mut().filter(|case| !case.then.is_rejection() && !case.then.policies.contains(policy))
     {
@@ -159,12 +167,12 @@ pub(super) fn prepend_policy(policy: &Policy, mut cases: Cases) -> Cases {
     cases
 }
 
-pub(super) fn fail_closed(note: Note) -> Cases {
-    always(Outcome::fail_closed(note))
+pub(super) fn fail_closed(note: Note) -> CandidateRoutes {
+    for_all_requests(Outcome::fail_closed(note))
 }
 
-pub(super) fn always(then: Outcome) -> Cases {
-    vec![Case { when: Match::default(), then }]
+pub(super) fn for_all_requests(then: Outcome) -> CandidateRoutes {
+    vec![CandidateRoute { when: Match::default(), then }]
 }
 
 impl Condition {
@@ -203,7 +211,7 @@ impl Condition {
     }
 
     /// Matches a host pattern of Traefik or Caddy, in which `*` represents exactly one label.
-    pub(super) fn host_of_one_level(name: &str) -> Self {
+    pub(super) fn host_with_single_label_wildcard(name: &str) -> Self {
         Self::host(&name.replacen("*.", "?.", 1))
     }
 
@@ -214,7 +222,7 @@ impl Condition {
         Self::if_satisfiable(is_name, Match { host: name.to_ascii_lowercase(), ..Match::default() })
     }
 
-    pub(super) fn any(texts: &[String], one: impl Fn(&str) -> Self) -> Self {
+    pub(super) fn matches_any_value(texts: &[String], one: impl Fn(&str) -> Self) -> Self {
         Self::Any(texts.iter().map(|text| one(text)).collect())
     }
 
@@ -225,7 +233,7 @@ impl Condition {
     }
 
     /// Matches a header or query parameter that has `value`, or any value if `value` is `*`.
-    pub(super) fn field(kind: FieldKind, name: &str, value: &str) -> Self {
+    pub(super) fn header_or_query(kind: FieldKind, name: &str, value: &str) -> Self {
         let fields = vec![(kind, name.to_owned(), value.to_owned())];
         let is_name = kind == FieldKind::Query || name.parse::<HeaderName>().is_ok();
         Self::if_satisfiable(is_name, Match { fields, ..Match::default() })
@@ -282,7 +290,8 @@ impl Match {
         };
         let mut fields = self.fields.clone();
         for (kind, name, value) in &other.fields {
-            let is_it = |own: &&mut Field| own.0 == *kind && own.1.eq_ignore_ascii_case(name);
+            let is_it =
+                |own: &&mut HeaderOrQueryCondition| own.0 == *kind && own.1.eq_ignore_ascii_case(name);
             match fields.iter_mut().find(is_it).map(|(.., value)| value) {
                 None => fields.push((*kind, name.clone(), value.clone())),
                 Some(existing) if existing == value || value == "*" => {}

@@ -1,7 +1,7 @@
 //! Path rewrites, and their effect on the path conditions that are evaluated after them.
 
 use super::{
-    cases::{Action, Case, Cases, Match, Outcome, fail_closed},
+    cases::{Action, CandidateRoute, CandidateRoutes, Match, Outcome, fail_closed},
     output::Note,
     paths::Path,
     policies::Policy,
@@ -20,11 +20,15 @@ pub(super) fn replace_path(regex: &str, with: &str) -> PathRewrite {
 
 /// Adds a path rewrite that runs before the candidate routes in `cases`, and converts their conditions to
 /// match the path before the rewrite. Where that is impossible, requests get a 503.
-pub(super) fn rewrite_cases(cases: Cases, change: &PathRewrite, note: &Note) -> Cases {
+pub(super) fn prepend_rewrite_to_routes(
+    cases: CandidateRoutes,
+    change: &PathRewrite,
+    note: &Note,
+) -> CandidateRoutes {
     let mut result = Vec::new();
     let prefix =
         if let PathRewrite::StripPrefix(prefix) = change { Some(prefix.to_ascii_lowercase()) } else { None };
-    for Case { when, then } in cases {
+    for CandidateRoute { when, then } in cases {
         let path = match (&prefix, &when.path) {
             (_, Path::Any) => Some(Path::Any),
             (Some(prefix), Path::Exact(path)) => Some(Path::Exact(format!("{prefix}{path}"))),
@@ -32,17 +36,17 @@ pub(super) fn rewrite_cases(cases: Cases, change: &PathRewrite, note: &Note) -> 
             (Some(prefix), Path::Prefix(path)) => Some(Path::Prefix(format!("{prefix}{path}"))),
             _ => None,
         };
-        let Some((path, then)) = path.zip(rewrite_outcome(then, change)) else {
+        let Some((path, then)) = path.zip(prepend_rewrite_to_outcome(then, change)) else {
             return [result, fail_closed(note.clone())].concat();
         };
-        result.push(Case { when: Match { path, ..when }, then });
+        result.push(CandidateRoute { when: Match { path, ..when }, then });
     }
     result
 }
 
 /// Adds a path rewrite that runs before the outcome's other policies. Returns `None` if it cannot be merged
 /// with a rewrite that the outcome already has.
-pub(super) fn rewrite_outcome(mut outcome: Outcome, change: &PathRewrite) -> Option<Outcome> {
+pub(super) fn prepend_rewrite_to_outcome(mut outcome: Outcome, change: &PathRewrite) -> Option<Outcome> {
     if let Action::Respond(_) = outcome.action {
         return Some(outcome);
     }

@@ -2,7 +2,7 @@
 
 use regex_automata::{Anchored, Input, MatchKind, hybrid::dfa::DFA};
 
-use super::values::escaped;
+use super::values::escape_regex;
 use gogate_config::path_regex;
 
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -41,9 +41,9 @@ impl Path {
     pub(super) fn regex(&self) -> String {
         match self {
             Self::Any => "/.*".to_owned(),
-            Self::Exact(path) => escaped(path),
-            Self::Subtree(folder) => format!("{}(?:/.*)?", escaped(folder)),
-            Self::Prefix(prefix) => format!("{}.*", escaped(prefix)),
+            Self::Exact(path) => escape_regex(path),
+            Self::Subtree(folder) => format!("{}(?:/.*)?", escape_regex(folder)),
+            Self::Prefix(prefix) => format!("{}.*", escape_regex(prefix)),
             Self::Regex(regex) => regex.clone(),
         }
     }
@@ -136,11 +136,11 @@ fn intersect_regex(regex: &str, path: &Path) -> Intersection<Path> {
         _ if first.starts_with('/') => "(?:/.*)?",
         _ => "/.*",
     };
-    let mut starts = vec![format!("{}{between}", escaped(folder))];
+    let mut starts = vec![format!("{}{between}", escape_regex(folder))];
     for (at, _) in folder.char_indices() {
         let tail = folder[at..].to_ascii_lowercase();
         match first.strip_prefix(&tail) {
-            Some(rest) if rest.starts_with('/') => starts.push(escaped(&folder[..at])),
+            Some(rest) if rest.starts_with('/') => starts.push(escape_regex(&folder[..at])),
             None if !tail.starts_with(&first) => {}
             _ => return Intersection::Unknown,
         }

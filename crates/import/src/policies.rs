@@ -33,15 +33,15 @@ pub(super) fn basic_auth_for_realm(realm: &str) -> BasicAuthSpec {
     BasicAuthSpec { realm: Some(realm), forward_credential: Some(true), ..Default::default() }
 }
 
-pub(super) fn compression() -> PolicySpec {
+pub(super) fn compression_policy() -> PolicySpec {
     PolicySpec { compress: Some(CompressSpec::default()), ..Default::default() }
 }
 
-pub(super) fn body_limit(limit: Size) -> PolicySpec {
+pub(super) fn body_limit_policy(limit: Size) -> PolicySpec {
     PolicySpec { body_limit: Some(limit), ..Default::default() }
 }
 
-pub(super) fn rate_limit(budget: String) -> PolicySpec {
+pub(super) fn rate_limit_policy(budget: String) -> PolicySpec {
     PolicySpec { rate_limit: Some(BudgetRefSpec { budget: Some(budget) }), ..Default::default() }
 }
 

@@ -9,7 +9,10 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
-    cases::{Action, Case, Cases, Condition, FieldKind, Match, Outcome, always, choose, is_host_subset},
+    cases::{
+        Action, CandidateRoute, CandidateRoutes, Condition, FieldKind, Match, Outcome, branch_on_condition,
+        for_all_requests, is_host_subset,
+    },
     output::{Note, RouteOrigin, Translation, find_or_insert, first_problem, insert_new, unique_name},
     paths::Path,
     policies::Policy,
@@ -35,12 +38,12 @@ pub(super) struct Listener {
     pub(super) proxy_protocol: Option<bool>,
     /// The virtual hosts or routers of the listener. The highest rank is tried first, and list order breaks
     /// ties.
-    pub(super) sites: Sites,
+    pub(super) sites: VirtualHosts,
 }
 
-pub(super) type Sites = Vec<(Rank, Condition, Cases)>;
+pub(super) type VirtualHosts = Vec<(MatchPriority, Condition, CandidateRoutes)>;
 
-pub(super) type Rank = (usize, usize);
+pub(super) type MatchPriority = (usize, usize);
 
 /// The hint for ACME DNS challenges, whose provider settings are not translated.
 pub(super) const DNS_CHALLENGE_HINT: &str = "write `dns` beside `challenge: dns-01`";
@@ -139,17 +142,19 @@ pub(super) fn add_listeners(output: &mut Translation, listeners: Listeners, igno
 /// `listeners` key, unless `names_all` is set.
 pub(super) fn add_routes(
     output: &mut Translation,
-    listeners: Vec<(String, Sites)>,
+    listeners: Vec<(String, VirtualHosts)>,
     names_all: bool,
     ignore_case: bool,
 ) {
     let count = listeners.len();
     // Group the listeners that have identical routes for a host, so that those routes are written only once.
-    let mut groups: Vec<((String, Cases), Vec<String>)> = Vec::new();
+    let mut groups: Vec<((String, CandidateRoutes), Vec<String>)> = Vec::new();
     for (name, mut sites) in listeners {
         sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
-        let (sites, none) = (sites.into_iter().rev(), always(Outcome::status(404)));
-        for list in split_by_host(&sites.fold(none, |other, (_, when, cases)| choose(&when, cases, other))) {
+        let (sites, none) = (sites.into_iter().rev(), for_all_requests(Outcome::status(404)));
+        for list in split_by_host(
+            &sites.fold(none, |other, (_, when, cases)| branch_on_condition(&when, cases, other)),
+        ) {
             match groups.iter_mut().find(|(known, _)| *known == list) {
                 Some((_, listeners)) => listeners.push(name.clone()),
                 None => groups.push((list, vec![name.clone()])),
@@ -166,18 +171,18 @@ pub(super) fn add_routes(
 
 /// Splits the candidate routes into one list per host. Earlier wildcard and catch-all routes are copied into
 /// each list, because gogate would otherwise prefer the specific host.
-fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
-    let mut lists: Vec<(String, Cases)> = Vec::new();
+fn split_by_host(cases: &[CandidateRoute]) -> Vec<(String, CandidateRoutes)> {
+    let mut lists: Vec<(String, CandidateRoutes)> = Vec::new();
     for host in cases.iter().map(|case| &case.when.host) {
         if lists.iter().any(|(known, _)| known == host) {
             continue;
         }
         let last = cases.iter().rposition(|case| case.when.host == *host).unwrap_or_default();
-        let mut own: Cases = Vec::new();
+        let mut own: CandidateRoutes = Vec::new();
         for case in cases[..=last].iter().filter(|case| is_host_subset(host, &case.when.host)) {
             let when = Match { host: host.clone(), ..case.when.clone() };
             if !own.iter().any(|earlier| earlier.when.covers(&when)) {
-                own.push(Case { when, then: case.then.clone() });
+                own.push(CandidateRoute { when, then: case.then.clone() });
             }
         }
         // Remove redundant routes, whose requests would all fall through to a later route with the same
@@ -192,8 +197,9 @@ fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
     }
     // Remove a host's final catch-all 404 route, because gogate responds with 404 by default. Keep it if the
     // request would otherwise fall through to a wildcard or catch-all host.
-    let is_404 = |case: &Case| case.when.path == Path::Any && case.then == Outcome::status(404);
-    let has_redundant_404 = |lists: &[(String, Cases)], (host, cases): &(String, Cases)| {
+    let is_404 = |case: &CandidateRoute| case.when.path == Path::Any && case.then == Outcome::status(404);
+    let has_redundant_404 = |lists: &[(String, CandidateRoutes)],
+                             (host, cases): &(String, CandidateRoutes)| {
         let mut others = lists.iter().filter(|(other, cases)| other != host && !cases.is_empty());
         cases.last().is_some_and(is_404) && !others.any(|(other, _)| is_host_subset(host, other))
     };
@@ -204,7 +210,7 @@ fn split_by_host(cases: &[Case]) -> Vec<(String, Cases)> {
 }
 
 /// Chooses a path pattern for each candidate route, so that gogate tries overlapping routes in list order.
-fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
+fn path_patterns(cases: &[CandidateRoute], ignore_case: bool) -> Vec<PathPattern> {
     let folds = |text: &str| ignore_case && text.bytes().any(|b| b.is_ascii_alphabetic());
     let mut written: Vec<PathPattern> = Vec::new();
     for (index, case) in cases.iter().enumerate() {
@@ -217,7 +223,7 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
         };
         let earlier = || cases[..index].iter().zip(&written);
         let is_next = |own: &PathPattern| {
-            earlier().all(|(Case { when, .. }, path)| {
+            earlier().all(|(CandidateRoute { when, .. }, path)| {
                 let is_equal = when.methods == case.when.methods && when.fields == case.when.fields;
                 (path != own || !is_equal)
                     && (when.is_disjoint(&case.when)
@@ -242,8 +248,8 @@ fn path_patterns(cases: &[Case], ignore_case: bool) -> Vec<PathPattern> {
 }
 
 /// Returns whether the candidate routes all match any path, and gogate would try them in list order.
-fn precedence_follows_list_order(cases: &[Case]) -> bool {
-    let is_next = |pair: &[Case]| {
+fn precedence_follows_list_order(cases: &[CandidateRoute]) -> bool {
+    let is_next = |pair: &[CandidateRoute]| {
         route_takes_precedence((&pair[0].when, &PathPattern::Any), (&pair[1].when, &PathPattern::Any))
     };
     cases.iter().all(|case| case.when.path == Path::Any) && cases.windows(2).all(is_next)
@@ -272,7 +278,12 @@ fn pattern_text(path: &PathPattern) -> &str {
     }
 }
 
-fn add_route(output: &mut Translation, listeners: &[String], path: PathPattern, Case { when, then }: Case) {
+fn add_route(
+    output: &mut Translation,
+    listeners: &[String],
+    path: PathPattern,
+    CandidateRoute { when, then }: CandidateRoute,
+) {
     let label = pattern_text(&path).replace("(?i)", "").replace("(?:/.*)?", "").replace('\\', "");
     let hint = then.name.clone().unwrap_or_else(|| format!("{} {label}", when.host));
     let name = unique_name(&hint, output.document.routes.iter().filter_map(|route| route.name.as_deref()));

@@ -10,7 +10,7 @@ pub(super) enum Language {
 
 impl Language {
     /// Returns the language of a directive's block, or `None` if the block has nginx syntax.
-    pub(super) fn of_block(directive: &str) -> Option<Self> {
+    pub(super) fn from_block_directive(directive: &str) -> Option<Self> {
         match directive.rsplit_once("_by_")?.1 {
             "lua_block" => Some(Self::Lua),
             "php_block" => Some(Self::Php),
@@ -29,7 +29,7 @@ impl Language {
                 '{' => depth += 1,
                 _ => {}
             }
-            rest = match self.terminator(rest) {
+            rest = match self.comment_or_string_terminator(rest) {
                 Some(terminator) => rest.split_once(&terminator)?.1,
                 None if matches!(first, '"' | '\'') => &rest[closing_quote(rest, first)? + 1..],
                 None => &rest[first.len_utf8()..],
@@ -38,7 +38,7 @@ impl Language {
     }
 
     /// If `code` starts with a comment or a Lua long string such as `[==[`, returns the text that ends it.
-    fn terminator(self, code: &str) -> Option<String> {
+    fn comment_or_string_terminator(self, code: &str) -> Option<String> {
         if self == Self::Php {
             let comments = [("/*", "*/"), ("//", "\n"), ("#", "\n")];
             return comments

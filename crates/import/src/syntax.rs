@@ -22,8 +22,8 @@ const EXPANDED_BYTES_MAX: usize = 20_000_000;
 /// missing `;`, so that the rule is not silently lost.
 const ACCESS_DIRECTIVES: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
 /// nginx blocks that contain keys and values, in which a word such as `deny` is not a directive.
-const DATA_BLOCKS: &str = "charset_map geo map split_clients types";
-const UNCLOSED_BLOCK: &str = "a block that begins here has no `}`";
+const KEY_VALUE_BLOCK_NAMES: &str = "charset_map geo map split_clients types";
+const UNCLOSED_BLOCK_MESSAGE: &str = "a block that begins here has no `}`";
 
 #[derive(Debug, Clone)]
 pub(super) struct Directive {
@@ -84,15 +84,15 @@ impl Directive {
         self.block.as_deref().unwrap_or_default()
     }
 
-    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> + Clone {
+    pub(super) fn children_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> + Clone {
         self.children().iter().filter(move |inner| inner.name == name)
     }
 
-    pub(super) fn option(&self, name: &str) -> Option<&str> {
+    pub(super) fn named_argument(&self, name: &str) -> Option<&str> {
         self.arguments.iter().find_map(|argument| argument.strip_prefix(name)?.strip_prefix('='))
     }
 
-    pub(super) fn has(&self, argument: &str) -> bool {
+    pub(super) fn has_argument(&self, argument: &str) -> bool {
         self.arguments.iter().any(|own| own == argument)
     }
 
@@ -107,9 +107,9 @@ impl Directive {
         self.block.iter_mut().flatten().for_each(|inner| inner.substitute_arguments(arguments));
     }
 
-    fn bytes(&self) -> usize {
+    fn estimated_size_bytes(&self) -> usize {
         let words = std::iter::once(&self.name).chain(&self.arguments).map(|word| word.len() + 32);
-        words.chain(self.children().iter().map(Self::bytes)).sum()
+        words.chain(self.children().iter().map(Self::estimated_size_bytes)).sum()
     }
 }
 
@@ -136,7 +136,7 @@ impl Parser<'_> {
         depth: usize,
     ) -> ParseResult {
         let mut directives = Vec::new();
-        let has_guards = !self.is_caddy && !list_contains(DATA_BLOCKS, parent);
+        let has_guards = !self.is_caddy && !list_contains(KEY_VALUE_BLOCK_NAMES, parent);
         while let Some(first) = rest.first().filter(|word| !(word.is_punctuation && word.text == "}")) {
             let fail = |problem: &str| Err(format!("{}:{}: {problem}", source.name, first.line));
             let count = rest.iter().take_while(|word| !word.is_punctuation).count();
@@ -160,11 +160,11 @@ impl Parser<'_> {
                     return fail(&format!("more than {DEPTH_MAX} levels of blocks"));
                 }
                 directive.block = Some(self.parse_block(rest, source, file, &directive.name, depth + 1)?);
-                let Some(after) = rest.get(1..) else { return fail(UNCLOSED_BLOCK) };
+                let Some(after) = rest.get(1..) else { return fail(UNCLOSED_BLOCK_MESSAGE) };
                 *rest = after;
             }
             let snippet = directive.name.strip_prefix('(').and_then(|name| name.strip_suffix(')'));
-            self.bytes += directive.bytes();
+            self.bytes += directive.estimated_size_bytes();
             if self.bytes > EXPANDED_BYTES_MAX {
                 return fail("there is too much in all files together");
             } else if let Some(name) = snippet.filter(|_| self.is_caddy) {
@@ -182,7 +182,8 @@ impl Parser<'_> {
     /// appended, and later fails closed.
     fn expand_include(&mut self, mut directive: Directive, source: &Source) -> ParseResult {
         if let Some(mut snippet) = self.snippets.get(directive.argument(0)).cloned() {
-            self.bytes += snippet.iter().map(Directive::bytes).sum::<usize>() * (1 + directive.bytes() / 64);
+            self.bytes += snippet.iter().map(Directive::estimated_size_bytes).sum::<usize>()
+                * (1 + directive.estimated_size_bytes() / 64);
             if self.bytes < EXPANDED_BYTES_MAX {
                 snippet.iter_mut().for_each(|inner| inner.substitute_arguments(&directive.arguments[1..]));
             }
@@ -211,16 +212,18 @@ fn tokenize(text: &str, is_caddy: bool) -> Result<Vec<Token>, (usize, String)> {
     while let Some(first) = rest.chars().next() {
         let is_open = words.last().is_some_and(|word| !word.is_punctuation && !word.text.ends_with(','));
         let ends_line = is_caddy && first == '\n' && is_open;
-        let heredoc = heredoc(rest).filter(|_| is_caddy);
+        let heredoc = parse_heredoc(rest).filter(|_| is_caddy);
         // Recognize a modifier after `location` as its own token, because nginx accepts `location =/a`
         // without a space.
         let is_location = words.last().is_some_and(|word| word.text == "location");
         let modifier = ["=", "^~", "~*", "~"].into_iter().find(|sign| rest.starts_with(sign));
         let name = || words.iter().rev().take_while(|word| !word.is_punctuation).last();
-        let script = (!is_caddy && first == '{').then(|| Language::of_block(&name()?.text)).flatten();
+        let script =
+            (!is_caddy && first == '{').then(|| Language::from_block_directive(&name()?.text)).flatten();
         // Determine the next word, if any, and the number of bytes to consume.
         let (word, length) = if let Some(language) = script {
-            let end = language.block_end(&rest[1..]).ok_or_else(|| (line, UNCLOSED_BLOCK.to_owned()))?;
+            let end =
+                language.block_end(&rest[1..]).ok_or_else(|| (line, UNCLOSED_BLOCK_MESSAGE.to_owned()))?;
             // Store the embedded Lua or PHP code as the directive's last argument, so that messages to the
             // operator can quote it.
             let text = rest[..end + 2].split_whitespace().collect::<Vec<_>>().join(" ");
@@ -285,7 +288,7 @@ fn unescaped(text: &str) -> String {
 
 /// Parses a Caddy heredoc (`<<MARKER`). Returns its content without the closing marker's indentation, and the
 /// number of bytes consumed.
-fn heredoc(text: &str) -> Option<(String, usize)> {
+fn parse_heredoc(text: &str) -> Option<(String, usize)> {
     let (marker, body) = text.strip_prefix("<<")?.split_once('\n')?;
     let is_letter = |b: u8| b.is_ascii_alphanumeric() || b"_-".contains(&b);
     let is_marker = !marker.is_empty() && marker.bytes().all(is_letter);

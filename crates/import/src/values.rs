@@ -8,14 +8,14 @@ use gogate_config::{
 };
 
 /// Validates an upstream address and returns it as `HOST:PORT`, with `port` as the default.
-pub(super) fn address(text: &str, port: u16) -> Option<String> {
+pub(super) fn parse_upstream_address(text: &str, port: u16) -> Option<String> {
     let is_port = |port: &str| port.parse::<u16>().is_ok();
     let has_port = text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && is_port(port));
     gogate_config::reach(&if has_port { text.to_owned() } else { format!("{text}:{port}") }).ok()
 }
 
 /// Parses a listen address: `80`, `:80`, `*:80`, `IP` or `IP:PORT`.
-pub(super) fn listen(text: &str) -> Option<SocketAddr> {
+pub(super) fn parse_listen_address(text: &str) -> Option<SocketAddr> {
     let (host, port) = match text.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((host, port)) => (host, port.parse().ok()?),
         None => text.parse::<u16>().map_or((text, 80), |port| ("*", port)),
@@ -25,7 +25,7 @@ pub(super) fn listen(text: &str) -> Option<SocketAddr> {
 }
 
 /// Splits a URL into scheme, authority and path. The scheme defaults to `http`, and the path may be empty.
-pub(super) fn url(text: &str) -> (&str, &str, &str) {
+pub(super) fn split_url(text: &str) -> (&str, &str, &str) {
     // Ignore a `://` that is part of the path or query.
     let (scheme, rest) =
         text.split_once("://").filter(|(scheme, _)| !scheme.contains('/')).unwrap_or(("http", text));
@@ -34,12 +34,12 @@ pub(super) fn url(text: &str) -> (&str, &str, &str) {
 }
 
 /// Normalizes IP addresses and CIDR ranges. Returns `None` if any of them is invalid.
-pub(super) fn networks<T: AsRef<str>>(texts: &[T]) -> Option<Vec<String>> {
+pub(super) fn normalize_networks<T: AsRef<str>>(texts: &[T]) -> Option<Vec<String>> {
     texts.iter().map(|text| masked_network(text.as_ref())).collect()
 }
 
 /// Percent-encodes the characters that cannot appear literally in a request path.
-pub(super) fn path(text: &str) -> String {
+pub(super) fn percent_encode_path(text: &str) -> String {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}?#".contains(&byte);
     let encode = |byte| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     text.bytes().map(encode).collect()
@@ -53,7 +53,7 @@ fn split_number_and_unit(text: &str) -> Option<(u64, &str)> {
 
 /// Converts a duration such as `60`, `5m` or `500ms`. A bare number means seconds; seconds and days are
 /// capped at 24 hours.
-pub(super) fn duration(text: &str) -> Option<String> {
+pub(super) fn convert_duration(text: &str) -> Option<String> {
     let (number, unit) = split_number_and_unit(text)?;
     match unit {
         "" | "s" if number > 86_400 => Some("24h".to_owned()),
@@ -65,7 +65,7 @@ pub(super) fn duration(text: &str) -> Option<String> {
 }
 
 /// Converts a size such as `8k`, `1m` or `10MB`. Returns `None` if the size is invalid or 0.
-pub(super) fn size(text: &str) -> Option<String> {
+pub(super) fn convert_size(text: &str) -> Option<String> {
     let (number, unit) = split_number_and_unit(text)?;
     match unit.trim().to_ascii_uppercase().trim_end_matches("IB") {
         "" | "B" => Some(number.to_string()),
@@ -87,7 +87,8 @@ pub(super) fn list_contains(list: &str, name: &str) -> bool {
 /// is unsupported.
 pub(super) fn whole_path_regex(regex: &str, ignore_case: bool) -> Option<String> {
     // Spaces and non-ASCII characters are percent-encoded in request paths.
-    let encode = |c: char| if c.is_ascii() && c != ' ' { c.to_string() } else { path(&c.to_string()) };
+    let encode =
+        |c: char| if c.is_ascii() && c != ' ' { c.to_string() } else { percent_encode_path(&c.to_string()) };
     let encoded: String = regex.chars().map(encode).collect();
     if encoded != regex && encoded.contains('[') || regex.contains("\\s") {
         return None;
@@ -119,13 +120,16 @@ pub(super) fn rewrite_regex(regex: &str) -> Option<String> {
 
 /// Escapes a string for use in a regular expression. Unlike `regex::escape`, this leaves `-` readable, which
 /// is common in paths.
-pub(super) fn escaped(text: &str) -> String {
+pub(super) fn escape_regex(text: &str) -> String {
     let escape = |c: char| if "\\.+*?()|[]{}^$#&~".contains(c) { format!("\\{c}") } else { c.to_string() };
     text.chars().map(escape).collect()
 }
 
 /// Expands `$name` and `${name}` with the callback `value`. Returns `None` if a variable has no value.
-pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<String>) -> Option<String> {
+pub(super) fn substitute_variables(
+    text: &str,
+    value: &mut dyn FnMut(&str) -> Option<String>,
+) -> Option<String> {
     let mut result = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
@@ -145,14 +149,14 @@ pub(super) fn substitute(text: &str, value: &mut dyn FnMut(&str) -> Option<Strin
 
 /// Converts a rewrite target for `replace_path`. Returns `None` if it has a query, or variables other than
 /// capture groups.
-pub(super) fn replacement(text: &str) -> Option<String> {
+pub(super) fn convert_rewrite_target(text: &str) -> Option<String> {
     let group = |name: &str| name.parse::<u8>().ok().map(|number| format!("${{{number}}}"));
-    substitute(text, &mut |name| group(name)).filter(|with| !with.contains('?'))
+    substitute_variables(text, &mut |name| group(name)).filter(|with| !with.contains('?'))
 }
 
 /// Expands a simple host expression: `^(www\.)?a\.b$` yields `a.b` and `www.a.b`, and `^.+\.a\.b$` yields
 /// `*.a.b`.
-pub(super) fn hosts(regex: &str) -> Option<Vec<String>> {
+pub(super) fn hosts_from_regex(regex: &str) -> Option<Vec<String>> {
     let inner = regex.strip_prefix('^')?.strip_suffix('$')?;
     let (first, rest) = inner.split_once("\\.").unwrap_or_default();
     // Remove the parentheses and the name of a capture group around the first label.

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use super::{Reader, values::substitute};
+use super::{Reader, values::substitute_variables};
 
 pub(super) const UNSET_VARIABLE_HINT: &str = "it has no value in .env: replace it below";
 
@@ -54,7 +54,7 @@ impl Variables {
                 }
             }
         };
-        let parts = text.split("$$").map(|part| substitute(part, &mut |inner| Some(value(inner))));
+        let parts = text.split("$$").map(|part| substitute_variables(part, &mut |inner| Some(value(inner))));
         parts.map(|part| part.unwrap_or_default()).collect::<Vec<_>>().join("$")
     }
 

@@ -9,7 +9,7 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{FILE, accept, by, inner, list, text_schema, validated, words},
+        kind::{FILE, fn_parser, keywords, list, nested_section, ok_or_report, text_schema, validated},
         problem::{Refusal, shown},
         table::{open, secret, section},
     },
@@ -22,22 +22,22 @@ section! {
     pub struct Acme => AcmeSpec {
         /// The domain names that the certificate covers. In a listener's `acme` section, they come from the
         /// hosts of its routes instead.
-        domains: Vec<String> = open(list("domains", by(parse_domain, text_schema)).unique()).or_empty(),
+        domains: Vec<String> = open(list("domains", fn_parser(parse_domain, text_schema)).unique()).or_empty(),
         /// The contact address for the account at the CA.
-        email: Option<String> = open(by(parse_email, text_schema)),
+        email: Option<String> = open(fn_parser(parse_email, text_schema)),
         /// The CA: `letsencrypt`, `letsencrypt-staging`, `internal` or the URL of its directory. By default `letsencrypt`, and `internal` for local names.
-        directory: Option<Directory> as Option<String> = open(by(parse_directory, text_schema)),
+        directory: Option<Directory> as Option<String> = open(fn_parser(parse_directory, text_schema)),
         /// A second CA, for when the first one fails.
-        fallback: Option<Directory> as Option<String> = open(by(parse_fallback_ca, text_schema)),
+        fallback: Option<Directory> as Option<String> = open(fn_parser(parse_fallback_ca, text_schema)),
         /// How the CA validates a domain; by default the challenges that the listeners support are tried in
         /// turn.
-        challenge: Option<Challenge> as Option<String> = open(words(&CHALLENGES)),
+        challenge: Option<Challenge> as Option<String> = open(keywords(&CHALLENGES)),
         /// How dns-01 challenge records are published.
-        dns: Option<DnsSolver> as Option<dns01::DnsSolverSpec> = open(validated(dns01::solver)),
+        dns: Option<DnsSolver> as Option<dns01::DnsSolverSpec> = open(validated(dns01::build_dns_solver)),
         /// A PEM file of CAs that verify the ACME server's certificate; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
         /// The external account that the CA requires.
-        account: Option<ExternalAccount> = open(inner()),
+        account: Option<ExternalAccount> = open(nested_section()),
     }
 }
 
@@ -46,10 +46,10 @@ section! {
     /// 8555, section 7.3.4).
     pub struct ExternalAccount => ExternalAccountSpec {
         /// The key identifier issued by the CA.
-        key_id: String = open(by(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
+        key_id: String = open(fn_parser(|field| field.text_as("the id of a key").map(str::to_owned), text_schema))
             .required("add key_id: as the CA gave it"),
         /// The HMAC key issued by the CA, in base64url.
-        hmac: Secret as Option<String> = secret(by(parse_hmac_key, text_schema)).required("add hmac: with the key that the CA gave"),
+        hmac: Secret as Option<String> = secret(fn_parser(parse_hmac_key, text_schema)).required("add hmac: with the key that the CA gave"),
     }
 }
 
@@ -91,7 +91,7 @@ impl Acme {
     #[must_use]
     pub fn directories(&self) -> Vec<Directory> {
         let first = self.directory.clone().unwrap_or_else(|| {
-            match self.domains.iter().all(|domain| is_local(domain)) {
+            match self.domains.iter().all(|domain| is_local_domain(domain)) {
                 true => Directory::Internal,
                 false => Directory::Url(LETS_ENCRYPT.to_owned()),
             }
@@ -122,7 +122,7 @@ impl Acme {
     }
 }
 
-fn is_local(domain: &str) -> bool {
+fn is_local_domain(domain: &str) -> bool {
     !domain.contains('.') || LOCAL_DOMAIN_SUFFIXES.iter().any(|ending| domain.ends_with(ending))
 }
 
@@ -159,25 +159,25 @@ impl Challenge {
 // === parsing and validation ===
 
 /// The suggestion shown for a wildcard domain that cannot be ordered.
-pub(super) const FOR_WILDCARDS: &str = "set challenge: dns-01 and `dns`, or name each host";
+pub(super) const WILDCARD_DOMAIN_HINT: &str = "set challenge: dns-01 and `dns`, or name each host";
 
 /// Validates the `acme` section of a certificate.
-pub(super) fn of_certificate(acme: Acme, section: &Section<'_>) -> Option<Acme> {
+pub(super) fn validate_certificate_acme(acme: Acme, section: &Section<'_>) -> Option<Acme> {
     let acme = resolve_dns_challenge(acme, section);
     let field = section.get("domains").unwrap_or(&section.field);
-    if acme.domains.is_empty() && section.is_good() {
+    if acme.domains.is_empty() && section.has_no_problems() {
         field.problem("no domain is named", Some("add domains: [shop.example.com]".into()));
     } else if acme.domains.len() > DOMAINS_MAX {
         let problem = format!("a certificate is for {DOMAINS_MAX} domains at most");
         field.problem(problem, Some("spread them over several certificates".into()));
     } else if let Some(domain) = acme.impossible_wildcard() {
-        field.problem(format!("CAs issue for `{domain}` by dns-01 only"), Some(FOR_WILDCARDS.into()));
+        field.problem(format!("CAs issue for `{domain}` by dns-01 only"), Some(WILDCARD_DOMAIN_HINT.into()));
     }
     Some(acme)
 }
 
 /// Validates the `acme` section of a listener.
-pub(super) fn of_listener(acme: Acme, section: &Section<'_>) -> Option<Acme> {
+pub(super) fn validate_listener_acme(acme: Acme, section: &Section<'_>) -> Option<Acme> {
     if let Some(field) = section.get("domains") {
         let suggestion = "remove it, or declare a certificate with `acme` under `certificates`";
         field.problem("a listener orders for the hosts that its routes name", Some(suggestion.into()));
@@ -205,7 +205,7 @@ fn resolve_dns_challenge(acme: Acme, section: &Section<'_>) -> Acme {
 }
 
 /// Returns the certificate name for a host pattern, or `None` for the catch-all pattern or an IP address.
-pub(super) fn name_of(host: &HostPattern) -> Option<String> {
+pub(super) fn certificate_domain_for_host(host: &HostPattern) -> Option<String> {
     match host {
         HostPattern::Any => None,
         HostPattern::Exact(name) if name.starts_with('[') || name.parse::<IpAddr>().is_ok() => None,
@@ -216,7 +216,7 @@ pub(super) fn name_of(host: &HostPattern) -> Option<String> {
 
 fn parse_domain(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a domain such as shop.example.com")?;
-    let name = address::host_pattern(text).ok().as_ref().and_then(name_of);
+    let name = address::parse_host_pattern(text).ok().as_ref().and_then(certificate_domain_for_host);
     if name.is_none() {
         let suggestion = match text.is_ascii() {
             true => "write shop.example.com or \"*.example.com\", without scheme and port",
@@ -245,7 +245,7 @@ fn parse_directory(field: &Field<'_>) -> Option<Directory> {
         "internal" => Some(Directory::Internal),
         "letsencrypt" => Some(Directory::Url(LETS_ENCRYPT.to_owned())),
         "letsencrypt-staging" => Some(Directory::Url(LETS_ENCRYPT_STAGING.to_owned())),
-        url => accept(field, parse_directory_url(url)).map(Directory::Url),
+        url => ok_or_report(field, parse_directory_url(url)).map(Directory::Url),
     }
 }
 

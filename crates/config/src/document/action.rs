@@ -8,14 +8,15 @@ use super::{
     super::{
         field::{Field, Section},
         kind::{
-            BOOLEAN, List, NAME, NestedSection, accept, by, inner, list, text_schema, texts_schema, whole,
+            BOOLEAN, List, NAME, NestedSection, fn_parser, integer_range, list, nested_section, ok_or_report,
+            string_map_schema, text_schema,
         },
         problem::{Refusal, shown},
         table::{Table, open, secret_fields, section},
     },
-    service::{Service, declared_service},
+    service::{Service, check_service_reference},
     subset::{self, SUBSET, Subset},
-    values::is_token,
+    values::is_http_token,
 };
 
 section! {
@@ -26,7 +27,7 @@ section! {
         /// Uses only the registered instances that match this subset.
         subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// The service's share of the requests, relative to the other weights.
-        weight: u32 = open(whole(0, 1_000_000)).required("add weight: with a whole number, the same for equal shares"),
+        weight: u32 = open(integer_range(0, 1_000_000)).required("add weight: with a whole number, the same for equal shares"),
     }
 }
 
@@ -34,9 +35,9 @@ section! {
     /// An HTTP redirect response.
     pub struct Redirect => RedirectSpec {
         /// The target URL, such as `https://{host}{uri}` or `/new{path}?{query}`.
-        to: Vec<Part> as Option<String> = open(by(parse_redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
+        to: Vec<Part> as Option<String> = open(fn_parser(parse_redirect_to, redirect_to_schema)).required("add to: \"https://{host}{uri}\""),
         /// The status code; 307 and 308 preserve the request method.
-        status: u16 = open(by(parse_redirect_status, || json!({ "enum": REDIRECT_STATUS_CODES }))).or("308"),
+        status: u16 = open(fn_parser(parse_redirect_status, || json!({ "enum": REDIRECT_STATUS_CODES }))).or("308"),
     }
 }
 
@@ -44,13 +45,13 @@ section! {
     /// A fixed response.
     pub struct Respond => RespondSpec {
         /// The status code.
-        status: u16 = open(whole(200, 599)).or("200"),
+        status: u16 = open(integer_range(200, 599)).or("200"),
         /// The body; 204, 205 and 304 have none.
-        body: String = open(by(parse_response_body, || json!({ "type": "string" }))).or_empty(),
+        body: String = open(fn_parser(parse_response_body, || json!({ "type": "string" }))).or_empty(),
         /// The media type of the body.
-        content_type: String = open(by(parse_content_type, text_schema)).or("text/plain; charset=utf-8"),
+        content_type: String = open(fn_parser(parse_content_type, text_schema)).or("text/plain; charset=utf-8"),
         /// Additional response headers. Names are converted to lower case.
-        headers: Vec<(String, String)> = secret_fields(by(parse_response_headers, texts_schema)).or_empty(),
+        headers: Vec<(String, String)> = secret_fields(fn_parser(parse_response_headers, string_map_schema)).or_empty(),
     }
 }
 
@@ -60,14 +61,17 @@ section! {
         /// The service that receives the copies.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// The percentage of requests that are copied.
-        percent: u32 = open(whole(0, 100)).or("100"),
+        percent: u32 = open(integer_range(0, 100)).or("100"),
         /// Whether copies include the client's credentials.
         credentials: bool = open(BOOLEAN).or("false"),
     }
 }
 
-pub(super) const SPLIT: List<NestedSection<Share, Share>> = list("services with weights", inner())
-    .not_empty("the list is empty", "write [{ service: NAME, weight: 95 }, { service: OTHER, weight: 5 }]");
+pub(super) const TRAFFIC_SPLIT_PARSER: List<NestedSection<Share, Share>> = list(
+    "services with weights",
+    nested_section(),
+)
+.not_empty("the list is empty", "write [{ service: NAME, weight: 95 }, { service: OTHER, weight: 5 }]");
 
 const REDIRECT_STATUS_CODES: [u16; 5] = [301, 302, 303, 307, 308];
 const ACTION_KEYS: [&str; 4] = ["service", "split", "redirect", "respond"];
@@ -76,7 +80,7 @@ const SPLIT_SERVICES_MAX: usize = 64;
 /// common divisor.
 const SPLIT_CYCLE_LENGTH_MAX: u64 = 10_000;
 /// Maximum size of a fixed response body, which every node holds in memory.
-const BODY_BYTES_MAX: usize = 64 << 10;
+const FIXED_RESPONSE_BYTES_MAX: usize = 64 << 10;
 const REDIRECT_TARGET_BYTES_MAX: usize = 4 << 10;
 const RESPONSE_HEADERS_MAX: usize = 32;
 
@@ -148,7 +152,7 @@ impl Part {
 // === parsing and validation ===
 
 /// Returns the route's action, and reports a problem unless exactly one is set.
-pub(super) fn action(
+pub(super) fn parse_route_action(
     section: &Section<'_>,
     service: Option<String>,
     redirect: Option<Redirect>,
@@ -171,12 +175,14 @@ pub(super) fn action(
         return parse_traffic_split(field, declared).map(Action::Split);
     }
     let redirect = redirect.map(Action::Redirect).or(respond.map(Action::Respond));
-    redirect.or_else(|| Some(Action::Service(declared_service(section.get("service")?, service?, declared)?)))
+    redirect.or_else(|| {
+        Some(Action::Service(check_service_reference(section.get("service")?, service?, declared)?))
+    })
 }
 
 /// Makes the action forward to the generated services, such as `api[v2]`, that represent subsets of a
 /// service's instances. `subset` is the value of the route's `subset` key.
-pub(super) fn name_subsets(
+pub(super) fn resolve_subset_services(
     action: &mut Action,
     subset: Option<&Subset>,
     section: &Section<'_>,
@@ -204,7 +210,7 @@ pub(super) fn name_subsets(
 // === split, mirror ===
 
 fn parse_traffic_split(field: &Field<'_>, declared: &BTreeMap<String, Service>) -> Option<Vec<Share>> {
-    let items = SPLIT.items(field)?;
+    let items = TRAFFIC_SPLIT_PARSER.items(field)?;
     let before = field.report.len();
     if items.len() > SPLIT_SERVICES_MAX {
         field.problem(format!("{} services are more than {SPLIT_SERVICES_MAX}", items.len()), None);
@@ -215,7 +221,7 @@ fn parse_traffic_split(field: &Field<'_>, declared: &BTreeMap<String, Service>) 
         let Some(section) = item.section(Share::keys()) else { continue };
         let Some(share) = Share::read(&section) else { continue };
         if let Some(field) = section.get("service") {
-            declared_service(field, share.service.clone(), declared);
+            check_service_reference(field, share.service.clone(), declared);
         }
         if shares.iter().any(|known| known.service == share.service && known.subset == share.subset) {
             let problem = format!("`{}` is in the list already", share.service);
@@ -230,7 +236,7 @@ fn parse_traffic_split(field: &Field<'_>, declared: &BTreeMap<String, Service>) 
 }
 
 fn check_weights(field: &Field<'_>, shares: &[Share]) {
-    let divisor = shares.iter().fold(0, |divisor, share| common_divisor(divisor, share.weight));
+    let divisor = shares.iter().fold(0, |divisor, share| greatest_common_divisor(divisor, share.weight));
     let sum: u64 = shares.iter().map(|share| u64::from(share.weight)).sum();
     if divisor == 0 {
         let problem = "every weight is 0, so no request could be sent";
@@ -246,8 +252,8 @@ fn check_weights(field: &Field<'_>, shares: &[Share]) {
     }
 }
 
-fn common_divisor(a: u32, b: u32) -> u32 {
-    if b == 0 { a } else { common_divisor(b, a % b) }
+fn greatest_common_divisor(a: u32, b: u32) -> u32 {
+    if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 
 /// Checks that the mirror's service is declared and that the route forwards requests.
@@ -262,7 +268,7 @@ pub(super) fn check_mirror(
         field.problem(problem, Some("remove `mirror`".into()));
     }
     if let (Some(mirror), Some(field)) = (mirror, field.child("service")) {
-        declared_service(&field, mirror.service.clone(), declared);
+        check_service_reference(&field, mirror.service.clone(), declared);
     }
 }
 
@@ -279,7 +285,7 @@ fn parse_redirect_status(field: &Field<'_>) -> Option<u16> {
 }
 
 fn parse_redirect_to(field: &Field<'_>) -> Option<Vec<Part>> {
-    accept(
+    ok_or_report(
         field,
         parse_redirect_target(field.scalar_as("a place such as https://{host}{uri} or /new{path}")?),
     )
@@ -408,19 +414,19 @@ pub(super) fn is_redirect_loop(redirect: &Redirect, exact: Option<&str>) -> bool
 // === respond ===
 
 fn parse_response_body(field: &Field<'_>) -> Option<String> {
-    let body = field.any_text("text")?;
-    if body.len() > BODY_BYTES_MAX {
-        field.problem(format!("{} bytes are more than {BODY_BYTES_MAX}", body.len()), None);
+    let body = field.possibly_empty_text("text")?;
+    if body.len() > FIXED_RESPONSE_BYTES_MAX {
+        field.problem(format!("{} bytes are more than {FIXED_RESPONSE_BYTES_MAX}", body.len()), None);
     }
     Some(body.to_owned())
 }
 
 fn parse_content_type(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a media type such as application/json")?;
-    accept(field, validate_header_value(text)).map(|()| text.to_owned())
+    ok_or_report(field, validate_header_value(text)).map(|()| text.to_owned())
 }
 
-pub(super) fn respond(respond: Respond, section: &Section<'_>) -> Option<Respond> {
+pub(super) fn validate_fixed_response(respond: Respond, section: &Section<'_>) -> Option<Respond> {
     if let Some(field) = section.get("body")
         && matches!(respond.status, 204 | 205 | 304)
         && !respond.body.is_empty()
@@ -445,7 +451,7 @@ fn parse_response_headers(field: &Field<'_>) -> Option<Vec<(String, String)>> {
         "upgrade",
     ];
     let mut fields: Vec<(String, String)> = Vec::new();
-    let pairs = field.texts("a mapping from names to values")?;
+    let pairs = field.string_keyed_entries("a mapping from names to values")?;
     if pairs.len() > RESPONSE_HEADERS_MAX {
         field.problem(format!("{} fields are more than {RESPONSE_HEADERS_MAX}", pairs.len()), None);
         return None;
@@ -453,7 +459,7 @@ fn parse_response_headers(field: &Field<'_>) -> Option<Vec<(String, String)>> {
     for (name, field) in pairs {
         let lower = name.to_ascii_lowercase();
         let Some(value) = field.text_as("a value") else { continue };
-        if !is_token(name) {
+        if !is_http_token(name) {
             field.problem(format!("`{}` is not the name of a header field", shown(name)), None);
         } else if RESERVED_HEADERS.contains(&lower.as_str()) {
             let suggestion = match lower.as_str() {
@@ -463,7 +469,7 @@ fn parse_response_headers(field: &Field<'_>) -> Option<Vec<(String, String)>> {
             field.problem(format!("the gateway sets `{lower}` itself"), Some(suggestion.into()));
         } else if fields.iter().any(|(known, _)| *known == lower) {
             field.problem(format!("`{lower}` is here twice"), Some("keep one of them".into()));
-        } else if accept(&field, validate_header_value(value)).is_some() {
+        } else if ok_or_report(&field, validate_header_value(value)).is_some() {
             fields.push((lower, value.to_owned()));
         }
     }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use super::{
     super::field::{Field, Section},
     policy::{Policy, PolicyKind},
-    values::undeclared,
+    values::report_undeclared_name,
 };
 
 /// Maximum number of policies in an `any_of` list, because a rejected request is checked against all of them.
 const MEMBERS_MAX: usize = 16;
 
 /// Reports invalid `any_of` members in all policies.
-pub(super) fn check(top: &Section<'_>, policies: &BTreeMap<String, Policy>) {
+pub(super) fn validate_any_of_policies(top: &Section<'_>, policies: &BTreeMap<String, Policy>) {
     for (name, policy) in policies {
         for kind in &policy.kinds {
             if let PolicyKind::AnyOf(members) = kind
@@ -38,7 +38,7 @@ fn check_members(field: &Field<'_>, members: &[String], policies: &BTreeMap<Stri
             continue;
         };
         let Some(policy) = policies.get(name) else {
-            undeclared(&item, "policy", name, policies, "declare it under `policies`");
+            report_undeclared_name(&item, "policy", name, policies, "declare it under `policies`");
             continue;
         };
         let (problem, suggestion) = match &policy.kinds[..] {

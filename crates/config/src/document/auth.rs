@@ -17,30 +17,30 @@ use super::{
         address,
         field::{Field, Section, check_name},
         kind::{
-            BOOLEAN, FILE, FnParser, List, NAME, NestedSection, Shape, TIMEOUT, accept, any_text_schema, by,
-            inner, list, path_schema, text_schema,
+            BOOLEAN, FILE, FnParser, List, NAME, NestedSection, TIMEOUT, ValueSchema, fn_parser, list,
+            nested_section, ok_or_report, path_schema, scalar_schema, text_schema,
         },
         password::{self, PasswordHash},
         percent::hex_byte,
         problem::{Refusal, shown},
         table::{Map, Table, open, secret, secret_query, section},
     },
-    values::{EDITABLE_HEADER, editable},
+    values::{EDITABLE_HEADER, parse_editable_header_name},
 };
 
 section! {
     /// Authentication by API key.
     pub struct ApiKey: Default => ApiKeySpec {
         /// The header that carries the key; in `Authorization`, the key follows `Bearer`.
-        header: HeaderName = open(by(parse_key_header, text_schema)).or("X-API-Key"),
+        header: HeaderName = open(fn_parser(parse_key_header, text_schema)).or("X-API-Key"),
         /// The query parameter that may carry the key if the header is missing.
-        query: Option<String> = open(QUERY),
+        query: Option<String> = open(QUERY_PARAMETER_NAME),
         /// The accepted keys, each with a name and a SHA-256 hash.
-        keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(by(api_keys, || API_KEY_LIST.schema()).or_section::<ApiKeyItem>()).or_empty(),
+        keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(fn_parser(parse_api_key_list, || API_KEY_LIST.schema()).with_nested_section::<ApiKeyItem>()).or_empty(),
         /// A file with `NAME:HASH` lines.
         keys_file: Option<PathBuf> = open(FILE),
         /// The header that passes the key's name to the service.
-        forward_name: HeaderName = open(FORWARDED_HEADER).or("X-Consumer"),
+        forward_name: HeaderName = open(IDENTITY_HEADER_NAME).or("X-Consumer"),
         /// Whether the API key is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("false"),
         /// The realm in the `WWW-Authenticate` response header.
@@ -54,7 +54,7 @@ section! {
         /// The name of the key's owner.
         name: String = open(NAME).required("add name: with whose key it is"),
         /// The SHA-256 hash of the key, in hexadecimal.
-        sha256: [u8; 32] as Option<String> = secret(by(api_key_hash, any_text_schema)).required(HOW_TO_HASH_A_KEY),
+        sha256: [u8; 32] as Option<String> = secret(fn_parser(parse_api_key_hash, scalar_schema)).required(HOW_TO_HASH_A_KEY),
     }
 }
 
@@ -62,11 +62,11 @@ section! {
     /// A user name and a password (RFC 7617).
     pub struct BasicAuth: Default => BasicAuthSpec {
         /// Users and the hashes of their passwords.
-        users: BTreeMap<String, PasswordHash> as Map<String> = secret(by(parse_users, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
+        users: BTreeMap<String, PasswordHash> as Map<String> = secret(fn_parser(parse_users, || json!({ "type": "object", "additionalProperties": scalar_schema() }))).or_empty(),
         /// An htpasswd file.
         users_file: Option<PathBuf> = open(FILE),
         /// The header that passes the user name to the service.
-        forward_user: HeaderName = open(FORWARDED_HEADER).or("X-User"),
+        forward_user: HeaderName = open(IDENTITY_HEADER_NAME).or("X-User"),
         /// Whether the password is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("false"),
         /// The realm in the `WWW-Authenticate` response header.
@@ -80,7 +80,7 @@ section! {
         /// The name of the authorization service.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// The path and query of the authorization request.
-        path: String = secret_query(by(parse_forward_auth_path, path_schema)).or("/"),
+        path: String = secret_query(fn_parser(parse_forward_auth_path, path_schema)).or("/"),
         /// Request headers to send to the authorization service; by default all.
         request_headers: Option<Vec<HeaderName>> = open(list("names of header fields", EDITABLE_HEADER)),
         /// Headers to copy from the authorization response to the upstream request.
@@ -91,16 +91,16 @@ section! {
 }
 
 /// Parses a realm, which must be safe to quote in `WWW-Authenticate`.
-pub(super) const REALM: FnParser<String> = by(parse_realm, text_schema);
+pub(super) const REALM: FnParser<String> = fn_parser(parse_realm, text_schema);
 
 /// Parses the name of a header that passes the authenticated client's identity to the service. The gateway
 /// strips that header from client requests.
-pub(super) const FORWARDED_HEADER: FnParser<HeaderName> = by(parse_identity_header, text_schema);
+pub(super) const IDENTITY_HEADER_NAME: FnParser<HeaderName> = fn_parser(parse_identity_header, text_schema);
 
 /// Parses a query parameter name that needs no percent-encoding.
-pub(super) const QUERY: FnParser<String> = by(parse_query_parameter_name, text_schema);
+pub(super) const QUERY_PARAMETER_NAME: FnParser<String> = fn_parser(parse_query_parameter_name, text_schema);
 
-const API_KEY_LIST: List<NestedSection<ApiKeyItem, ApiKeyItem>> = list("keys", inner())
+const API_KEY_LIST: List<NestedSection<ApiKeyItem, ApiKeyItem>> = list("keys", nested_section())
     .not_empty("the list is empty, so no key would be accepted", "add { name: NAME, sha256: HASH }");
 
 /// The suggestion that explains how to compute the hash of an API key.
@@ -196,7 +196,7 @@ pub fn sha256_hash(text: &str) -> Option<[u8; 32]> {
 
 // === api_key ===
 
-pub(super) fn api_key(policy: ApiKey, section: &Section<'_>) -> Option<ApiKey> {
+pub(super) fn validate_api_key_policy(policy: ApiKey, section: &Section<'_>) -> Option<ApiKey> {
     if policy.header == policy.forward_name {
         let problem = format!("`{}` cannot have both the key and its name", policy.header);
         section.field.problem(problem, Some("choose another `forward_name`".into()));
@@ -218,7 +218,7 @@ fn require_exactly_one_key(section: &Section<'_>, key: &str, other: &str, neithe
     }
 }
 
-fn api_keys(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
+fn parse_api_key_list(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
     let items = API_KEY_LIST.items(field)?;
     let mut keys = Vec::with_capacity(items.len());
     let mut lines: HashMap<[u8; 32], usize> = HashMap::new();
@@ -239,7 +239,7 @@ fn api_keys(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
 }
 
 /// Parses a hash from any scalar, because YAML treats an all-digit hash as a number.
-fn api_key_hash(field: &Field<'_>) -> Option<[u8; 32]> {
+fn parse_api_key_hash(field: &Field<'_>) -> Option<[u8; 32]> {
     let hash = sha256_hash(&read_sensitive_text(field, "a SHA-256 hash")?);
     if hash.is_none() {
         field.problem("this is not a SHA-256 hash", Some(HOW_TO_HASH_A_KEY.into()));
@@ -265,14 +265,14 @@ fn parse_query_parameter_name(field: &Field<'_>) -> Option<String> {
 
 // === basic_auth ===
 
-pub(super) fn basic_auth(policy: BasicAuth, section: &Section<'_>) -> Option<BasicAuth> {
+pub(super) fn validate_basic_auth_policy(policy: BasicAuth, section: &Section<'_>) -> Option<BasicAuth> {
     let neither = "add users: { NAME: HASH } or `users_file`, an htpasswd file";
     require_exactly_one_key(section, "users", "users_file", ("nobody would be accepted", neither));
     Some(policy)
 }
 
 fn parse_users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
-    let pairs = field.texts("a mapping from users to password hashes")?;
+    let pairs = field.string_keyed_entries("a mapping from users to password hashes")?;
     if pairs.is_empty() {
         let suggestion = "add NAME: HASH; htpasswd -nB NAME prints both";
         field.problem("nobody would be accepted", Some(suggestion.into()));
@@ -285,7 +285,7 @@ fn parse_users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
             continue;
         }
         let Some(text) = read_sensitive_text(&field, "a password hash") else { continue };
-        let Some(hash) = accept(&field, PasswordHash::new(&text)) else { continue };
+        let Some(hash) = ok_or_report(&field, PasswordHash::new(&text)) else { continue };
         if let Some((problem, suggestion)) = hash.warning() {
             field.warning(problem, suggestion);
         }
@@ -298,9 +298,9 @@ fn parse_users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
 
 fn parse_forward_auth_path(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a path such as /verify")?;
-    // `address::path` rejects queries, so validate the query separately.
+    // `address::validate_route_path` rejects queries, so validate the query separately.
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
-    accept(field, address::path(path, false))?;
+    ok_or_report(field, address::validate_route_path(path, false))?;
     if format!("/?{query}").parse::<http::Uri>().is_err() || query.contains('#') {
         field.problem(format!("`{}` has a query that cannot be sent", shown(text)), None);
     }
@@ -328,7 +328,7 @@ fn parse_realm(field: &Field<'_>) -> Option<String> {
 }
 
 fn parse_identity_header(field: &Field<'_>) -> Option<HeaderName> {
-    let name = editable(field, field.text_as("the name of a header field")?, &[])?;
+    let name = parse_editable_header_name(field, field.text_as("the name of a header field")?, &[])?;
     if name == header::AUTHORIZATION || name == header::COOKIE {
         // Reject `Authorization` and `Cookie` as the header that passes the client's identity. That header is
         // stripped from incoming requests, but other policies and services need these two.

@@ -23,7 +23,7 @@ pub enum Balance {
     ConsistentHash(HashOn),
 }
 
-pub(super) const BALANCE: [(&str, Balance); 6] = [
+pub(super) const BALANCER_NAMES: [(&str, Balance); 6] = [
     ("round_robin", Balance::RoundRobin),
     ("weighted_round_robin", Balance::WeightedRoundRobin),
     ("least_connections", Balance::LeastConnections),
@@ -45,9 +45,9 @@ pub enum HashOn {
     Path,
 }
 
-pub(super) fn hash_key(field: &Field<'_>) -> Option<HashOn> {
-    const EXPECTED: &str = "`client_ip`, `path`, `header:NAME` or `cookie:NAME`";
-    let text = field.scalar_as(EXPECTED)?;
+pub(super) fn parse_hash_on(field: &Field<'_>) -> Option<HashOn> {
+    const EXPECTED_HASH_KEYS: &str = "`client_ip`, `path`, `header:NAME` or `cookie:NAME`";
+    let text = field.scalar_as(EXPECTED_HASH_KEYS)?;
     match (text, text.split_once(':')) {
         ("client_ip", _) => return Some(HashOn::ClientIp),
         ("path", _) => return Some(HashOn::Path),
@@ -58,12 +58,12 @@ pub(super) fn hash_key(field: &Field<'_>) -> Option<HashOn> {
                 return None;
             }
         },
-        (_, Some(("cookie", name))) => return cookie_name(field, name.trim()).map(HashOn::Cookie),
+        (_, Some(("cookie", name))) => return validate_cookie_name(field, name.trim()).map(HashOn::Cookie),
         _ => {}
     }
     let suggestion =
         field.report.nearest(text, ["client_ip", "path"]).map(|word| format!("did you mean `{word}`?"));
-    field.problem(format!("expected {EXPECTED}, found `{}`", shown(text)), suggestion);
+    field.problem(format!("expected {EXPECTED_HASH_KEYS}, found `{}`", shown(text)), suggestion);
     None
 }
 
@@ -72,7 +72,7 @@ pub(super) fn hash_on_schema() -> Value {
 }
 
 /// Validates a cookie name, which must be a token (RFC 6265, section 4.1.1).
-pub(super) fn cookie_name(field: &Field<'_>, name: &str) -> Option<String> {
+pub(super) fn validate_cookie_name(field: &Field<'_>, name: &str) -> Option<String> {
     let in_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if !name.is_empty() && name.len() <= 128 && name.bytes().all(in_token) {
         return Some(name.to_owned());

@@ -7,36 +7,36 @@ use serde_json::{Value, json};
 
 use super::{
     super::{
-        field::{Field, Section, written},
-        kind::{BOOLEAN, DAY, by, time, whole, words},
+        field::{Field, Section, format_duration},
+        kind::{BOOLEAN, DAY, duration_range, fn_parser, integer_range, keywords},
         problem::shown,
         table::{Table, open, section},
     },
-    ownership::PART,
-    values::{header_name, undeclared},
+    ownership::OWNER_NAME_PARSER,
+    values::{parse_header_name, report_undeclared_name},
 };
 
 section! {
     /// The settings of a rate or concurrency limit, as written under `budgets` in the gateway document.
     pub(crate) struct BudgetKeys: Default => BudgetSpec {
         /// The number of requests allowed in each `per` period.
-        rate: Option<u64> = open(whole(1, 1_000_000_000)),
+        rate: Option<u64> = open(integer_range(1, 1_000_000_000)),
         /// Maximum number of concurrent requests, instead of a rate.
-        in_flight: Option<u64> = open(whole(1, 10_000_000)),
+        in_flight: Option<u64> = open(integer_range(1, 10_000_000)),
         /// The time in which `rate` requests are allowed.
-        per: Duration = open(time(Duration::from_millis(1), DAY)).or("1s"),
+        per: Duration = open(duration_range(Duration::from_millis(1), DAY)).or("1s"),
         /// Maximum burst of requests after an idle period; by default equal to `rate`.
-        burst: Option<u64> = open(whole(1, 1_000_000_000)),
+        burst: Option<u64> = open(integer_range(1, 1_000_000_000)),
         /// The attribute by which requests are grouped; each group has its own limit.
-        key: BudgetKey as Option<String> = open(by(parse_budget_key, budget_key_schema)).or("global"),
+        key: BudgetKey as Option<String> = open(fn_parser(parse_budget_key, budget_key_schema)).or("global"),
         /// Whether the limit applies to the whole cluster or to each node.
-        scope: BudgetScope as Option<String> = open(words(&[("cluster", BudgetScope::Cluster), ("node", BudgetScope::Node)])).or("cluster"),
+        scope: BudgetScope as Option<String> = open(keywords(&[("cluster", BudgetScope::Cluster), ("node", BudgetScope::Node)])).or("cluster"),
         /// How a node behaves while it is partitioned from the cluster.
-        on_partition: OnPartition as Option<String> = open(words(&ON_PARTITION)).or("floor"),
+        on_partition: OnPartition as Option<String> = open(keywords(&PARTITION_BEHAVIOR_NAMES)).or("floor"),
         /// If `false`, requests over the limit are counted but not rejected.
         enforce: bool = open(BOOLEAN).or("true"),
         /// The name of the team's part of the document that owns this limit; `default` if omitted.
-        part: () as Option<String> = open(PART).or_empty(),
+        part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
     }
 }
 
@@ -86,7 +86,7 @@ pub enum OnPartition {
     Deny,
 }
 
-const ON_PARTITION: [(&str, OnPartition); 3] =
+const PARTITION_BEHAVIOR_NAMES: [(&str, OnPartition); 3] =
     [("floor", OnPartition::Floor), ("allow", OnPartition::Allow), ("deny", OnPartition::Deny)];
 
 /// The attribute by which requests are grouped. Each group has its own limit.
@@ -143,8 +143,8 @@ impl From<BudgetKeys> for Budget {
 
 /// Parses the rate and concurrency limits under `budgets`. An invalid entry gets a placeholder, so that
 /// references to it cause no further errors.
-pub(crate) fn budgets(top: &Section<'_>) -> BTreeMap<String, Budget> {
-    let named = top.get("budgets").and_then(Field::named).unwrap_or_default();
+pub(crate) fn parse_budgets(top: &Section<'_>) -> BTreeMap<String, Budget> {
+    let named = top.get("budgets").and_then(Field::named_entries).unwrap_or_default();
     let budget = |field: &Field<'_>| budget(field).unwrap_or_else(|| Budget::new(1, BudgetKey::Global));
     named.into_iter().map(|(name, field)| (name.to_owned(), budget(&field))).collect()
 }
@@ -162,7 +162,8 @@ fn budget(field: &Field<'_>) -> Option<Budget> {
         field.problem("`rate` is missing", Some("add rate: 100".into()));
     }
     if u128::from(budget.rate) * 1_000_000_000 > RATE_PER_SECOND_MAX * budget.per.as_nanos() {
-        let problem = format!("{} in {} is more than a million a second", budget.rate, written(budget.per));
+        let problem =
+            format!("{} in {} is more than a million a second", budget.rate, format_duration(budget.per));
         field.problem(problem, Some("so many need no limit: leave it out".into()));
     }
     if let Some(field) = section.get("on_partition").filter(|_| budget.scope == BudgetScope::Node) {
@@ -178,7 +179,7 @@ fn parse_budget_key(field: &Field<'_>) -> Option<BudgetKey> {
         None if text == "global" => return Some(BudgetKey::Global),
         None if text == "client_ip" => return Some(BudgetKey::ClientAddress),
         None if text == "route" => return Some(BudgetKey::Route),
-        Some(("header", name)) => return header_name(field, name).map(BudgetKey::Header),
+        Some(("header", name)) => return parse_header_name(field, name).map(BudgetKey::Header),
         Some(("claim", name)) if !name.is_empty() => return Some(BudgetKey::Claim(name.to_owned())),
         _ => {}
     }
@@ -197,14 +198,14 @@ fn budget_key_schema() -> Value {
 
 /// Checks that `name` is declared under `budgets`. It must be a concurrency limit if `in_flight` is set, and
 /// a rate limit otherwise.
-pub(super) fn declared_budget(
+pub(super) fn check_budget_reference(
     field: &Field<'_>,
     name: String,
     declared: &BTreeMap<String, Budget>,
     in_flight: bool,
 ) -> String {
     match declared.get(&name) {
-        None => undeclared(field, "budget", &name, declared, "declare it under `budgets`"),
+        None => report_undeclared_name(field, "budget", &name, declared, "declare it under `budgets`"),
         Some(budget) if budget.in_flight.is_some() != in_flight => {
             let (has, suggestion) = match in_flight {
                 true => ("a rate", "name one with in_flight, or write rate_limit"),

@@ -2,7 +2,7 @@
 
 use super::super::{
     field::{Field, Section},
-    kind::{by, list, size, text_schema, words},
+    kind::{fn_parser, keywords, list, size_range, text_schema},
     problem::shown,
     table::{Size, open, section},
 };
@@ -11,11 +11,11 @@ section! {
     /// Settings for response compression.
     pub struct Compress: Default => CompressSpec {
         /// The content codings to offer. If a client accepts several equally, the first is used.
-        codings: Vec<Coding> as Vec<String> = open(list("codings", words(&CODINGS)).unique()).or("[zstd, br, gzip]"),
+        codings: Vec<Coding> as Vec<String> = open(list("codings", keywords(&CODINGS)).unique()).or("[zstd, br, gzip]"),
         /// Bodies smaller than this are not compressed.
-        min_bytes: u64 as Option<Size> = open(size(0, 1 << 30)).or("1KiB"),
+        min_bytes: u64 as Option<Size> = open(size_range(0, 1 << 30)).or("1KiB"),
         /// The media types to compress; `*` is a wildcard at the start or end.
-        types: Vec<String> = open(list("media types", by(parse_media_type, text_schema))).or(DEFAULT_MEDIA_TYPES),
+        types: Vec<String> = open(list("media types", fn_parser(parse_media_type, text_schema))).or(DEFAULT_MEDIA_TYPES),
     }
 }
 
@@ -45,7 +45,7 @@ impl Coding {
 // === parsing and validation ===
 
 /// Replaces empty `codings` and `types` lists with their defaults.
-pub(super) fn compress(mut compress: Compress, _: &Section<'_>) -> Option<Compress> {
+pub(super) fn fill_compression_defaults(mut compress: Compress, _: &Section<'_>) -> Option<Compress> {
     let default = Compress::default();
     if compress.codings.is_empty() {
         compress.codings = default.codings;

@@ -8,9 +8,12 @@ use super::{
     super::{
         address::{self, Origin},
         field::{Field, Section},
-        kind::{BOOLEAN, DAY, FnParser, Kind, List, Shape, accept, by, list, text_schema, time},
+        kind::{
+            BOOLEAN, DAY, FnParser, List, ValueParser, ValueSchema, duration_range, fn_parser, list,
+            ok_or_report, text_schema,
+        },
         problem::shown,
-        table::{also, open, section},
+        table::{derived_from_key, open, section},
     },
     values::HEADER,
 };
@@ -19,10 +22,10 @@ section! {
     /// Settings for cross-origin resource sharing (CORS).
     pub struct Cors => CorsSpec {
         /// Allowed origins, such as `https://app.example.com` or `https://*.example.com`; `"*"` allows all.
-        allowed_origins: Vec<Origin> as Vec<String> = open(by(parse_origins, || ORIGINS.schema()))
+        allowed_origins: Vec<Origin> as Vec<String> = open(fn_parser(parse_origins, || ORIGINS.schema()))
             .required("add allowed_origins: [\"https://app.example.com\"]"),
         /// Allowed methods; by default the method that the preflight requests.
-        allowed_methods: Vec<Method> = open(list("methods", by(parse_method, text_schema))).or_empty(),
+        allowed_methods: Vec<Method> = open(list("methods", fn_parser(parse_method, text_schema))).or_empty(),
         /// Allowed request headers; by default those that the preflight requests.
         allowed_headers: Vec<HeaderName> = open(list("names of header fields", HEADER)).or_empty(),
         /// Header fields of the response that a page may read.
@@ -30,20 +33,20 @@ section! {
         /// Whether cross-origin requests may include credentials such as cookies.
         credentials: bool = open(BOOLEAN).or("false"),
         /// How long browsers may cache a preflight response.
-        max_age: Option<Duration> = open(time(Duration::ZERO, DAY)),
+        max_age: Option<Duration> = open(duration_range(Duration::ZERO, DAY)),
     } also {
         /// Whether all origins are allowed. If so, `allowed_origins` is empty and `credentials` is false.
-        any_origin: bool = also("allowed_origins", by(has_wildcard_origin, text_schema), false),
+        any_origin: bool = derived_from_key("allowed_origins", fn_parser(has_wildcard_origin, text_schema), false),
     }
 }
 
-const ORIGINS: List<FnParser<Option<Origin>>> = list("origins", by(parse_origin, text_schema))
+const ORIGINS: List<FnParser<Option<Origin>>> = list("origins", fn_parser(parse_origin, text_schema))
     .not_empty("the list is empty", "name an origin such as https://app.example.com, or \"*\" for all");
 
 /// Parses an allowed origin. Returns `Some(None)` for `*`.
 fn parse_origin(field: &Field<'_>) -> Option<Option<Origin>> {
     let text = field.scalar_as("an origin such as https://app.example.com")?;
-    if text == "*" { Some(None) } else { accept(field, address::origin(text)).map(Some) }
+    if text == "*" { Some(None) } else { ok_or_report(field, address::parse_cors_origin(text)).map(Some) }
 }
 
 fn parse_origins(field: &Field<'_>) -> Option<Vec<Origin>> {
@@ -68,7 +71,7 @@ fn parse_method(field: &Field<'_>) -> Option<Method> {
     method.ok()
 }
 
-pub(super) fn cors(cors: Cors, section: &Section<'_>) -> Option<Cors> {
+pub(super) fn validate_cors(cors: Cors, section: &Section<'_>) -> Option<Cors> {
     if cors.credentials && cors.any_origin {
         section.field.problem(
             "`credentials: true` with the origin `*` would let every site act as whoever visits it",

@@ -8,7 +8,7 @@ use super::{
     super::{
         address,
         field::{Field, Section},
-        kind::{FILE, accept, by, text_schema, time, words},
+        kind::{FILE, duration_range, fn_parser, keywords, ok_or_report, text_schema},
         problem::shown,
         table::{open, secret, section},
     },
@@ -19,18 +19,18 @@ section! {
     /// Settings for publishing dns-01 challenge records.
     pub(crate) struct DnsKeys => DnsSolverSpec {
         /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
-        server: Option<String> = open(by(parse_name_server, text_schema)),
+        server: Option<String> = open(fn_parser(parse_name_server, text_schema)),
         /// The name of the TSIG key.
-        key_name: Option<String> = open(by(parse_tsig_key_name, text_schema)),
+        key_name: Option<String> = open(fn_parser(parse_tsig_key_name, text_schema)),
         /// The TSIG key, in base64.
-        key: Option<Secret> as Option<String> = secret(by(key, text_schema)),
+        key: Option<Secret> as Option<String> = secret(fn_parser(parse_tsig_key, text_schema)),
         /// The algorithm of the TSIG key.
-        algorithm: TsigAlgorithm as Option<String> = open(words(&ALGORITHMS)).or("hmac-sha256"),
+        algorithm: TsigAlgorithm as Option<String> = open(keywords(&ALGORITHMS)).or("hmac-sha256"),
         /// A program to run instead of updating a server, with the arguments `present` or `cleanup`, the
         /// record name and its value. It must be listed in the node file's `acme.dns_commands`.
         command: Option<PathBuf> = open(FILE),
         /// How long to wait for a new record to reach the zone's other name servers.
-        wait: Duration = open(time(Duration::ZERO, PROPAGATION_WAIT_MAX)).or("30s"),
+        wait: Duration = open(duration_range(Duration::ZERO, PROPAGATION_WAIT_MAX)).or("30s"),
     }
 }
 
@@ -102,7 +102,7 @@ impl TsigAlgorithm {
 // === parsing and validation ===
 
 /// Builds the solver, which requires either `command` or a server with a TSIG key.
-pub(super) fn solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> {
+pub(super) fn build_dns_solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> {
     let given = |key: &&str| section.get(key).is_some();
     let provider = if given(&"command") {
         for field in ["server", "key_name", "key", "algorithm"].iter().filter_map(|key| section.get(key)) {
@@ -130,7 +130,7 @@ fn parse_name_server(field: &Field<'_>) -> Option<String> {
         _ if text.contains(':') && !text.ends_with(']') => text.to_owned(),
         _ => format!("{text}:53"),
     };
-    accept(field, address::reach(&with_port))
+    ok_or_report(field, address::reach(&with_port))
 }
 
 fn parse_tsig_key_name(field: &Field<'_>) -> Option<String> {
@@ -146,7 +146,7 @@ fn parse_tsig_key_name(field: &Field<'_>) -> Option<String> {
     Some(name.to_ascii_lowercase())
 }
 
-fn key(field: &Field<'_>) -> Option<Secret> {
+fn parse_tsig_key(field: &Field<'_>) -> Option<Secret> {
     let text = field.text_as("a key in base64")?;
     if !BASE64_STANDARD.decode(text).is_ok_and(|key| !key.is_empty()) {
         field.problem(

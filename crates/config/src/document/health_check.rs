@@ -9,38 +9,41 @@ use super::{
     super::{
         address,
         field::{Field, Section},
-        kind::{DAY, TIMEOUT, accept, by, list, path_schema, text_schema, texts_schema, time, whole, words},
+        kind::{
+            DAY, TIMEOUT, duration_range, fn_parser, integer_range, keywords, list, ok_or_report,
+            path_schema, string_map_schema, text_schema,
+        },
         problem::shown,
         table::{open, secret_fields, secret_query, section},
     },
-    values::header_fields,
+    values::parse_header_map,
 };
 
 section! {
     /// How endpoints are probed.
     pub struct HealthCheck: Default => HealthCheckSpec {
         /// `tcp` only connects; `grpc` calls `grpc.health.v1.Health/Check`.
-        r#type: Probe as Option<String> = open(words(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
+        r#type: Probe as Option<String> = open(keywords(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
         /// The path to request, with `type: http`.
-        path: String = secret_query(by(parse_probe_path, path_schema)).or("/"),
+        path: String = secret_query(fn_parser(parse_probe_path, path_schema)).or("/"),
         /// The `Host` header of probes; by default the only exact host of the service's routes, else the
         /// endpoint's address.
-        host: Option<String> = open(by(parse_probe_host, text_schema)),
+        host: Option<String> = open(fn_parser(parse_probe_host, text_schema)),
         /// Additional headers to send with each probe.
-        headers: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
+        headers: Vec<(HeaderName, HeaderValue)> = secret_fields(fn_parser(|field| parse_header_map(field, &[header::HOST]), string_map_schema)).or_empty(),
         /// Which status codes are healthy, with `type: http`.
-        expect: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", by(parse_status_codes, status_codes_schema))
+        expect: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", fn_parser(parse_status_codes, status_codes_schema))
             .not_empty("the list is empty, so no response would be healthy", "write [200-299]")).or("[200-299]"),
         /// The gRPC service to check, with `type: grpc`; by default the whole server.
-        grpc_service: Option<String> = open(by(parse_grpc_service, text_schema)),
+        grpc_service: Option<String> = open(fn_parser(parse_grpc_service, text_schema)),
         /// The time between probes.
-        interval: Duration = open(time(INTERVAL_MIN, DAY)).or("5s"),
+        interval: Duration = open(duration_range(INTERVAL_MIN, DAY)).or("5s"),
         /// How long a probe may take.
         timeout: Duration = open(TIMEOUT).or("2s"),
         /// Failed probes in a row after which an endpoint gets no requests.
-        unhealthy_after: u32 = open(whole(1, 1_000)).or("3"),
+        unhealthy_after: u32 = open(integer_range(1, 1_000)).or("3"),
         /// Successful probes in a row after which an endpoint gets requests again.
-        healthy_after: u32 = open(whole(1, 1_000)).or("2"),
+        healthy_after: u32 = open(integer_range(1, 1_000)).or("2"),
     }
 }
 
@@ -60,7 +63,7 @@ pub enum Probe {
 
 // === parsing and validation ===
 
-pub(super) fn health_check(mut check: HealthCheck, section: &Section<'_>) -> Option<HealthCheck> {
+pub(super) fn validate_health_check(mut check: HealthCheck, section: &Section<'_>) -> Option<HealthCheck> {
     if let Some(place) = check.headers.iter().position(|(name, _)| *name == header::HOST) {
         let (_, value) = check.headers.remove(place);
         check.host = value.to_str().ok().map(str::to_owned);
@@ -86,7 +89,10 @@ fn parse_grpc_service(field: &Field<'_>) -> Option<String> {
 /// Parses a host name or IP address with an optional port.
 fn parse_probe_host(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a host such as shop.example.com")?;
-    accept(field, address::name(text).or_else(|refusal| address::reach(text).map_err(|_| refusal)))
+    ok_or_report(
+        field,
+        address::parse_host_name(text).or_else(|refusal| address::reach(text).map_err(|_| refusal)),
+    )
 }
 
 /// Parses the probe's path, which is sent without normalization.

@@ -39,7 +39,7 @@ struct MatchKey<'a> {
 type RouteIndexesByHostAndPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
 /// Reports duplicate and shadowed routes. `listeners` is the number of HTTP listeners.
-pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
+pub(super) fn report_unreachable_routes(routes: &[Route<'_>], listeners: usize) {
     let mut same: HashMap<MatchKey<'_>, usize> = HashMap::with_capacity(routes.len());
     let mut by_path = RouteIndexesByHostAndPath::new();
     for (place, route) in routes.iter().enumerate() {
@@ -48,7 +48,7 @@ pub(super) fn report(routes: &[Route<'_>], listeners: usize) {
     let line = |place: usize| routes[place].field.node.place.line;
     let mut left = ROUTE_COMPARISONS_MAX;
     for (place, route) in routes.iter().enumerate() {
-        match same.entry(MatchKey::of(route, listeners)) {
+        match same.entry(MatchKey::from_route(route, listeners)) {
             Entry::Occupied(other) => {
                 let (name, other) = (route.name, *other.get());
                 let (other, line) = (routes[other].name, line(other));
@@ -160,7 +160,7 @@ fn route_takes_precedence(
 }
 
 impl<'a> MatchKey<'a> {
-    fn of(route: &Route<'a>, listeners: usize) -> Self {
+    fn from_route(route: &Route<'a>, listeners: usize) -> Self {
         static EVERY_PATH: PathPattern = PathPattern::Any;
         let sorted = |names: &'a [String]| {
             let mut names: Vec<&String> = names.iter().collect();

@@ -10,7 +10,7 @@ use super::{
         address::HostPattern,
         field::{Field, Section},
     },
-    acme::{self, Acme, FOR_WILDCARDS},
+    acme::{self, Acme, WILDCARD_DOMAIN_HINT},
     listener::Listener,
     route::Route,
     tls::Certificate,
@@ -58,14 +58,14 @@ fn acme_eligible_hosts<'a>(
     named: impl Iterator<Item = &'a HostPattern>,
     has_others: bool,
 ) -> Vec<String> {
-    let named: BTreeSet<String> = named.filter_map(acme::name_of).collect();
+    let named: BTreeSet<String> = named.filter_map(acme::certificate_domain_for_host).collect();
     let (impossible, hosts): (Vec<_>, Vec<_>) =
         named.into_iter().partition(|host| acme.for_host(host).impossible_wildcard().is_some());
     for host in &impossible {
         let problem = format!("a route names `{host}`, for which CAs issue by dns-01 only");
         match has_others {
             true => field.warning(problem + ": it is not ordered", None),
-            false => field.problem(problem, Some(FOR_WILDCARDS.into())),
+            false => field.problem(problem, Some(WILDCARD_DOMAIN_HINT.into())),
         }
     }
     if hosts.is_empty() && impossible.is_empty() {

@@ -12,14 +12,14 @@ use std::{
 use http::HeaderName;
 
 use super::{
-    listener::{Listener, inherited_lists},
+    listener::{Listener, inherited_policy_lists},
     policy::{Policy, PolicyKind},
     route::Route,
     subset::declared_name,
 };
 
 /// Records in each route's [`Route::reserved_fields`] the identity headers that clients may not supply.
-pub(super) fn reserve_fields(
+pub(super) fn reserve_identity_headers(
     routes: &mut [Route],
     listeners: &BTreeMap<String, Listener>,
     policies: &BTreeMap<String, Policy>,
@@ -29,11 +29,12 @@ pub(super) fn reserve_fields(
         let kinds = named.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
         kinds.flat_map(|(name, kind)| kind.ways(name, policies)).map(|(_, kind)| kind).collect()
     };
-    let everywhere = inherited_lists(&[], listeners);
+    let everywhere = inherited_policy_lists(&[], listeners);
     let mut by_service: HashMap<&str, HashSet<&HeaderName>> = HashMap::new();
     let mut receivers = Vec::with_capacity(routes.len());
     for route in routes.iter() {
-        let named = (!route.listeners.is_empty()).then(|| inherited_lists(&route.listeners, listeners));
+        let named =
+            (!route.listeners.is_empty()).then(|| inherited_policy_lists(&route.listeners, listeners));
         let lists = named.as_ref().unwrap_or(&everywhere).keys();
         let kinds = ways(lists.clone().flat_map(|inherited| route.policies_with(inherited)).collect());
         // Count the route's `forward_auth` services as receivers too, because they get the headers in which
@@ -47,7 +48,7 @@ pub(super) fn reserve_fields(
             by_service
                 .entry(service)
                 .or_default()
-                .extend(kinds.iter().flat_map(|kind| kind.identity_fields()));
+                .extend(kinds.iter().flat_map(|kind| kind.identity_headers()));
         }
         // Find the headers that this route verifies as credentials on all its listeners. Clients must be able
         // to send those, so they are not stripped even if another route passes an identity in them.

@@ -13,37 +13,37 @@ use super::{
         field::{Field, Section},
         jose::{self, Algorithm},
         kind::{
-            BOOLEAN, FILE, FnParser, Kind, Shape, accept, any_text_schema, by, either, list, path_schema,
-            text_schema, texts_schema, time,
+            BOOLEAN, FILE, FnParser, ValueParser, ValueSchema, duration_range, fn_parser, list, ok_or_report,
+            path_schema, scalar_schema, string_map_schema, text_schema, union_schema,
         },
         percent::decoded_fully,
         problem::{Refusal, shown},
         table::{open, secret, secret_query, section},
         yaml,
     },
-    auth::{FORWARDED_HEADER, QUERY, REALM, Secret, read_sensitive_text},
-    balance::cookie_name,
+    auth::{IDENTITY_HEADER_NAME, QUERY_PARAMETER_NAME, REALM, Secret, read_sensitive_text},
+    balance::validate_cookie_name,
 };
 
 section! {
     /// The settings under `jwt`, as written in the gateway document.
     pub(super) struct JwtPolicy => JwtSpec {
         /// The accepted signature algorithms.
-        algorithms: Vec<Algorithm> as Vec<String> = open(list("algorithms", by(parse_algorithm, algorithm_schema))
+        algorithms: Vec<Algorithm> as Vec<String> = open(list("algorithms", fn_parser(parse_algorithm, algorithm_schema))
             .not_empty("the list is empty", "name what the issuer signs with, such as RS256").unique())
             .required("add algorithms: [RS256], with what the issuer signs with"),
         /// The shared secret, for HMAC algorithms such as `HS256`.
-        secret: Option<Secret> as Option<String> = secret(by(|field| read_sensitive_text(field, "a secret").map(Secret), any_text_schema)),
+        secret: Option<Secret> as Option<String> = secret(fn_parser(|field| read_sensitive_text(field, "a secret").map(Secret), scalar_schema)),
         /// A file with the secret and nothing else.
         secret_file: Option<PathBuf> = open(FILE),
         /// The issuer's public key, in PEM.
-        public_key: Option<String> = open(by(|field| read_sensitive_text(field, "a public key in PEM"), any_text_schema)),
+        public_key: Option<String> = open(fn_parser(|field| read_sensitive_text(field, "a public key in PEM"), scalar_schema)),
         /// A file with the issuer's public key.
         public_key_file: Option<PathBuf> = open(FILE),
         /// A file with the issuer's keys, a JWK set.
         jwks_file: Option<PathBuf> = open(FILE),
         /// The URL of the issuer's JWK set.
-        jwks_url: Option<HttpUrl> as Option<String> = secret_query(by(|field| accept(field, parse_http_url(field.scalar_as("a URL")?)), text_schema)),
+        jwks_url: Option<HttpUrl> as Option<String> = secret_query(fn_parser(|field| ok_or_report(field, parse_http_url(field.scalar_as("a URL")?)), text_schema)),
         /// A PEM file of CAs that verify the certificate of `jwks_url`; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
         /// Accepted values of the `iss` claim; by default any.
@@ -51,21 +51,21 @@ section! {
         /// Accepted values of the `aud` claim; by default any.
         audience: Vec<String> = open(STRING_OR_LIST).or_empty(),
         /// Required claims and their accepted values. A claim that is a list must contain one of the values.
-        require: Vec<(String, Vec<String>)> = open(by(parse_required_claims, required_claims_schema)).or_empty(),
+        require: Vec<(String, Vec<String>)> = open(fn_parser(parse_required_claims, required_claims_schema)).or_empty(),
         /// Tolerance for clock differences when checking a token's validity period.
-        clock_skew: Duration = open(time(Duration::ZERO, CLOCK_SKEW_MAX)).or("60s"),
+        clock_skew: Duration = open(duration_range(Duration::ZERO, CLOCK_SKEW_MAX)).or("60s"),
         /// Refuses tokens that never expire.
         require_exp: bool = open(BOOLEAN).or("true"),
         /// The cookie that may carry the token if `Authorization` does not.
-        cookie: Option<String> = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema)),
+        cookie: Option<String> = open(fn_parser(|field| validate_cookie_name(field, field.text_as("the name of a cookie")?), text_schema)),
         /// The query parameter that may carry the token if `Authorization` does not.
-        query: Option<String> = open(QUERY),
+        query: Option<String> = open(QUERY_PARAMETER_NAME),
         /// Lets requests without a token pass.
         optional: bool = open(BOOLEAN).or("false"),
         /// Paths for which no token is required; `/public/*` is everything below `/public/`.
-        skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", by(parse_skip_path, path_schema))).or_empty(),
+        skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", fn_parser(parse_skip_path, path_schema))).or_empty(),
         /// Maps claims to the headers that pass them to the service.
-        forward_claims: Vec<(String, HeaderName)> = open(by(parse_forward_claims, texts_schema)).or_empty(),
+        forward_claims: Vec<(String, HeaderName)> = open(fn_parser(parse_forward_claims, string_map_schema)).or_empty(),
         /// Whether the token is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("true"),
         /// The realm in the `WWW-Authenticate` response header.
@@ -81,10 +81,10 @@ const KEY_SOURCES: [&str; 6] =
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
 
 /// Parses a string or a list of strings.
-const STRING_OR_LIST: FnParser<Vec<String>> = by(parse_string_or_list, || {
+const STRING_OR_LIST: FnParser<Vec<String>> = fn_parser(parse_string_or_list, || {
     let mut texts = json!({ "type": "array", "items": text_schema() });
     texts["minItems"] = 1.into();
-    either(text_schema(), texts)
+    union_schema(text_schema(), texts)
 });
 
 /// A bearer token that the gateway verifies (RFC 7519, RFC 6750).
@@ -212,7 +212,7 @@ fn algorithm_schema() -> Value {
     json!({ "enum": names.collect::<Vec<_>>() })
 }
 
-pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
+pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
     let algorithms = &policy.algorithms;
     let find = |is| algorithms.iter().find(|algorithm| jose::is_symmetric(**algorithm) == is);
     if let (Some(secret), Some(pair), Some(field)) = (find(true), find(false), section.get("algorithms")) {
@@ -222,7 +222,7 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
         );
         return None;
     }
-    let key = key_source(section, &policy.algorithms)?;
+    let key = select_key_source(section, &policy.algorithms)?;
     let field = section.get(key)?;
     let ca_file = policy.ca_file;
     if let Some(field) = section.get("ca_file")
@@ -247,7 +247,7 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
             }
         }
         JwtKeys::PublicKey(pem) if !policy.algorithms.is_empty() => {
-            accept(field, jose::parse_public_key(pem, &policy.algorithms))?;
+            ok_or_report(field, jose::parse_public_key(pem, &policy.algorithms))?;
         }
         _ => {}
     }
@@ -271,7 +271,7 @@ pub(super) fn jwt(policy: JwtPolicy, section: &Section<'_>) -> Option<Jwt> {
 
 /// Returns which setting, such as `jwks_url`, supplies the verification keys. Returns `None` unless exactly
 /// one is set and it suits the algorithms.
-fn key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<&'static str> {
+fn select_key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<&'static str> {
     let mut given = KEY_SOURCES.into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let Some((key, field)) = given.next() else {
         let suggestion = match algorithms.first() {
@@ -340,13 +340,13 @@ fn parse_skip_path(field: &Field<'_>) -> Option<SkipPath> {
         field.problem(problem, Some("/public/* is everything below /public/".into()));
         return None;
     }
-    accept(field, address::path(&path, false))?;
+    ok_or_report(field, address::validate_route_path(&path, false))?;
     Some(if below { SkipPath::Below(path) } else { SkipPath::Exact(path) })
 }
 
 /// Parses required claims, such as `{ client_id: web, scope: [read, write] }`.
 fn parse_required_claims(field: &Field<'_>) -> Option<Vec<(String, Vec<String>)>> {
-    let claims = field.texts("a mapping from claims to what they must be")?;
+    let claims = field.string_keyed_entries("a mapping from claims to what they must be")?;
     let read = |(claim, field): (&str, Field<'_>)| Some((claim.to_owned(), STRING_OR_LIST.read(&field)?));
     Some(claims.into_iter().filter_map(read).collect())
 }
@@ -358,8 +358,8 @@ fn required_claims_schema() -> Value {
 fn parse_forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
     let mut claims = Vec::new();
     let mut taken: HashMap<HeaderName, &str> = HashMap::new();
-    for (claim, field) in field.texts("a mapping from claims to header fields")? {
-        let Some(name) = FORWARDED_HEADER.read(&field) else { continue };
+    for (claim, field) in field.string_keyed_entries("a mapping from claims to header fields")? {
+        let Some(name) = IDENTITY_HEADER_NAME.read(&field) else { continue };
         if let Some(other) = taken.insert(name.clone(), claim) {
             let problem = format!("the claim `{}` is forwarded as `{name}` already", shown(other));
             field.problem(problem, Some("give each claim a field of its own".into()));
@@ -371,7 +371,7 @@ fn parse_forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> 
 }
 
 fn parse_string_or_list(field: &Field<'_>) -> Option<Vec<String>> {
-    let text = by(|field| field.text_as("text").map(str::to_owned), text_schema);
+    let text = fn_parser(|field| field.text_as("text").map(str::to_owned), text_schema);
     if let yaml::Value::List(_) = field.node.value {
         let empty = ("the list is empty, so no token would be accepted", "name one, or remove it");
         return list("texts", text).not_empty(empty.0, empty.1).read(field);

@@ -12,14 +12,17 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{BOOLEAN, LISTEN, NAME, TIMEOUT, by, deferred, list, name_schema, validated, whole, words},
+        kind::{
+            BOOLEAN, LISTEN, NAME, TIMEOUT, deferred, fn_parser, integer_range, keywords, list, name_schema,
+            validated,
+        },
         problem::{Refusal, shown},
         table::{Map, Table, open, section},
     },
-    budget::{Budget, declared_budget},
-    ownership::PART,
-    service::{Service, declared_service},
-    tls::{Certificate, ListenerTls, check_certificates, listener_tls},
+    budget::{Budget, check_budget_reference},
+    ownership::OWNER_NAME_PARSER,
+    service::{Service, check_service_reference},
+    tls::{Certificate, ListenerTls, check_certificates, validate_listener_tls},
 };
 
 section! {
@@ -28,20 +31,20 @@ section! {
         /// The address to listen on. The `bind` section of a node file can override it.
         address: Option<SocketAddr> = open(LISTEN).required("add address: \"0.0.0.0:8080\"").or_none(),
         /// The protocol that clients use.
-        protocol: ProtocolWord as Option<String> = open(words(&PROTOCOL_NAMES)).or("http"),
+        protocol: ProtocolKeyword as Option<String> = open(keywords(&PROTOCOL_NAMES)).or("http"),
         /// Terminates TLS.
-        tls: Option<ListenerTls> = open(validated(listener_tls)),
+        tls: Option<ListenerTls> = open(validated(validate_listener_tls)),
         /// The upstream service. With `protocol: tcp` it receives all connections, and with `tls_passthrough`
         /// those that match no `sni` entry.
         service: Option<String> = open(NAME),
         /// With `tls_passthrough`: hosts, such as `shop.example.com` or `*.example.com`, and their services.
-        sni: () as Map<String> = open(deferred(by(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
+        sni: () as Map<String> = open(deferred(fn_parser(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
         /// Connections from `trusted_proxies` begin with a PROXY header.
         proxy_protocol: bool = open(BOOLEAN).or("false"),
         /// Maximum number of concurrent connections per node; by default unlimited.
-        connections: Option<usize> = open(whole(1, 10_000_000)),
+        connections: Option<usize> = open(integer_range(1, 10_000_000)),
         /// How fast one client may open connections.
-        connection_rate: Option<ConnectionRate> as Option<ConnectionRateSpec> = open(validated(connection_rate)),
+        connection_rate: Option<ConnectionRate> as Option<ConnectionRateSpec> = open(validated(resolve_connection_rate)),
         /// The name of a budget that limits the rate of new connections.
         budget: Option<String> = open(NAME),
         /// Closes a TCP stream that has been idle for this long; by default the service's timeout applies.
@@ -49,7 +52,7 @@ section! {
         /// Policies that apply to all routes of this listener, before the routes' own.
         policies: () as Vec<String> = open(deferred(list("names of policies", NAME))).or_empty(),
         /// The name of the team's part of the document that owns this listener; `default` if omitted.
-        part: () as Option<String> = open(PART).or_empty(),
+        part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
     }
 }
 
@@ -57,9 +60,9 @@ section! {
     /// The settings under `connection_rate`, as written in the gateway document.
     struct ConnectionRateKeys => ConnectionRateSpec {
         /// Maximum number of new connections per second from one client address, per node.
-        rate: u32 = open(whole(1, 1_000_000)).required("add rate: with the connections that one client may open each second"),
+        rate: u32 = open(integer_range(1, 1_000_000)).required("add rate: with the connections that one client may open each second"),
         /// Maximum burst of new connections; by default equal to `rate`.
-        burst: Option<u32> = open(whole(1, 1_000_000)),
+        burst: Option<u32> = open(integer_range(1, 1_000_000)),
     }
 }
 
@@ -107,16 +110,16 @@ pub enum Protocol {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProtocolWord {
+pub(crate) enum ProtocolKeyword {
     Http,
     Tcp,
     TlsPassthrough,
 }
 
-const PROTOCOL_NAMES: [(&str, ProtocolWord); 3] = [
-    ("http", ProtocolWord::Http),
-    ("tcp", ProtocolWord::Tcp),
-    ("tls_passthrough", ProtocolWord::TlsPassthrough),
+const PROTOCOL_NAMES: [(&str, ProtocolKeyword); 3] = [
+    ("http", ProtocolKeyword::Http),
+    ("tcp", ProtocolKeyword::Tcp),
+    ("tls_passthrough", ProtocolKeyword::TlsPassthrough),
 ];
 
 /// A limit on new connections per client address.
@@ -164,7 +167,7 @@ impl Listener {
 
 /// Returns the lists of policies that a route inherits from the listeners in `names`, or from all HTTP
 /// listeners if `names` is empty. Each distinct list maps to one listener that has it.
-pub(super) fn inherited_lists<'a>(
+pub(super) fn inherited_policy_lists<'a>(
     names: &[String],
     listeners: &'a BTreeMap<String, Listener>,
 ) -> BTreeMap<&'a [String], &'a str> {
@@ -185,7 +188,7 @@ pub fn default_listeners() -> BTreeMap<String, Listener> {
 
 /// Parses all listeners. An invalid listener gets a placeholder, so that references to it cause no further
 /// errors.
-pub(crate) fn listeners(
+pub(crate) fn parse_listeners(
     top: &Section<'_>,
     certificates: &BTreeMap<String, Option<Certificate>>,
     services: &BTreeMap<String, Service>,
@@ -195,7 +198,7 @@ pub(crate) fn listeners(
     let placeholder_address = SocketAddr::from(([127, 0, 0, 1], 0));
     let mut listeners = BTreeMap::new();
     let mut taken: HashMap<SocketAddr, (&str, usize)> = HashMap::new();
-    for (name, field) in field.named().unwrap_or_default() {
+    for (name, field) in field.named_entries().unwrap_or_default() {
         let listener = parse_listener(&field, placeholder_address, certificates, services, budgets);
         let listener = listener.unwrap_or_else(|| Listener::http(placeholder_address));
         let address = listener.address;
@@ -223,7 +226,7 @@ fn parse_listener(
     let keys = ListenerKeys::read(&section)?;
     if let Some(field) = section.get("tls").filter(|_| keys.tls.is_some()) {
         check_certificates(field, certificates);
-        if keys.protocol == ProtocolWord::TlsPassthrough {
+        if keys.protocol == ProtocolKeyword::TlsPassthrough {
             let suggestion = "remove it, or protocol: tls_passthrough";
             field.problem("`tls_passthrough` leaves TLS to the service", Some(suggestion.into()));
         }
@@ -248,7 +251,7 @@ fn validate_connection_budget(
     budgets: &BTreeMap<String, Budget>,
 ) -> Option<String> {
     let field = section.get("budget")?;
-    let name = declared_budget(field, name?, budgets, false);
+    let name = check_budget_reference(field, name?, budgets, false);
     if budgets.get(&name).is_some_and(Budget::is_small) {
         let suggestion = "give it a higher rate, or scope: node";
         field.problem(
@@ -268,30 +271,30 @@ fn resolve_protocol(
         return None;
     }
     let (sni, service) = (section.get("sni"), section.get("service"));
-    if let Some(field) = sni.filter(|_| keys.protocol != ProtocolWord::TlsPassthrough) {
+    if let Some(field) = sni.filter(|_| keys.protocol != ProtocolKeyword::TlsPassthrough) {
         field.problem(
             "only a `tls_passthrough` listener reads the name that a TLS client asks for",
             Some("add protocol: tls_passthrough, or remove it".into()),
         );
     }
-    let declared = || declared_service(service?, keys.service.clone()?, services);
+    let declared = || check_service_reference(service?, keys.service.clone()?, services);
     match keys.protocol {
-        ProtocolWord::Tcp if service.is_none() => {
+        ProtocolKeyword::Tcp if service.is_none() => {
             let suggestion = "add service: with the name of one under `services`";
             section.field.problem("`service` is missing", Some(suggestion.into()));
             None
         }
-        ProtocolWord::Tcp => Some(Protocol::Tcp { service: declared()? }),
-        ProtocolWord::TlsPassthrough if service.is_none() && sni.is_none() => {
+        ProtocolKeyword::Tcp => Some(Protocol::Tcp { service: declared()? }),
+        ProtocolKeyword::TlsPassthrough if service.is_none() && sni.is_none() => {
             let suggestion = "add sni: with host names and their services, service: for all others, or both";
             section.field.problem("neither `sni` nor `service` is there", Some(suggestion.into()));
             None
         }
-        ProtocolWord::TlsPassthrough => {
+        ProtocolKeyword::TlsPassthrough => {
             let sni = sni.map(|field| parse_sni_services(field, services)).unwrap_or_default();
             Some(Protocol::TlsPassthrough { sni, service: declared() })
         }
-        ProtocolWord::Http => {
+        ProtocolKeyword::Http => {
             if let Some(field) = service {
                 field.problem(
                     "routes say where the requests of an `http` listener go",
@@ -318,7 +321,8 @@ fn parse_sni_services(field: &Field<'_>, services: &BTreeMap<String, Service>) -
             let problem = format!("`{}` is there already, on line {line}", shown(&host.to_ascii_lowercase()));
             field.report.add(place, &field.path, problem, Some("keep one of them".into()));
         }
-        let service = field.name().and_then(|name| declared_service(&field, name.to_owned(), services));
+        let service =
+            field.name().and_then(|name| check_service_reference(&field, name.to_owned(), services));
         names.extend(service.map(|service| (pattern, service)));
     }
     names
@@ -329,7 +333,7 @@ fn parse_sni_pattern(host: &str) -> Result<HostPattern, Refusal> {
     if host == "*" {
         return Err(("`*` is every host".into(), Some("write it as `service` of the listener".into())));
     }
-    match address::host_pattern(host)? {
+    match address::parse_host_pattern(host)? {
         HostPattern::Exact(name) if name.starts_with('[') || name.parse::<IpAddr>().is_ok() => {
             let suggestion = "write it as `service` of the listener, which clients without a name get";
             Err((
@@ -341,7 +345,7 @@ fn parse_sni_pattern(host: &str) -> Result<HostPattern, Refusal> {
     }
 }
 
-fn connection_rate(
+fn resolve_connection_rate(
     ConnectionRateKeys { rate, burst }: ConnectionRateKeys,
     _: &Section<'_>,
 ) -> Option<ConnectionRate> {

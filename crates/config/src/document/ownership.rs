@@ -11,7 +11,7 @@ use super::{
     super::{
         address::HostPattern,
         field::Field,
-        kind::{FnParser, by, name_schema},
+        kind::{FnParser, fn_parser, name_schema},
     },
     hidden::Route,
     route_match::PathPattern,
@@ -20,28 +20,28 @@ use super::{
 /// The owner of all entries of the gateway document that no `part` key assigns to a team.
 pub const DEFAULT_PART: &str = "default";
 
-pub(super) const PART: FnParser<()> = by(|field| field.name().map(drop), name_schema);
-pub(super) const SHARED: FnParser<()> =
-    by(|field| field.boolean().map(drop), || json!({ "type": "boolean" }));
+pub(super) const OWNER_NAME_PARSER: FnParser<()> = fn_parser(|field| field.name().map(drop), name_schema);
+pub(super) const SHARED_FLAG_PARSER: FnParser<()> =
+    fn_parser(|field| field.boolean().map(drop), || json!({ "type": "boolean" }));
 
-fn part_of<'a>(field: &Field<'a>) -> &'a str {
+fn owning_part_name<'a>(field: &Field<'a>) -> &'a str {
     let part = field.child_exact("part").filter(|part| !part.is_null());
     part.and_then(|part| part.scalar()).unwrap_or(DEFAULT_PART)
 }
 
 /// Reports routes that have the same host and path but different owners (`part` keys). Returns `true` if
 /// there is no conflict.
-pub(super) fn report(routes: &[Route<'_>]) -> bool {
+pub(super) fn check_route_ownership(routes: &[Route<'_>]) -> bool {
     let everything = PathPattern::Prefix("/".into());
     // The routes seen so far for each host and path, with their owners. Of the routes with the same owner and
     // listeners, only the first is recorded.
     let mut taken: HashMap<(&HostPattern, &PathPattern), Vec<(&str, &Route<'_>)>> = HashMap::new();
     let mut is_good = true;
-    if routes.iter().all(|route| part_of(route.field) == DEFAULT_PART) {
+    if routes.iter().all(|route| owning_part_name(route.field) == DEFAULT_PART) {
         return true;
     }
     for route in routes {
-        let part = part_of(route.field);
+        let part = owning_part_name(route.field);
         let path = if route.matches.path == PathPattern::Any { &everything } else { &route.matches.path };
         let others = taken.entry((&route.matches.host, path)).or_default();
         let meets = |other: &Route<'_>| {
@@ -52,8 +52,11 @@ pub(super) fn report(routes: &[Route<'_>]) -> bool {
             // Report the conflict at the route that the caller submitted. Routes of the stored document have
             // line number 0.
             let (new, old) = if route.field.node.place.line == 0 { (*other, route) } else { (route, *other) };
-            let problem =
-                format!("route `{}` of the part `{}` has this host and path", old.name, part_of(old.field));
+            let problem = format!(
+                "route `{}` of the part `{}` has this host and path",
+                old.name,
+                owning_part_name(old.field)
+            );
             new.field.problem(problem, Some("match another host or path".into()));
             is_good = false;
         } else if !others.iter().any(|(owner, other)| *owner == part && other.listeners == route.listeners) {

@@ -13,54 +13,55 @@ use super::{
         address::IpNetwork,
         field::{Field, Section},
         kind::{
-            BOOLEAN, FILE, FnParser, Kind, List, NAME, Shape, by, either, inner, list, name_schema,
-            path_schema, size, text_schema, texts_schema, validated, whole, words,
+            BOOLEAN, FILE, FnParser, List, NAME, ValueParser, ValueSchema, fn_parser, integer_range,
+            keywords, list, name_schema, nested_section, path_schema, size_range, string_map_schema,
+            text_schema, union_schema, validated,
         },
         problem::shown,
         table::{Map, Shorthand, Size, Table, open, secret_fields, section},
         yaml,
     },
     auth::{self, ApiKey, BasicAuth, CredentialPlace, ForwardAuth},
-    budget::{Budget, declared_budget},
-    compress::{Compress, compress},
-    cors::{Cors, cors},
-    jwt::{Jwt, jwt},
-    ownership::{PART, SHARED},
-    service::{Service, declared_service},
-    values::{EDITABLE_HEADER, NETWORK, PATH, editable, header_fields},
+    budget::{Budget, check_budget_reference},
+    compress::{Compress, fill_compression_defaults},
+    cors::{Cors, validate_cors},
+    jwt::{Jwt, validate_jwt_policy},
+    ownership::{OWNER_NAME_PARSER, SHARED_FLAG_PARSER},
+    service::{Service, check_service_reference},
+    values::{EDITABLE_HEADER, NETWORK, PATH, parse_editable_header_name, parse_header_map},
 };
 
 section! {
     /// The settings of a policy, as written in the gateway document.
     pub(crate) struct PolicyKeys: Default => PolicySpec {
         /// Gives each request an id.
-        request_id: Option<RequestIdPolicy> = open(inner()),
+        request_id: Option<RequestIdPolicy> = open(nested_section()),
         /// Accepts only clients with these addresses.
         ip_allow: Option<Vec<IpNetwork>> as Option<Vec<String>> = open(NETWORKS),
         /// Refuses clients with these addresses.
         ip_deny: Option<Vec<IpNetwork>> as Option<Vec<String>> = open(NETWORKS),
         /// Allows cross-origin requests from browsers.
-        cors: Option<Cors> = open(validated(cors)),
+        cors: Option<Cors> = open(validated(validate_cors)),
         /// Limits concurrent requests, either to a number per node or by a `budget` that has `in_flight`.
-        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(by(parse_max_in_flight, max_in_flight_schema).or_section::<BudgetRef>()),
+        max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(fn_parser(parse_max_in_flight, max_in_flight_schema).with_nested_section::<BudgetRef>()),
         /// Limits the request rate by a limit that is declared under `budgets`.
-        rate_limit: Option<BudgetRef> as Option<BudgetRefSpec> = open(inner()),
+        rate_limit: Option<BudgetRef> as Option<BudgetRefSpec> = open(nested_section()),
         /// Requires a JSON Web Token.
-        jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(validated(jwt)),
+        jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(validated(validate_jwt_policy)),
         /// Requires an API key.
-        api_key: Option<ApiKey> = open(validated(auth::api_key)),
+        api_key: Option<ApiKey> = open(validated(auth::validate_api_key_policy)),
         /// Requires a user name and a password.
-        basic_auth: Option<BasicAuth> = open(validated(auth::basic_auth)),
+        basic_auth: Option<BasicAuth> = open(validated(auth::validate_basic_auth_policy)),
         /// Another service decides whether a request may pass.
-        forward_auth: Option<ForwardAuth> = open(inner()),
+        forward_auth: Option<ForwardAuth> = open(nested_section()),
         /// Accepts a request if any of these policies does; they are tried in order.
         any_of: Option<Vec<String>> = open(ANY_OF_MEMBERS),
         /// Maximum size of a request body; overrides `limits.body_bytes`.
-        body_limit: Option<u64> as Option<Size> = open(size(1, 1 << 50)),
+        body_limit: Option<u64> as Option<Size> = open(size_range(1, 1 << 50)),
         /// Buffers request bodies of unknown length before forwarding them.
-        buffer: Option<Buffer> = open(inner()),
+        buffer: Option<Buffer> = open(nested_section()),
         /// Replaces what a regular expression matches in the path.
-        replace_path: Option<ReplacePath> = open(inner()),
+        replace_path: Option<ReplacePath> = open(nested_section()),
         /// Removes this prefix from the path.
         strip_prefix: Option<String> = open(PATH_PREFIX),
         /// Adds this prefix to the path.
@@ -70,18 +71,18 @@ section! {
         /// Changes the header fields that the client gets.
         response_headers: Option<HeaderEdit> = open(validated(validate_response_header_edit)),
         /// Compresses responses.
-        compress: Option<Compress> = open(validated(compress)),
+        compress: Option<Compress> = open(validated(fill_compression_defaults)),
         /// Redirects requests in clear text to HTTPS.
         https_only: bool = open(BOOLEAN).or_empty(),
         /// Translates gRPC-Web requests from browsers to gRPC.
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// Custom error pages for browsers, by status code or range, such as `"502"` or `"500-599"`.
-        error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(by(parse_error_pages, error_pages_schema).or_named::<ErrorPageKeys>()).or_empty(),
+        error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(fn_parser(parse_error_pages, error_pages_schema).with_named_sections::<ErrorPageKeys>()).or_empty(),
         /// The name of the team's part of the document that owns this policy; `default` if omitted.
-        part: () as Option<String> = open(PART).or_empty(),
+        part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
         /// Allows other teams, whose tokens are restricted to their own part of the document, to use this
         /// policy.
-        shared: () as Option<bool> = open(SHARED).or_empty(),
+        shared: () as Option<bool> = open(SHARED_FLAG_PARSER).or_empty(),
     }
 }
 
@@ -91,7 +92,7 @@ section! {
         /// The header that carries the request ID to the service and back to the client.
         header: HeaderName = open(EDITABLE_HEADER).or("X-Request-ID"),
         /// Which clients may supply their own request ID, provided that it is well-formed.
-        trust: TrustId as Option<String> = open(words(&REQUEST_ID_TRUST_NAMES)).or("anyone"),
+        trust: TrustId as Option<String> = open(keywords(&REQUEST_ID_TRUST_NAMES)).or("anyone"),
     }
 }
 
@@ -107,7 +108,7 @@ section! {
     /// Settings for buffering request bodies.
     pub struct Buffer => BufferSpec {
         /// Maximum size of a buffered request body.
-        request: u64 as Option<Size> = open(size(1, 1 << 30)).required("write { request: 1MiB }"),
+        request: u64 as Option<Size> = open(size_range(1, 1 << 30)).required("write { request: 1MiB }"),
     }
 }
 
@@ -115,9 +116,9 @@ section! {
     /// A regular expression substitution on the request path.
     pub struct ReplacePath => ReplacePathSpec {
         /// The regular expression to search for.
-        regex: String = open(by(parse_regex, text_schema)).required(REPLACE_PATH_HINT),
+        regex: String = open(fn_parser(parse_regex, text_schema)).required(REPLACE_PATH_HINT),
         /// The replacement, with `$1` and `${name}` for capture groups.
-        with: String = open(by(parse_path_replacement, text_schema)).required(REPLACE_PATH_HINT),
+        with: String = open(fn_parser(parse_path_replacement, text_schema)).required(REPLACE_PATH_HINT),
     }
 }
 
@@ -125,13 +126,13 @@ section! {
     /// Header changes, applied in the order `remove`, `replace`, `set`, `add`.
     pub struct HeaderEdit: Default => HeaderEditSpec {
         /// Headers to set, replacing any existing values.
-        set: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[header::HOST]), texts_schema)).or_empty(),
+        set: Vec<(HeaderName, HeaderValue)> = secret_fields(fn_parser(|field| parse_header_map(field, &[header::HOST]), string_map_schema)).or_empty(),
         /// Headers to append, keeping any existing values.
-        add: Vec<(HeaderName, HeaderValue)> = secret_fields(by(|field| header_fields(field, &[]), texts_schema)).or_empty(),
+        add: Vec<(HeaderName, HeaderValue)> = secret_fields(fn_parser(|field| parse_header_map(field, &[]), string_map_schema)).or_empty(),
         /// Names of headers to remove.
         remove: Vec<HeaderName> = open(list("names of header fields", EDITABLE_HEADER)).or_empty(),
         /// Regular expression substitutions on header values, by header name.
-        replace: Vec<(HeaderName, ReplaceValue)> = open(by(parse_header_replacements, replacements_schema).or_named::<ReplaceValue>()).or_empty(),
+        replace: Vec<(HeaderName, ReplaceValue)> = open(fn_parser(parse_header_replacements, replacements_schema).with_named_sections::<ReplaceValue>()).or_empty(),
     }
 }
 
@@ -139,9 +140,9 @@ section! {
     /// A regular expression substitution on a header value.
     pub struct ReplaceValue => ReplaceValueSpec {
         /// The regular expression to search for.
-        regex: String = open(by(parse_regex, text_schema)).required(REPLACE_VALUE_HINT),
+        regex: String = open(fn_parser(parse_regex, text_schema)).required(REPLACE_VALUE_HINT),
         /// The replacement, with `$1` and `${name}` for capture groups.
-        with: String = open(by(parse_header_value_replacement, || json!({ "type": "string" }))).required(REPLACE_VALUE_HINT),
+        with: String = open(fn_parser(parse_header_value_replacement, || json!({ "type": "string" }))).required(REPLACE_VALUE_HINT),
     }
 }
 
@@ -150,20 +151,20 @@ section! {
     struct ErrorPageKeys => ErrorPageSpec {
         /// An HTML file, which may use the placeholders `{{status}}`, `{{title}}`, `{{detail}}` and
         /// `{{request_id}}`.
-        file: PathBuf = open(by(parse_html_file_path, text_schema)).required("add file: /etc/gogate/sorry.html"),
+        file: PathBuf = open(fn_parser(parse_html_file_path, text_schema)).required("add file: /etc/gogate/sorry.html"),
         /// The media type of the file.
-        content_type: HeaderValue = open(by(parse_media_type, text_schema)).or("text/html; charset=utf-8"),
+        content_type: HeaderValue = open(fn_parser(parse_media_type, text_schema)).or("text/html; charset=utf-8"),
     }
 }
 
 const NETWORKS: List<FnParser<IpNetwork>> = list("addresses and ranges", NETWORK)
     .not_empty("the list is empty", "name an address or a range such as 10.0.0.0/8");
 const ANY_OF_MEMBERS: List<FnParser<String>> =
-    list("names of policies", by(parse_any_of_member, name_schema))
+    list("names of policies", fn_parser(parse_any_of_member, name_schema))
         .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
         .unique();
 /// Parses the path of `add_prefix` or `strip_prefix`.
-const PATH_PREFIX: FnParser<String> = by(parse_path_prefix, path_schema);
+const PATH_PREFIX: FnParser<String> = fn_parser(parse_path_prefix, path_schema);
 const REPLACE_PATH_HINT: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
 const REPLACE_VALUE_HINT: &str = "write { regex: \"^https://\", with: \"http://\" }";
 const IN_FLIGHT_MAX: u64 = 10_000_000;
@@ -321,7 +322,7 @@ impl PolicyKind {
 
     /// Returns the headers that pass the client's identity to a service, except authorization and cookie
     /// headers, which clients may send themselves.
-    pub(crate) fn identity_fields(&self) -> Vec<&HeaderName> {
+    pub(crate) fn identity_headers(&self) -> Vec<&HeaderName> {
         match self {
             Self::Jwt(jwt) => jwt.forward_claims.iter().map(|(_, field)| field).collect(),
             Self::ApiKey(api_key) => vec![&api_key.forward_name],
@@ -360,12 +361,12 @@ impl PolicyKind {
 
 // === parsing and validation ===
 
-pub(crate) fn policies(
+pub(crate) fn parse_policies(
     top: &Section<'_>,
     services: &BTreeMap<String, Service>,
     budgets: &BTreeMap<String, Budget>,
 ) -> BTreeMap<String, Policy> {
-    let named = top.get("policies").and_then(Field::named).unwrap_or_default();
+    let named = top.get("policies").and_then(Field::named_entries).unwrap_or_default();
     named
         .into_iter()
         .map(|(name, field)| (name.to_owned(), parse_policy(&field, services, budgets).unwrap_or_default()))
@@ -390,13 +391,13 @@ fn parse_policy(
     if let (Some(PolicyKind::InFlightOf(name)), Some(field)) =
         (&keys.max_in_flight, inside("max_in_flight", "budget"))
     {
-        declared_budget(&field, name.clone(), budgets, true);
+        check_budget_reference(&field, name.clone(), budgets, true);
     }
     if let (Some(of), Some(field)) = (&keys.rate_limit, inside("rate_limit", "budget")) {
-        declared_budget(&field, of.budget.clone(), budgets, false);
+        check_budget_reference(&field, of.budget.clone(), budgets, false);
     }
     if let (Some(auth), Some(field)) = (&keys.forward_auth, inside("forward_auth", "service")) {
-        declared_service(&field, auth.service.clone(), services);
+        check_service_reference(&field, auth.service.clone(), services);
     }
     let kinds = [
         keys.request_id.map(PolicyKind::RequestId),
@@ -446,11 +447,11 @@ fn parse_max_in_flight(field: &Field<'_>) -> Option<PolicyKind> {
     if let yaml::Value::Map(_) = field.node.value {
         return BudgetRef::of(field).map(|of| PolicyKind::InFlightOf(of.budget));
     }
-    whole(1, IN_FLIGHT_MAX).read(field).map(PolicyKind::MaxInFlight)
+    integer_range(1, IN_FLIGHT_MAX).read(field).map(PolicyKind::MaxInFlight)
 }
 
 fn max_in_flight_schema() -> Value {
-    either(whole(1, IN_FLIGHT_MAX).schema(), BudgetRef::schema())
+    union_schema(integer_range(1, IN_FLIGHT_MAX).schema(), BudgetRef::schema())
 }
 
 // === error_pages ===
@@ -459,7 +460,7 @@ fn max_in_flight_schema() -> Value {
 /// a mapping.
 fn parse_error_pages(field: &Field<'_>) -> Option<Vec<ErrorPage>> {
     let mut pages = Vec::new();
-    for (text, field) in field.texts("a mapping from status codes to pages")? {
+    for (text, field) in field.string_keyed_entries("a mapping from status codes to pages")? {
         let (from, to) = text.split_once('-').unwrap_or((text, text));
         let code = |text: &str| text.parse::<u16>().ok().filter(|code| (400..=599).contains(code));
         let Some((from, to)) = code(from).zip(code(to)).filter(|(from, to)| from <= to) else {
@@ -538,7 +539,7 @@ fn parse_path_replacement(field: &Field<'_>) -> Option<String> {
 // === request_headers, response_headers ===
 
 fn validate_header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
-    if edit == HeaderEdit::default() && section.is_good() {
+    if edit == HeaderEdit::default() && section.has_no_problems() {
         section.field.problem("it changes nothing", Some("add set, add or remove".into()));
     }
     Some(edit)
@@ -546,9 +547,10 @@ fn validate_header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<Heade
 
 /// Parses header substitutions, such as `{ Destination: { regex: …, with: … } }`.
 fn parse_header_replacements(field: &Field<'_>) -> Option<Vec<(HeaderName, ReplaceValue)>> {
-    let fields = field.texts("a mapping from header fields to replacements")?;
-    let read =
-        |(name, field): (&str, Field<'_>)| Some((editable(&field, name, &[])?, ReplaceValue::of(&field)?));
+    let fields = field.string_keyed_entries("a mapping from header fields to replacements")?;
+    let read = |(name, field): (&str, Field<'_>)| {
+        Some((parse_editable_header_name(&field, name, &[])?, ReplaceValue::of(&field)?))
+    };
     Some(fields.into_iter().filter_map(read).collect())
 }
 
@@ -557,7 +559,7 @@ fn replacements_schema() -> Value {
 }
 
 fn parse_header_value_replacement(field: &Field<'_>) -> Option<String> {
-    let text = field.any_text("a part of a header field's value")?;
+    let text = field.possibly_empty_text("a part of a header field's value")?;
     if HeaderValue::from_str(text).is_err() {
         field.problem("cannot be in the value of a header field", None);
     }
@@ -567,7 +569,7 @@ fn parse_header_value_replacement(field: &Field<'_>) -> Option<String> {
 /// Validates `response_headers`, which unlike `request_headers` may not set `Host`.
 fn validate_response_header_edit(edit: HeaderEdit, section: &Section<'_>) -> Option<HeaderEdit> {
     if let Some(field) = section.get("set").and_then(|field| field.child("host")) {
-        editable(&field, "host", &[]);
+        parse_editable_header_name(&field, "host", &[]);
     }
     validate_header_edit(edit, section)
 }

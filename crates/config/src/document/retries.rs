@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use super::super::{
     field::Field,
-    kind::{DAY, Kind, List, Shape, Words, by, list, time, whole, words},
+    kind::{
+        DAY, KeywordParser, List, ValueParser, ValueSchema, duration_range, fn_parser, integer_range,
+        keywords, list,
+    },
     table::{open, section},
 };
 
@@ -12,17 +15,17 @@ section! {
     /// Settings for retrying failed requests.
     pub struct Retries: Default => RetriesSpec {
         /// Maximum number of retries after the first attempt.
-        attempts: u32 = open(whole(1, 10)).or("1"),
+        attempts: u32 = open(integer_range(1, 10)).or("1"),
         /// The failures that trigger a retry.
-        on: RetryOn as Vec<String> = open(by(parse_retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
+        on: RetryOn as Vec<String> = open(fn_parser(parse_retry_on, || RETRY_ON.schema())).or("[connect, reset]"),
         /// Maximum delay before the first retry; it doubles with each retry.
-        backoff: Duration = open(time(Duration::ZERO, DAY)).or("25ms"),
+        backoff: Duration = open(duration_range(Duration::ZERO, DAY)).or("25ms"),
         /// Maximum number of retries per 100 requests to the service.
-        budget_percent: u32 = open(whole(0, 100)).or("20"),
+        budget_percent: u32 = open(integer_range(0, 100)).or("20"),
     }
 }
 
-const RETRY_ON: List<Words<RetryOn>> = list("failures", words(&RetryOn::FAILURE_NAMES))
+const RETRY_ON: List<KeywordParser<RetryOn>> = list("failures", keywords(&RetryOn::FAILURE_NAMES))
     .not_empty("the list is empty, so nothing would be sent again", "remove `retries`")
     .unique();
 
@@ -72,7 +75,7 @@ impl RetryOn {
         ("grpc:unavailable", Self { grpc: 1 << 14, ..Self::NO_FAILURES }),
     ];
 
-    fn with(self, other: Self) -> Self {
+    fn union(self, other: Self) -> Self {
         Self {
             connect: self.connect || other.connect,
             reset: self.reset || other.reset,
@@ -92,5 +95,5 @@ impl RetryOn {
 }
 
 fn parse_retry_on(field: &Field<'_>) -> Option<RetryOn> {
-    Some(RETRY_ON.read(field)?.into_iter().fold(RetryOn::NO_FAILURES, RetryOn::with))
+    Some(RETRY_ON.read(field)?.into_iter().fold(RetryOn::NO_FAILURES, RetryOn::union))
 }

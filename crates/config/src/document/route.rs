@@ -11,21 +11,21 @@ use http::HeaderName;
 use super::{
     super::{
         field::{Field, Section},
-        kind::{BOOLEAN, FnParser, List, NAME, TIMEOUT, deferred, inner, list, validated},
+        kind::{BOOLEAN, FnParser, List, NAME, TIMEOUT, deferred, list, nested_section, validated},
         path_regex::Automaton,
         table::{Table, open, section},
     },
-    action::{self, Action, Mirror, Redirect, Respond, SPLIT},
+    action::{self, Action, Mirror, Redirect, Respond, TRAFFIC_SPLIT_PARSER},
     hidden,
-    listener::{Listener, inherited_lists},
-    ownership::{self, PART},
+    listener::{Listener, inherited_policy_lists},
+    ownership::{self, OWNER_NAME_PARSER},
     policy::Policy,
     retries::Retries,
-    route_match::{Hosts, Match, MatchKeys, PathPattern, matches},
-    route_policies::{POLICIES, read_for_route},
+    route_match::{Hosts, Match, MatchKeys, PathPattern, parse_route_match},
+    route_policies::{POLICY_NAME_LIST, parse_route_policies},
     service::Service,
     subset::{self, SUBSET, Subset},
-    values::undeclared,
+    values::report_undeclared_name,
 };
 
 section! {
@@ -34,38 +34,38 @@ section! {
         /// The route's name, unique in the document.
         name: Option<String> = open(NAME).required("add name: with a name of its own").or_none(),
         /// The names of the listeners on which the route applies; by default every HTTP listener.
-        listeners: () as Vec<String> = open(deferred(LISTENERS)).or_empty(),
+        listeners: () as Vec<String> = open(deferred(LISTENER_NAME_LIST)).or_empty(),
         /// The conditions that a request must meet; by default all requests match.
-        r#match: () as Option<super::route_match::MatchSpec> = open(deferred(inner::<MatchKeys>())).or_empty(),
+        r#match: () as Option<super::route_match::MatchSpec> = open(deferred(nested_section::<MatchKeys>())).or_empty(),
         /// Sends requests to this service.
         service: Option<String> = open(NAME),
         /// Uses only the service's registered instances that match this subset.
         subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// Distributes requests over several services.
-        split: () as Vec<action::ShareSpec> = open(deferred(SPLIT)).or_empty(),
+        split: () as Vec<action::ShareSpec> = open(deferred(TRAFFIC_SPLIT_PARSER)).or_empty(),
         /// Redirects the client.
-        redirect: Option<Redirect> = open(inner()),
+        redirect: Option<Redirect> = open(nested_section()),
         /// Responds without a service.
-        respond: Option<Respond> = open(validated(action::respond)),
+        respond: Option<Respond> = open(validated(action::validate_fixed_response)),
         /// Sends a copy of requests to another service.
-        mirror: Option<Mirror> = open(inner()),
+        mirror: Option<Mirror> = open(nested_section()),
         /// Names of policies that apply.
-        policies: () as Vec<String> = open(deferred(POLICIES)).or_empty(),
+        policies: () as Vec<String> = open(deferred(POLICY_NAME_LIST)).or_empty(),
         /// Listener policies from which this route is exempt.
-        without: () as Vec<String> = open(deferred(POLICIES)).or_empty(),
+        without: () as Vec<String> = open(deferred(POLICY_NAME_LIST)).or_empty(),
         /// Accepts paths with `%2F`.
         allow_encoded_slash: bool = open(BOOLEAN).or("false"),
         /// Timeout until the response headers arrive, including retries; by default the service's
         /// `timeouts.request`.
         timeout: Option<Duration> = open(TIMEOUT),
         /// Retries failed requests.
-        retries: Option<Retries> = open(inner()),
+        retries: Option<Retries> = open(nested_section()),
         /// The name of the team's part of the document that owns this route; `default` if omitted.
-        part: () as Option<String> = open(PART).or_empty(),
+        part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
     }
 }
 
-const LISTENERS: List<FnParser<String>> = list("listener names", NAME).not_empty(
+const LISTENER_NAME_LIST: List<FnParser<String>> = list("listener names", NAME).not_empty(
     "the list is empty, so the route could not be reached",
     "leave `listeners` out for every HTTP listener, or name one",
 );
@@ -131,7 +131,7 @@ impl Route {
 
 // === parsing and validation ===
 
-pub(super) fn routes(
+pub(super) fn parse_routes(
     top: &Section<'_>,
     listeners: &BTreeMap<String, Listener>,
     services: &BTreeMap<String, Service>,
@@ -146,7 +146,7 @@ pub(super) fn routes(
         let suggestion = "add listeners: { web: { address: \"0.0.0.0:8080\" } }";
         field.problem(format!("no {kind} is declared, so no route can be reached"), Some(suggestion.into()));
     }
-    let everywhere = inherited_lists(&[], listeners);
+    let everywhere = inherited_policy_lists(&[], listeners);
     let mut routes = Vec::with_capacity(items.len());
     let mut places = Vec::with_capacity(items.len());
     let mut names: HashMap<String, usize> = HashMap::new();
@@ -163,7 +163,7 @@ pub(super) fn routes(
         let subset = keys.subset.take();
         let mut route = build_route(keys, &section, listeners, &everywhere, services, policies);
         if let Some(route) = &mut route {
-            action::name_subsets(&mut route.action, subset.as_ref(), &section, subsets);
+            action::resolve_subset_services(&mut route.action, subset.as_ref(), &section, subsets);
         }
         // Skip conflict checks for an invalid route, because its match may be incomplete.
         if item.report.len() != before {
@@ -181,8 +181,8 @@ pub(super) fn routes(
         field,
     });
     let all: Vec<_> = all.collect();
-    if ownership::report(&all) {
-        hidden::report(&all, http);
+    if ownership::check_route_ownership(&all) {
+        hidden::report_unreachable_routes(&all, http);
     }
     compile_path_regexes(&mut routes, &places);
     routes
@@ -198,15 +198,16 @@ fn build_route(
     services: &BTreeMap<String, Service>,
     policies: &BTreeMap<String, Policy>,
 ) -> Option<Route> {
-    let action = action::action(section, keys.service, keys.redirect, keys.respond, services);
+    let action = action::parse_route_action(section, keys.service, keys.redirect, keys.respond, services);
     if let Some(field) = section.get("mirror") {
         action::check_mirror(field, keys.mirror.as_ref(), action.as_ref(), services);
     }
     let allow_encoded_slash = keys.allow_encoded_slash;
-    let matches = section.get("match").and_then(|field| matches(field, allow_encoded_slash));
-    let listeners = section.get("listeners").map(|field| route_listeners(field, declared));
-    let inherited = listeners.as_ref().map(|names| inherited_lists(names, declared));
-    let (policies, without) = read_for_route(section, inherited.as_ref().unwrap_or(everywhere), policies);
+    let matches = section.get("match").and_then(|field| parse_route_match(field, allow_encoded_slash));
+    let listeners = section.get("listeners").map(|field| parse_route_listeners(field, declared));
+    let inherited = listeners.as_ref().map(|names| inherited_policy_lists(names, declared));
+    let (policies, without) =
+        parse_route_policies(section, inherited.as_ref().unwrap_or(everywhere), policies);
     Some(Route {
         name: keys.name?,
         listeners: listeners.unwrap_or_default(),
@@ -223,13 +224,13 @@ fn build_route(
     })
 }
 
-fn route_listeners(field: &Field<'_>, declared: &BTreeMap<String, Listener>) -> Vec<String> {
-    let items = LISTENERS.items(field).unwrap_or_default();
+fn parse_route_listeners(field: &Field<'_>, declared: &BTreeMap<String, Listener>) -> Vec<String> {
+    let items = LISTENER_NAME_LIST.items(field).unwrap_or_default();
     let mut names: Vec<String> = Vec::with_capacity(items.len());
     for item in items {
         let Some(name) = item.name() else { continue };
         let Some(listener) = declared.get(name) else {
-            undeclared(&item, "listener", name, declared, "declare it under `listeners`");
+            report_undeclared_name(&item, "listener", name, declared, "declare it under `listeners`");
             continue;
         };
         if !listener.is_http() {

@@ -4,40 +4,42 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::Field,
-        kind::{BOOLEAN, FnParser, accept, by, list, path_schema, text_schema, texts_schema},
+        kind::{
+            BOOLEAN, FnParser, fn_parser, list, ok_or_report, path_schema, string_map_schema, text_schema,
+        },
         path_regex,
         problem::{Refusal, shown},
         table::{Map, Table, open, secret_fields, section},
     },
-    values::is_token,
+    values::is_http_token,
 };
 
 section! {
     /// The settings under `match`, as written in the gateway document.
     pub(crate) struct MatchKeys: Default => MatchSpec {
         /// The host to match: `api.example.com`, or `*.example.com` for all its subdomains.
-        host: HostPattern as Option<String> = open(by(parse_host_pattern, text_schema)).or_empty(),
+        host: HostPattern as Option<String> = open(fn_parser(parse_host_pattern, text_schema)).or_empty(),
         /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
         /// `a.b.example.com`.
         one_level: bool = open(BOOLEAN).or("false"),
         /// Matches exactly this path.
-        path: Option<String> = open(PATH),
+        path: Option<String> = open(UNVALIDATED_PATH),
         /// Matches this path and everything below it.
-        path_prefix: Option<String> = open(PATH),
+        path_prefix: Option<String> = open(UNVALIDATED_PATH),
         /// A regular expression for the whole path.
-        path_regex: Option<String> = open(by(parse_path_regex, text_schema)),
+        path_regex: Option<String> = open(fn_parser(parse_path_regex, text_schema)),
         /// The methods to match, in upper case; by default any.
-        methods: Vec<String> = open(list("methods", by(parse_method, text_schema)).unique()).or_empty(),
+        methods: Vec<String> = open(list("methods", fn_parser(parse_method, text_schema)).unique()).or_empty(),
         /// Header fields and their values, or `"*"` for any value.
-        headers: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| parse_conditions(field, parse_header_name, validate_header_value), texts_schema)).or_empty(),
+        headers: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_header_name, validate_header_value), string_map_schema)).or_empty(),
         /// Query parameters and their values, or `"*"` for any value.
-        query: Vec<(String, Wanted)> as Map<String> = secret_fields(by(|field| parse_conditions(field, parse_parameter_name, validate_parameter_value), texts_schema)).or_empty(),
+        query: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_parameter_name, validate_parameter_value), string_map_schema)).or_empty(),
     }
 }
 
 /// Reads a path without validating it, because validation depends on the route's `allow_encoded_slash`.
-const PATH: FnParser<String> =
-    by(|field| field.scalar_as("a path such as /v1").map(str::to_owned), path_schema);
+const UNVALIDATED_PATH: FnParser<String> =
+    fn_parser(|field| field.scalar_as("a path such as /v1").map(str::to_owned), path_schema);
 
 /// Pattern characters that cannot occur in a normalized request path.
 const FORBIDDEN_PATH_CHARACTERS: [char; 4] = ['{', '}', '^', '\\'];
@@ -100,7 +102,7 @@ impl Match {
 
 // === parsing and validation ===
 
-pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Match> {
+pub(super) fn parse_route_match(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Match> {
     let section = field.section(MatchKeys::keys())?;
     let keys = MatchKeys::read(&section)?;
     let written: Vec<&str> =
@@ -119,7 +121,7 @@ pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Ma
             field.problem_unless_stored(problem, Some(suggestion));
             return Some(());
         }
-        accept(field, address::path(text, allow_encoded_slash))
+        ok_or_report(field, address::validate_route_path(text, allow_encoded_slash))
     };
     let exact = keys.path.filter(|text| normal("path", text).is_some()).map(PathPattern::Exact);
     let prefix = keys.path_prefix.filter(|text| normal("path_prefix", text).is_some());
@@ -151,12 +153,15 @@ pub(super) fn matches(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Ma
 }
 
 fn parse_host_pattern(field: &Field<'_>) -> Option<HostPattern> {
-    accept(field, address::host_pattern(field.text_as("a host such as api.example.com or *.example.com")?))
+    ok_or_report(
+        field,
+        address::parse_host_pattern(field.text_as("a host such as api.example.com or *.example.com")?),
+    )
 }
 
 fn parse_path_regex(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a regular expression such as /users/[0-9]+")?;
-    accept(field, path_regex::check(text))?;
+    ok_or_report(field, path_regex::check(text))?;
     if path_regex::matches_no_path(text) {
         let rest = text.trim_start_matches('^');
         let begins = if rest.starts_with(|c: char| c.is_ascii_alphanumeric()) { "/" } else { ".*" };
@@ -216,15 +221,15 @@ fn parse_conditions(
     value: fn(&str) -> Result<(), Refusal>,
 ) -> Option<Vec<(String, Wanted)>> {
     let mut conditions: Vec<(String, Wanted)> = Vec::new();
-    let pairs = field.texts("a mapping from names to values")?;
+    let pairs = field.string_keyed_entries("a mapping from names to values")?;
     if pairs.len() > CONDITIONS_MAX {
         field.problem(format!("{} conditions are more than {CONDITIONS_MAX}", pairs.len()), None);
         return None;
     }
     for (key, field) in pairs {
-        let Some(name) = accept(&field, name(key)) else { continue };
+        let Some(name) = ok_or_report(&field, name(key)) else { continue };
         let Some(text) = field.text_as("a value, or \"*\" for any") else { continue };
-        if accept(&field, value(text)).is_none() {
+        if ok_or_report(&field, value(text)).is_none() {
             continue;
         }
         if conditions.iter().any(|(known, _)| *known == name) {
@@ -239,7 +244,7 @@ fn parse_conditions(
 }
 
 fn parse_header_name(name: &str) -> Result<String, Refusal> {
-    if is_token(name) && name.len() <= CONDITION_BYTES_MAX {
+    if is_http_token(name) && name.len() <= CONDITION_BYTES_MAX {
         return Ok(name.to_ascii_lowercase());
     }
     Err((format!("`{}` is not the name of a header field", shown(name)), None))
@@ -277,7 +282,7 @@ fn parse_parameter_name(name: &str) -> Result<String, Refusal> {
 fn parse_method(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a method such as GET")?;
     let upper = text.to_ascii_uppercase();
-    if !is_token(text) {
+    if !is_http_token(text) {
         field.problem(format!("`{}` is not a method", shown(text)), None);
     } else if upper != text {
         let problem = format!("`{}` is not in capitals, and methods are case-sensitive", shown(text));

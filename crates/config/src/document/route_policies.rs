@@ -9,15 +9,15 @@ use http::HeaderName;
 
 use super::{
     super::{
-        field::{Field, Section, listed},
+        field::{Field, Section, format_word_list},
         kind::{FnParser, List, NAME, list},
     },
     listener::Listener,
     policy::{Policy, PolicyKind},
-    values::undeclared,
+    values::report_undeclared_name,
 };
 
-pub(super) const POLICIES: List<FnParser<String>> = list("names of policies", NAME);
+pub(super) const POLICY_NAME_LIST: List<FnParser<String>> = list("names of policies", NAME);
 
 /// Maximum number of policies on a listener, because they are compared with those of every route.
 const LISTENER_POLICIES_MAX: usize = 32;
@@ -33,7 +33,7 @@ struct ConflictChecker<'a> {
 }
 
 /// Reads `policies` of each listener.
-pub(super) fn read_for_listeners(
+pub(super) fn parse_listener_policies(
     top: &Section<'_>,
     listeners: &mut BTreeMap<String, Listener>,
     declared: &PoliciesByName,
@@ -50,7 +50,7 @@ pub(super) fn read_for_listeners(
         } else {
             let mut taken = ConflictChecker::default();
             for (item, name) in &items {
-                taken.add(name, None, declared, Some(item));
+                taken.add_policy(name, None, declared, Some(item));
             }
             listener.policies = items.into_iter().map(|(_, name)| name.to_owned()).collect();
         }
@@ -59,7 +59,7 @@ pub(super) fn read_for_listeners(
 
 /// Parses the names of a route's own policies, and of the listener policies that it opts out of (`without`).
 /// Reports conflicts with the listener policies in `inherited`.
-pub(super) fn read_for_route(
+pub(super) fn parse_route_policies(
     section: &Section<'_>,
     inherited: &BTreeMap<&[String], &str>,
     declared: &PoliciesByName,
@@ -75,7 +75,7 @@ pub(super) fn read_for_route(
             let known: BTreeSet<&str> = inherited.keys().copied().flatten().map(String::as_str).collect();
             let suggestion = match Vec::from_iter(known) {
                 known if known.is_empty() => "remove it".to_owned(),
-                known => format!("they have {}", listed(&known)),
+                known => format!("they have {}", format_word_list(&known)),
             };
             item.warning(problem, Some(suggestion));
         }
@@ -85,10 +85,10 @@ pub(super) fn read_for_route(
     for (list, listener) in inherited.iter().map(|(list, listener)| (*list, *listener)).chain(alone) {
         let mut taken = ConflictChecker::default();
         for name in list.iter().filter(|name| !has(&without, name)) {
-            taken.add(name, Some(listener), declared, None);
+            taken.add_policy(name, Some(listener), declared, None);
         }
         for (item, name) in own.iter().filter(|(_, name)| !list.iter().any(|known| known == name)) {
-            taken.add(name, None, declared, Some(item));
+            taken.add_policy(name, None, declared, Some(item));
         }
         // Stop here, so that the same conflict is not reported for every listener.
         if section.field.report.len() != before {
@@ -102,10 +102,10 @@ pub(super) fn read_for_route(
 /// Parses a list of policy names, and reports undeclared and duplicate names.
 fn parse_policy_names<'a>(field: &Field<'a>, declared: &PoliciesByName) -> Vec<(Field<'a>, &'a str)> {
     let mut items: Vec<(Field<'a>, &str)> = Vec::new();
-    for item in POLICIES.items(field).unwrap_or_default() {
+    for item in POLICY_NAME_LIST.items(field).unwrap_or_default() {
         let Some(name) = item.name() else { continue };
         if !declared.contains_key(name) {
-            undeclared(&item, "policy", name, declared, "declare it under `policies`");
+            report_undeclared_name(&item, "policy", name, declared, "declare it under `policies`");
         } else if items.iter().any(|(_, known)| *known == name) {
             item.problem(format!("`{name}` is in the list already"), Some("remove it".into()));
         } else {
@@ -117,7 +117,7 @@ fn parse_policy_names<'a>(field: &Field<'a>, declared: &PoliciesByName) -> Vec<(
 
 impl<'a> ConflictChecker<'a> {
     /// Adds a policy. If `item` is given, conflicts with earlier policies are reported there.
-    fn add(
+    fn add_policy(
         &mut self,
         name: &'a str,
         listener: Option<&'a str>,

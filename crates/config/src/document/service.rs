@@ -13,65 +13,66 @@ use super::{
         address,
         field::{Field, Section},
         kind::{
-            ADDRESS, BOOLEAN, FnParser, Kind, TIMEOUT, accept, address_schema, by, either, inner,
-            named_schema, or_null, text_schema, time, validated, whole, words,
+            ADDRESS, BOOLEAN, FnParser, TIMEOUT, ValueParser, address_schema, duration_range, fn_parser,
+            integer_range, keywords, map_by_name_schema, nested_section, nullable_schema, ok_or_report,
+            text_schema, union_schema, validated,
         },
         problem::shown,
-        table::{Shorthand, Table, also, open, section},
+        table::{Shorthand, Table, derived_from_key, open, section},
         yaml,
     },
-    balance::{BALANCE, Balance, HashOn, cookie_name, hash_key, hash_on_schema},
-    health_check::{HealthCheck, Probe, health_check},
-    ownership::{PART, SHARED},
+    balance::{BALANCER_NAMES, Balance, HashOn, hash_on_schema, parse_hash_on, validate_cookie_name},
+    health_check::{HealthCheck, Probe, validate_health_check},
+    ownership::{OWNER_NAME_PARSER, SHARED_FLAG_PARSER},
     subset::{SUBSET, Subset},
-    tls::{ServiceTls, service_tls},
-    values::undeclared,
+    tls::{ServiceTls, validate_service_tls},
+    values::report_undeclared_name,
 };
 
 section! {
     /// An upstream service.
     pub struct Service: Default => ServiceSpec {
         /// How an endpoint is selected.
-        balance: Balance as Option<String> = open(words(&BALANCE)).or("round_robin"),
+        balance: Balance as Option<String> = open(keywords(&BALANCER_NAMES)).or("round_robin"),
         /// The hash key for `balance: consistent_hash`.
-        hash_on: Option<HashOn> as Option<String> = open(by(hash_key, hash_on_schema)),
+        hash_on: Option<HashOn> as Option<String> = open(fn_parser(parse_hash_on, hash_on_schema)),
         /// Fixed addresses, in addition to the instances registered under the service's name.
-        endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(by(parse_endpoints, endpoints_schema).or_section::<EndpointKeys>()).or_empty(),
+        endpoints: Vec<Endpoint> as Vec<Shorthand<String, EndpointSpec>> = open(fn_parser(parse_endpoints, endpoints_schema).with_nested_section::<EndpointKeys>()).or_empty(),
         /// Finds endpoints by DNS.
         discover: Option<DnsName> as Option<DiscoverSpec> = open(validated(validate_dns_discovery)),
         /// Backup endpoints of the next priority are used while fewer than this percentage of the preferred
         /// endpoints are available.
-        min_healthy_percent: u32 = open(whole(1, 100)).or("50"),
+        min_healthy_percent: u32 = open(integer_range(1, 100)).or("50"),
         /// How long each step of a request may take.
-        timeouts: Timeouts = open(inner()).or_empty(),
+        timeouts: Timeouts = open(nested_section()).or_empty(),
         /// Connection pool limits, per endpoint and worker.
-        pool: Pool = open(inner()).or_empty(),
+        pool: Pool = open(nested_section()).or_empty(),
         /// Probes endpoints.
-        health_check: Option<HealthCheck> = open(validated(health_check)),
+        health_check: Option<HealthCheck> = open(validated(validate_health_check)),
         /// Ejects endpoints that keep failing.
-        outlier: Option<Outlier> = open(inner()),
+        outlier: Option<Outlier> = open(nested_section()),
         /// Pauses requests to a failing endpoint.
-        circuit_breaker: Option<CircuitBreaker> = open(inner()),
+        circuit_breaker: Option<CircuitBreaker> = open(nested_section()),
         /// How long a new or recovered endpoint takes to reach its full share.
         slow_start: Option<Duration> = open(TIMEOUT),
         /// Sends a client to the same endpoint each time.
-        sticky: Option<Sticky> = open(inner()),
+        sticky: Option<Sticky> = open(nested_section()),
         /// The upstream protocol; `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS.
-        protocol: ServiceProtocol as Option<String> = open(words(&PROTOCOL_NAMES).or_hint(protocol_hint)).or("http1"),
+        protocol: ServiceProtocol as Option<String> = open(keywords(&PROTOCOL_NAMES).with_hint(protocol_hint)).or("http1"),
         /// Connects by TLS.
-        tls: Option<ServiceTls> = open(validated(service_tls)),
+        tls: Option<ServiceTls> = open(validated(validate_service_tls)),
         /// Connections begin with a PROXY header of this version, with the client's address.
-        send_proxy_protocol: Option<ProxyProtocol> as Option<String> = open(words(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
+        send_proxy_protocol: Option<ProxyProtocol> as Option<String> = open(keywords(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])),
         /// Allows callers with the `register` role to register instances at loopback and link-local
         /// addresses, and at the addresses of gateway nodes.
         allow_loopback: bool = open(BOOLEAN).or("false"),
         /// Which of the registered instances are endpoints; by default all.
         subset: Option<Subset> as Option<super::subset::SubsetSpec> = open(SUBSET),
         /// The name of the team's part of the document that owns this service; `default` if omitted.
-        part: () as Option<String> = open(PART).or_empty(),
+        part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
         /// Allows other teams, whose tokens are restricted to their own part of the document, to use this
         /// service.
-        shared: () as Option<bool> = open(SHARED).or_empty(),
+        shared: () as Option<bool> = open(SHARED_FLAG_PARSER).or_empty(),
     }
 }
 
@@ -87,7 +88,7 @@ section! {
     } also {
         /// Idle timeout of TCP streams and upgraded connections. It equals the `idle` key if that is set, and
         /// one hour otherwise.
-        stream: Duration = also("idle", TIMEOUT, Duration::from_secs(3600)),
+        stream: Duration = derived_from_key("idle", TIMEOUT, Duration::from_secs(3600)),
     }
 }
 
@@ -95,15 +96,15 @@ section! {
     /// The bounds of a pool of connections to one endpoint.
     pub struct Pool: Default => PoolSpec {
         /// Maximum number of idle connections.
-        max_idle: usize = open(whole(0, 1_000_000)).or("128"),
+        max_idle: usize = open(integer_range(0, 1_000_000)).or("128"),
         /// How long an idle connection is kept.
         idle_timeout: Duration = open(TIMEOUT).or("60s"),
         /// Maximum number of connections, including idle ones.
-        max_connections: usize = open(whole(1, 1_000_000)).or("1024"),
+        max_connections: usize = open(integer_range(1, 1_000_000)).or("1024"),
     } also {
         /// Maximum number of proxied TCP streams. It equals the `max_connections` key if that is set, and is
         /// unlimited otherwise.
-        max_streams: usize = also("max_connections", whole(1, 1_000_000), usize::MAX),
+        max_streams: usize = derived_from_key("max_connections", integer_range(1, 1_000_000), usize::MAX),
     }
 }
 
@@ -113,9 +114,9 @@ section! {
         /// The endpoint's address, as `host:port`.
         address: String = open(ADDRESS).required("add address: \"10.0.0.1:9000\""),
         /// The endpoint's relative share of the requests.
-        weight: u32 = open(whole(1, 65_535)).or("1"),
+        weight: u32 = open(integer_range(1, 65_535)).or("1"),
         /// The failover priority. Endpoints with 0 are used first, and higher numbers are backups.
-        priority: u16 = open(whole(0, 65_535)).or("0"),
+        priority: u16 = open(integer_range(0, 65_535)).or("0"),
     }
 }
 
@@ -125,7 +126,7 @@ section! {
         /// All addresses of this name are endpoints.
         dns: Option<String> = open(DNS_NAME),
         /// The port of the endpoints that `dns` finds.
-        port: Option<u16> = open(whole(1, 65_535)),
+        port: Option<u16> = open(integer_range(1, 65_535)),
         /// The hosts in this name's SRV records are endpoints.
         srv: Option<String> = open(DNS_NAME),
     }
@@ -135,11 +136,11 @@ section! {
     /// When an endpoint that keeps failing is ejected.
     pub struct Outlier: Default => OutlierSpec {
         /// Failures in a row that eject an endpoint.
-        consecutive_errors: u32 = open(whole(1, 1_000_000)).or("5"),
+        consecutive_errors: u32 = open(integer_range(1, 1_000_000)).or("5"),
         /// How long the first ejection lasts; further ones last longer.
         eject_for: Duration = open(TIMEOUT).or("30s"),
         /// The largest share of a service's endpoints that can be ejected at once.
-        max_ejected_percent: u32 = open(whole(0, 100)).or("50"),
+        max_ejected_percent: u32 = open(integer_range(0, 100)).or("50"),
     }
 }
 
@@ -147,13 +148,13 @@ section! {
     /// When requests to a failing endpoint are paused.
     pub struct CircuitBreaker: Default => CircuitBreakerSpec {
         /// Failures within `window` that open the circuit breaker.
-        failures: u32 = open(whole(1, 1_000_000)).or("5"),
+        failures: u32 = open(integer_range(1, 1_000_000)).or("5"),
         /// Minimum percentage of failed requests within `window` for the circuit breaker to open.
-        share: u32 as Option<String> = open(by(parse_percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
+        share: u32 as Option<String> = open(fn_parser(parse_percent, || json!({ "type": "string", "pattern": "^[0-9]+%$" }))).or("50%"),
         /// The time in which failures are counted.
         window: Duration = open(TIMEOUT).or("10s"),
         /// Successful trial requests, sent one at a time, that close the circuit breaker.
-        successes: u32 = open(whole(1, 1_000_000)).or("1"),
+        successes: u32 = open(integer_range(1, 1_000_000)).or("1"),
         /// How long the endpoint gets no requests.
         open_for: Duration = open(TIMEOUT).or("30s"),
     }
@@ -163,14 +164,14 @@ section! {
     /// Settings for cookie-based session affinity.
     pub struct Sticky => StickySpec {
         /// The name of the cookie that identifies the endpoint.
-        cookie: String = open(by(|field| cookie_name(field, field.text_as("the name of a cookie")?), text_schema))
+        cookie: String = open(fn_parser(|field| validate_cookie_name(field, field.text_as("the name of a cookie")?), text_schema))
             .required("add cookie: gogate_sid"),
         /// How long the client keeps the cookie; by default until the browser is closed.
-        ttl: Option<Duration> = open(time(Duration::from_secs(1), COOKIE_TTL_MAX)),
+        ttl: Option<Duration> = open(duration_range(Duration::from_secs(1), COOKIE_TTL_MAX)),
         /// The cookie's `SameSite` attribute.
-        same_site: SameSite as Option<String> = open(words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
+        same_site: SameSite as Option<String> = open(keywords(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)])).or("lax"),
         /// The cookie's `Secure` attribute; `auto` sets it for HTTPS requests.
-        secure: Secure as Option<bool> = open(by(parse_cookie_secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
+        secure: Secure as Option<bool> = open(fn_parser(parse_cookie_secure, || json!({ "enum": ["auto", true, false] }))).or("auto"),
     }
 }
 
@@ -267,12 +268,15 @@ impl Endpoint {
 
 /// Parses a percentage such as `50%`. The sign is required, because a bare number could also be a fraction.
 fn parse_percent(field: &Field<'_>) -> Option<u32> {
-    const EXPECTED: &str = "a percentage from 0% to 100%";
-    let text = field.scalar_as(EXPECTED)?;
+    const EXPECTED_PERCENTAGE: &str = "a percentage from 0% to 100%";
+    let text = field.scalar_as(EXPECTED_PERCENTAGE)?;
     let digits = text.strip_suffix('%').filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
     let percent = digits.and_then(|digits| digits.parse().ok()).filter(|percent| *percent <= 100);
     if percent.is_none() {
-        field.problem(format!("`{}` is not {EXPECTED}", shown(text)), Some("write it as 50%".into()));
+        field.problem(
+            format!("`{}` is not {EXPECTED_PERCENTAGE}", shown(text)),
+            Some("write it as 50%".into()),
+        );
     }
     percent
 }
@@ -283,16 +287,16 @@ fn parse_cookie_secure(field: &Field<'_>) -> Option<Secure> {
 
 /// Parses all services. An empty entry such as `cart:` gets the defaults. So does an invalid entry, so that
 /// references to it cause no further errors.
-pub(crate) const SERVICES: FnParser<BTreeMap<String, Service>> = by(
+pub(crate) const SERVICES: FnParser<BTreeMap<String, Service>> = fn_parser(
     |field| {
-        let named = field.named()?.into_iter();
+        let named = field.named_entries()?.into_iter();
         Some(
             named.map(|(name, field)| (name.to_owned(), parse_service(&field).unwrap_or_default())).collect(),
         )
     },
-    || named_schema(&or_null(Service::schema())),
+    || map_by_name_schema(&nullable_schema(Service::schema())),
 )
-.or_named::<Service>();
+.with_named_sections::<Service>();
 
 fn parse_service(field: &Field<'_>) -> Option<Service> {
     if field.is_null() {
@@ -370,7 +374,7 @@ fn parse_endpoints(field: &Field<'_>) -> Option<Vec<Endpoint>> {
 }
 
 fn endpoints_schema() -> Value {
-    json!({ "type": "array", "items": either(address_schema(), EndpointKeys::schema()) })
+    json!({ "type": "array", "items": union_schema(address_schema(), EndpointKeys::schema()) })
 }
 
 /// Validates `discover`, which needs either `dns` with `port`, or `srv`.
@@ -400,10 +404,10 @@ fn validate_dns_discovery(keys: Discover, section: &Section<'_>) -> Option<DnsNa
     }
 }
 
-const DNS_NAME: FnParser<String> = by(parse_dns_name, text_schema);
+const DNS_NAME: FnParser<String> = fn_parser(parse_dns_name, text_schema);
 
 fn parse_dns_name(field: &Field<'_>) -> Option<String> {
-    let name = accept(field, address::name(field.text_as("a name such as api.internal")?))?;
+    let name = ok_or_report(field, address::parse_host_name(field.text_as("a name such as api.internal")?))?;
     if name.parse::<Ipv4Addr>().is_ok() {
         let suggestion = "write it as an endpoint";
         field.problem(format!("`{name}` is an address, not a name"), Some(suggestion.into()));
@@ -413,7 +417,7 @@ fn parse_dns_name(field: &Field<'_>) -> Option<String> {
 }
 
 /// Returns `name` if that service is declared, and reports a problem at `field` otherwise.
-pub(super) fn declared_service(
+pub(super) fn check_service_reference(
     field: &Field<'_>,
     name: String,
     declared: &BTreeMap<String, Service>,
@@ -424,6 +428,6 @@ pub(super) fn declared_service(
     let declare = format!(
         "declare it under `services`: `{name}: {{}}` is enough, instances registered under that name join it"
     );
-    undeclared(field, "service", &name, declared, &declare);
+    report_undeclared_name(field, "service", &name, declared, &declare);
     None
 }

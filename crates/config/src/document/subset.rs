@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::super::{
     field::Field,
-    kind::{FnParser, any_text_schema, by},
+    kind::{FnParser, fn_parser, scalar_schema},
     table::{Table, open, section},
 };
 
@@ -17,9 +17,9 @@ section! {
     /// The settings under `subset`, as written in the gateway document.
     struct SubsetKeys => SubsetSpec {
         /// Selects the registered instances with this tag.
-        tag: Option<String> = open(by(parse_instance_label, any_text_schema)),
+        tag: Option<String> = open(fn_parser(parse_instance_label, scalar_schema)),
         /// Selects the registered instances with all these values in their metadata.
-        metadata: BTreeMap<String, String> = open(by(parse_metadata, || json!({ "type": "object", "additionalProperties": any_text_schema() }))).or_empty(),
+        metadata: BTreeMap<String, String> = open(fn_parser(parse_metadata, || json!({ "type": "object", "additionalProperties": scalar_schema() }))).or_empty(),
     }
 }
 
@@ -50,14 +50,15 @@ pub fn declared_name(service: &str) -> &str {
     service.split_once('[').map_or(service, |(name, _)| name)
 }
 
-pub(super) const SUBSET: FnParser<Subset> = by(parse_subset, SubsetKeys::schema).or_section::<SubsetKeys>();
+pub(super) const SUBSET: FnParser<Subset> =
+    fn_parser(parse_subset, SubsetKeys::schema).with_nested_section::<SubsetKeys>();
 
 fn parse_subset(field: &Field<'_>) -> Option<Subset> {
     let section = field.section(SubsetKeys::keys())?;
     let keys = SubsetKeys::read(&section)?;
     let subset =
         Subset { tags: keys.tag.into_iter().collect(), metadata: keys.metadata.into_iter().collect() };
-    if subset == Subset::default() && section.is_good() {
+    if subset == Subset::default() && section.has_no_problems() {
         field.problem("it selects all instances", Some("add tag: or metadata:, or remove it".into()));
     }
     Some(subset)
@@ -74,7 +75,7 @@ fn parse_instance_label(field: &Field<'_>) -> Option<String> {
 }
 
 fn parse_metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
-    let pairs = field.texts("a mapping from keys to values")?;
+    let pairs = field.string_keyed_entries("a mapping from keys to values")?;
     if pairs.len() > METADATA_CONDITIONS_MAX || pairs.iter().any(|(key, _)| key.len() > LABEL_BYTES_MAX) {
         field.problem(
             format!("at most {METADATA_CONDITIONS_MAX} keys of {LABEL_BYTES_MAX} bytes are allowed"),
@@ -108,7 +109,7 @@ impl Subset {
     }
 
     /// Returns the intersection of the two subsets.
-    pub(super) fn within(mut self, other: Option<&Self>) -> Self {
+    pub(super) fn intersect(mut self, other: Option<&Self>) -> Self {
         if let Some(other) = other {
             self.tags.extend(other.tags.iter().cloned());
             self.metadata.extend(other.metadata.iter().cloned());

@@ -8,14 +8,14 @@ use super::{
     super::{
         certificates::Certified,
         field::{Field, Section},
-        kind::{BOOLEAN, FILE, NAME, by, list, text_schema, validated, words},
+        kind::{BOOLEAN, FILE, NAME, fn_parser, keywords, list, text_schema, validated},
         problem::shown,
         table::{Table, open, secret, section},
     },
     acme::{self, Acme},
     auth::Secret,
-    ownership::PART,
-    values::undeclared,
+    ownership::OWNER_NAME_PARSER,
+    values::report_undeclared_name,
 };
 
 section! {
@@ -26,13 +26,13 @@ section! {
         /// A file with the certificate's private key, in PEM.
         key_file: Option<PathBuf> = open(FILE),
         /// The certificate chain as inline PEM text.
-        cert: Option<String> = open(by(read_pem_text, text_schema)),
+        cert: Option<String> = open(fn_parser(read_pem_text, text_schema)),
         /// The private key as inline PEM text.
-        key: Option<Secret> as Option<String> = secret(by(|field| read_pem_text(field).map(Secret), text_schema)),
+        key: Option<Secret> as Option<String> = secret(fn_parser(|field| read_pem_text(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
-        acme: Option<Acme> = open(validated(acme::of_certificate)),
+        acme: Option<Acme> = open(validated(acme::validate_certificate_acme)),
         /// The name of the team's part of the document that owns this certificate; `default` if omitted.
-        part: () as Option<String> = open(PART).or_empty(),
+        part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
     }
 }
 
@@ -45,11 +45,11 @@ section! {
             .or_empty(),
         /// Orders a certificate for each host in the listener's routes, and redirects these hosts from HTTP
         /// to HTTPS.
-        acme: Option<Acme> = open(validated(acme::of_listener)),
+        acme: Option<Acme> = open(validated(acme::validate_listener_acme)),
         /// The minimum TLS version.
-        min_version: TlsVersion as Option<String> = open(words(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
+        min_version: TlsVersion as Option<String> = open(keywords(&[("1.2", TlsVersion::V1_2), ("1.3", TlsVersion::V1_3)])).or("1.2"),
         /// Whether clients must present a certificate.
-        client_auth: ClientAuth as Option<String> = open(words(&CLIENT_AUTH)).or("none"),
+        client_auth: ClientAuth as Option<String> = open(keywords(&CLIENT_AUTH)).or("none"),
         /// The CAs that clients' certificates must come from, in PEM.
         client_ca_file: Option<PathBuf> = open(FILE),
     }
@@ -62,7 +62,7 @@ section! {
         /// traffic.
         verify: bool = open(BOOLEAN).or("true"),
         /// The name that the endpoint's certificate must contain, if it is not the host of its address.
-        server_name: Option<String> = open(by(parse_server_name, text_schema)),
+        server_name: Option<String> = open(fn_parser(parse_server_name, text_schema)),
         /// A PEM file of CAs that verify endpoint certificates; by default the system's.
         ca_file: Option<PathBuf> = open(FILE),
         /// The client certificate that gogate presents to endpoints, in PEM.
@@ -134,13 +134,13 @@ fn read_pem_text(field: &Field<'_>) -> Option<String> {
 }
 
 /// Parses all certificates. An invalid one maps to `None`, so that references to it cause no further errors.
-pub(crate) fn certificates(top: &Section<'_>) -> BTreeMap<String, Option<Certificate>> {
-    let named = top.get("certificates").and_then(Field::named).unwrap_or_default();
+pub(crate) fn parse_certificates(top: &Section<'_>) -> BTreeMap<String, Option<Certificate>> {
+    let named = top.get("certificates").and_then(Field::named_entries).unwrap_or_default();
     named.into_iter().map(|(name, field)| (name.to_owned(), parse_certificate(&field))).collect()
 }
 
 fn parse_certificate(field: &Field<'_>) -> Option<Certificate> {
-    const EXAMPLE: &str = "add cert_file: and key_file: with the paths of two files in PEM";
+    const CERTIFICATE_FILES_HINT: &str = "add cert_file: and key_file: with the paths of two files in PEM";
     let section = field.section(CertificateKeys::keys())?;
     let keys = CertificateKeys::read(&section)?;
     let given = |file, inline| (section.get(file).is_some(), section.get(inline).is_some());
@@ -160,7 +160,7 @@ fn parse_certificate(field: &Field<'_>) -> Option<Certificate> {
             validate_inline_certificate(section.get("cert")?, keys.cert?, keys.key?)
         }
         ((false, false), (false, false)) => {
-            field.problem("neither `cert_file` nor `cert` is there", Some(EXAMPLE.into()));
+            field.problem("neither `cert_file` nor `cert` is there", Some(CERTIFICATE_FILES_HINT.into()));
             None
         }
         _ => {
@@ -187,7 +187,7 @@ fn validate_inline_certificate(field: &Field<'_>, cert: String, key: Secret) -> 
 }
 
 /// Validates the combination of keys in a listener's `tls` section.
-pub(super) fn listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<ListenerTls> {
+pub(super) fn validate_listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<ListenerTls> {
     if section.get("certificates").is_none() && section.get("acme").is_none() {
         let suggestion =
             "add certificates: with names of some under `certificates`, the default first; or acme: {}";
@@ -214,13 +214,13 @@ pub(super) fn check_certificates(field: &Field<'_>, certificates: &BTreeMap<Stri
         let name = item.scalar().unwrap_or_default();
         if !certificates.contains_key(name) {
             let otherwise = "declare it under `certificates`, with `cert_file` and `key_file`";
-            undeclared(&item, "certificate", name, certificates, otherwise);
+            report_undeclared_name(&item, "certificate", name, certificates, otherwise);
         }
     }
 }
 
 /// Validates the combination of keys in a service's `tls` section.
-pub(super) fn service_tls(tls: ServiceTls, section: &Section<'_>) -> Option<ServiceTls> {
+pub(super) fn validate_service_tls(tls: ServiceTls, section: &Section<'_>) -> Option<ServiceTls> {
     if let Some(field) = section.get("verify").filter(|_| !tls.verify) {
         let suggestion = "set ca_file to the CA of the endpoints, and server_name if it is for another name";
         field.warning("anybody on the way can read and change what is sent", Some(suggestion.into()));

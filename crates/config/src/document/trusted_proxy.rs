@@ -6,7 +6,7 @@ use super::{
     super::{
         address::IpNetwork,
         field::Field,
-        kind::{FnParser, Kind, Shape, by, either, list, text_schema},
+        kind::{FnParser, ValueParser, ValueSchema, fn_parser, list, text_schema, union_schema},
         table::{Table, open, section},
         yaml,
     },
@@ -20,13 +20,14 @@ section! {
         address: IpNetwork as Option<String> = open(NETWORK).required("add address: 10.0.0.0/8"),
         /// The `X-Forwarded-*` and `Forwarded` headers to trust in addition to `X-Forwarded-For`; by default
         /// all.
-        sets: Option<Vec<HeaderName>> = open(list("names of header fields", by(parse_forwarding_header, text_schema))),
+        sets: Option<Vec<HeaderName>> = open(list("names of header fields", fn_parser(parse_forwarding_header, text_schema))),
     }
 }
 
 /// Parses a trusted proxy, either a bare address or range, or a mapping with `address` and `sets`.
 pub(super) const TRUSTED_PROXY: FnParser<TrustedProxy> =
-    by(parse_trusted_proxy, || either(NETWORK.schema(), TrustedProxy::schema())).or_section::<TrustedProxy>();
+    fn_parser(parse_trusted_proxy, || union_schema(NETWORK.schema(), TrustedProxy::schema()))
+        .with_nested_section::<TrustedProxy>();
 
 impl From<IpNetwork> for TrustedProxy {
     fn from(address: IpNetwork) -> Self {

@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, header};
 use super::super::{
     address::{self, IpNetwork},
     field::Field,
-    kind::{FnParser, accept, by, path_schema, text_schema},
+    kind::{FnParser, fn_parser, ok_or_report, path_schema, text_schema},
     problem::shown,
 };
 
@@ -28,30 +28,37 @@ const RESERVED_HEADERS: [HeaderName; 12] = [
 ];
 
 /// Parses an IP address or CIDR range.
-pub(super) const NETWORK: FnParser<IpNetwork> = by(
-    |field| accept(field, address::network(field.scalar_as("an IP address or a range such as 10.0.0.0/8")?)),
+pub(super) const NETWORK: FnParser<IpNetwork> = fn_parser(
+    |field| {
+        ok_or_report(
+            field,
+            address::parse_ip_network(field.scalar_as("an IP address or a range such as 10.0.0.0/8")?),
+        )
+    },
     text_schema,
 );
 
 /// Parses any header name.
 pub(super) const HEADER: FnParser<HeaderName> =
-    by(|field| header_name(field, field.text_as("the name of a header field")?), text_schema);
+    fn_parser(|field| parse_header_name(field, field.text_as("the name of a header field")?), text_schema);
 
 /// Parses the name of a header that policies may edit.
-pub(super) const EDITABLE_HEADER: FnParser<HeaderName> =
-    by(|field| editable(field, field.text_as("the name of a header field")?, &[]), text_schema);
+pub(super) const EDITABLE_HEADER: FnParser<HeaderName> = fn_parser(
+    |field| parse_editable_header_name(field, field.text_as("the name of a header field")?, &[]),
+    text_schema,
+);
 
 /// Parses a path, which must be normalized.
-pub(super) const PATH: FnParser<String> = by(
+pub(super) const PATH: FnParser<String> = fn_parser(
     |field| {
         let text = field.scalar_as("a path such as /v1")?;
-        accept(field, address::path(text, false)).map(|()| text.to_owned())
+        ok_or_report(field, address::validate_route_path(text, false)).map(|()| text.to_owned())
     },
     path_schema,
 );
 
 /// Reports an undeclared name. Suggests the closest declared name, or `otherwise` if none is close.
-pub(super) fn undeclared<T>(
+pub(super) fn report_undeclared_name<T>(
     field: &Field<'_>,
     what: &str,
     name: &str,
@@ -64,14 +71,18 @@ pub(super) fn undeclared<T>(
 }
 
 /// Returns whether `text` is an HTTP token (RFC 9110, section 5.6.2).
-pub(super) fn is_token(text: &str) -> bool {
+pub(super) fn is_http_token(text: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     !text.is_empty() && text.bytes().all(allowed)
 }
 
 /// Parses a header name, and rejects reserved headers that are not in `exceptions`.
-pub(super) fn editable(field: &Field<'_>, text: &str, exceptions: &[HeaderName]) -> Option<HeaderName> {
-    let name = header_name(field, text)?;
+pub(super) fn parse_editable_header_name(
+    field: &Field<'_>,
+    text: &str,
+    exceptions: &[HeaderName],
+) -> Option<HeaderName> {
+    let name = parse_header_name(field, text)?;
     if RESERVED_HEADERS.contains(&name) && !exceptions.contains(&name) {
         field.problem(
             format!("`{name}` is a reserved header that only the gateway may set"),
@@ -83,14 +94,14 @@ pub(super) fn editable(field: &Field<'_>, text: &str, exceptions: &[HeaderName])
 }
 
 /// Parses a mapping from header names to values. `exceptions` lists reserved headers that may be overwritten.
-pub(super) fn header_fields(
+pub(super) fn parse_header_map(
     field: &Field<'_>,
     exceptions: &[HeaderName],
 ) -> Option<Vec<(HeaderName, HeaderValue)>> {
     let mut fields = Vec::new();
-    for (name, field) in field.texts("a mapping from header fields to values")? {
+    for (name, field) in field.string_keyed_entries("a mapping from header fields to values")? {
         let Some(text) = field.text_as("the value of a header field") else { continue };
-        let Some(name) = editable(&field, name, exceptions) else { continue };
+        let Some(name) = parse_editable_header_name(&field, name, exceptions) else { continue };
         match HeaderValue::from_str(text) {
             Ok(value) => fields.push((name, value)),
             Err(_) => field.problem(
@@ -103,7 +114,7 @@ pub(super) fn header_fields(
     Some(fields)
 }
 
-pub(super) fn header_name(field: &Field<'_>, text: &str) -> Option<HeaderName> {
+pub(super) fn parse_header_name(field: &Field<'_>, text: &str) -> Option<HeaderName> {
     let name = HeaderName::from_bytes(text.as_bytes());
     if name.is_err() {
         field.problem(format!("`{}` cannot be the name of a header field", shown(text)), None);

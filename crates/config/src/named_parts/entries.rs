@@ -13,7 +13,7 @@ use super::text;
 use crate::{
     document::{DEFAULT_PART, Document},
     field::{Field, is_null},
-    given::{child, map},
+    given::{child, empty_mapping},
     merge,
     problem::{Place, Problem, Report},
     table::Table,
@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// The top-level sections whose entries can be assigned to a team with a `part` key.
-const SECTIONS: [&str; 6] = ["listeners", "certificates", "services", "routes", "policies", "budgets"];
+const OWNABLE_SECTIONS: [&str; 6] =
+    ["listeners", "certificates", "services", "routes", "policies", "budgets"];
 
 /// A gateway document, split into its individual listeners, certificates, services, routes, policies and
 /// budgets.
@@ -95,15 +96,15 @@ impl Entries {
         let top = Field { node: &root, path: String::new(), report: &report }.section(Document::keys());
         for key in Document::keys() {
             if let Some(field) = top.as_ref().and_then(|top| top.get(key.name)) {
-                entries.add(key.name, field);
+                entries.add_section(key.name, field);
             }
         }
         if report.is_empty() { Ok(entries) } else { Err(report.into_problems()) }
     }
 
-    fn add(&mut self, section: &'static str, field: &Field<'_>) {
+    fn add_section(&mut self, section: &'static str, field: &Field<'_>) {
         let is_empty = matches!(&field.node.value, Value::Map(pairs) if pairs.is_empty());
-        if !SECTIONS.contains(&section) || (section == "listeners" && is_empty) {
+        if !OWNABLE_SECTIONS.contains(&section) || (section == "listeners" && is_empty) {
             self.settings.push((section, field.node.clone()));
         } else if section == "routes" {
             for item in field.list("routes").unwrap_or_default() {
@@ -111,7 +112,7 @@ impl Entries {
                 self.all.push(Entry::of(section, name, &item));
             }
         } else {
-            let named = field.named().unwrap_or_default();
+            let named = field.named_entries().unwrap_or_default();
             self.all.extend(named.iter().map(|(name, field)| Entry::of(section, name, field)));
         }
     }
@@ -144,30 +145,30 @@ impl Entries {
     /// Serializes the entries that `part` owns, including their secrets but without their `part` keys.
     #[must_use]
     pub fn text_of(&self, part: &str) -> String {
-        text::write(&self.tree(Some(part)), self.is_json)
+        text::serialize_tree(&self.to_yaml_tree(Some(part)), self.is_json)
     }
 
     /// Returns one part as JSON, for comparisons that ignore formatting.
     #[must_use]
     pub fn json_of(&self, part: &str) -> serde_json::Value {
-        merge::json(&self.tree(Some(part)))
+        merge::yaml_to_json(&self.to_yaml_tree(Some(part)))
     }
 
     /// Serializes the whole document.
     pub(super) fn text(&self) -> String {
-        let mut tree = self.tree(None);
+        let mut tree = self.to_yaml_tree(None);
         // Write `services: {}` for an empty document, because validation rejects a bare `{}`.
         if let Value::Map(pairs) = &mut tree.value
             && pairs.is_empty()
         {
-            pairs.push((string_node("services", tree.place), map(tree.place)));
+            pairs.push((string_node("services", tree.place), empty_mapping(tree.place)));
         }
-        text::write(&tree, self.is_json)
+        text::serialize_tree(&tree, self.is_json)
     }
 
     /// Builds a YAML tree of the entries that `part` owns. If `part` is `None`, the tree has all entries,
     /// with `part` keys that name their owners.
-    pub(super) fn tree(&self, part: Option<&str>) -> Node {
+    pub(super) fn to_yaml_tree(&self, part: Option<&str>) -> Node {
         let nowhere = Place::default();
         let has = |owner: &str| part.is_none_or(|part| part == owner);
         let node =
@@ -208,10 +209,10 @@ impl Entries {
 
     /// Returns a copy with the entries of `part` replaced by `new`. New entries reuse the old positions, so
     /// that reapplying a part does not change the order.
-    pub(super) fn with_part(&self, part: &str, new: &Self) -> Self {
+    pub(super) fn with_part_replaced(&self, part: &str, new: &Self) -> Self {
         let own = |entry: &Entry| Entry { part: Some(part.to_owned()), ..entry.clone() };
         let mut all = Vec::with_capacity(self.all.len() + new.all.len());
-        for section in SECTIONS {
+        for section in OWNABLE_SECTIONS {
             let mut new = new.of(section).map(own);
             let mut places = self.of(section).filter(|entry| entry.owner() == part).count();
             for entry in self.of(section) {
@@ -236,7 +237,7 @@ impl Entry {
         // Treat a service without settings, such as `cart:`, as an empty mapping, so that a `part` key can be
         // added to it.
         let is_bare = section == "services" && field.is_null();
-        let mut node = if is_bare { map(field.node.place) } else { field.node.clone() };
+        let mut node = if is_bare { empty_mapping(field.node.place) } else { field.node.clone() };
         if let Value::Map(pairs) = &mut node.value {
             pairs.retain(|(key, _)| !matches!(&key.value, Value::Scalar { text, .. } if text == "part"));
         }
@@ -254,7 +255,7 @@ impl Entry {
     }
 
     /// Returns the entry's type and name, for error messages.
-    pub(super) fn title(&self) -> String {
+    pub(super) fn kind_and_name(&self) -> String {
         let kind = if self.section == "policies" { "policy" } else { self.section.trim_end_matches('s') };
         format!("{kind} `{}`", self.name)
     }
@@ -284,7 +285,7 @@ impl Entry {
 
 /// Yields each entry with the number of routes before it, which is a route's index in error paths such as
 /// `routes[2]`.
-pub(super) fn numbered(entries: &Entries) -> impl Iterator<Item = (usize, &Entry)> {
+pub(super) fn with_route_indexes(entries: &Entries) -> impl Iterator<Item = (usize, &Entry)> {
     entries.all.iter().scan(0, |routes, entry| {
         let index = *routes;
         *routes += usize::from(entry.section == "routes");

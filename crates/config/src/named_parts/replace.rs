@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::{
-    entries::{Entries, Entry, has_named_parts, numbered},
+    entries::{Entries, Entry, has_named_parts, with_route_indexes},
     rights::Rights,
 };
 use crate::{
@@ -33,8 +33,8 @@ pub fn replace_part(
     let mut before = Entries::read(current)?;
     before.clear_positions();
     fail_if_any_problems(ownership_problems(&before, part, &new))?;
-    let after = before.with_part(part, &new);
-    if merge::json(&after.tree(None)) == merge::json(&before.tree(None)) {
+    let after = before.with_part_replaced(part, &new);
+    if merge::yaml_to_json(&after.to_yaml_tree(None)) == merge::yaml_to_json(&before.to_yaml_tree(None)) {
         return Ok(None);
     }
     let whole = after.text();
@@ -52,7 +52,7 @@ pub fn replace_part(
                 .0
         }
     };
-    fail_if_any_problems(rights.check(part, &before, &new, &after, &document))?;
+    fail_if_any_problems(rights.find_violations(part, &before, &new, &after, &document))?;
     Ok(Some((whole, document)))
 }
 
@@ -125,13 +125,14 @@ fn without_position(problem: Problem) -> Problem {
 fn ownership_problems(before: &Entries, part: &str, new: &Entries) -> Vec<Problem> {
     let before = before.by_name();
     let mut problems = Vec::new();
-    for (index, entry) in numbered(new) {
+    for (index, entry) in with_route_indexes(new) {
         let owner = before.get(&(entry.section, entry.name.as_str())).map(|old| old.owner());
         if let Some(owner) = owner.filter(|owner| *owner != part) {
-            let problem = format!("{} belongs to the part `{owner}`", entry.title());
+            let problem = format!("{} belongs to the part `{owner}`", entry.kind_and_name());
             problems.push(entry.problem(index, problem, "remove it here, or give it another name"));
         } else if let Some(named) = entry.part.as_ref().filter(|named| *named != part) {
-            let problem = format!("{} names the part `{named}`, but is applied as `{part}`", entry.title());
+            let problem =
+                format!("{} names the part `{named}`, but is applied as `{part}`", entry.kind_and_name());
             problems.push(entry.problem(index, problem, "remove `part`"));
         }
     }
@@ -156,8 +157,12 @@ fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
         problem.problem = problem.problem.replace(" on line 0", "");
         let Some((entry, rest)) = entry_at_key_path(entries, &routes, &problem.path) else { return problem };
         if entry.owner() != part {
-            let text =
-                format!("{} of the part `{}` would break: {}", entry.title(), entry.owner(), problem.problem);
+            let text = format!(
+                "{} of the part `{}` would break: {}",
+                entry.kind_and_name(),
+                entry.owner(),
+                problem.problem
+            );
             return Problem::general(text, None);
         }
         if entry.section == "routes" {
@@ -167,7 +172,12 @@ fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
         }
         problem
     };
-    check::tree(&entries.tree(None)).err().unwrap_or_default().into_iter().map(locate).collect()
+    check::validate_yaml_tree(&entries.to_yaml_tree(None))
+        .err()
+        .unwrap_or_default()
+        .into_iter()
+        .map(locate)
+        .collect()
 }
 
 /// Resolves a key path such as `services.api.timeouts` to its document entry and the remainder of the path.

@@ -11,7 +11,7 @@ use std::{
 
 use http::HeaderName;
 
-use super::entries::{Entries, Entry, numbered};
+use super::entries::{Entries, Entry, with_route_indexes};
 use crate::{
     address::HostPattern,
     document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
@@ -21,7 +21,7 @@ use crate::{
     yaml::{Node, Value},
 };
 
-const ASK_ADMINISTRATOR: &str = "ask whoever may write the whole document";
+const ASK_ADMINISTRATOR_HINT: &str = "ask whoever may write the whole document";
 
 /// The permissions of a caller who replaces one team's part of the gateway document.
 pub enum Rights {
@@ -47,10 +47,10 @@ pub struct Limited {
 type Reason = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
 
 /// Descriptions of the changes that a token is not permitted to make, each with a suggested fix.
-type Refusals = Vec<(String, &'static str)>;
+type PermissionViolations = Vec<(String, &'static str)>;
 
 /// A proposed change to one team's entries, with indexes of the resources that other teams own.
-struct Change<'a> {
+struct ProposedChange<'a> {
     limited: &'a Limited,
     part: &'a str,
     document: &'a Document,
@@ -72,7 +72,7 @@ fn parent_domains(name: &str) -> impl Iterator<Item = &str> {
     name.match_indices('.').map(|(index, _)| &name[index + 1..])
 }
 
-fn name_of(host: &HostPattern) -> &str {
+fn host_pattern_domain(host: &HostPattern) -> &str {
     match host {
         HostPattern::Any => "",
         HostPattern::Exact(name) | HostPattern::Wildcard(name) => name,
@@ -80,10 +80,14 @@ fn name_of(host: &HostPattern) -> &str {
 }
 
 /// Returns whether `wider` matches every name that `host` matches.
-fn covers(wider: &HostPattern, host: &HostPattern) -> bool {
+fn host_pattern_covers(wider: &HostPattern, host: &HostPattern) -> bool {
     match wider {
         HostPattern::Any => true,
-        HostPattern::Wildcard(domain) if parent_domains(name_of(host)).any(|parent| parent == domain) => true,
+        HostPattern::Wildcard(domain)
+            if parent_domains(host_pattern_domain(host)).any(|parent| parent == domain) =>
+        {
+            true
+        }
         wider => wider == host,
     }
 }
@@ -113,19 +117,19 @@ fn mapping_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
 
 /// Rejects file references, because files on a node may hold other teams' keys. Matches the `_file` suffix,
 /// so that future settings are covered too.
-fn reject_file_references(entry: &Entry, refusals: &mut Refusals) {
+fn reject_file_references(entry: &Entry, refusals: &mut PermissionViolations) {
     let inner = mapping_entries(&entry.node)
         .flat_map(|(_, inner)| mapping_entries(inner))
         .filter(|(key, _)| key.ends_with("_file"));
     for (key, _) in inner.chain(mapping_entries(&entry.node).filter(|(key, _)| *key == "error_pages")) {
-        refusals.push((format!("name files of the nodes, as `{key}` does"), ASK_ADMINISTRATOR));
+        refusals.push((format!("name files of the nodes, as `{key}` does"), ASK_ADMINISTRATOR_HINT));
     }
 }
 
 impl Rights {
     /// Returns the permission violations in `new`. `after` and `document` are the result of applying `new` to
     /// `before`.
-    pub(super) fn check(
+    pub(super) fn find_violations(
         &self,
         part: &str,
         before: &Entries,
@@ -134,13 +138,13 @@ impl Rights {
         document: &Document,
     ) -> Vec<Problem> {
         let Self::Limited(limited) = self else { return Vec::new() };
-        let change = Change::new(limited, part, before, after, document);
+        let change = ProposedChange::new(limited, part, before, after, document);
         let routes: HashMap<&str, &Route> =
             document.routes.iter().map(|route| (&*route.name, route)).collect();
-        let has_new_policy = new.of("policies").any(|policy| change.is_new(policy));
+        let has_new_policy = new.of("policies").any(|policy| change.is_added_or_changed(policy));
         let mut problems = Vec::new();
-        for (index, entry) in numbered(new) {
-            let (mut refusals, is_new) = (Refusals::new(), change.is_new(entry));
+        for (index, entry) in with_route_indexes(new) {
+            let (mut refusals, is_new) = (PermissionViolations::new(), change.is_added_or_changed(entry));
             if is_new && entry.name.contains(crate::docker::ENDING) {
                 refusals.push((
                     "use a name with `.docker`, as containers have them".to_owned(),
@@ -157,7 +161,7 @@ impl Rights {
                 ("services", _) => change.check_service(entry, &mut refusals),
                 ("policies", _) => change.check_policy(entry, &mut refusals),
                 ("budgets", _) => {}
-                (section, _) => refusals.push((format!("declare {section}"), ASK_ADMINISTRATOR)),
+                (section, _) => refusals.push((format!("declare {section}"), ASK_ADMINISTRATOR_HINT)),
             }
             problems.extend(refusals.into_iter().map(|(refused, suggestion)| {
                 entry.problem(index, format!("a token of the part `{part}` may not {refused}"), suggestion)
@@ -167,7 +171,7 @@ impl Rights {
     }
 }
 
-impl<'a> Change<'a> {
+impl<'a> ProposedChange<'a> {
     fn new(
         limited: &'a Limited,
         part: &'a str,
@@ -197,9 +201,9 @@ impl<'a> Change<'a> {
                 hosts.extend(sni.iter().map(|(host, _)| (host, owner)));
             }
         }
-        let domains = hosts
-            .iter()
-            .flat_map(|(host, owner)| parent_domains(name_of(host)).map(|parent| (parent, *owner)));
+        let domains = hosts.iter().flat_map(|(host, owner)| {
+            parent_domains(host_pattern_domain(host)).map(|parent| (parent, *owner))
+        });
         let domains = domains.collect();
         let declared = document.services.iter().flat_map(|(name, service)| {
             service_addresses(service).map(move |address| (name.as_str(), address))
@@ -215,32 +219,33 @@ impl<'a> Change<'a> {
         let addresses = addresses.map(|(service, address)| (canonical_address(address), service)).collect();
         let policies = document.policies.iter().filter(|(name, _)| other("policies", name).is_some());
         let kinds = policies.flat_map(|(_, policy)| &policy.kinds);
-        let identities = kinds.flat_map(PolicyKind::identity_fields).map(canonical_header_name).collect();
+        let identities = kinds.flat_map(PolicyKind::identity_headers).map(canonical_header_name).collect();
         Self { limited, part, document, before, after, hosts, domains, addresses, identities }
     }
 
-    fn is_new(&self, entry: &Entry) -> bool {
+    fn is_added_or_changed(&self, entry: &Entry) -> bool {
         let old = self.before.get(&(entry.section, entry.name.as_str()));
-        old.is_none_or(|old| merge::json(&old.node) != merge::json(&entry.node))
+        old.is_none_or(|old| merge::yaml_to_json(&old.node) != merge::yaml_to_json(&entry.node))
     }
 
-    fn is_own(&self, section: &str, name: &str) -> bool {
+    fn is_owned_by_caller(&self, section: &str, name: &str) -> bool {
         self.after.get(&(section, name)).is_some_and(|entry| entry.owner() == self.part)
     }
 
     /// Rejects a reference to another team's entry unless that entry has `shared: true`.
-    fn check_reference(&self, section: &str, name: &str, refusals: &mut Refusals) {
+    fn check_reference(&self, section: &str, name: &str, refusals: &mut PermissionViolations) {
         let entry = self.after.get(&(section, name));
         if let Some(entry) = entry.filter(|entry| entry.owner() != self.part && !entry.is_shared()) {
             let suggestion = match section {
                 "budgets" => "use a shared policy that spends it",
                 _ => "its owner can add shared: true",
             };
-            refusals.push((format!("use {} of the part `{}`", entry.title(), entry.owner()), suggestion));
+            refusals
+                .push((format!("use {} of the part `{}`", entry.kind_and_name(), entry.owner()), suggestion));
         }
     }
 
-    fn check_route(&self, route: &Route, refusals: &mut Refusals) {
+    fn check_route(&self, route: &Route, refusals: &mut PermissionViolations) {
         refusals.extend(self.host_violation(&route.matches.host));
         for service in route.services() {
             self.check_reference("services", declared_name(service), refusals);
@@ -248,15 +253,15 @@ impl<'a> Change<'a> {
         for policy in &route.policies {
             self.check_reference("policies", policy, refusals);
         }
-        for policy in route.without.iter().filter(|policy| !self.is_own("policies", policy)) {
-            refusals.push((format!("leave out the policy `{policy}` of a listener"), ASK_ADMINISTRATOR));
+        for policy in route.without.iter().filter(|policy| !self.is_owned_by_caller("policies", policy)) {
+            refusals.push((format!("leave out the policy `{policy}` of a listener"), ASK_ADMINISTRATOR_HINT));
         }
     }
 
     fn host_violation(&self, host: &HostPattern) -> Option<(String, &'static str)> {
         const OTHER_HOST_HINT: &str = "name another host";
         const GRANT_HOST_HINT: &str = "`hosts` in the token's entry can grant it";
-        let (name, granted) = (name_of(host), &self.limited.grant.hosts);
+        let (name, granted) = (host_pattern_domain(host), &self.limited.grant.hosts);
         let of = |owner: &str| format!("name a host of the part `{owner}`");
         let below = match host {
             HostPattern::Any => return Some(("have a route for all hosts".into(), "add match: { host: … }")),
@@ -268,7 +273,7 @@ impl<'a> Change<'a> {
         if let Some(owner) = self.hosts.get(host).or(below) {
             return Some((of(owner), OTHER_HOST_HINT));
         }
-        let mut grants = granted.iter().filter(|granted| covers(granted, host)).peekable();
+        let mut grants = granted.iter().filter(|granted| host_pattern_covers(granted, host)).peekable();
         if !granted.is_empty() && grants.peek().is_none() {
             return Some(("name this host".into(), GRANT_HOST_HINT));
         }
@@ -279,7 +284,7 @@ impl<'a> Change<'a> {
             wider.chain([HostPattern::Any]).find_map(|wider| self.hosts.get_key_value(&wider))?;
         // Allow the overlap with another team's wildcard if the token was explicitly granted a narrower host
         // pattern, which shows that the administrator intended it.
-        if grants.any(|granted| granted != *wider && covers(wider, granted)) {
+        if grants.any(|granted| granted != *wider && host_pattern_covers(wider, granted)) {
             return None;
         }
         Some((
@@ -290,7 +295,7 @@ impl<'a> Change<'a> {
 
     /// Rejects policies that could forge headers for another team's service, which trusts the gateway's
     /// headers.
-    fn check_identity_headers(&self, route: &Route, refusals: &mut Refusals) {
+    fn check_identity_headers(&self, route: &Route, refusals: &mut PermissionViolations) {
         let policies = &self.document.policies;
         let named = route.policies.iter().filter_map(|name| policies.get_key_value(name));
         let kinds = named.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
@@ -300,10 +305,12 @@ impl<'a> Change<'a> {
             _ => None,
         });
         let mut services = route.services().chain(asked).map(|service| declared_name(service));
-        let Some(service) = services.find(|service| !self.is_own("services", service)) else { return };
-        for (name, kind) in ways.iter().filter(|(name, _)| self.is_own("policies", name)) {
+        let Some(service) = services.find(|service| !self.is_owned_by_caller("services", service)) else {
+            return;
+        };
+        for (name, kind) in ways.iter().filter(|(name, _)| self.is_owned_by_caller("policies", name)) {
             let read = kind.credential_places().into_iter().filter_map(|place| place.field());
-            let mut fields = read.chain(kind.identity_fields().into_iter().cloned());
+            let mut fields = read.chain(kind.identity_headers().into_iter().cloned());
             let sets = match kind {
                 PolicyKind::RequestHeaders(edit) => edit.set.len() + edit.add.len() + edit.replace.len() > 0,
                 _ => fields.any(|field| self.identities.contains(&canonical_header_name(&field))),
@@ -317,11 +324,11 @@ impl<'a> Change<'a> {
         }
     }
 
-    fn check_service(&self, entry: &Entry, refusals: &mut Refusals) {
+    fn check_service(&self, entry: &Entry, refusals: &mut PermissionViolations) {
         let Some(service) = self.document.services.get(&entry.name) else { return };
         reject_file_references(entry, refusals);
         if service.allow_loopback {
-            refusals.push(("set `allow_loopback`".into(), ASK_ADMINISTRATOR));
+            refusals.push(("set `allow_loopback`".into(), ASK_ADMINISTRATOR_HINT));
         }
         // Check that the token may use this service name, because the new service would expose any instances
         // that others registered under that name.
@@ -342,11 +349,11 @@ impl<'a> Change<'a> {
             let owner = owner.map(|owner| format!(" of the part `{owner}`")).unwrap_or_default();
             return Some((
                 format!("connect to `{address}`, which is the service `{service}`{owner}"),
-                ASK_ADMINISTRATOR,
+                ASK_ADMINISTRATOR_HINT,
             ));
         }
         if let Some(reason) = (self.limited.forbidden)(address) {
-            return Some((format!("connect to `{address}`, because {reason}"), ASK_ADMINISTRATOR));
+            return Some((format!("connect to `{address}`, because {reason}"), ASK_ADMINISTRATOR_HINT));
         }
         // The token needs explicit permission to use a host name as an endpoint, because the name's owner can
         // point it at any address.
@@ -354,13 +361,13 @@ impl<'a> Change<'a> {
             address.rsplit_once(':').map_or(address, |(name, _)| name).to_ascii_lowercase(),
         );
         (address.parse::<SocketAddr>().is_err()
-            && !self.limited.grant.endpoints.iter().any(|granted| covers(granted, &name)))
+            && !self.limited.grant.endpoints.iter().any(|granted| host_pattern_covers(granted, &name)))
         .then(|| {
             (format!("connect to `{address}` by its name"), "`endpoints` in the token's entry can grant it")
         })
     }
 
-    fn check_policy(&self, entry: &Entry, refusals: &mut Refusals) {
+    fn check_policy(&self, entry: &Entry, refusals: &mut PermissionViolations) {
         reject_file_references(entry, refusals);
         for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
             match kind {

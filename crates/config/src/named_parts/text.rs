@@ -12,9 +12,9 @@ use crate::{
 };
 
 /// Words that need quotes, because some YAML parsers read them as booleans or null.
-const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+const YAML_RESERVED_WORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
 
-pub(super) fn write(root: &Node, is_json: bool) -> String {
+pub(super) fn serialize_tree(root: &Node, is_json: bool) -> String {
     let mut out = String::new();
     if is_json {
         write_json(root, 0, &mut out);
@@ -70,7 +70,7 @@ fn write_yaml(node: &Node, indent: usize, out: &mut String) {
 fn write_json(node: &Node, indent: usize, out: &mut String) {
     let (members, ends): (Vec<(Option<&Node>, &Node)>, _) = match &node.value {
         Value::Scalar { text, style } => {
-            return match merge::plain(text) {
+            return match merge::plain_scalar_to_json(text) {
                 value if *style == Style::Plain && !value.is_string() => out.push_str(&value.to_string()),
                 _ => write_quoted_string(text, out),
             };
@@ -124,7 +124,7 @@ fn is_safe_unquoted(text: &str) -> bool {
 
 fn write_yaml_string(text: &str, out: &mut String) {
     let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '/') && is_safe_unquoted(text);
-    if is_word && !KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text)) {
+    if is_word && !YAML_RESERVED_WORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text)) {
         out.push_str(text);
     } else {
         write_quoted_string(text, out);

@@ -8,11 +8,12 @@ use super::super::{
     address,
     docker::DockerConfig,
     field::{Field, Section},
-    given::{self, Collector, Setting},
+    given::{self, Collector, OverridableKey},
     key::{Key, NestedKeys},
     kind::{
-        BOOLEAN, DAY, FILE, FnParser, Kind, NAME, Time, accept, address_schema, any_text_schema, by, inner,
-        list, size, text_schema, time, validated, whole, words,
+        BOOLEAN, DAY, DurationRange, FILE, FnParser, NAME, ValueParser, address_schema, duration_range,
+        fn_parser, integer_range, keywords, list, nested_section, ok_or_report, scalar_schema, size_range,
+        text_schema, validated,
     },
     node::{AccessTarget, OtlpProtocol, Role, SampleRatio, TlsFiles},
     problem::{nearest, shown},
@@ -23,31 +24,31 @@ section! {
     /// The parsed node file, before machine-dependent defaults are applied.
     pub(crate) struct NodeFile: Default {
         /// The node's name, data directory and worker threads.
-        node: NodeKeys = open(inner()).or_empty(),
+        node: NodeKeys = open(nested_section()).or_empty(),
         /// The admin API.
-        admin: Admin = open(inner()).or_empty(),
+        admin: Admin = open(nested_section()).or_empty(),
         /// Connections between nodes.
-        peer: Peer = open(inner()).or_empty(),
+        peer: Peer = open(nested_section()).or_empty(),
         /// How the cluster's private keys are encrypted.
-        secrets: Secrets = open(inner()).or_empty(),
+        secrets: Secrets = open(nested_section()).or_empty(),
         /// The cluster to form or join; by default a single-node cluster.
-        cluster: Option<Cluster> = open(inner()),
+        cluster: Option<Cluster> = open(nested_section()),
         /// Overrides of the document's listen addresses, by listener name.
-        bind: BTreeMap<String, SocketAddr> = open(by(parse_bind_overrides, || json!({ "type": "object" }))).or_empty(),
+        bind: BTreeMap<String, SocketAddr> = open(fn_parser(parse_bind_overrides, || json!({ "type": "object" }))).or_empty(),
         /// The gateway document's file.
         gateway: Gateway = open(validated(validate_gateway_section)).or_empty(),
         /// DNS resolution and the built-in DNS server.
-        dns: Dns = open(inner()).or_empty(),
+        dns: Dns = open(nested_section()).or_empty(),
         /// Service discovery.
-        discovery: Discovery = open(inner()).or_empty(),
+        discovery: Discovery = open(nested_section()).or_empty(),
         /// The programs that this node may run for ACME dns-01 challenges.
-        acme: Acme = open(inner()).or_empty(),
+        acme: Acme = open(nested_section()).or_empty(),
         /// Graceful shutdown.
-        drain: Drain = open(inner()).or_empty(),
+        drain: Drain = open(nested_section()).or_empty(),
         /// The log and the access log.
-        log: Log = open(inner()).or_empty(),
+        log: Log = open(nested_section()).or_empty(),
         /// Trace export.
-        telemetry: Telemetry = open(inner()).or_empty(),
+        telemetry: Telemetry = open(nested_section()).or_empty(),
     }
 }
 
@@ -59,7 +60,7 @@ section! {
         /// Where the node keeps its data; by default `data/NAME`.
         data_dir: Option<PathBuf> = open(FILE),
         /// The number of threads that serve requests; 0 means one per core.
-        workers: usize = open(whole(0, 1024)).or("0"),
+        workers: usize = open(integer_range(0, 1024)).or("0"),
     }
 }
 
@@ -73,11 +74,11 @@ section! {
         /// A file with the tokens that may call the admin API.
         tokens_file: Option<PathBuf> = open(FILE),
         /// Host names that the admin API accepts, in addition to this node's own.
-        hosts: Vec<String> = open(list("host names", by(parse_admin_host, text_schema))).or_empty(),
+        hosts: Vec<String> = open(list("host names", fn_parser(parse_admin_host, text_schema))).or_empty(),
         /// Serves the admin API over TLS.
-        tls: Option<TlsFiles> = open(validated(admin_tls)),
+        tls: Option<TlsFiles> = open(validated(validate_admin_tls)),
         /// Maximum number of configuration and cluster changes per second and caller.
-        change_rate: u32 = open(whole(1, 1_000_000)).or("50"),
+        change_rate: u32 = open(integer_range(1, 1_000_000)).or("50"),
     }
 }
 
@@ -103,7 +104,7 @@ section! {
         /// A file with the secret that all nodes share.
         secret_file: Option<PathBuf> = open(FILE),
         /// Encrypts connections between nodes.
-        tls: Option<TlsFiles> = open(validated(peer_tls)),
+        tls: Option<TlsFiles> = open(validated(validate_peer_tls)),
     }
 }
 
@@ -138,11 +139,11 @@ section! {
         /// The cluster's name, which must be the same on all nodes.
         name: Option<String> = open(NAME).required("add name: the same on all nodes").or_none(),
         /// How many nodes form the cluster on its first start; by default all peers.
-        expect: Option<usize> = open(whole(1, 9)),
+        expect: Option<usize> = open(integer_range(1, 9)),
         /// The addresses of the nodes, optionally including this node's.
         peers: Vec<String> = open(list("addresses", PEER_ADDRESS).unique()).or_empty(),
         /// The node's Raft role. Learners replicate state and serve traffic, but do not vote.
-        role: Role = open(words(&[("voter", Role::Voter), ("learner", Role::Learner)])).or("voter"),
+        role: Role = open(keywords(&[("voter", Role::Voter), ("learner", Role::Learner)])).or("voter"),
         /// Joins a cluster, and never forms one.
         join: bool = open(BOOLEAN).or("false"),
         /// Leaves the cluster permanently when the node stops.
@@ -166,7 +167,7 @@ section! {
     /// The `dns` section.
     pub(crate) struct Dns: Default {
         /// DNS servers, in place of those that the system uses.
-        servers: Vec<SocketAddr> = open(list("addresses", by(dns_server, text_schema))).or_empty(),
+        servers: Vec<SocketAddr> = open(list("addresses", fn_parser(parse_dns_server, text_schema))).or_empty(),
         /// The address at which the node answers DNS queries for `NAME.service.consul`, such as
         /// 127.0.0.1:8600.
         listen: Option<SocketAddr> = open(LISTEN),
@@ -177,7 +178,7 @@ section! {
     /// The `discovery` section.
     pub(crate) struct Discovery: Default {
         /// Serves the containers of a Docker engine by their labels.
-        docker: Option<DockerConfig> = open(inner()),
+        docker: Option<DockerConfig> = open(nested_section()),
     }
 }
 
@@ -203,13 +204,13 @@ section! {
     /// The `log` section.
     pub(crate) struct Log: Default {
         /// A log level such as `info`, or a filter such as `gogate=debug,warn`.
-        level: String = open(by(log_level, text_schema)).or("info"),
+        level: String = open(fn_parser(parse_log_level, text_schema)).or("info"),
         /// The format of the log, and of the access log.
-        format: LogFormat = open(words(&[("text", LogFormat::Text), ("json", LogFormat::Json)])).or("text"),
+        format: LogFormat = open(keywords(&[("text", LogFormat::Text), ("json", LogFormat::Json)])).or("text"),
         /// Where requests are logged: `off`, `stdout` or a file.
-        access: AccessTarget = open(by(parse_access_log_target, text_schema)).or("off"),
+        access: AccessTarget = open(fn_parser(parse_access_log_target, text_schema)).or("off"),
         /// Disk space that the access log must leave free for the node's data and snapshots.
-        disk_reserve: u64 = open(size(0, 1 << 50)).or("512MiB"),
+        disk_reserve: u64 = open(size_range(0, 1 << 50)).or("512MiB"),
     }
 }
 
@@ -217,13 +218,13 @@ section! {
     /// The `telemetry` section.
     pub(crate) struct Telemetry: Default {
         /// The URL of an OpenTelemetry collector, or its `host:port` for gRPC.
-        otlp_endpoint: Option<Collector> = open(by(parse_otlp_endpoint, text_schema)),
+        otlp_endpoint: Option<Collector> = open(fn_parser(parse_otlp_endpoint, text_schema)),
         /// The export protocol; by default gRPC for port 4317 or a bare `host:port`, and HTTP otherwise.
-        otlp_protocol: Option<OtlpProtocol> = open(words(&OtlpProtocol::WORDS)),
+        otlp_protocol: Option<OtlpProtocol> = open(keywords(&OtlpProtocol::WORDS)),
         /// The CAs that the collector's certificate must come from.
         ca_file: Option<PathBuf> = open(FILE),
         /// The share of traces that are recorded, from 0 to 1.
-        sample_ratio: SampleRatio = open(by(parse_sample_ratio, any_text_schema)).or("1"),
+        sample_ratio: SampleRatio = open(fn_parser(parse_sample_ratio, scalar_schema)).or("1"),
     }
 }
 
@@ -233,28 +234,33 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-const DURATION: Time = time(Duration::ZERO, DAY);
+const DURATION: DurationRange = duration_range(Duration::ZERO, DAY);
 
-const LISTEN: FnParser<SocketAddr> = by(
-    |field| accept(field, address::listen(field.scalar_as("an address such as 127.0.0.1:7070")?)),
+const LISTEN: FnParser<SocketAddr> = fn_parser(
+    |field| {
+        ok_or_report(
+            field,
+            address::parse_listen_address(field.scalar_as("an address such as 127.0.0.1:7070")?),
+        )
+    },
     address_schema,
 );
 
-const PEER_ADDRESS: FnParser<String> = by(
-    |field| accept(field, address::reach(field.scalar_as("an address such as 10.0.0.1:7170")?)),
+const PEER_ADDRESS: FnParser<String> = fn_parser(
+    |field| ok_or_report(field, address::reach(field.scalar_as("an address such as 10.0.0.1:7170")?)),
     address_schema,
 );
 
 /// Lists the keys that a variable or flag may set, other than `bind.<listener>`.
-pub(crate) fn settings() -> Vec<Setting> {
-    fn collect_settings(path: &str, keys: &[Key], found: &mut Vec<Setting>) {
+pub(crate) fn overridable_keys() -> Vec<OverridableKey> {
+    fn collect_settings(path: &str, keys: &[Key], found: &mut Vec<OverridableKey>) {
         for key in keys {
             let path = format!("{path}.{}", key.name);
             match key.inside {
                 Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => {
                     collect_settings(&path, keys, found);
                 }
-                None => found.push(Setting { path, is_list: key.schema["type"] == "array" }),
+                None => found.push(OverridableKey { path, is_list: key.schema["type"] == "array" }),
             }
         }
     }
@@ -270,7 +276,7 @@ pub(crate) fn settings() -> Vec<Setting> {
 // === parsing and validation ===
 
 /// Collects the files of a TLS section and reports missing ones. Returns `None` for an empty section.
-fn tls_files(
+fn require_tls_files(
     section: &Section<'_>,
     [cert, key, ca]: [Option<PathBuf>; 3],
     required: &[&str],
@@ -284,12 +290,12 @@ fn tls_files(
     Some(TlsFiles { cert: cert?, key: key?, ca })
 }
 
-fn admin_tls(tls: AdminTls, section: &Section<'_>) -> Option<TlsFiles> {
-    tls_files(section, [tls.cert, tls.key, tls.client_ca], &["cert", "key"])
+fn validate_admin_tls(tls: AdminTls, section: &Section<'_>) -> Option<TlsFiles> {
+    require_tls_files(section, [tls.cert, tls.key, tls.client_ca], &["cert", "key"])
 }
 
-fn peer_tls(tls: PeerTls, section: &Section<'_>) -> Option<TlsFiles> {
-    tls_files(section, [tls.cert, tls.key, tls.ca], &["cert", "key", "ca"])
+fn validate_peer_tls(tls: PeerTls, section: &Section<'_>) -> Option<TlsFiles> {
+    require_tls_files(section, [tls.cert, tls.key, tls.ca], &["cert", "key", "ca"])
 }
 
 fn validate_gateway_section(gateway: Gateway, section: &Section<'_>) -> Option<Gateway> {
@@ -304,11 +310,11 @@ fn validate_gateway_section(gateway: Gateway, section: &Section<'_>) -> Option<G
 }
 
 fn parse_admin_host(field: &Field<'_>) -> Option<String> {
-    accept(field, address::name(field.scalar_as("a host name such as gogate.internal")?))
+    ok_or_report(field, address::parse_host_name(field.scalar_as("a host name such as gogate.internal")?))
 }
 
 /// Parses a DNS server's IP address with an optional port, which defaults to 53.
-fn dns_server(field: &Field<'_>) -> Option<SocketAddr> {
+fn parse_dns_server(field: &Field<'_>) -> Option<SocketAddr> {
     let text = field.scalar_as("an address such as 10.0.0.2 or 127.0.0.1:8600")?;
     let address = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
     if address.is_err() {
@@ -321,7 +327,7 @@ fn dns_server(field: &Field<'_>) -> Option<SocketAddr> {
 fn parse_bind_overrides(field: &Field<'_>) -> Option<BTreeMap<String, SocketAddr>> {
     let mut bind = BTreeMap::new();
     let mut taken: BTreeMap<SocketAddr, &str> = BTreeMap::new();
-    for (name, field) in field.named()? {
+    for (name, field) in field.named_entries()? {
         if field.is_null() {
             continue;
         }
@@ -336,7 +342,7 @@ fn parse_bind_overrides(field: &Field<'_>) -> Option<BTreeMap<String, SocketAddr
 }
 
 /// Parses a log level or a `tracing` filter such as `gogate=debug,warn`.
-fn log_level(field: &Field<'_>) -> Option<String> {
+fn parse_log_level(field: &Field<'_>) -> Option<String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let text = field.scalar_as("a level such as info, or a filter such as gogate=debug,warn")?;
     for directive in text.split(',').map(str::trim) {
@@ -380,7 +386,9 @@ fn parse_access_log_target(field: &Field<'_>) -> Option<AccessTarget> {
 
 fn parse_otlp_endpoint(field: &Field<'_>) -> Option<Collector> {
     let text = field.scalar_as("a URL such as http://127.0.0.1:4317")?;
-    given::collector(text).map_err(|(problem, suggestion)| field.problem(problem, Some(suggestion))).ok()
+    given::parse_collector_endpoint(text)
+        .map_err(|(problem, suggestion)| field.problem(problem, Some(suggestion)))
+        .ok()
 }
 
 fn parse_sample_ratio(field: &Field<'_>) -> Option<SampleRatio> {

@@ -3,7 +3,7 @@
 use md5::{Digest, Md5};
 
 const ROUNDS: usize = 1000;
-const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+const CRYPT_BASE64_ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// Computes the encoded digest, which follows the salt in an `$apr1$` hash.
 pub(super) fn hash(password: &[u8], salt: &[u8]) -> String {
@@ -27,7 +27,7 @@ pub(super) fn hash(password: &[u8], salt: &[u8]) -> String {
     let last = (u32::from(mixed[11]), 2);
     let groups = groups.iter().map(|[a, b, c]| (a << 16 | b << 8 | c, 4)).chain([last]);
     let digits = groups.flat_map(|(bits, count)| (0..count).map(move |place| bits >> (6 * place) & 63));
-    digits.map(|digit| char::from(DIGITS[digit as usize])).collect()
+    digits.map(|digit| char::from(CRYPT_BASE64_ALPHABET[digit as usize])).collect()
 }
 
 #[cfg(test)]
@@ -37,12 +37,12 @@ mod tests {
     #[test]
     fn hashes_match_openssl() {
         // The expected values come from `openssl passwd -apr1 -salt SALT PASSWORD`.
-        for (password, salt, expected) in HASHES {
+        for (password, salt, expected) in OPENSSL_TEST_VECTORS {
             assert_eq!(hash(password.as_bytes(), salt.as_bytes()), expected, "{password}");
         }
     }
 
-    const HASHES: [(&str, &str, &str); 3] = [
+    const OPENSSL_TEST_VECTORS: [(&str, &str, &str); 3] = [
         ("secret", "c2FsdHNh", "s4a3P1BLrw.fbnwDbJ0Qi1"),
         ("a", "x", "16j9.5e7KiXmuYFAYpPJM/"),
         ("a longer password, with more than sixteen characters", "Yy./0aB9", "EgQp9xTfsaVCdH8muL21t1"),

@@ -32,12 +32,12 @@ const CACHE_BYTES_MAX: usize = 16 << 20;
 const CACHE_BYTES_PER_STATE: usize = 40;
 
 /// The cache of compiled automata, by [`Automaton::key`].
-static AUTOMATA: LazyLock<Mutex<HashMap<Key, Weak<Automaton>>>> = LazyLock::new(Mutex::default);
+static AUTOMATA: LazyLock<Mutex<HashMap<RegexSetHash, Weak<Automaton>>>> = LazyLock::new(Mutex::default);
 
 /// A compiled set of regexes, each identified by its index.
 pub struct Automaton {
     /// The SHA-256 hash of the regex sources.
-    key: Key,
+    key: RegexSetHash,
     first: Searcher,
     every: Searcher,
 }
@@ -53,7 +53,7 @@ pub enum BuildError {
     Syntax(String),
 }
 
-type Key = [u8; 32];
+type RegexSetHash = [u8; 32];
 
 type DfaCacheFactory = Box<dyn Fn() -> Cache + Send + Sync + UnwindSafe + RefUnwindSafe>;
 
@@ -72,7 +72,7 @@ pub fn syntax() -> syntax::Config {
 }
 
 /// Compiles regexes into one NFA, each anchored at the end of the input.
-pub(super) fn states<'a>(
+pub(super) fn compile_nfa<'a>(
     texts: impl IntoIterator<Item = &'a str>,
     bytes_max: usize,
 ) -> Result<NFA, BuildError> {
@@ -102,7 +102,7 @@ impl Automaton {
         if let Some(known) = built().get(&key).and_then(Weak::upgrade) {
             return Ok(known);
         }
-        let states = states(texts(), COMPILED_BYTES_PER_HOST_MAX)?;
+        let states = compile_nfa(texts(), COMPILED_BYTES_PER_HOST_MAX)?;
         let first = Searcher::new(states.clone(), MatchKind::LeftmostFirst)?;
         let new = Arc::new(Self { key, first, every: Searcher::new(states, MatchKind::All)? });
         let mut built = built();

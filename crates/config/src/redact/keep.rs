@@ -9,7 +9,7 @@ use std::{
     collections::{BTreeMap, HashMap},
 };
 
-use super::{MARK, Secrecy, Secrets, SourceScalar, masked, redact, scalars};
+use super::{MARK, Secrecy, Secrets, SourceScalar, redact, redacted_form, source_scalars};
 use crate::{
     given::child,
     problem::Place,
@@ -17,19 +17,19 @@ use crate::{
 };
 
 /// The secret to restore at each placeholder's position, or `None` if the placeholder cannot be resolved.
-type Restorations<'a> = BTreeMap<Place, Option<&'a Node>>;
+type SecretsByPlaceholder<'a> = BTreeMap<Place, Option<&'a Node>>;
 
 /// Replaces the placeholders in `text` with the secrets at the same key paths in `current`. List items are
 /// matched by `name`. An unedited copy yields `current` itself, including comments.
 #[must_use]
 pub fn keep_secrets<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     match (yaml::joined(text), yaml::joined(current)) {
-        (Cow::Borrowed(text), Cow::Borrowed(current)) => restore(text, current),
-        (text, current) => Cow::Owned(restore(&text, &current).into_owned()),
+        (Cow::Borrowed(text), Cow::Borrowed(current)) => restore_secrets(text, current),
+        (text, current) => Cow::Owned(restore_secrets(&text, &current).into_owned()),
     }
 }
 
-fn restore<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
+fn restore_secrets<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     if !text.contains(MARK) {
         return Cow::Borrowed(text);
     }
@@ -52,24 +52,26 @@ fn restore<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     good.next().map_or(Cow::Borrowed(text), Cow::Owned)
 }
 
-fn find_restorations<'a>(new: &Node, old: &'a Node) -> Restorations<'a> {
-    let (secrets, new_secrets) = (Secrets::of(old), Secrets::of(new));
-    let mut restored = Restorations::new();
+fn find_restorations<'a>(new: &Node, old: &'a Node) -> SecretsByPlaceholder<'a> {
+    let (secrets, new_secrets) = (Secrets::find_in(old), Secrets::find_in(new));
+    let mut restored = SecretsByPlaceholder::new();
     visit_corresponding_scalars(new, Some(old), &mut |node, old| {
-        let Some(text) = text_of(node).map(str::trim_end).filter(|text| text.contains(MARK)) else { return };
+        let Some(text) = scalar_text(node).map(str::trim_end).filter(|text| text.contains(MARK)) else {
+            return;
+        };
         let is_shown =
             |old: &&Node| secrets.shown.get(&old.place).is_some_and(|shown| text == MARK || text == shown);
         // Restore a value only if it is still redacted in the edited document. Otherwise a caller could
         // reveal a secret that a YAML alias shares with another setting, by deleting the secret setting.
         let stays_hidden = |old: &&Node| {
             new_secrets.shown.contains_key(&node.place)
-                || text_of(old).is_some_and(|text| masked(text, Secrecy::Open).is_some())
+                || scalar_text(old).is_some_and(|text| redacted_form(text, Secrecy::Open).is_some())
         };
         let value = old.filter(is_shown).filter(stays_hidden);
         // YAML aliases can use one placeholder under several keys. Restore it only if all those keys had the
         // same secret, so that an alias cannot copy a secret elsewhere.
         let known = restored.entry(node.place).or_insert(value);
-        if known.and_then(text_of) != value.and_then(text_of) {
+        if known.and_then(scalar_text) != value.and_then(scalar_text) {
             *known = None;
         }
     });
@@ -90,9 +92,9 @@ fn visit_corresponding_scalars<'a>(
                 Some(Value::List(before)) => before.as_slice(),
                 _ => &[],
             };
-            let (mut before, now) = (by_name(before), by_name(items));
+            let (mut before, now) = (group_items_by_name(before), group_items_by_name(items));
             for item in items {
-                let name = name_of(item);
+                let name = list_item_name(item);
                 // Pair the list item with an old item of the same name, unless the number of items with that
                 // name has changed, which makes the pairing ambiguous.
                 let same = before.get_mut(name).filter(|same| same.1 == now[name].1);
@@ -102,23 +104,27 @@ fn visit_corresponding_scalars<'a>(
         Value::Map(pairs) => {
             let mut before: HashMap<&str, &Node> = match old.map(|old| &old.value) {
                 Some(Value::Map(before)) => {
-                    before.iter().filter_map(|(key, value)| Some((text_of(key)?, value))).collect()
+                    before.iter().filter_map(|(key, value)| Some((scalar_text(key)?, value))).collect()
                 }
                 _ => HashMap::new(),
             };
             for (key, value) in pairs {
                 visit_corresponding_scalars(key, None, visit);
-                visit_corresponding_scalars(value, text_of(key).and_then(|key| before.remove(key)), visit);
+                visit_corresponding_scalars(
+                    value,
+                    scalar_text(key).and_then(|key| before.remove(key)),
+                    visit,
+                );
             }
         }
     }
 }
 
 /// Groups list items by name, with the size of each group.
-fn by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Node>, usize)> {
+fn group_items_by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Node>, usize)> {
     let mut named: HashMap<&str, Vec<&Node>> = HashMap::new();
     for item in items {
-        named.entry(name_of(item)).or_default().push(item);
+        named.entry(list_item_name(item)).or_default().push(item);
     }
     let counted = |items: Vec<_>| {
         let count = items.len();
@@ -127,11 +133,11 @@ fn by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Node>, usize)> 
     named.into_iter().map(|(name, items)| (name, counted(items))).collect()
 }
 
-fn name_of(item: &Node) -> &str {
-    child(item, "name").and_then(text_of).unwrap_or_default()
+fn list_item_name(item: &Node) -> &str {
+    child(item, "name").and_then(scalar_text).unwrap_or_default()
 }
 
-fn text_of(node: &Node) -> Option<&str> {
+fn scalar_text(node: &Node) -> Option<&str> {
     match &node.value {
         Value::Scalar { text, .. } => Some(text),
         Value::List(_) | Value::Map(_) => None,
@@ -139,26 +145,35 @@ fn text_of(node: &Node) -> Option<&str> {
 }
 
 /// Substitutes secrets for placeholders, in their source form if `as_written` is set and quoted otherwise.
-fn substitute_secrets(text: &str, current: &str, restored: &Restorations<'_>, as_written: bool) -> String {
+fn substitute_secrets(
+    text: &str,
+    current: &str,
+    restored: &SecretsByPlaceholder<'_>,
+    as_written: bool,
+) -> String {
     let [text, current] = [text, current].map(|text| text.strip_prefix('\u{feff}').unwrap_or(text));
     let before: BTreeMap<Place, SourceScalar<'_>> =
-        scalars(current).map(|written| (written.place, written)).collect();
+        source_scalars(current).map(|written| (written.place, written)).collect();
     let mut out = String::with_capacity(text.len());
     let mut done = 0;
-    for mark in scalars(text) {
+    for mark in source_scalars(text) {
         let Some(node) = restored.get(&mark.place).copied().flatten() else { continue };
-        let (Some(value), Some(old)) = (text_of(node), before.get(&node.place)) else { continue };
+        let (Some(value), Some(old)) = (scalar_text(node), before.get(&node.place)) else { continue };
         out.push_str(&text[done..mark.start]);
         done = mark.start + mark.raw.len();
         out.push_str(&match (mark.is_block, old.is_block) {
             (true, true) => {
                 let line = |place: Place| format!("\n{}", " ".repeat(place.column - 1));
-                mark.with_space(&old.raw.trim_end().replace(&line(old.place), &line(mark.place)))
+                mark.with_trailing_whitespace(
+                    &old.raw.trim_end().replace(&line(old.place), &line(mark.place)),
+                )
             }
             // Insert the secret as it was written, but with the placeholder's YAML anchor, because the old
             // anchor could change what an alias refers to.
-            (false, false) if as_written => mark.with_space(&format!("{}{}", mark.parts().0, old.parts().1)),
-            _ => mark.quoted(value),
+            (false, false) if as_written => {
+                mark.with_trailing_whitespace(&format!("{}{}", mark.split_anchor().0, old.split_anchor().1))
+            }
+            _ => mark.quoted_replacement(value),
         });
     }
     out.push_str(&text[done..]);
@@ -166,10 +181,10 @@ fn substitute_secrets(text: &str, current: &str, restored: &Restorations<'_>, as
 }
 
 /// Returns whether `root` differs from `new` only by the restored secrets.
-fn is_restored_exactly(new: &Node, root: &Node, restored: &Restorations<'_>) -> bool {
+fn is_restored_exactly(new: &Node, root: &Node, restored: &SecretsByPlaceholder<'_>) -> bool {
     match (&new.value, &root.value) {
         (Value::Scalar { text, .. }, Value::Scalar { text: found, .. }) => {
-            let value = restored.get(&new.place).copied().flatten().and_then(text_of);
+            let value = restored.get(&new.place).copied().flatten().and_then(scalar_text);
             found == value.unwrap_or(text)
         }
         (Value::List(new), Value::List(root)) => {

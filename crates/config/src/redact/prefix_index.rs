@@ -24,7 +24,7 @@ impl PrefixIndex {
     }
 
     /// Returns whether `text` contains any indexed prefix.
-    pub(super) fn any_in(&self, text: &str) -> bool {
+    pub(super) fn matches_any_prefix(&self, text: &str) -> bool {
         let mut all = PREFIX_LENGTHS.into_iter().zip(&self.0);
         all.any(|(length, hashes)| !hashes.is_empty() && contains_hash(text.as_bytes(), length, hashes))
     }
@@ -60,8 +60,8 @@ mod tests {
             let mut prefix_index = PrefixIndex::default();
             prefix_index.add(&text);
             let whole = format!("{before}{text}{after}");
-            proptest::prop_assert!(prefix_index.any_in(&whole));
-            proptest::prop_assert!(!prefix_index.any_in(&whole.to_uppercase()));
+            proptest::prop_assert!(prefix_index.matches_any_prefix(&whole));
+            proptest::prop_assert!(!prefix_index.matches_any_prefix(&whole.to_uppercase()));
         }
     }
 }

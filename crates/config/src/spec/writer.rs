@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde_json::Value as Json;
 
 use crate::{
-    merge::json,
+    merge::yaml_to_json,
     yaml::{Node, Value},
 };
 
@@ -15,7 +15,7 @@ const LINE_WIDTH_MAX: usize = 110;
 const LEADING_KEYS: &str = "name listeners address match host one_level path path_prefix path_regex service split redirect \
                             respond to status regex cert_file domains endpoints rate per burst";
 
-pub(super) fn document(
+pub(super) fn format_document(
     root: &Value,
     header: &[String],
     route_comment: &dyn Fn(usize) -> Option<String>,
@@ -24,24 +24,24 @@ pub(super) fn document(
     let Value::Map(sections) = root else { return text };
     let is_section = |(_, entry): &(Node, Node)| matches!(entry.value, Value::Map(_));
     for (key, section) in sections {
-        let key = format_flow_style(&json(key));
+        let key = format_flow_style(&yaml_to_json(key));
         text.extend([if text.is_empty() { "" } else { "\n" }, &key, ":"]);
         match &section.value {
             Value::List(routes) if key == "routes" => {
                 for (index, route) in routes.iter().enumerate() {
                     text.extend(route_comment(index).map(|line| format!("\n  # {}", one_line(&line))));
                     text.push_str("\n  -");
-                    write(&json(route), &mut text, 3, 4);
+                    write_value(&yaml_to_json(route), &mut text, 3, 4);
                 }
             }
             Value::Map(entries) if entries.iter().any(is_section) => {
                 for (name, entry) in entries {
-                    let name = format_flow_style(&json(name));
+                    let name = format_flow_style(&yaml_to_json(name));
                     text.extend(["\n  ", &name, ":"]);
-                    write(&json(entry), &mut text, name.len() + 3, 4);
+                    write_value(&yaml_to_json(entry), &mut text, name.len() + 3, 4);
                 }
             }
-            _ => text.extend([" ", &format_flow_style(&json(section))]),
+            _ => text.extend([" ", &format_flow_style(&yaml_to_json(section))]),
         }
         text.push('\n');
     }
@@ -73,14 +73,14 @@ fn format_flow_style(value: &Json) -> String {
 }
 
 /// Appends a value after a `KEY:` or `-` that ends at `column`. A value that is too long for the line becomes a block at `indent`.
-fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
+fn write_value(value: &Json, text: &mut String, column: usize, indent: usize) {
     let inline = format_flow_style(value);
     match value {
         _ if column + inline.len() < LINE_WIDTH_MAX || inline.len() < 3 => text.extend([" ", &inline]),
         Json::Array(items) => {
             for item in items {
                 let _ = write!(text, "\n{:indent$}-", "");
-                write(item, text, indent + 1, indent + 2);
+                write_value(item, text, indent + 1, indent + 2);
             }
         }
         Json::Object(_) => {
@@ -91,7 +91,7 @@ fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
                     true => write!(text, " {key}:"),
                     false => write!(text, "\n{:indent$}{key}:", ""),
                 };
-                write(value, text, indent + key.len() + 1, indent + 2);
+                write_value(value, text, indent + key.len() + 1, indent + 2);
             }
         }
         _ => text.extend([" ", &inline]),
@@ -101,12 +101,12 @@ fn write(value: &Json, text: &mut String, column: usize, indent: usize) {
 /// Formats a string without quotes if YAML reads it back unchanged, and as a JSON string otherwise.
 fn format_scalar(text: &str) -> String {
     /// Words that are not strings in YAML 1.1, the version that Helm parses.
-    const KEYWORDS: [&str; 9] = ["true", "false", "null", "on", "off", "yes", "no", "y", "n"];
+    const YAML_RESERVED_WORDS: [&str; 9] = ["true", "false", "null", "on", "off", "yes", "no", "y", "n"];
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_./".contains(&b))
         && !["0x", "0o"].iter().any(|base| text.starts_with(base))
         && text.parse::<f64>().is_err()
-        && !KEYWORDS.iter().any(|other| other.eq_ignore_ascii_case(text));
+        && !YAML_RESERVED_WORDS.iter().any(|other| other.eq_ignore_ascii_case(text));
     if is_plain { text.to_owned() } else { Json::from(text).to_string() }
 }
 

@@ -19,7 +19,7 @@ mod schema;
 pub(crate) fn check(text: &str, expected: &str) {
     let problems = match document(text) {
         Ok(_) => {
-            assert_eq!(schema::refusal(text), None, "for the document:\n{text}");
+            assert_eq!(schema::first_schema_violation(text), None, "for the document:\n{text}");
             String::new()
         }
         Err(problems) => problems.iter().map(|p| p.in_file("f") + "\n").collect(),
@@ -39,7 +39,7 @@ fn check_route(route: &str, expected: &str) {
 /// Parses a document and asserts that both the validator and the JSON Schema accept it.
 pub(crate) fn valid(text: &str) -> Document {
     let document = document(text).unwrap_or_else(|problems| panic!("{problems:#?}"));
-    assert_eq!(schema::refusal(text), None, "for the document:\n{text}");
+    assert_eq!(schema::first_schema_violation(text), None, "for the document:\n{text}");
     document
 }
 
@@ -157,7 +157,7 @@ fn mentions_key(text: &str, key: &str) -> bool {
 fn every_key_is_in_the_documentation_with_its_default() {
     let reference = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference"));
     let mut pages = Vec::new();
-    schema::files(reference, &mut pages);
+    schema::collect_files(reference, &mut pages);
     // Exclude the documentation pages about other files, so that a key of the same name there does not count
     // as documenting a gateway document key.
     pages

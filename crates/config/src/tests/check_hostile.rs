@@ -205,7 +205,7 @@ fn repeated_syntax_fragments_are_rejected_in_bounded_time() {
 struct Xorshift(u64);
 
 impl Xorshift {
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -221,17 +221,20 @@ fn no_edit_of_a_valid_document_panics_or_takes_long() {
     for seed in 1..=2_000_u64 {
         let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut characters: Vec<char> = original.chars().collect();
-        for _ in 0..=random.below(4) {
-            let at = random.below(characters.len().max(1));
-            match random.below(4) {
+        for _ in 0..=random.random_below(4) {
+            let at = random.random_below(characters.len().max(1));
+            match random.random_below(4) {
                 0 => {
                     characters.drain(at..characters.len().min(at + 1));
                 }
                 1 => {
-                    characters.splice(at..at, SYNTAX_FRAGMENTS[random.below(SYNTAX_FRAGMENTS.len())].chars());
+                    characters.splice(
+                        at..at,
+                        SYNTAX_FRAGMENTS[random.random_below(SYNTAX_FRAGMENTS.len())].chars(),
+                    );
                 }
                 2 => {
-                    let line = lines[random.below(lines.len())];
+                    let line = lines[random.random_below(lines.len())];
                     characters.splice(at..at, format!("\n{line}\n").chars());
                 }
                 _ => characters.truncate(at.max(1)),
@@ -266,12 +269,12 @@ fn random_mixes_of_syntax_and_keys_do_not_panic() {
     ];
     for seed in 1..=20_000_u64 {
         let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let length = 1 + random.below(40);
+        let length = 1 + random.random_below(40);
         let mut text = String::new();
         for _ in 0..length {
-            match random.below(2) {
-                0 => text += SYNTAX_FRAGMENTS[random.below(SYNTAX_FRAGMENTS.len())],
-                _ => text += KEYS[random.below(KEYS.len())],
+            match random.random_below(2) {
+                0 => text += SYNTAX_FRAGMENTS[random.random_below(SYNTAX_FRAGMENTS.len())],
+                _ => text += KEYS[random.random_below(KEYS.len())],
             }
         }
         // Ignore the results, because the test only checks for panics.

@@ -7,22 +7,22 @@ use crate::{
     document::{ConnectionRate, Document, HostPattern, Protocol, ProxyProtocol},
 };
 
-fn document_of(listeners: &str) -> String {
+fn document_with_listeners(listeners: &str) -> String {
     format!("services: {{ a: {{}}, b: {{}} }}\nlisteners:\n{listeners}")
 }
 
 /// Asserts the problems of listeners in a document that declares the services `a` and `b`.
-fn check(listeners: &str, expected: &str) {
-    tests::check(&document_of(listeners), expected);
+fn assert_listener_problems(listeners: &str, expected: &str) {
+    tests::check(&document_with_listeners(listeners), expected);
 }
 
-fn valid(listeners: &str) -> Document {
-    tests::valid(&document_of(listeners))
+fn parse_valid_listeners(listeners: &str) -> Document {
+    tests::valid(&document_with_listeners(listeners))
 }
 
 #[test]
 fn every_key_of_a_listener_is_read() {
-    let document = valid(
+    let document = parse_valid_listeners(
         "  t: { address: '127.0.0.1:1', protocol: tcp, service: a, proxy_protocol: true, connections: 7, connection_rate: { rate: 5, burst: 9 }, idle_timeout: 5m }
   s: { address: '127.0.0.1:2', protocol: tls_passthrough, sni: { A.example.com: a, '*.b.example.com': b }, service: a }
   n: { address: '127.0.0.1:3', protocol: tls_passthrough, sni: { a.example.com: a } }
@@ -52,7 +52,7 @@ fn every_key_of_a_listener_is_read() {
 
 #[test]
 fn listener_keys_must_suit_the_protocol() {
-    check(
+    assert_listener_problems(
         "  a: { address: '127.0.0.1:1', protocol: tpc }
   b: { address: '127.0.0.1:2', protocol: tcp }
   c: { address: '127.0.0.1:3', protocol: tcp, service: c, sni: { x: a } }
@@ -71,7 +71,7 @@ fn listener_keys_must_suit_the_protocol() {
 
 #[test]
 fn sni_names_must_be_unique_host_names() {
-    check(
+    assert_listener_problems(
         "  t:
     address: '127.0.0.1:1'
     protocol: tls_passthrough
@@ -93,7 +93,7 @@ fn sni_names_must_be_unique_host_names() {
 
 #[test]
 fn out_of_range_listener_limits_are_rejected() {
-    check(
+    assert_listener_problems(
         "  t: { address: '127.0.0.1:1', connections: 0, connection_rate: { burst: 3 }, idle_timeout: 0s, proxy_protocol: yes }
   u: { address: '127.0.0.1:2', connection_rate: { rate: 0, per: 1s } }
 ",
@@ -108,14 +108,14 @@ fn out_of_range_listener_limits_are_rejected() {
 
 #[test]
 fn routes_require_an_http_listener() {
-    check(
+    assert_listener_problems(
         "  t: { address: '127.0.0.1:1', protocol: tcp, service: a }
 routes: [{ name: r, service: a, listeners: [t] }]
 ",
         "f:4: routes: no listener for HTTP is declared, so no route can be reached (add listeners: { web: { address: \"0.0.0.0:8080\" } })
          f:4: routes[0].listeners[0]: `t` is not a listener for HTTP, so it has no routes (name an `http` listener; the listener itself says where its streams go)",
     );
-    check(
+    assert_listener_problems(
         "  t: { address: '127.0.0.1:1', protocol: tcp, service: a }
   w: { address: '127.0.0.1:2' }
 routes: [{ name: r, service: a, listeners: [w] }, { name: s, service: b }]

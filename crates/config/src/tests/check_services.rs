@@ -13,7 +13,7 @@ fn check_service(keys: &str, expected: &str) {
     check(&format!("services: {{ a: {{ {keys} }} }}"), expected);
 }
 
-fn service(keys: &str) -> Service {
+fn parse_valid_service(keys: &str) -> Service {
     valid(&format!("services: {{ a: {{ {keys} }} }}")).services["a"].clone()
 }
 
@@ -36,7 +36,7 @@ fn every_balancer_name_is_parsed() {
             Balance::ConsistentHash(HashOn::Cookie("sid".into())),
         ),
     ] {
-        assert_eq!(service(keys).balance, expected, "{keys}");
+        assert_eq!(parse_valid_service(keys).balance, expected, "{keys}");
     }
 }
 
@@ -74,7 +74,7 @@ fn invalid_balancer_settings_are_rejected_with_a_suggestion() {
 
 #[test]
 fn service_resilience_settings_are_parsed() {
-    let service = service(
+    let service = parse_valid_service(
         "protocol: http1, slow_start: 30s, sticky: { cookie: sid, ttl: 1h, same_site: none, secure: true },
   health_check: { type: http, path: '/up?full=1', headers: { Host: 'Shop:80', X-Probe: '1' }, expect: [200, 300-399], interval: 1s, timeout: 250ms, unhealthy_after: 4, healthy_after: 1 },
   outlier: { consecutive_errors: 7, eject_for: 10s, max_ejected_percent: 20 },
@@ -113,7 +113,7 @@ fn service_resilience_settings_are_parsed() {
 
 #[test]
 fn resilience_features_are_opt_in_and_have_defaults() {
-    let on = service("health_check: {}, outlier: {}, circuit_breaker: {}, sticky: { cookie: a }");
+    let on = parse_valid_service("health_check: {}, outlier: {}, circuit_breaker: {}, sticky: { cookie: a }");
     assert_eq!(on.health_check, Some(HealthCheck::default()));
     assert_eq!(on.outlier, Some(Outlier::default()));
     assert_eq!(on.circuit_breaker, Some(CircuitBreaker::default()));
@@ -121,8 +121,8 @@ fn resilience_features_are_opt_in_and_have_defaults() {
         on.sticky,
         Some(Sticky { cookie: "a".into(), ttl: None, same_site: SameSite::Lax, secure: Secure::Auto })
     );
-    assert_eq!(service("health_check: { type: tcp }").health_check.unwrap().r#type, Probe::Tcp);
-    let off = service("");
+    assert_eq!(parse_valid_service("health_check: { type: tcp }").health_check.unwrap().r#type, Probe::Tcp);
+    let off = parse_valid_service("");
     assert!(off.health_check.is_none() && off.outlier.is_none() && off.circuit_breaker.is_none());
     assert!(off.slow_start.is_none() && off.sticky.is_none());
 }

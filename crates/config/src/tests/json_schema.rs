@@ -56,13 +56,13 @@ impl Schema {
                 _ => None,
             };
             inner.or_else(|| {
-                let fits = self.fits(keyword, rule, value);
+                let fits = self.satisfies_keyword(keyword, rule, value);
                 (!fits).then(|| format!("{path}: {value} does not fit {keyword}: {rule}"))
             })
         })
     }
 
-    fn fits(&self, keyword: &str, rule: &Value, value: &Value) -> bool {
+    fn satisfies_keyword(&self, keyword: &str, rule: &Value, value: &Value) -> bool {
         let is = |kind: &Value| match kind.as_str().unwrap() {
             "null" => value.is_null(),
             "boolean" => value.is_boolean(),
@@ -83,7 +83,7 @@ impl Schema {
             ("maxProperties", Value::Object(fields)) => fields.len() as u64 <= rule.as_u64().unwrap(),
             ("minLength", Value::String(text)) => text.chars().count() as u64 >= rule.as_u64().unwrap(),
             ("maxLength", Value::String(text)) => text.chars().count() as u64 <= rule.as_u64().unwrap(),
-            ("required", Value::Object(fields)) => has_all(fields, rule),
+            ("required", Value::Object(fields)) => has_all_keys(fields, rule),
             ("pattern", Value::String(text)) => {
                 let pattern = rule.as_str().unwrap();
                 let mut patterns = self.patterns.lock();
@@ -101,6 +101,6 @@ impl Schema {
     }
 }
 
-fn has_all(fields: &Map<String, Value>, keys: &Value) -> bool {
+fn has_all_keys(fields: &Map<String, Value>, keys: &Value) -> bool {
     keys.as_array().unwrap().iter().all(|key| fields.contains_key(key.as_str().unwrap()))
 }

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use super::{super::node::AccessTarget, *};
 
-struct Input<'a> {
+struct NodeSettingsInput<'a> {
     file: &'a str,
     variables: &'a [(&'a str, &'a str)],
     set: &'a [&'a str],
     insecure: bool,
 }
 
-const EMPTY_INPUT: Input<'static> = Input { file: "", variables: &[], set: &[], insecure: false };
+const EMPTY_INPUT: NodeSettingsInput<'static> =
+    NodeSettingsInput { file: "", variables: &[], set: &[], insecure: false };
 
-fn load_input(input: &Input<'_>) -> Result<NodeConfig, Vec<Problem>> {
+fn load_input(input: &NodeSettingsInput<'_>) -> Result<NodeConfig, Vec<Problem>> {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("node.yaml");
     std::fs::write(&file, input.file).unwrap();
@@ -22,12 +23,12 @@ fn load_input(input: &Input<'_>) -> Result<NodeConfig, Vec<Problem>> {
     load(Some(&file), variables, &set, input.insecure)
 }
 
-fn loaded(input: &Input<'_>) -> NodeConfig {
+fn load_valid_input(input: &NodeSettingsInput<'_>) -> NodeConfig {
     load_input(input).unwrap_or_else(|problems| panic!("{problems:#?}"))
 }
 
 /// Asserts the problems of an input, one per line.
-fn check_input(input: &Input<'_>, expected: &str) {
+fn check_input(input: &NodeSettingsInput<'_>, expected: &str) {
     let problems = match load_input(input) {
         Ok(_) => String::new(),
         Err(problems) => problems.iter().map(|p| p.in_file("f") + "\n").collect(),
@@ -37,7 +38,7 @@ fn check_input(input: &Input<'_>, expected: &str) {
 }
 
 fn check_file(file: &str, expected: &str) {
-    check_input(&Input { file, ..EMPTY_INPUT }, expected);
+    check_input(&NodeSettingsInput { file, ..EMPTY_INPUT }, expected);
 }
 
 #[test]
@@ -52,12 +53,15 @@ fn the_default_node_is_standalone_and_listens_on_loopback() {
     let log =
         LogConfig { level: "info".into(), json: false, access: AccessTarget::Off, disk_reserve: 512 << 20 };
     assert_eq!(node.log, log);
-    assert_eq!(loaded(&Input { file: "# comments only\n", ..EMPTY_INPUT }).admin_listen.port(), 7070);
+    assert_eq!(
+        load_valid_input(&NodeSettingsInput { file: "# comments only\n", ..EMPTY_INPUT }).admin_listen.port(),
+        7070
+    );
 }
 
 #[test]
 fn node_file_settings_are_parsed() {
-    let node = loaded(&Input {
+    let node = load_valid_input(&NodeSettingsInput {
         file: "node: { name: n1, data_dir: /var/lib/gogate, workers: 3 }
 admin: { listen: 127.0.0.1:1, hosts: [Gate.example], change_rate: 7 }
 peer: { listen: '0.0.0.0:2', advertise: 'n1.internal:2', secret_file: /etc/gogate/secret }
@@ -91,8 +95,11 @@ log: { level: 'gogate=debug,warn', format: json, access: /var/log/gogate/access.
 
 #[test]
 fn requests_are_logged_to_stdout_a_file_or_not_at_all() {
-    let access =
-        |value: &str| loaded(&Input { variables: &[("GOGATE_LOG_ACCESS", value)], ..EMPTY_INPUT }).log.access;
+    let access = |value: &str| {
+        load_valid_input(&NodeSettingsInput { variables: &[("GOGATE_LOG_ACCESS", value)], ..EMPTY_INPUT })
+            .log
+            .access
+    };
     assert_eq!(access("off"), AccessTarget::Off);
     assert_eq!(access("stdout"), AccessTarget::Stdout);
     assert_eq!(access("access.log"), AccessTarget::File("access.log".into()));
@@ -115,8 +122,12 @@ fn requests_are_logged_to_stdout_a_file_or_not_at_all() {
 fn flags_override_variables_which_override_the_file() {
     let file = "node: { name: file }\nadmin: { listen: 127.0.0.1:1 }\npeer: { listen: 127.0.0.1:2 }\n";
     let variables = [("GOGATE_NODE_NAME", "variable"), ("GOGATE_ADMIN_LISTEN", "127.0.0.1:3")];
-    let node =
-        loaded(&Input { file, variables: &variables, set: &["node.name=a", "node.name=b"], ..EMPTY_INPUT });
+    let node = load_valid_input(&NodeSettingsInput {
+        file,
+        variables: &variables,
+        set: &["node.name=a", "node.name=b"],
+        ..EMPTY_INPUT
+    });
     assert_eq!(node.name, "b");
     assert_eq!(node.admin_listen.port(), 3);
     assert_eq!(node.peer_listen.port(), 2);
@@ -138,7 +149,8 @@ fn variables_set_lists_numbers_names_and_binds() {
     ];
     let file = "bind:\n  My-Web: 127.0.0.1:9\n";
     let set = ["bind.a.b=127.0.0.1:3"];
-    let node = loaded(&Input { file, variables: &variables, set: &set, insecure: false });
+    let node =
+        load_valid_input(&NodeSettingsInput { file, variables: &variables, set: &set, insecure: false });
     assert_eq!((node.name.as_str(), node.workers), ("123", 2));
     let cluster = node.cluster.unwrap();
     assert_eq!((cluster.name.as_str(), cluster.expect), ("true", 3));
@@ -151,23 +163,24 @@ fn variables_set_lists_numbers_names_and_binds() {
 
 #[test]
 fn every_key_can_be_set_by_file_variable_and_flag() {
-    let paths: Vec<String> = settings().into_iter().map(|setting| setting.path).collect();
+    let paths: Vec<String> = overridable_keys().into_iter().map(|setting| setting.path).collect();
     assert!(paths.contains(&"cluster.join".to_owned()));
     for path in paths {
         // Set the key to a mapping, which no setting accepts. The resulting error proves that the key is
         // read.
         let keys: Vec<&str> = path.split('.').collect();
         let file = format!("{}: {{ no: value }}{}", keys.join(": { "), " }".repeat(keys.len() - 1));
-        let problems = load_input(&Input { file: &file, ..EMPTY_INPUT }).expect_err(&file);
+        let problems = load_input(&NodeSettingsInput { file: &file, ..EMPTY_INPUT }).expect_err(&file);
         let is_known = problems.iter().all(|problem| !problem.problem.contains("unknown"));
         let is_read = |problem: &Problem| problem.path == path || problem.problem.contains("not supported");
         assert!(is_known && problems.iter().any(is_read), "{file}: {problems:#?}");
 
         let variable = format!("GOGATE_{}", path.replace('.', "_").to_uppercase());
         let flag = format!("{path}=1");
-        for input in
-            [Input { variables: &[(&variable, "1")], ..EMPTY_INPUT }, Input { set: &[&flag], ..EMPTY_INPUT }]
-        {
+        for input in [
+            NodeSettingsInput { variables: &[(&variable, "1")], ..EMPTY_INPUT },
+            NodeSettingsInput { set: &[&flag], ..EMPTY_INPUT },
+        ] {
             let problems = load_input(&input).err().unwrap_or_default();
             let is_known = |problem: &Problem| {
                 !["unknown", "expected a list"].iter().any(|fragment| problem.problem.contains(fragment))
@@ -180,7 +193,7 @@ fn every_key_can_be_set_by_file_variable_and_flag() {
 #[test]
 fn a_problem_names_the_variable_or_flag_that_it_comes_from() {
     check_input(
-        &Input {
+        &NodeSettingsInput {
             file: "node: { workers: -1 }\n",
             variables: &[("GOGATE_ADMIN_LISTEN", "7070"), ("GOGATE_CLUSTER_PEERS", "a:1,b")],
             set: &["drain.wait=5", "cluster.name=x"],
@@ -196,7 +209,7 @@ fn a_problem_names_the_variable_or_flag_that_it_comes_from() {
 #[test]
 fn unknown_variables_and_flags_are_rejected_with_a_suggestion() {
     check_input(
-        &Input {
+        &NodeSettingsInput {
             variables: &[("GOGATE_NODE_NAM", "x"), ("GOGATE_WHATEVER_ELSE_IT_IS", "x"), ("PATH", "x")],
             set: &["nodename", "admin.lisen=x", "zz=1"],
             ..EMPTY_INPUT
@@ -224,7 +237,10 @@ fn cli_kubernetes_and_docker_link_variables_are_ignored() {
         "GOGATE_ADMIN_PORT_7070_TCP_PROTO",
     ];
     let variables = names.map(|name| (name, "tcp://10.0.0.1:80"));
-    assert_eq!(loaded(&Input { variables: &variables, ..EMPTY_INPUT }).admin_listen.port(), 7070);
+    assert_eq!(
+        load_valid_input(&NodeSettingsInput { variables: &variables, ..EMPTY_INPUT }).admin_listen.port(),
+        7070
+    );
     // The variables set by `docker run --link gogate --link gogate-node`.
     let variables = [
         ("GOGATE_NAME", "/shop/gogate"),
@@ -232,7 +248,11 @@ fn cli_kubernetes_and_docker_link_variables_are_ignored() {
         ("GOGATE_ENV_GOGATE_ADMIN_LISTEN", "0.0.0.0:1"),
         ("GOGATE_NODE_ENV_LANG", "C"),
     ];
-    let node = loaded(&Input { file: "node: { name: n1 }", variables: &variables, ..EMPTY_INPUT });
+    let node = load_valid_input(&NodeSettingsInput {
+        file: "node: { name: n1 }",
+        variables: &variables,
+        ..EMPTY_INPUT
+    });
     assert_eq!((node.name.as_str(), node.admin_listen.port()), ("n1", 7070));
 }
 
@@ -240,7 +260,7 @@ fn cli_kubernetes_and_docker_link_variables_are_ignored() {
 #[test]
 fn gogate_bug_is_rejected_without_the_bugs_feature() {
     check_input(
-        &Input { variables: &[("GOGATE_BUG", "stale-read")], ..EMPTY_INPUT },
+        &NodeSettingsInput { variables: &[("GOGATE_BUG", "stale-read")], ..EMPTY_INPUT },
         "GOGATE_BUG: unknown variable (did you mean GOGATE_CA?)",
     );
 }
@@ -248,7 +268,7 @@ fn gogate_bug_is_rejected_without_the_bugs_feature() {
 #[cfg(feature = "bugs")]
 #[test]
 fn gogate_bug_is_accepted_with_the_bugs_feature() {
-    loaded(&Input { variables: &[("GOGATE_BUG", "stale-read")], ..EMPTY_INPUT });
+    load_valid_input(&NodeSettingsInput { variables: &[("GOGATE_BUG", "stale-read")], ..EMPTY_INPUT });
 }
 
 #[test]
@@ -273,7 +293,7 @@ fn invalid_keys_and_gateway_documents_are_rejected_as_node_files() {
 #[test]
 fn trace_export_follows_the_node_file_and_otel_variables() {
     let traces = |file: &str, variables: &[(&str, &str)]| {
-        let traces = loaded(&Input { file, variables, ..EMPTY_INPUT }).traces?;
+        let traces = load_valid_input(&NodeSettingsInput { file, variables, ..EMPTY_INPUT }).traces?;
         let sampled = (0..100)
             .filter(|place| traces.sample_ratio.has((place << 56) | ((2 * place + 1) * ((1 << 56) / 200))));
         Some((traces.endpoint.to_string(), traces.is_grpc, sampled.count()))
@@ -302,7 +322,7 @@ fn trace_export_follows_the_node_file_and_otel_variables() {
     let others = [("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"), ("OTEL_TRACES_SAMPLER_ARG", "lots")];
     assert_eq!(traces("", &[standard, others[0], ratio[0], others[1]]).unwrap().2, 100);
     let ignored = |variables: &[(&str, &str)]| {
-        let node = loaded(&Input { variables, ..EMPTY_INPUT });
+        let node = load_valid_input(&NodeSettingsInput { variables, ..EMPTY_INPUT });
         assert_eq!(node.traces, None);
         node.ignored_variables.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
     };
@@ -314,7 +334,10 @@ OTEL_TRACES_SAMPLER_ARG: `lots` is not supported"
     );
     assert!(!ignored(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a:hunter2@b:1")]).contains("hunter2"));
     let is_optional = |file: &str, variable| {
-        loaded(&Input { file, variables: &[variable], ..EMPTY_INPUT }).traces.unwrap().is_optional
+        load_valid_input(&NodeSettingsInput { file, variables: &[variable], ..EMPTY_INPUT })
+            .traces
+            .unwrap()
+            .is_optional
     };
     assert!(is_optional("", standard));
     assert!(!is_optional("", ("GOGATE_TELEMETRY_OTLP_ENDPOINT", "http://127.0.0.1:4317")));
@@ -336,7 +359,7 @@ OTEL_TRACES_SAMPLER_ARG: `lots` is not supported"
         "f:1: telemetry.otlp_endpoint: a collector's URL may not have a user name or password (remove it, and set OTEL_EXPORTER_OTLP_HEADERS)",
     );
     check_input(
-        &Input { variables: &[("GOGATE_TELEMETRY_OTLP_ENDPOINT", "ftp://x")], ..EMPTY_INPUT },
+        &NodeSettingsInput { variables: &[("GOGATE_TELEMETRY_OTLP_ENDPOINT", "ftp://x")], ..EMPTY_INPUT },
         "GOGATE_TELEMETRY_OTLP_ENDPOINT: telemetry.otlp_endpoint: `ftp://x` is not an HTTP URL (write it as http://127.0.0.1:4317)",
     );
 }
@@ -355,7 +378,7 @@ fn addresses_beyond_loopback_need_credentials() {
         "f:1: admin.listen: 0.0.0.0:7070 is not loopback, and `admin.tokens_file` is missing (add admin.tokens_file (`gogate token new` makes its entries) or admin.tls with client_ca, or pass --insecure)
          f:2: peer.listen: 10.0.0.1:7170 is not loopback, and `peer.secret_file` is missing (add peer.secret_file (a file with the same secret on all nodes) or peer.tls, or pass --insecure)",
     );
-    let node = loaded(&Input { file, insecure: true, ..EMPTY_INPUT });
+    let node = load_valid_input(&NodeSettingsInput { file, insecure: true, ..EMPTY_INPUT });
     assert!(node.insecure && node.peer_secret_file.is_none());
     check_file("peer: { listen: '10.0.0.1:7170', secret_file: /secret }\n", "");
     check_file("admin: { listen: '[::1]:7070' }\npeer: { listen: '127.8.0.1:7170' }\n", "");
@@ -366,7 +389,7 @@ fn admin_authentication_requires_peer_authentication_in_a_cluster() {
     let missing = "peer.secret_file: missing: whoever reaches the peers' port gets past the admin API's credentials (add peer.secret_file (a file with the same secret on all nodes) or peer.tls, or pass --insecure)";
     let file = "admin: { tokens_file: /tokens }\ncluster: { name: c }\npeer: { listen: 127.0.0.1:7170 }\n";
     check_file(file, &format!("f:3: {missing}"));
-    loaded(&Input { file, insecure: true, ..EMPTY_INPUT });
+    load_valid_input(&NodeSettingsInput { file, insecure: true, ..EMPTY_INPUT });
     check_file("admin: { tokens_file: /tokens }\ncluster: { name: c }\npeer: { secret_file: /secret }\n", "");
     // A standalone node opens no peer port, so it needs no peer secret.
     check_file("admin: { tokens_file: /tokens }\n", "");
@@ -400,7 +423,8 @@ fn cluster_settings_are_validated() {
 
 #[test]
 fn expect_defaults_to_the_peers_and_this_node() {
-    let expect = |file: &str| loaded(&Input { file, ..EMPTY_INPUT }).cluster.unwrap().expect;
+    let expect =
+        |file: &str| load_valid_input(&NodeSettingsInput { file, ..EMPTY_INPUT }).cluster.unwrap().expect;
     assert_eq!(expect("cluster: { name: c }\n"), 1);
     assert_eq!(expect("cluster: { name: c, peers: ['a:1', 'b:1'] }\n"), 3);
     assert_eq!(expect("cluster: { name: c, peers: ['127.0.0.1:7170', 'b:1'] }\n"), 2);
@@ -421,7 +445,10 @@ fn gateway_watch_requires_a_file_and_defaults_to_true() {
         "gateway: { watch: true }\n",
         "f:1: gateway.watch: there is no file to watch (add gateway.file, or remove gateway.watch)",
     );
-    assert!(loaded(&Input { file: "gateway: { file: g.yaml }\n", ..EMPTY_INPUT }).gateway_watch);
+    assert!(
+        load_valid_input(&NodeSettingsInput { file: "gateway: { file: g.yaml }\n", ..EMPTY_INPUT })
+            .gateway_watch
+    );
 }
 
 #[test]

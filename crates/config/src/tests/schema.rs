@@ -27,15 +27,15 @@ mod json_schema;
 static SCHEMA: LazyLock<json_schema::Schema> = LazyLock::new(|| json_schema::Schema::new(schema()));
 
 /// Describes the first schema violation in `text`, or returns `None` if it is valid.
-pub(super) fn refusal(text: &str) -> Option<String> {
+pub(super) fn first_schema_violation(text: &str) -> Option<String> {
     let value = merge(text, &json!({})).unwrap();
     SCHEMA.refusal(&serde_json::from_str(&value).unwrap())
 }
 
 /// Collects all files below `path`.
-pub(super) fn files(path: &Path, found: &mut Vec<PathBuf>) {
+pub(super) fn collect_files(path: &Path, found: &mut Vec<PathBuf>) {
     match std::fs::read_dir(path) {
-        Ok(entries) => entries.for_each(|entry| files(&entry.unwrap().path(), found)),
+        Ok(entries) => entries.for_each(|entry| collect_files(&entry.unwrap().path(), found)),
         Err(_) => found.push(path.to_owned()),
     }
 }
@@ -78,7 +78,7 @@ fn all_examples_pass_the_validator_and_the_schema() {
     let mut found = Vec::new();
     ["README.md", "docs", "deploy", "benches", "k6"]
         .iter()
-        .for_each(|name| files(&root.join(name), &mut found));
+        .for_each(|name| collect_files(&root.join(name), &mut found));
     let mut documents = 0;
     for file in found {
         let Ok(text) = std::fs::read_to_string(&file) else { continue };
@@ -99,7 +99,7 @@ fn all_examples_pass_the_validator_and_the_schema() {
                         text.contains("services:") || !problem.problem.starts_with("there is no service ")
                     });
                     assert_eq!(problems, [], "{place}");
-                    assert_eq!(refusal(&text), None, "{place}");
+                    assert_eq!(first_schema_violation(&text), None, "{place}");
                 }
                 Kind::NodeFile => assert_eq!(node_file::check(&text).err(), None, "{place}"),
                 Kind::Tokens => {}

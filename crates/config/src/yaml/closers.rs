@@ -8,15 +8,15 @@ use std::{borrow::Cow, collections::BTreeSet};
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
 /// Indents lines that start with a closing bracket, if the text does not parse otherwise.
-pub(super) fn indent(text: &str) -> Cow<'_, str> {
+pub(super) fn indent_closing_brackets(text: &str) -> Cow<'_, str> {
     let is_json = text.trim_start().starts_with(['{', '[']);
     if is_json
-        || !text.lines().any(starts_with_closer)
+        || !text.lines().any(starts_with_closing_bracket)
         || Parser::new_from_str(text).all(|event| event.is_ok())
     {
         return Cow::Borrowed(text);
     }
-    let all = align_closers(text, &BTreeSet::new());
+    let all = align_closing_brackets(text, &BTreeSet::new());
     let lines = Parser::new_from_str(&all).map_while(Result::ok).filter_map(|(event, span)| match event {
         Event::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded, ..) => {
             Some(span.start.line()..=span.end.line())
@@ -24,20 +24,20 @@ pub(super) fn indent(text: &str) -> Cow<'_, str> {
         _ => None,
     });
     let blocks: BTreeSet<usize> = lines.flatten().collect();
-    Cow::Owned(if blocks.is_empty() { all } else { align_closers(text, &blocks) })
+    Cow::Owned(if blocks.is_empty() { all } else { align_closing_brackets(text, &blocks) })
 }
 
-fn starts_with_closer(line: &str) -> bool {
+fn starts_with_closing_bracket(line: &str) -> bool {
     line.trim_start().starts_with([']', '}'])
 }
 
 /// Aligns each closing-bracket line with the preceding line, except for the line numbers in `blocks`.
-fn align_closers(text: &str, blocks: &BTreeSet<usize>) -> String {
+fn align_closing_brackets(text: &str, blocks: &BTreeSet<usize>) -> String {
     let mut moved = String::with_capacity(text.len());
     let (mut before, mut left) = (0_usize, text.len());
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let own = line.len() - line.trim_start_matches(' ').len();
-        let more = if starts_with_closer(line) && !blocks.contains(&(index + 1)) {
+        let more = if starts_with_closing_bracket(line) && !blocks.contains(&(index + 1)) {
             before.saturating_sub(own)
         } else {
             0
@@ -68,7 +68,7 @@ mod tests {
             ("a: [\n  b\n]\n", "a: [\n  b\n]\n"),
             ("{\n\"a\": [\n\"b\"\n]\n}\n", "{\n\"a\": [\n\"b\"\n]\n}\n"),
         ] {
-            let indented = indent(text);
+            let indented = indent_closing_brackets(text);
             assert_eq!(indented, expected);
             assert!(Parser::new_from_str(&indented).all(|event| event.is_ok()), "{indented}");
         }
@@ -77,6 +77,6 @@ mod tests {
     #[test]
     fn a_text_grows_to_twice_its_length_at_most() {
         let text = format!("a: [\n{}\"b\"\n{}", " ".repeat(1000), "]\n".repeat(1000));
-        assert!(align_closers(&text, &BTreeSet::new()).len() <= 2 * text.len());
+        assert!(align_closing_brackets(&text, &BTreeSet::new()).len() <= 2 * text.len());
     }
 }

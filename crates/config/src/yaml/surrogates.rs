@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use serde::de::IgnoredAny;
 
 /// Replaces each escaped surrogate pair with its character.
-pub(super) fn join(text: &str) -> Cow<'_, str> {
+pub(super) fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
     let has_some = text.contains("\\ud") || text.contains("\\uD");
     if !has_some || serde_json::from_str::<IgnoredAny>(text).is_err() {
         return Cow::Borrowed(text);
@@ -53,7 +53,7 @@ mod tests {
             (r#"{"a": "\\ud83d\\udea7 \u00e9\u00e8"}"#, r#"{"a": "\\ud83d\\udea7 \u00e9\u00e8"}"#),
             (r"a: \ud83d\udea7", r"a: \ud83d\udea7"),
         ] {
-            assert_eq!(join(text), expected);
+            assert_eq!(decode_surrogate_pairs(text), expected);
         }
     }
 }

@@ -53,7 +53,7 @@ struct Line<'a> {
 type Diagnosis = (Place, String, String);
 
 /// Explains the parser error `info` at `place`. `open` is the start of the enclosing mapping or list.
-pub(super) fn explain(text: &str, place: Place, info: &str, open: Option<Place>) -> Problem {
+pub(super) fn explain_syntax_error(text: &str, place: Place, info: &str, open: Option<Place>) -> Problem {
     let diagnosis = diagnose_tab(text, place, info)
         .or_else(|| diagnose_slash_comment(text, place))
         .or_else(|| diagnose_code_fence(text, place))
@@ -76,7 +76,8 @@ fn diagnose_tab(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
 
 /// Detects a `//` comment, which some tools write into JSON.
 fn diagnose_slash_comment(text: &str, place: Place) -> Option<Diagnosis> {
-    let line = lines_until(text, place.line).into_iter().find(|line| line.content.starts_with("//"))?;
+    let line =
+        content_lines_up_to(text, place.line).into_iter().find(|line| line.content.starts_with("//"))?;
     let place = Place { line: line.number, column: line.indent + 1 };
     Some((place, "`//` begins no comment".into(), "write `#`, or remove the line".into()))
 }
@@ -86,7 +87,7 @@ fn diagnose_code_fence(text: &str, place: Place) -> Option<Diagnosis> {
     // Ignore an indented Markdown code fence above the error's line, because it may be valid content of a
     // YAML block scalar.
     let is_outside = |line: &Line<'_>| line.indent == 0 || line.number == place.line;
-    let lines = lines_until(text, place.line);
+    let lines = content_lines_up_to(text, place.line);
     let line = lines.iter().find(|line| line.content.starts_with("```") && is_outside(line))?;
     let place = Place { line: line.number, column: line.indent + 1 };
     Some((place, "this line is a code fence of Markdown".into(), "remove the line".into()))
@@ -140,7 +141,7 @@ fn diagnose_line_structure(text: &str, place: Place, info: &str) -> Option<Diagn
     if !LINE_STRUCTURE_ERRORS.iter().any(|rule| info.contains(rule)) {
         return None;
     }
-    let lines = lines_until(text, place.line);
+    let lines = content_lines_up_to(text, place.line);
     if let Some(diagnosis) =
         lines.iter().rev().take(2).find_map(|line| diagnose_unicode_space(text, line.number))
     {
@@ -188,7 +189,7 @@ fn text_from_position(text: &str, place: Place) -> &str {
     column.map_or("", |(index, _)| &text[start + index..])
 }
 
-fn lines_until(text: &str, last: usize) -> Vec<Line<'_>> {
+fn content_lines_up_to(text: &str, last: usize) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for (index, line) in text.lines().enumerate().take(last) {
         let content = line.trim_start();

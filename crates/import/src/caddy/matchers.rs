@@ -8,12 +8,12 @@ use crate::{
     output::Note,
     paths::Path,
     syntax::Directive,
-    values::{self, escaped, whole_path_regex},
+    values::{self, escape_regex, whole_path_regex},
 };
 
 const PRIVATE_RANGES: &str = "192.168.0.0/16 172.16.0.0/12 10.0.0.0/8 127.0.0.0/8 fd00::/8 ::1";
 
-pub(super) struct Step<'a> {
+pub(super) struct MatchedDirective<'a> {
     pub(super) directive: &'a Directive,
     pub(super) condition: Condition,
     /// The arguments of the directive that follow its matcher.
@@ -25,11 +25,14 @@ pub(super) struct Step<'a> {
 }
 
 /// Splits a directive into its matcher and arguments. Named matchers are looked up in the enclosing `blocks`.
-pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]]) -> Step<'a> {
+pub(super) fn split_off_matcher<'a>(
+    directive: &'a Directive,
+    blocks: &[&'a [Directive]],
+) -> MatchedDirective<'a> {
     let arguments = directive.arguments.as_slice();
     let first = directive.argument(0);
     let rest = arguments.get(1..).unwrap_or_default();
-    let unconditional = Step {
+    let unconditional = MatchedDirective {
         directive,
         condition: Condition::constant(true),
         arguments: rest,
@@ -39,32 +42,36 @@ pub(super) fn step<'a>(directive: &'a Directive, blocks: &[&'a [Directive]]) -> 
     match first.get(..1) {
         _ if first == "*" => unconditional,
         // The only argument of `rewrite /to` is the new path, not a matcher.
-        Some("/") if directive.name != "rewrite" || !rest.is_empty() => Step {
-            condition: path(first, &directive.note("")),
+        Some("/") if directive.name != "rewrite" || !rest.is_empty() => MatchedDirective {
+            condition: translate_path_pattern(first, &directive.note("")),
             has_matcher: true,
             path: Some(first),
             ..unconditional
         },
         Some("@") => {
             let definition = blocks.iter().rev().copied().flatten().find(|other| other.name == first);
-            let condition = definition.map(|one| matcher_set(&one.arguments, one));
+            let condition = definition.map(|one| translate_matcher_set(&one.arguments, one));
             let paths = definition.map(|one| match one.arguments.as_slice() {
                 [kind, path] if kind == "path" => vec![path],
-                _ => one.all("path").flat_map(|line| &line.arguments).filter(|_| !one.has("not")).collect(),
+                _ => one
+                    .children_named("path")
+                    .flat_map(|line| &line.arguments)
+                    .filter(|_| !one.has_argument("not"))
+                    .collect(),
             });
             let path = paths.filter(|paths| paths.len() == 1).map(|paths| paths[0].as_str());
             let condition = condition.unwrap_or_else(|| Condition::Unknown(directive.note("")));
-            Step { condition, has_matcher: true, path, ..unconditional }
+            MatchedDirective { condition, has_matcher: true, path, ..unconditional }
         }
-        _ => Step { arguments, ..unconditional },
+        _ => MatchedDirective { arguments, ..unconditional },
     }
 }
 
 /// Translates a matcher definition: either a single matcher on one line, or a block of matchers that must all
 /// match.
-fn matcher_set(words: &[String], definition: &Directive) -> Condition {
+fn translate_matcher_set(words: &[String], definition: &Directive) -> Condition {
     if let Some((name, arguments)) = words.split_first() {
-        return single_matcher(name, arguments, definition);
+        return translate_single_matcher(name, arguments, definition);
     }
     // Group the matchers by type, and header matchers by header name, because Caddy ORs the matchers within
     // such a group and ANDs the groups.
@@ -80,7 +87,7 @@ fn matcher_set(words: &[String], definition: &Directive) -> Condition {
             "not" | "expression" => index.to_string(),
             name => name.to_owned(),
         };
-        let condition = single_matcher(&line.name, &line.arguments, line);
+        let condition = translate_single_matcher(&line.name, &line.arguments, line);
         match groups.iter_mut().find(|(known, _)| *known == key) {
             Some((_, group)) => group.push(condition),
             None => groups.push((key, vec![condition])),
@@ -89,13 +96,17 @@ fn matcher_set(words: &[String], definition: &Directive) -> Condition {
     Condition::all(groups.into_iter().map(|(_, group)| Condition::Any(group)).collect())
 }
 
-fn single_matcher(name: &str, arguments: &[String], line: &Directive) -> Condition {
+fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) -> Condition {
     let unknown = || Condition::Unknown(line.note(""));
     match (name, arguments) {
-        ("not", _) => matcher_set(arguments, line).not(),
-        ("vars", [placeholder, values @ ..]) if header(placeholder).is_some() => {
-            Condition::any(values, |value| {
-                Condition::field(FieldKind::Header, header(placeholder).unwrap_or_default(), value)
+        ("not", _) => translate_matcher_set(arguments, line).not(),
+        ("vars", [placeholder, values @ ..]) if header_name_in_placeholder(placeholder).is_some() => {
+            Condition::matches_any_value(values, |value| {
+                Condition::header_or_query(
+                    FieldKind::Header,
+                    header_name_in_placeholder(placeholder).unwrap_or_default(),
+                    value,
+                )
             })
         }
         ("path_regexp", [.., regex]) => {
@@ -103,54 +114,57 @@ fn single_matcher(name: &str, arguments: &[String], line: &Directive) -> Conditi
             regex.map_or_else(unknown, Condition::path)
         }
         _ if arguments.iter().any(|text| text.contains('{')) => unknown(),
-        ("host", _) => Condition::any(arguments, Condition::host_of_one_level),
-        ("path", _) => Condition::any(arguments, |pattern| path(pattern, &line.note(""))),
+        ("host", _) => Condition::matches_any_value(arguments, Condition::host_with_single_label_wildcard),
+        ("path", _) => {
+            Condition::matches_any_value(arguments, |pattern| translate_path_pattern(pattern, &line.note("")))
+        }
         ("method", _) => Condition::methods(arguments),
         ("header", [name]) if name.starts_with('!') => {
-            Condition::field(FieldKind::Header, &name[1..], "*").not()
+            Condition::header_or_query(FieldKind::Header, &name[1..], "*").not()
         }
-        ("header", [name]) => Condition::field(FieldKind::Header, name, "*"),
+        ("header", [name]) => Condition::header_or_query(FieldKind::Header, name, "*"),
         ("header", [name, values @ ..])
             if values.iter().all(|value| value == "*" || !value.contains('*')) =>
         {
-            Condition::any(values, |value| Condition::field(FieldKind::Header, name, value))
+            Condition::matches_any_value(values, |value| {
+                Condition::header_or_query(FieldKind::Header, name, value)
+            })
         }
-        ("remote_ip" | "client_ip", ranges) => {
-            networks(ranges).map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`")))
-        }
+        ("remote_ip" | "client_ip", ranges) => parse_ip_ranges(ranges)
+            .map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`"))),
         _ => unknown(),
     }
 }
 
 /// Returns the header name in a `{header.NAME}` placeholder.
-pub(super) fn header(placeholder: &str) -> Option<&str> {
+pub(super) fn header_name_in_placeholder(placeholder: &str) -> Option<&str> {
     let inner = placeholder.strip_prefix('{')?.strip_suffix('}')?;
     inner.strip_prefix("header.").or_else(|| inner.strip_prefix("http.request.header."))
 }
 
-pub(super) fn networks(ranges: &[String]) -> Option<Vec<String>> {
+pub(super) fn parse_ip_ranges(ranges: &[String]) -> Option<Vec<String>> {
     let ranges = ranges.iter().map(|range| if range == "private_ranges" { PRIVATE_RANGES } else { range });
-    values::networks(&ranges.flat_map(|range| range.split(' ')).collect::<Vec<_>>())
+    values::normalize_networks(&ranges.flat_map(|range| range.split(' ')).collect::<Vec<_>>())
 }
 
 /// Translates a Caddy path pattern. `/api` is exact, `/api/*` is a prefix, and a `*` in the middle matches
 /// within one segment.
-pub(super) fn path(pattern: &str, note: &Note) -> Condition {
-    let pattern = values::path(&pattern.to_ascii_lowercase());
+pub(super) fn translate_path_pattern(pattern: &str, note: &Note) -> Condition {
+    let pattern = values::percent_encode_path(&pattern.to_ascii_lowercase());
     let plain = pattern.trim_matches('*');
     let path = match (pattern.starts_with('*'), pattern.ends_with('*')) {
         // Relative patterns are unsupported, as are patterns that contain `[`, `//`, `?`, `\` or `{`.
         _ if !pattern.starts_with(['/', '*']) => None,
         _ if ["[", "//", "%3F", "%5C", "%7B"].iter().any(|sign| pattern.contains(sign)) => None,
         _ if plain.contains('*') => {
-            let parts: Vec<String> = pattern.split('*').map(escaped).collect();
+            let parts: Vec<String> = pattern.split('*').map(escape_regex).collect();
             whole_path_regex(&format!("^{}$", parts.join("[^/]*")), true).map(Path::Regex)
         }
         (false, false) => Some(Path::Exact(plain.to_owned())),
         (false, true) => Some(Path::prefix(plain)),
         (true, _) if plain.is_empty() => Some(Path::Any),
-        (true, true) => Some(Path::Regex(format!("(?i).*{}.*", escaped(plain)))),
-        (true, false) => Some(Path::Regex(format!("(?i).*{}", escaped(plain)))),
+        (true, true) => Some(Path::Regex(format!("(?i).*{}.*", escape_regex(plain)))),
+        (true, false) => Some(Path::Regex(format!("(?i).*{}", escape_regex(plain)))),
     };
     path.map_or_else(|| Condition::Unknown(note.clone()), Condition::path)
 }

@@ -13,9 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{
     Reader, Source,
-    cases::{Cases, Condition, Outcome, always, fail_closed},
+    cases::{CandidateRoutes, Condition, Outcome, fail_closed, for_all_requests},
     output::{Note, Translation},
-    routes::{self, Rank, listener_at},
+    routes::{self, MatchPriority, listener_at},
     syntax::{Directive, parse},
     values::list_contains,
     variables::UNSET_VARIABLE_HINT,
@@ -45,30 +45,34 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
     }
     let (options, sites): (Vec<_>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
     let mut caddy = CaddyTranslator { output: Translation::default(), options, steps: 0 };
-    caddy.trusted_proxies();
+    caddy.translate_trusted_proxies();
     caddy.add_sites(&sites);
     Ok(caddy.output)
 }
 
 impl<'a> CaddyTranslator<'a> {
-    fn options(&self, name: &'static str) -> impl Iterator<Item = &'a Directive> + use<'a> {
-        self.options.clone().into_iter().flat_map(move |options| options.all(name))
+    fn global_options_named(&self, name: &'static str) -> impl Iterator<Item = &'a Directive> + use<'a> {
+        self.options.clone().into_iter().flat_map(move |options| options.children_named(name))
     }
 
-    fn trusted_proxies(&mut self) {
-        for proxies in self.options("servers").flat_map(|servers| servers.all("trusted_proxies")) {
+    fn translate_trusted_proxies(&mut self) {
+        for proxies in
+            self.global_options_named("servers").flat_map(|servers| servers.children_named("trusted_proxies"))
+        {
             let ranges = proxies.arguments.split_first().filter(|(kind, _)| *kind == "static");
-            let networks = ranges.and_then(|(_, ranges)| matchers::networks(ranges));
+            let networks = ranges.and_then(|(_, ranges)| matchers::parse_ip_ranges(ranges));
             self.output.set_trusted_proxies(networks, proxies.note("list its networks in `trusted_proxies`"));
         }
     }
 
     fn add_sites(&mut self, sites: &[&'a Directive]) {
         let port = |name, default| {
-            self.options(name).find_map(|option| option.argument(0).parse().ok()).unwrap_or(default)
+            self.global_options_named(name)
+                .find_map(|option| option.argument(0).parse().ok())
+                .unwrap_or(default)
         };
         let (http, https): (u16, u16) = (port("http_port", 80), port("https_port", 443));
-        let mut automatic = self.options("auto_https");
+        let mut automatic = self.global_options_named("auto_https");
         let is_off = automatic.any(|option| list_contains("off disable_redirects", option.argument(0)));
         let mut listeners = Vec::new();
         for site in sites {
@@ -83,13 +87,13 @@ impl<'a> CaddyTranslator<'a> {
                     self.output.add_note(site.note("gogate listens at IP:PORT"));
                     continue;
                 };
-                let cases = self.site_cases(site);
-                let files = site.all("tls").find(|tls| tls.arguments.len() == 2);
+                let cases = self.translate_site(site);
+                let files = site.children_named("tls").find(|tls| tls.arguments.len() == 2);
                 let files = files.map(|tls| (tls.argument(0), tls.argument(1)));
                 let listener = listener_at(&mut listeners, SocketAddr::new(ip, address.port));
                 listener.is_tls |= address.tls;
                 let is_automatic = address.tls && files.is_none();
-                if is_automatic && let Some(acme) = self.acme(site, address.host) {
+                if is_automatic && let Some(acme) = self.acme_settings_for_host(site, address.host) {
                     listener.order_certificate(&mut self.output, &[address.host.to_owned()], acme);
                 } else if address.tls {
                     listener.add_certificate(&mut self.output, address.host, files);
@@ -98,7 +102,7 @@ impl<'a> CaddyTranslator<'a> {
                 listener.sites.push((address.matching_priority(), condition.clone(), cases));
                 // Caddy redirects HTTP requests to HTTPS, unless a site is defined for the HTTP port.
                 if !is_off && address.port == https && !address.host.is_empty() {
-                    let redirect = always(Outcome::redirect("https://{host}{uri}", 308));
+                    let redirect = for_all_requests(Outcome::redirect("https://{host}{uri}", 308));
                     let plain = listener_at(&mut listeners, SocketAddr::new(ip, http));
                     plain.sites.push(((address.matching_priority().0, 0), condition, redirect));
                 }
@@ -107,22 +111,23 @@ impl<'a> CaddyTranslator<'a> {
         routes::add_listeners(&mut self.output, listeners, true);
     }
 
-    fn site_cases(&mut self, site: &'a Directive) -> Cases {
+    fn translate_site(&mut self, site: &'a Directive) -> CandidateRoutes {
         // Look for a global `order` option that reorders built-in directives, which is unsupported.
         // Reordering plugin directives is harmless, because their routes respond with 503 anyway.
-        let order =
-            self.options("order").find(|option| list_contains(steps::DIRECTIVE_ORDER, option.argument(0)));
-        let own = site.all("tls").find_map(|tls| tls.all("client_auth").next());
+        let order = self
+            .global_options_named("order")
+            .find(|option| list_contains(steps::DIRECTIVE_ORDER, option.argument(0)));
+        let own = site.children_named("tls").find_map(|tls| tls.children_named("client_auth").next());
         match own.or(order) {
             Some(option) => fail_closed(option.note("")),
             // Caddy responds with an empty 200 if no directive handles the request.
-            None => self.evaluate_block(&[site.children()], true, always(Outcome::status(200))),
+            None => self.evaluate_block(&[site.children()], true, for_all_requests(Outcome::status(200))),
         }
     }
 
     /// Returns the IP address that a site binds to, or `None` if `bind` is not a single IP address.
     fn bind_ip(&self, site: &'a Directive) -> Option<IpAddr> {
-        let bind = site.all("bind").chain(self.options("default_bind")).next();
+        let bind = site.children_named("bind").chain(self.global_options_named("default_bind")).next();
         let ip = bind.map_or("0.0.0.0", |bind| bind.argument(0)).trim_matches(['[', ']']);
         ip.parse().ok().filter(|_| bind.is_none_or(|bind| bind.arguments.len() == 1))
     }
@@ -147,17 +152,18 @@ impl<'a> SiteAddress<'a> {
             _ => return None,
         };
         let port = port.unwrap_or(if tls { https } else { http });
-        is_name.then(|| Self { host, path, port, tls: tls || site.all("tls").next().is_some() })
+        is_name.then(|| Self { host, path, port, tls: tls || site.children_named("tls").next().is_some() })
     }
 
     fn request_condition(&self, site: &Directive) -> Condition {
-        let host = (!self.host.is_empty()).then(|| Condition::host_of_one_level(self.host));
-        let path = (!self.path.is_empty()).then(|| matchers::path(self.path, &site.note("")));
+        let host = (!self.host.is_empty()).then(|| Condition::host_with_single_label_wildcard(self.host));
+        let path =
+            (!self.path.is_empty()).then(|| matchers::translate_path_pattern(self.path, &site.note("")));
         Condition::All(host.into_iter().chain(path).collect())
     }
 
     /// Ranks the address so that the most specific host and path are matched first.
-    fn matching_priority(&self) -> Rank {
+    fn matching_priority(&self) -> MatchPriority {
         let is_name = !self.host.is_empty() && !self.host.starts_with('*');
         (if is_name { usize::MAX } else { self.host.len() }, 1 + self.path.len())
     }

@@ -2,16 +2,16 @@
 
 use super::{
     CaddyTranslator,
-    matchers::header,
+    matchers::header_name_in_placeholder,
     steps::{change_header, parse_rewrite},
 };
 use crate::{
     cases::{Action, Outcome},
-    changes::rewrite_outcome,
+    changes::prepend_rewrite_to_outcome,
     policies::HeaderChanges,
-    services::{forward_auth, service_for_urls, sticky, untimed_service},
+    services::{forward_auth_policy, service_for_urls, service_with_max_timeout, sticky_cookie_spec},
     syntax::Directive,
-    values::{list_contains, url},
+    values::{list_contains, split_url},
 };
 use gogate_config::spec::{ForwardAuthSpec, PolicySpec, ServiceTlsSpec};
 
@@ -24,24 +24,24 @@ const FORWARDED_PLACEHOLDERS: &str = "{host} {http.request.host} {hostport} {htt
     {client_ip} {http.request.remote.host} {scheme} {http.request.scheme}";
 
 impl CaddyTranslator<'_> {
-    pub(super) fn reverse_proxy(&mut self, directive: &Directive, arguments: &[String]) -> Outcome {
-        let upstreams = arguments.iter().chain(directive.all("to").flat_map(|to| &to.arguments));
+    pub(super) fn translate_reverse_proxy(&mut self, directive: &Directive, arguments: &[String]) -> Outcome {
+        let upstreams = arguments.iter().chain(directive.children_named("to").flat_map(|to| &to.arguments));
         let upstreams: Vec<&str> = upstreams.map(String::as_str).collect();
-        let mut service = untimed_service();
+        let mut service = service_with_max_timeout();
         let (mut request, mut response, mut change) =
             (HeaderChanges::default(), HeaderChanges::default(), None);
-        let transport = directive.all("transport").flat_map(Directive::children);
+        let transport = directive.children_named("transport").flat_map(Directive::children);
         for option in directive.children().iter().chain(transport) {
             let text = option.argument(0);
             match option.name.as_str() {
                 "header_up" if option.argument(1).ends_with("upstream_hostport}") && upstreams.len() == 1 => {
-                    request.set(text, url(upstreams[0]).1);
+                    request.set(text, split_url(upstreams[0]).1);
                 }
-                "header_up" => self.header_up(option, &mut request),
+                "header_up" => self.translate_header_up(option, &mut request),
                 "header_down" if change_header(&mut response, &option.arguments) => {}
                 "header_down" | "handle_response" => self.output.add_note(option.note("")),
                 "lb_policy" if text.ends_with("ip_hash") => service.balance = Some("consistent_hash".into()),
-                "lb_policy" if text == "cookie" => service.sticky = Some(sticky("lb")),
+                "lb_policy" if text == "cookie" => service.sticky = Some(sticky_cookie_spec("lb")),
                 "tls_insecure_skip_verify" => service.tls.get_or_insert_default().verify = Some(false),
                 "tls_server_name" => service.tls.get_or_insert_default().server_name = Some(text.into()),
                 "tls_trusted_ca_certs" => service.tls.get_or_insert_default().ca_file = Some(text.into()),
@@ -52,22 +52,22 @@ impl CaddyTranslator<'_> {
                 _ => return option.fail_closed(""),
             }
         }
-        let hint = upstreams.first().map_or("", |upstream| url(upstream).1);
+        let hint = upstreams.first().map_or("", |upstream| split_url(upstream).1);
         let Some(name) = service_for_urls(&mut self.output, hint, &upstreams, service) else {
             return directive.fail_closed("gogate connects to HOST:PORT by TCP");
         };
         let policies = [request.request_policy(), response.response_policy()];
         let policies = policies.into_iter().flatten().collect();
         let outcome = Outcome { policies, ..Outcome::new(Action::Service(name)) };
-        let outcome = change.iter().try_fold(outcome, rewrite_outcome);
+        let outcome = change.iter().try_fold(outcome, prepend_rewrite_to_outcome);
         outcome.unwrap_or_else(|| directive.fail_closed("a route changes a path once"))
     }
 
-    fn header_up(&mut self, option: &Directive, edit: &mut HeaderChanges) {
+    fn translate_header_up(&mut self, option: &Directive, edit: &mut HeaderChanges) {
         let (name, value) = (option.argument(0).to_ascii_lowercase(), option.argument(1));
         let is_set_by_gateway = name == "host" || name == "x-real-ip" || name.starts_with("x-forwarded-");
-        let is_passed =
-            header(value).is_some_and(|passed| passed.eq_ignore_ascii_case(&name) || is_set_by_gateway);
+        let is_passed = header_name_in_placeholder(value)
+            .is_some_and(|passed| passed.eq_ignore_ascii_case(&name) || is_set_by_gateway);
         let is_redundant = is_passed || is_set_by_gateway && list_contains(FORWARDED_PLACEHOLDERS, value);
         if is_redundant || name.is_empty() || change_header(edit, &option.arguments) {
             return;
@@ -77,14 +77,18 @@ impl CaddyTranslator<'_> {
     }
 
     /// Translates `forward_auth`. Returns `None` if an option or the upstream address is unsupported.
-    pub(super) fn forward_auth(&mut self, directive: &Directive, upstream: &str) -> Option<PolicySpec> {
-        let lines = directive.all("copy_headers");
+    pub(super) fn translate_forward_auth(
+        &mut self,
+        directive: &Directive,
+        upstream: &str,
+    ) -> Option<PolicySpec> {
+        let lines = directive.children_named("copy_headers");
         let inner = lines.clone().flat_map(Directive::children).map(|inner| &inner.name);
         let copied: Vec<String> = lines.flat_map(|line| &line.arguments).chain(inner).cloned().collect();
         let is_known = |option: &Directive| list_contains("uri copy_headers trusted_proxies", &option.name);
-        let path = directive.all("uri").next().map_or("/", |uri| uri.argument(0));
+        let path = directive.children_named("uri").next().map_or("/", |uri| uri.argument(0));
         let auth = ForwardAuthSpec { response_headers: copied, ..Default::default() };
         let auth = directive.children().iter().all(is_known).then_some(auth)?;
-        forward_auth(&mut self.output, &format!("{upstream}{path}"), auth)
+        forward_auth_policy(&mut self.output, &format!("{upstream}{path}"), auth)
     }
 }

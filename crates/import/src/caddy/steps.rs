@@ -5,15 +5,18 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{
     CaddyTranslator,
-    matchers::{Step, step},
+    matchers::{MatchedDirective, split_off_matcher},
 };
 use crate::{
-    cases::{Cases, Condition, Outcome, always, choose, fail_closed, prepend_policy},
-    changes::{PathRewrite, replace_path, rewrite_cases},
+    cases::{
+        CandidateRoutes, Condition, Outcome, branch_on_condition, fail_closed, for_all_requests,
+        prepend_policy,
+    },
+    changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
     paths::Path,
-    policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit, compression},
+    policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy},
     syntax::Directive,
-    values::{list_contains, size},
+    values::{convert_size, list_contains},
 };
 use gogate_config::spec::{PolicySpec, Size};
 
@@ -28,7 +31,7 @@ const IGNORED_DIRECTIVES: &str = "bind fs log log_ map push root skip_log timeou
 const EVALUATED_DIRECTIVES_MAX: usize = 20_000;
 
 /// Returns the name by which a directive is sorted; `handle_path` counts as `handle`.
-fn directive_sort_name<'a>(step: &Step<'a>) -> &'a str {
+fn directive_sort_name<'a>(step: &MatchedDirective<'a>) -> &'a str {
     if step.directive.name == "handle_path" { "handle" } else { &step.directive.name }
 }
 
@@ -40,18 +43,19 @@ impl<'a> CaddyTranslator<'a> {
         &mut self,
         blocks: &[&'a [Directive]],
         is_sorted: bool,
-        mut cases: Cases,
-    ) -> Cases {
+        mut cases: CandidateRoutes,
+    ) -> CandidateRoutes {
         let own = blocks.last().copied().unwrap_or_default();
         let is_step =
             |one: &&Directive| !one.name.starts_with('@') && !list_contains(IGNORED_DIRECTIVES, &one.name);
-        let mut steps: Vec<_> = own.iter().filter(is_step).map(|one| step(one, blocks)).collect();
+        let mut steps: Vec<_> =
+            own.iter().filter(is_step).map(|one| split_off_matcher(one, blocks)).collect();
         self.steps += 1 + steps.len();
         if let Some(first) = own.first().filter(|_| self.steps > EVALUATED_DIRECTIVES_MAX) {
             return fail_closed(first.note("there are too many conditions"));
         }
         if is_sorted {
-            let position = |step: &Step<'_>| {
+            let position = |step: &MatchedDirective<'_>| {
                 DIRECTIVE_ORDER.split_whitespace().position(|known| known == directive_sort_name(step))
             };
             steps.sort_by_key(|step| (position(step), !step.has_matcher));
@@ -67,14 +71,15 @@ impl<'a> CaddyTranslator<'a> {
         while let Some(last) = steps.last() {
             // Among consecutive `handle` or `rewrite` directives, only the first match applies.
             let kind = directive_sort_name(last);
-            let is_other =
-                |step: &Step<'_>| directive_sort_name(step) != kind || !matches!(kind, "handle" | "rewrite");
+            let is_other = |step: &MatchedDirective<'_>| {
+                directive_sort_name(step) != kind || !matches!(kind, "handle" | "rewrite")
+            };
             let others = steps[..steps.len() - 1].iter().rposition(is_other).map_or(0, |other| other + 1);
             let begin = if is_other(last) { steps.len() - 1 } else { others };
             let after = cases.clone();
             for step in steps.split_off(begin).iter().rev() {
-                let inside = self.evaluate_step(step, blocks, after.clone());
-                cases = choose(&step.condition, inside, cases);
+                let inside = self.evaluate_directive(step, blocks, after.clone());
+                cases = branch_on_condition(&step.condition, inside, cases);
             }
         }
         cases
@@ -82,7 +87,12 @@ impl<'a> CaddyTranslator<'a> {
 
     /// Translates one Caddy directive into candidate routes. `after` holds the routes of the later
     /// directives, which handle the requests that this directive passes on.
-    fn evaluate_step(&mut self, step: &Step<'a>, blocks: &[&'a [Directive]], after: Cases) -> Cases {
+    fn evaluate_directive(
+        &mut self,
+        step: &MatchedDirective<'a>,
+        blocks: &[&'a [Directive]],
+        after: CandidateRoutes,
+    ) -> CandidateRoutes {
         let (directive, arguments) = (step.directive, step.arguments);
         let value = arguments.first().map_or("", String::as_str);
         let changing = directive.note("a later condition or change is on the new path");
@@ -93,35 +103,54 @@ impl<'a> CaddyTranslator<'a> {
                 let prefix = step.path.filter(|_| directive.name == "handle_path");
                 let strip =
                     prefix.map(|path| PathRewrite::StripPrefix(path.trim_end_matches(['*', '/']).into()));
-                return if let Some(strip) = strip { rewrite_cases(cases, &strip, &changing) } else { cases };
+                return if let Some(strip) = strip {
+                    prepend_rewrite_to_routes(cases, &strip, &changing)
+                } else {
+                    cases
+                };
             }
-            "reverse_proxy" => return always(self.reverse_proxy(directive, arguments)),
-            "respond" => return always(translate_respond(directive, arguments)),
-            "redir" => return always(translate_redirect(value, arguments.get(1).map_or("", String::as_str))),
+            "reverse_proxy" => return for_all_requests(self.translate_reverse_proxy(directive, arguments)),
+            "respond" => return for_all_requests(translate_respond(directive, arguments)),
+            "redir" => {
+                return for_all_requests(translate_redirect(
+                    value,
+                    arguments.get(1).map_or("", String::as_str),
+                ));
+            }
             "abort" | "error" => {
                 let code = arguments.iter().find_map(|code| code.parse().ok());
-                return always(Outcome::status(code.filter(|code| (400..600).contains(code)).unwrap_or(403)));
+                return for_all_requests(Outcome::status(
+                    code.filter(|code| (400..600).contains(code)).unwrap_or(403),
+                ));
             }
             "file_server" | "php_fastcgi" => return fail_closed(directive.note(crate::STATIC_FILES_HINT)),
             // `try_files` needs no translation if every request is rejected afterwards anyway.
             "try_files" if after.iter().all(|case| case.then.is_rejection()) => return after,
             "uri" if value == "strip_prefix" => {
                 let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
-                let inside =
-                    rewrite_cases(after.clone(), &PathRewrite::StripPrefix(prefix.clone()), &changing);
-                return choose(&Condition::path(Path::subtree(&prefix.to_ascii_lowercase())), inside, after);
+                let inside = prepend_rewrite_to_routes(
+                    after.clone(),
+                    &PathRewrite::StripPrefix(prefix.clone()),
+                    &changing,
+                );
+                return branch_on_condition(
+                    &Condition::path(Path::subtree(&prefix.to_ascii_lowercase())),
+                    inside,
+                    after,
+                );
             }
             "rewrite" => match parse_rewrite(value) {
-                Some(change) => return rewrite_cases(after, &change, &changing),
+                Some(change) => return prepend_rewrite_to_routes(after, &change, &changing),
                 None => None,
             },
             "header" | "request_header" => return self.translate_header_directive(step, after),
             "basic_auth" | "basicauth" => Some(basic_auth_policy(directive, arguments)),
-            "forward_auth" => self.forward_auth(directive, value),
-            "encode" => Some(compression()),
+            "forward_auth" => self.translate_forward_auth(directive, value),
+            "encode" => Some(compression_policy()),
             "request_body" => {
-                let limit = directive.all("max_size").find_map(|limit| size(limit.argument(0)));
-                limit.map(Size::Text).map(body_limit)
+                let limit =
+                    directive.children_named("max_size").find_map(|limit| convert_size(limit.argument(0)));
+                limit.map(Size::Text).map(body_limit_policy)
             }
             "handle_errors" | "intercept" | "templates" => {
                 self.output.add_note(directive.note("`error_pages` is for gogate's own errors"));
@@ -135,7 +164,11 @@ impl<'a> CaddyTranslator<'a> {
         }
     }
 
-    fn translate_header_directive(&mut self, step: &Step<'a>, after: Cases) -> Cases {
+    fn translate_header_directive(
+        &mut self,
+        step: &MatchedDirective<'a>,
+        after: CandidateRoutes,
+    ) -> CandidateRoutes {
         let is_request = step.directive.name == "request_header";
         let words = |line: &Directive| std::iter::once(&line.name).chain(&line.arguments).cloned().collect();
         let mut lines: Vec<Vec<String>> = step.directive.children().iter().map(words).collect();
@@ -198,7 +231,7 @@ fn translate_respond(directive: &Directive, arguments: &[String]) -> Outcome {
         [body, rest @ ..] => (body.as_str(), rest.first().and_then(status)),
         [] => ("", None),
     };
-    let body = directive.all("body").next().map_or(body, |inner| inner.argument(0));
+    let body = directive.children_named("body").next().map_or(body, |inner| inner.argument(0));
     let is_letter = |b: u8| b.is_ascii_alphanumeric() || b"_.-$".contains(&b);
     let is_name = |(name, _): (&str, &str)| !name.is_empty() && name.bytes().all(is_letter);
     if body.split('{').skip(1).filter_map(|after| after.split_once('}')).any(is_name) {

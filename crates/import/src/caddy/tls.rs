@@ -9,26 +9,30 @@ use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 impl<'a> CaddyTranslator<'a> {
     /// Returns the ACME settings for a site's host, or `None` if Caddy orders no certificate or uses an
     /// unsupported issuer.
-    pub(super) fn acme(&mut self, site: &'a Directive, host: &str) -> Option<AcmeSpec> {
-        let own = |name| site.all("tls").flat_map(move |tls| tls.all(name)).next();
-        let setting = |name, global| own(name).or_else(|| self.options(global).next());
-        let word = site.all("tls").map(|tls| tls.argument(0)).find(|word| !word.is_empty());
+    pub(super) fn acme_settings_for_host(&mut self, site: &'a Directive, host: &str) -> Option<AcmeSpec> {
+        let own = |name| site.children_named("tls").flat_map(move |tls| tls.children_named(name)).next();
+        let setting = |name, global| own(name).or_else(|| self.global_options_named(global).next());
+        let word = site.children_named("tls").map(|tls| tls.argument(0)).find(|word| !word.is_empty());
         let issuer = setting("issuer", "cert_issuer").map(|issuer| issuer.argument(0));
-        let is_off =
-            self.options("auto_https").any(|option| list_contains("off disable_certs", option.argument(0)));
+        let is_off = self
+            .global_options_named("auto_https")
+            .any(|option| list_contains("off disable_certs", option.argument(0)));
         let is_name = !host.is_empty() && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
         if is_off || !is_name || own("load").or(own("get_certificate")).is_some() {
             return None;
         }
-        if [word, issuer].contains(&Some("internal")) || self.options("local_certs").next().is_some() {
+        if [word, issuer].contains(&Some("internal"))
+            || self.global_options_named("local_certs").next().is_some()
+        {
             return Some(AcmeSpec { directory: Some("internal".into()), ..Default::default() });
         } else if issuer.is_some() {
             return None;
         }
         let text = |name, global| setting(name, global).map(|found| found.argument(0).to_owned());
         let account = setting("eab", "acme_eab").map(|eab| {
-            let part =
-                |name, position| eab.all(name).next().map_or(eab.argument(position), |part| part.argument(0));
+            let part = |name, position| {
+                eab.children_named(name).next().map_or(eab.argument(position), |part| part.argument(0))
+            };
             ExternalAccountSpec {
                 key_id: Some(part("key_id", 0).into()),
                 hmac: Some(part("mac_key", 1).into()),

@@ -43,27 +43,34 @@ pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condit
 }
 
 /// Translates the test of an `if` directive.
-pub(super) fn condition(directive: &Directive, scope: &Scope<'_>) -> Condition {
+pub(super) fn translate_if_condition(directive: &Directive, scope: &Scope<'_>) -> Condition {
     let text = directive.arguments.join("\u{1}");
     let text = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or(&text);
     let words: Vec<&str> = text.split('\u{1}').filter(|word| !word.is_empty()).collect();
     let known = match words.as_slice() {
-        [variable] => {
-            scope.constant(variable).map(|value| Condition::constant(!matches!(value.as_str(), "" | "0")))
+        [variable] => scope
+            .expand_variables(variable)
+            .map(|value| Condition::constant(!matches!(value.as_str(), "" | "0"))),
+        [variable, operator, rest @ ..] => {
+            translate_comparison(scope, variable, operator, rest.first().unwrap_or(&""))
         }
-        [variable, operator, rest @ ..] => compare(scope, variable, operator, rest.first().unwrap_or(&"")),
         [] => None,
     };
     known.unwrap_or_else(|| Condition::Unknown(directive.note("")))
 }
 
 /// Translates a comparison such as `$variable = value`. Returns `None` if gogate cannot evaluate it.
-pub(super) fn compare(scope: &Scope<'_>, variable: &str, operator: &str, value: &str) -> Option<Condition> {
+pub(super) fn translate_comparison(
+    scope: &Scope<'_>,
+    variable: &str,
+    operator: &str,
+    value: &str,
+) -> Option<Condition> {
     if let Some(operator) = operator.strip_prefix('!') {
-        return compare(scope, variable, operator, value).map(Condition::not);
+        return translate_comparison(scope, variable, operator, value).map(Condition::not);
     }
     let name = variable.strip_prefix('$').filter(|_| matches!(operator, "=" | "~" | "~*"))?;
-    if let Some(known) = scope.constant(variable) {
+    if let Some(known) = scope.expand_variables(variable) {
         let regex =
             regex::RegexBuilder::new(value).case_insensitive(operator == "~*").size_limit(1 << 20).build();
         let holds = if operator == "=" { known == value } else { regex.ok()?.is_match(&known) };
@@ -72,7 +79,7 @@ pub(super) fn compare(scope: &Scope<'_>, variable: &str, operator: &str, value: 
     match (name, operator) {
         ("host" | "http_host", "=") => Some(Condition::host(value)),
         ("host" | "http_host", _) => {
-            values::hosts(value).map(|names| Condition::any(&names, Condition::host))
+            values::hosts_from_regex(value).map(|names| Condition::matches_any_value(&names, Condition::host))
         }
         ("request_method", _) => {
             let methods: Vec<&str> = value.trim_matches(['^', '$', '(', ')']).split('|').collect();
@@ -80,16 +87,17 @@ pub(super) fn compare(scope: &Scope<'_>, variable: &str, operator: &str, value: 
             methods.iter().all(is_method).then(|| Condition::methods(methods))
         }
         // Translate the comparison to an exact path match, unless the value contains a query or a variable.
-        ("uri" | "document_uri" | "request_uri", "=") => {
-            (!value.contains(['?', '$'])).then(|| Condition::path(Path::Exact(values::path(value))))
-        }
+        ("uri" | "document_uri" | "request_uri", "=") => (!value.contains(['?', '$']))
+            .then(|| Condition::path(Path::Exact(values::percent_encode_path(value)))),
         ("request_uri", _) if !value.starts_with("^/") || value.contains(['?', '=', '&']) => None,
         ("uri" | "document_uri" | "request_uri", _) => {
             regex_to_path(value, operator == "~*").map(Condition::path)
         }
         (_, "=") if !value.is_empty() && !value.contains('$') => match name.split_once('_')? {
-            ("http", name) => Some(Condition::field(FieldKind::Header, &name.replace('_', "-"), value)),
-            ("arg", name) => Some(Condition::field(FieldKind::Query, name, value)),
+            ("http", name) => {
+                Some(Condition::header_or_query(FieldKind::Header, &name.replace('_', "-"), value))
+            }
+            ("arg", name) => Some(Condition::header_or_query(FieldKind::Query, name, value)),
             _ => None,
         },
         _ => None,

@@ -1,16 +1,19 @@
 //! Translates `proxy_pass`, together with the access rules, limits and header changes that apply to it.
 
-use super::{NginxTranslator, locations::path, scope::Scope};
+use super::{NginxTranslator, locations::location_path, scope::Scope};
 use crate::{
     cases::{Action, Outcome},
-    changes::{PathRewrite, replace_path, rewrite_outcome},
+    changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
     output::{find_or_insert, unique_name},
     policies::{
-        HeaderChanges, MANAGED_HEADERS, Policy, basic_auth_for_realm, body_limit, compression, rate_limit,
+        HeaderChanges, MANAGED_HEADERS, Policy, basic_auth_for_realm, body_limit_policy, compression_policy,
+        rate_limit_policy,
     },
     services::{service_for_urls, with_scheme},
     syntax::Directive,
-    values::{address, duration, escaped, list_contains, size, url},
+    values::{
+        convert_duration, convert_size, escape_regex, list_contains, parse_upstream_address, split_url,
+    },
 };
 use gogate_config::{
     masked_network,
@@ -31,7 +34,7 @@ const FORWARDED_VARIABLES: &str = "$host $http_host $host:$server_port $remote_a
 type AccessPolicies = Result<Vec<Policy>, Box<Outcome>>;
 
 impl<'a> NginxTranslator<'a> {
-    pub(super) fn proxy_pass(
+    pub(super) fn translate_proxy_pass(
         &mut self,
         location: &Directive,
         scope: &Scope<'a>,
@@ -41,11 +44,11 @@ impl<'a> NginxTranslator<'a> {
         // Strip a trailing variable such as `$request_uri` from the target, because gogate forwards the
         // request's path anyway.
         let own = ["$request_uri", "$uri$is_args$args", "$uri"].iter().find_map(|own| text.strip_suffix(own));
-        let Some(target) = scope.constant(own.unwrap_or(text)) else {
+        let Some(target) = scope.expand_variables(own.unwrap_or(text)) else {
             return pass.fail_closed("a route leads to a service that is known beforehand");
         };
-        let (scheme, authority, uri) = url(&target);
-        let upstream = self.find("upstream", authority).map_or(&[][..], Directive::children);
+        let (scheme, authority, uri) = split_url(&target);
+        let upstream = self.find_named_block("upstream", authority).map_or(&[][..], Directive::children);
         if let Some(script) = upstream.iter().find(|one| one.name.starts_with("balancer_by_")) {
             return script.fail_closed("");
         }
@@ -53,15 +56,15 @@ impl<'a> NginxTranslator<'a> {
         else {
             return pass.fail_closed("gogate connects to HOST:PORT by TCP, and changes no query");
         };
-        let mut policies = match self.access(scope) {
+        let mut policies = match self.access_policies(scope) {
             Ok(policies) => policies,
             Err(outcome) => return *outcome,
         };
-        policies.extend(self.request_headers(scope, authority));
-        policies.extend(self.response_headers(scope));
-        let gzip = scope.text("gzip").filter(|gzip| *gzip == "on");
-        policies.extend(gzip.map(|_| Policy::new("gzip", compression())));
-        let uri = crate::values::path(uri);
+        policies.extend(self.request_header_policy(scope, authority));
+        policies.extend(self.response_header_policy(scope));
+        let gzip = scope.directive_value("gzip").filter(|gzip| *gzip == "on");
+        policies.extend(gzip.map(|_| Policy::new("gzip", compression_policy())));
+        let uri = crate::values::percent_encode_path(uri);
         let changes = match (&scope.rewrite, own) {
             (Some((regex, with)), _) => vec![replace_path(regex, with)],
             (None, Some(_)) if uri.len() > 1 => {
@@ -75,23 +78,24 @@ impl<'a> NginxTranslator<'a> {
         let outcome = Outcome { policies, ..Outcome::new(Action::Service(service)) };
         changes
             .iter()
-            .try_fold(outcome, rewrite_outcome)
+            .try_fold(outcome, prepend_rewrite_to_outcome)
             .unwrap_or_else(|| pass.fail_closed("write `replace_path`"))
     }
 
     /// Declares the service for a `proxy_pass` target and returns its name, or `None` if gogate cannot
     /// connect to the target.
     fn declare_service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
-        let upstream = self.find("upstream", authority);
+        let upstream = self.find_named_block("upstream", authority);
         let mut service = upstream.map_or(Some(ServiceSpec::default()), upstream_service)?;
         if scheme == "https" {
-            let verify = scope.text("proxy_ssl_verify") == Some("on");
-            let server_name = scope.text("proxy_ssl_name").and_then(|name| scope.constant(name));
-            let ca_file = scope.text("proxy_ssl_trusted_certificate").map(str::to_owned);
+            let verify = scope.directive_value("proxy_ssl_verify") == Some("on");
+            let server_name =
+                scope.directive_value("proxy_ssl_name").and_then(|name| scope.expand_variables(name));
+            let ca_file = scope.directive_value("proxy_ssl_trusted_certificate").map(str::to_owned);
             service.tls =
                 Some(ServiceTlsSpec { verify: Some(verify), server_name, ca_file, ..Default::default() });
         }
-        let wait = scope.text("proxy_read_timeout").and_then(duration);
+        let wait = scope.directive_value("proxy_read_timeout").and_then(convert_duration);
         // Use `proxy_read_timeout` as both the request and the idle timeout. If it is unset, gogate's default
         // idle timeout already equals nginx's 60 seconds.
         let request = Some(wait.as_deref().unwrap_or("60s").into());
@@ -108,11 +112,13 @@ impl<'a> NginxTranslator<'a> {
         }
     }
 
-    pub(super) fn access(&mut self, scope: &Scope<'a>) -> AccessPolicies {
+    pub(super) fn access_policies(&mut self, scope: &Scope<'a>) -> AccessPolicies {
         let fail_closed = |directive: &Directive, hint: &str| Err(Box::new(directive.fail_closed(hint)));
-        let mut policies = ip_rules(scope)?;
-        if let Some(basic) = scope.last("auth_basic").filter(|basic| basic.argument(0) != "off") {
-            let Some(file) = scope.text("auth_basic_user_file") else {
+        let mut policies = translate_ip_rules(scope)?;
+        if let Some(basic) =
+            scope.last_directive_named("auth_basic").filter(|basic| basic.argument(0) != "off")
+        {
+            let Some(file) = scope.directive_value("auth_basic_user_file") else {
                 return fail_closed(basic, "it has no file");
             };
             let auth =
@@ -120,34 +126,37 @@ impl<'a> NginxTranslator<'a> {
             policies.push(Policy::new("login", PolicySpec { basic_auth: Some(auth), ..Default::default() }));
             self.output.advice.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
         }
-        for limit in scope.all("limit_req") {
-            let Some(budget) = self.declare_budget(limit) else { return fail_closed(limit, "see `budgets`") };
-            policies.push(Policy::new(&format!("limit-{budget}"), rate_limit(budget)));
+        for limit in scope.directives_named("limit_req") {
+            let Some(budget) = self.declare_rate_limit(limit) else {
+                return fail_closed(limit, "see `budgets`");
+            };
+            policies.push(Policy::new(&format!("limit-{budget}"), rate_limit_policy(budget)));
         }
         // A `client_max_body_size` of 0 means unlimited.
-        let limit = size(scope.text("client_max_body_size").unwrap_or("1m"));
+        let limit = convert_size(scope.directive_value("client_max_body_size").unwrap_or("1m"));
         let limit = limit.unwrap_or_else(|| "1024GiB".to_owned());
         if Some(&limit) != self.body_bytes.as_ref() {
-            policies.push(Policy::new("body-limit", body_limit(Size::Text(limit))));
+            policies.push(Policy::new("body-limit", body_limit_policy(Size::Text(limit))));
         }
         Ok(policies)
     }
 
     /// Declares a rate limit for an nginx `limit_req` zone and returns its name. All locations that use the
     /// zone share this limit, with the smallest `burst` among them.
-    fn declare_budget(&mut self, limit: &Directive) -> Option<String> {
-        let name = limit.option("zone")?;
+    fn declare_rate_limit(&mut self, limit: &Directive) -> Option<String> {
+        let name = limit.named_argument("zone")?;
         let start = format!("{name}:");
         let mut zones = self.http.iter().filter(|zone| zone.name == "limit_req_zone");
-        let zone = zones.find(|zone| zone.option("zone").is_some_and(|own| own.starts_with(&start)))?;
+        let zone =
+            zones.find(|zone| zone.named_argument("zone").is_some_and(|own| own.starts_with(&start)))?;
         let key = match zone.argument(0) {
             "$binary_remote_addr" | "$remote_addr" => "client_ip".to_owned(),
             "$server_name" | "$host" | "$http_host" => "global".to_owned(),
             header => format!("header:{}", header.strip_prefix("$http_")?.replace('_', "-")),
         };
-        let (rate, per) = zone.option("rate")?.split_once("r/")?;
+        let (rate, per) = zone.named_argument("rate")?.split_once("r/")?;
         let (name, rate) = (unique_name(name, std::iter::empty()), rate.parse::<u64>().ok()?);
-        let burst = u64::from(limit.option("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
+        let burst = u64::from(limit.named_argument("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
         let (rate, per, burst, key) = (Some(rate), Some(format!("1{per}")), Some(burst), Some(key));
         let new = BudgetSpec { rate, per, burst, key, ..Default::default() };
         let budget = self.output.document.budgets.entry(name.clone()).or_insert(new);
@@ -155,9 +164,9 @@ impl<'a> NginxTranslator<'a> {
         Some(name)
     }
 
-    fn request_headers(&mut self, scope: &Scope<'a>, authority: &str) -> Option<Policy> {
+    fn request_header_policy(&mut self, scope: &Scope<'a>, authority: &str) -> Option<Policy> {
         let mut edit = HeaderChanges::default();
-        let headers = scope.all("proxy_set_header");
+        let headers = scope.directives_named("proxy_set_header");
         for header in &headers {
             let (name, value) = (header.argument(0), header.argument(1));
             let own = value.strip_prefix("$http_").map(|own| own.replace('_', "-")).unwrap_or_default();
@@ -168,7 +177,7 @@ impl<'a> NginxTranslator<'a> {
             {
                 continue;
             }
-            match scope.constant(value) {
+            match scope.expand_variables(value) {
                 Some(value) if value.is_empty() => edit.remove.push(name.to_owned()),
                 Some(value) => edit.set(name, &value),
                 None => {
@@ -182,29 +191,32 @@ impl<'a> NginxTranslator<'a> {
         let host = authority.split(':').next().unwrap_or(authority);
         let is_domain = host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
         let has_host = headers.iter().any(|header| header.argument(0).eq_ignore_ascii_case("host"));
-        if !has_host && is_domain && self.find("upstream", authority).is_none() {
+        if !has_host && is_domain && self.find_named_block("upstream", authority).is_none() {
             edit.set("Host", authority);
         }
         edit.request_policy()
     }
 
-    pub(super) fn response_headers(&mut self, scope: &Scope<'a>) -> Option<Policy> {
+    pub(super) fn response_header_policy(&mut self, scope: &Scope<'a>) -> Option<Policy> {
         let mut edit = HeaderChanges::default();
         let is_type = |header: &&Directive| header.argument(0).eq_ignore_ascii_case("content-type");
-        for header in scope.all("add_header").into_iter().filter(|header| !is_type(header)) {
-            let value = scope.constant(header.argument(1)).filter(|value| !value.contains('\n'));
+        for header in scope.directives_named("add_header").into_iter().filter(|header| !is_type(header)) {
+            let value = scope.expand_variables(header.argument(1)).filter(|value| !value.contains('\n'));
             if !value.is_some_and(|value| value.is_empty() || edit.add(header.argument(0), &value)) {
                 self.output.add_note(header.note("`response_headers` has each name once, and no variables"));
             }
         }
-        let hidden = scope.all("proxy_hide_header").into_iter().map(|header| header.argument(0).to_owned());
+        let hidden = scope
+            .directives_named("proxy_hide_header")
+            .into_iter()
+            .map(|header| header.argument(0).to_owned());
         edit.remove.extend(hidden);
         edit.response_policy()
     }
 }
 
 /// Translates `allow` and `deny` rules, of which nginx applies the first match.
-fn ip_rules(scope: &Scope<'_>) -> AccessPolicies {
+fn translate_ip_rules(scope: &Scope<'_>) -> AccessPolicies {
     let is_rule = |rule: &&Directive| matches!(rule.name.as_str(), "allow" | "deny");
     let block = scope.blocks.iter().rev().find(|block| block.iter().any(|rule| is_rule(&rule)));
     let (mut allowed, mut denied) = (Vec::new(), None::<Vec<String>>);
@@ -226,10 +238,10 @@ fn ip_rules(scope: &Scope<'_>) -> AccessPolicies {
 /// Translates an `upstream` block. Returns `None` if a server address is unsupported.
 fn upstream_service(upstream: &Directive) -> Option<ServiceSpec> {
     let mut endpoints: Vec<EndpointSpec> = Vec::new();
-    for server in upstream.all("server").filter(|server| !server.has("down")) {
-        let address = Some(address(server.argument(0), 80)?);
-        let weight = server.option("weight").and_then(|weight| weight.parse::<u64>().ok());
-        let priority = server.has("backup").then_some(1);
+    for server in upstream.children_named("server").filter(|server| !server.has_argument("down")) {
+        let address = Some(parse_upstream_address(server.argument(0), 80)?);
+        let weight = server.named_argument("weight").and_then(|weight| weight.parse::<u64>().ok());
+        let priority = server.has_argument("backup").then_some(1);
         if endpoints.iter().all(|known| known.address != address) {
             endpoints.push(EndpointSpec { address, weight, priority });
         }
@@ -256,7 +268,7 @@ fn upstream_service(upstream: &Directive) -> Option<ServiceSpec> {
 
 /// Returns the rewrites that replace the location's prefix with the URI of `proxy_pass`.
 fn prefix_rewrites(location: &Directive, uri: &str) -> Vec<PathRewrite> {
-    let path = path(location);
+    let path = location_path(location);
     match (path.strip_suffix('/'), uri.strip_suffix('/')) {
         _ if uri.is_empty() || path == uri || location.argument(0).starts_with('~') => Vec::new(),
         _ if location.argument(0) == "=" => vec![replace_path("^.*$", uri)],
@@ -264,6 +276,6 @@ fn prefix_rewrites(location: &Directive, uri: &str) -> Vec<PathRewrite> {
             let add = (!to.is_empty()).then(|| PathRewrite::AddPrefix(to.into()));
             add.into_iter().chain((!from.is_empty()).then(|| PathRewrite::StripPrefix(from.into()))).collect()
         }
-        _ => vec![replace_path(&format!("^{}", escaped(&path)), uri)],
+        _ => vec![replace_path(&format!("^{}", escape_regex(&path)), uri)],
     }
 }

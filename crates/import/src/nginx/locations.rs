@@ -3,18 +3,21 @@
 
 use super::{
     NginxTranslator,
-    conditions::{self, compare, regex_to_path},
+    conditions::{self, regex_to_path, translate_comparison},
     directives::{NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
     scope::Scope,
 };
 use crate::{
     STATIC_FILES_HINT,
-    cases::{Cases, Condition, Outcome, always, choose, fail_closed, prepend_policy},
+    cases::{
+        CandidateRoutes, Condition, Outcome, branch_on_condition, fail_closed, for_all_requests,
+        prepend_policy,
+    },
     output::Note,
     paths::Path,
     policies::Policy,
     syntax::Directive,
-    values::{self, list_contains, replacement, rewrite_regex, substitute},
+    values::{self, convert_rewrite_target, list_contains, rewrite_regex, substitute_variables},
 };
 use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 
@@ -27,16 +30,16 @@ const REDIRECT_HINT: &str = "`redirect.to` has {scheme}, {host}, {path}, {query}
 
 /// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
 /// `set` and `if` have run.
-type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> Cases + 't;
+type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> CandidateRoutes + 't;
 
 type DirectiveRef<'a> = &'a Directive;
 
 /// nginx's regular expression locations in matching order, each with the candidate routes that it translates
 /// to.
-type RegexLocations = Vec<(Condition, Cases)>;
+type RegexLocations = Vec<(Condition, CandidateRoutes)>;
 
 impl<'a> NginxTranslator<'a> {
-    pub(super) fn server(&mut self, server: &'a Directive, scope: &Scope<'a>) -> Cases {
+    pub(super) fn translate_server(&mut self, server: &'a Directive, scope: &Scope<'a>) -> CandidateRoutes {
         self.steps = 0;
         let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.evaluate_access_and_content(server, scope);
         self.evaluate_rewrites(server.children().iter().collect(), scope, &|nginx, scope| {
@@ -53,8 +56,9 @@ impl<'a> NginxTranslator<'a> {
         scope: &Scope<'a>,
         outer: &RegexLocations,
         body: &NextPhase<'a, '_>,
-    ) -> Cases {
-        let locations = || block.all("location").filter(|location| !location.argument(0).starts_with('@'));
+    ) -> CandidateRoutes {
+        let locations =
+            || block.children_named("location").filter(|location| !location.argument(0).starts_with('@'));
         let mut regexes = RegexLocations::new();
         for location in locations().filter(|location| location.argument(0).starts_with('~')) {
             let unknown = Condition::Unknown(location.note(LOOK_AROUND_HINT));
@@ -65,24 +69,30 @@ impl<'a> NginxTranslator<'a> {
         regexes.extend(outer.iter().cloned());
         let rest = body(self, scope);
         let found = regexes.iter().rev();
-        let mut cases = found.fold(rest, |rest, (found, inside)| choose(found, inside.clone(), rest));
+        let mut cases =
+            found.fold(rest, |rest, (found, inside)| branch_on_condition(found, inside.clone(), rest));
         let mut plain: Vec<_> = locations().filter(|one| !one.argument(0).starts_with('~')).collect();
-        plain.sort_by_key(|location| (location.argument(0) == "=", path(location).len()));
+        plain.sort_by_key(|location| (location.argument(0) == "=", location_path(location).len()));
         for location in plain {
-            let text = path(location);
+            let text = location_path(location);
             // nginx redirects `/x` to `/x/` if that location has `proxy_pass`, unless `/x` is a location too.
-            let is_other = locations().any(|other| format!("{}/", path(other)) == text);
-            let pass = location.all("proxy_pass").next().filter(|_| text.ends_with('/') && !is_other);
+            let is_other = locations().any(|other| format!("{}/", location_path(other)) == text);
+            let pass =
+                location.children_named("proxy_pass").next().filter(|_| text.ends_with('/') && !is_other);
             let begins = if pass.is_some() { Path::subtree } else { Path::prefix };
             let (path, regexes) = match location.argument(0) {
                 "=" => (Path::Exact(text.clone()), &RegexLocations::new()),
                 "^~" => (begins(&text), outer),
                 _ => (begins(&text), &regexes),
             };
-            cases = choose(&Condition::path(path), self.translate_location(location, scope, regexes), cases);
+            cases = branch_on_condition(
+                &Condition::path(path),
+                self.translate_location(location, scope, regexes),
+                cases,
+            );
             if let (Some(_), Path::Subtree(bare)) = (pass, Path::subtree(&text)) {
-                let redirect = always(Outcome::redirect("{path}/?{query}", 301));
-                cases = choose(&Condition::path(Path::Exact(bare)), redirect, cases);
+                let redirect = for_all_requests(Outcome::redirect("{path}/?{query}", 301));
+                cases = branch_on_condition(&Condition::path(Path::Exact(bare)), redirect, cases);
             }
         }
         cases
@@ -93,12 +103,12 @@ impl<'a> NginxTranslator<'a> {
         location: &'a Directive,
         scope: &Scope<'a>,
         outer: &RegexLocations,
-    ) -> Cases {
+    ) -> CandidateRoutes {
         self.steps += 1;
         if self.steps > EVALUATED_DIRECTIVES_MAX {
             return fail_closed(location.note(TOO_COMPLEX_HINT));
-        } else if location.all("internal").next().is_some() {
-            return always(Outcome::status(404));
+        } else if location.children_named("internal").next().is_some() {
+            return for_all_requests(Outcome::status(404));
         }
         let scope = Scope { outer: scope.blocks.len(), ..scope.enter(location.children()) };
         let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.evaluate_access_and_content(location, scope);
@@ -114,7 +124,7 @@ impl<'a> NginxTranslator<'a> {
         mut steps: Vec<&'a Directive>,
         scope: &Scope<'a>,
         then: &NextPhase<'a, '_>,
-    ) -> Cases {
+    ) -> CandidateRoutes {
         steps.retain(|step| list_contains("set set_by_ return rewrite if break", &step.name));
         let Some((step, rest)) = steps.split_first() else { return then(self, scope) };
         self.steps += 1;
@@ -128,13 +138,13 @@ impl<'a> NginxTranslator<'a> {
             _ if branch_on_map.is_some() => branch_on_map.unwrap_or_default(),
             "set" => {
                 let mut scope = scope.clone();
-                scope.set(step.argument(0), step.argument(1));
+                scope.set_variable(step.argument(0), step.argument(1));
                 self.evaluate_rewrites(rest.to_vec(), &scope, then)
             }
-            "return" => always(self.translate_return(step, scope)),
+            "return" => for_all_requests(self.translate_return(step, scope)),
             "rewrite" | "if" => match self.translate_if_or_rewrite(step, rest, scope, then) {
                 Some((ref condition, inside)) => {
-                    choose(condition, inside, self.evaluate_rewrites(rest.to_vec(), scope, then))
+                    branch_on_condition(condition, inside, self.evaluate_rewrites(rest.to_vec(), scope, then))
                 }
                 None => fail_closed(step.note(LOOK_AROUND_HINT)),
             },
@@ -153,12 +163,12 @@ impl<'a> NginxTranslator<'a> {
         rest: &[&'a Directive],
         scope: &Scope<'a>,
         then: &NextPhase<'a, '_>,
-    ) -> Option<(Condition, Cases)> {
+    ) -> Option<(Condition, CandidateRoutes)> {
         if step.name == "rewrite" {
             let path = regex_to_path(step.argument(0), false)?;
             return Some((Condition::path(path), self.translate_rewrite(step, scope, then)));
         }
-        let mut condition = conditions::condition(step, scope);
+        let mut condition = conditions::translate_if_condition(step, scope);
         // Skip an `if` with an unsupported condition if it only sets response headers, and report it to the
         // operator. It needs no 503, because it does not restrict access.
         let has_headers = step.children().iter().all(|one| list_contains("add_header expires", &one.name));
@@ -174,21 +184,26 @@ impl<'a> NginxTranslator<'a> {
 
     /// Finds the first variable in `text` that an nginx `map` defines, calls `then` for each of its possible
     /// values, and combines the resulting routes. Returns `None` if there is no such variable.
-    fn branch_on_map(&mut self, text: &str, scope: &Scope<'a>, then: &NextPhase<'a, '_>) -> Option<Cases> {
+    fn branch_on_map(
+        &mut self,
+        text: &str,
+        scope: &Scope<'a>,
+        then: &NextPhase<'a, '_>,
+    ) -> Option<CandidateRoutes> {
         let mut found = None;
-        substitute(text, &mut |name| {
+        substitute_variables(text, &mut |name| {
             let is_set = scope.variables.iter().any(|(known, _)| known == name);
-            let map = self.find("map", &format!("${name}")).filter(|_| !is_set);
+            let map = self.find_named_block("map", &format!("${name}")).filter(|_| !is_set);
             found = found.take().or_else(|| map.map(|map| (name.to_owned(), map)));
             Some(String::new())
         });
         let (name, map) = found?;
         let with = |nginx: &mut Self, value: &str| {
             let mut scope = scope.clone();
-            scope.set(&name, value);
+            scope.set_variable(&name, value);
             then(nginx, &scope)
         };
-        let mut cases = with(self, map.all("default").next().map_or("", |line| line.argument(0)));
+        let mut cases = with(self, map.children_named("default").next().map_or("", |line| line.argument(0)));
         // Literal keys take precedence over regular expressions.
         let lines =
             map.children().iter().filter(|line| !list_contains("default hostnames volatile", &line.name));
@@ -196,9 +211,10 @@ impl<'a> NginxTranslator<'a> {
         for line in expressions.into_iter().rev().chain(texts) {
             let sign = ["~*", "~"].into_iter().find(|sign| line.name.starts_with(sign)).unwrap_or("=");
             let key = line.name.trim_start_matches(if sign == "=" { "\\" } else { sign });
-            let condition = compare(scope, map.argument(0), sign, key).filter(|_| line.name != "include");
+            let condition =
+                translate_comparison(scope, map.argument(0), sign, key).filter(|_| line.name != "include");
             let condition = condition.unwrap_or_else(|| Condition::Unknown(map.note("")));
-            cases = choose(&condition, with(self, line.argument(0)), cases);
+            cases = branch_on_condition(&condition, with(self, line.argument(0)), cases);
         }
         Some(cases)
     }
@@ -209,23 +225,23 @@ impl<'a> NginxTranslator<'a> {
             [code, rest @ ..] => (code.parse().unwrap_or(404), rest.first().map_or("", String::as_str)),
             [] => (404, ""),
         };
-        let mut outcome = match (code, scope.constant(text)) {
+        let mut outcome = match (code, scope.expand_variables(text)) {
             (301 | 302 | 303 | 307 | 308, _) => match scope.redirect_target(text) {
                 Some(to) => Outcome::redirect(&to, code),
                 None => return directive.fail_closed(REDIRECT_HINT),
             },
             (_, None) => return directive.fail_closed("`respond.body` has no variables"),
             (200..=599, Some(body)) if !body.is_empty() && !matches!(code, 204 | 205 | 304) => {
-                let mut headers = scope.all("add_header").into_iter();
+                let mut headers = scope.directives_named("add_header").into_iter();
                 let own = headers.find(|header| header.argument(0).eq_ignore_ascii_case("content-type"));
-                let usual = scope.text("default_type").unwrap_or("text/plain");
+                let usual = scope.directive_value("default_type").unwrap_or("text/plain");
                 let kind = own.map_or(usual, |header| header.argument(1));
                 Outcome::respond(code, Some(body), Some(kind.into()))
             }
             // nginx's status 444 closes the connection; respond with 404 instead.
             _ => Outcome::status(if (200..=599).contains(&code) && code != 444 { code } else { 404 }),
         };
-        outcome.policies.extend(self.response_headers(scope));
+        outcome.policies.extend(self.response_header_policy(scope));
         outcome
     }
 
@@ -234,7 +250,7 @@ impl<'a> NginxTranslator<'a> {
         directive: &'a Directive,
         scope: &Scope<'a>,
         then: &NextPhase<'a, '_>,
-    ) -> Cases {
+    ) -> CandidateRoutes {
         let (regex, target, flag) = (directive.argument(0), directive.argument(1), directive.argument(2));
         let is_url = ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
         if is_url || matches!(flag, "redirect" | "permanent") {
@@ -244,9 +260,9 @@ impl<'a> NginxTranslator<'a> {
                 if flag == "permanent" { 301 } else { 302 },
                 scope,
             );
-            return always(redirect.unwrap_or_else(|| directive.fail_closed(REDIRECT_HINT)));
+            return for_all_requests(redirect.unwrap_or_else(|| directive.fail_closed(REDIRECT_HINT)));
         }
-        match rewrite_regex(regex).zip(replacement(target)) {
+        match rewrite_regex(regex).zip(convert_rewrite_target(target)) {
             Some(rewrite) if flag == "break" && scope.outer > 1 && scope.rewrite.is_none() => {
                 then(self, &Scope { rewrite: Some(rewrite), ..scope.clone() })
             }
@@ -256,7 +272,7 @@ impl<'a> NginxTranslator<'a> {
 
     /// Evaluates the access and content phases of a location, for requests that no rewrite directive has
     /// answered.
-    fn evaluate_access_and_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> Cases {
+    fn evaluate_access_and_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> CandidateRoutes {
         for directive in scope.blocks.iter().copied().flatten() {
             if is_harmless(&directive.name) || is_ignorable(directive) {
             } else if list_contains(NOTE_ONLY_DIRECTIVES, &directive.name) {
@@ -265,13 +281,15 @@ impl<'a> NginxTranslator<'a> {
                 return fail_closed(directive.note(""));
             }
         }
-        if let Some(pass) = scope.in_location("proxy_pass") {
-            let with = |nginx: &mut Self, scope: &Scope<'a>| always(nginx.proxy_pass(location, scope, pass));
+        if let Some(pass) = scope.find_in_location("proxy_pass") {
+            let with = |nginx: &mut Self, scope: &Scope<'a>| {
+                for_all_requests(nginx.translate_proxy_pass(location, scope, pass))
+            };
             return self.branch_on_map(pass.argument(0), scope, &with).unwrap_or_else(|| with(self, scope));
         }
-        let policies = match self.access(scope) {
+        let policies = match self.access_policies(scope) {
             Ok(policies) => policies,
-            Err(outcome) => return always(*outcome),
+            Err(outcome) => return for_all_requests(*outcome),
         };
         // gogate serves no files, so `try_files … @name` always falls back to the named location. The access
         // rules of both locations apply. `try_files` is not inherited.
@@ -290,8 +308,8 @@ impl<'a> NginxTranslator<'a> {
     }
 }
 
-pub(super) fn path(location: &Directive) -> String {
-    values::path(location.arguments.last().map_or("", String::as_str))
+pub(super) fn location_path(location: &Directive) -> String {
+    values::percent_encode_path(location.arguments.last().map_or("", String::as_str))
 }
 
 /// Translates a `rewrite` that redirects. If the target uses capture groups, a `replace_path` policy builds
@@ -314,7 +332,7 @@ fn translate_redirecting_rewrite(
         signs.find(|at| !is_host(*at)).unwrap_or(target.len())
     });
     let origin = if end == 0 { String::new() } else { scope.redirect_target(&target[..end])? };
-    let (regex, with) = (Some(rewrite_regex(regex)?), Some(replacement(&target[end..])?));
+    let (regex, with) = (Some(rewrite_regex(regex)?), Some(convert_rewrite_target(&target[end..])?));
     let rewrite = PolicySpec { replace_path: Some(ReplacePathSpec { regex, with }), ..Default::default() };
     let policies = vec![Policy::new("rewrite", rewrite)];
     Some(Outcome { policies, ..Outcome::redirect(&format!("{origin}{{path}}{query}"), status) })

@@ -16,7 +16,7 @@ use super::{
     output::Translation,
     routes::{self, Listener, listener_at},
     syntax::{Directive, parse},
-    values::{self, hosts, list_contains, networks, size},
+    values::{self, convert_size, hosts_from_regex, list_contains, normalize_networks},
 };
 use gogate_config::spec::{LimitsSpec, Size};
 
@@ -40,12 +40,13 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             _ => http.push(directive),
         }
     }
-    let body_bytes = size(Scope::new(&[&http]).text("client_max_body_size").unwrap_or("1m"));
+    let body_bytes =
+        convert_size(Scope::new(&[&http]).directive_value("client_max_body_size").unwrap_or("1m"));
     let limit = body_bytes.clone().map(|text| text.parse().map_or(Size::Text(text), Size::Bytes));
     let mut nginx = NginxTranslator { output: Translation::default(), http: &http, body_bytes, steps: 0 };
     nginx.output.document.limits =
         limit.map(|limit| LimitsSpec { body_bytes: Some(limit), ..Default::default() });
-    nginx.trusted_proxies();
+    nginx.translate_trusted_proxies();
     nginx.add_servers();
     let hint = "use a listener with `protocol: tcp`";
     streams.iter().for_each(|stream| nginx.output.add_note(stream.note(hint)));
@@ -54,20 +55,20 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
 
 impl<'a> NginxTranslator<'a> {
     /// Finds an `upstream` or `map` block by its name, which is the block's last argument.
-    fn find(&self, kind: &str, name: &str) -> Option<&'a Directive> {
+    fn find_named_block(&self, kind: &str, name: &str) -> Option<&'a Directive> {
         self.http.iter().find(|one| one.name == kind && one.arguments.last().is_some_and(|own| own == name))
     }
 
     /// Translates `set_real_ip_from`. Only the `http` level is supported, because gogate has one list of
     /// trusted proxies for all servers.
-    fn trusted_proxies(&mut self) {
+    fn translate_trusted_proxies(&mut self) {
         let scope = Scope::new(&[self.http]);
-        let all = scope.all("set_real_ip_from");
-        let mut others = self.http.iter().flat_map(|server| server.all("set_real_ip_from"));
+        let all = scope.directives_named("set_real_ip_from");
+        let mut others = self.http.iter().flat_map(|server| server.children_named("set_real_ip_from"));
         let Some(first) = others.next().or(all.first().copied()) else { return };
-        let header = scope.text("real_ip_header").unwrap_or_default().to_ascii_lowercase();
+        let header = scope.directive_value("real_ip_header").unwrap_or_default().to_ascii_lowercase();
         let is_known = ["x-forwarded-for", "cf-connecting-ip", "proxy_protocol"].contains(&header.as_str());
-        let networks = networks(&all.iter().map(|from| from.argument(0)).collect::<Vec<_>>());
+        let networks = normalize_networks(&all.iter().map(|from| from.argument(0)).collect::<Vec<_>>());
         let networks = networks.filter(|_| is_known && all.iter().any(|from| std::ptr::eq(*from, first)));
         self.output.set_trusted_proxies(
             networks,
@@ -79,10 +80,12 @@ impl<'a> NginxTranslator<'a> {
         let mut listeners = Vec::new();
         for server in self.http.iter().filter(|directive| directive.name == "server") {
             let usual = Directive { name: String::new(), arguments: vec!["80".to_owned()], ..server.clone() };
-            let mut listens: Vec<_> = server.all("listen").filter(|listen| !listen.has("quic")).collect();
+            let mut listens: Vec<_> =
+                server.children_named("listen").filter(|listen| !listen.has_argument("quic")).collect();
             listens.extend(listens.is_empty().then_some(&usual));
             for listen in listens {
-                match values::listen(listen.argument(0)).filter(|_| !listen.has("udp")) {
+                match values::parse_listen_address(listen.argument(0)).filter(|_| !listen.has_argument("udp"))
+                {
                     Some(at) => self.add_server(server, listen, at.port(), listener_at(&mut listeners, at)),
                     None => self.output.add_note(listen.note("gogate listens at IP:PORT, by TCP")),
                 }
@@ -93,12 +96,14 @@ impl<'a> NginxTranslator<'a> {
 
     /// Adds a server to a listener, under each server name and as a candidate for the default server.
     fn add_server(&mut self, server: &'a Directive, listen: &Directive, port: u16, listener: &mut Listener) {
-        listener.proxy_protocol = listen.has("proxy_protocol").then_some(true).or(listener.proxy_protocol);
+        listener.proxy_protocol =
+            listen.has_argument("proxy_protocol").then_some(true).or(listener.proxy_protocol);
         let mut scope = Scope { outer: 1, ..Scope::new(&[self.http, server.children()]) };
-        let names: Vec<&String> = server.all("server_name").flat_map(|names| &names.arguments).collect();
-        let is_tls = listen.has("ssl");
+        let names: Vec<&String> =
+            server.children_named("server_name").flat_map(|names| &names.arguments).collect();
+        let is_tls = listen.has_argument("ssl");
         listener.is_tls |= is_tls;
-        let file = |name: &str| scope.text(name).filter(|file| is_tls && !file.contains('$'));
+        let file = |name: &str| scope.directive_value(name).filter(|file| is_tls && !file.contains('$'));
         // Add the server's certificate to the listener. A server may have none, and then uses that of another
         // server on the same listener.
         if let Some(files) = file("ssl_certificate").zip(file("ssl_certificate_key")) {
@@ -111,8 +116,10 @@ impl<'a> NginxTranslator<'a> {
         // Expand the nginx variables for TLS early data and cache status to empty strings, because gogate has
         // neither feature.
         let empty = [("ssl_early_data", ""), ("upstream_cache_status", "")];
-        known.into_iter().chain(empty).for_each(|(name, value)| scope.set(name, value));
-        let verify = scope.last("ssl_verify_client").filter(|verify| is_tls && verify.argument(0) != "off");
+        known.into_iter().chain(empty).for_each(|(name, value)| scope.set_variable(name, value));
+        let verify = scope
+            .last_directive_named("ssl_verify_client")
+            .filter(|verify| is_tls && verify.argument(0) != "off");
         let script = self
             .http
             .iter()
@@ -121,19 +128,21 @@ impl<'a> NginxTranslator<'a> {
         let cases = match (verify, script) {
             (Some(verify), _) => fail_closed(verify.note("write `tls.client_auth` in the listener")),
             (None, Some(script)) => fail_closed(script.note("")),
-            (None, None) => self.server(server, &scope),
+            (None, None) => self.translate_server(server, &scope),
         };
         // nginx tries the exact name, then the longest wildcard, then regular expressions, then the default
         // server.
-        let is_default = listen.has("default_server") || listen.has("default");
+        let is_default = listen.has_argument("default_server") || listen.has_argument("default");
         listener.sites.push(((0, usize::from(is_default)), Condition::constant(true), cases.clone()));
         let unknown = || Condition::Unknown(server.note("gogate matches names, and *.example.com"));
         for name in names.into_iter().filter(|name| *name != "_") {
             let plain = name.strip_prefix('.').unwrap_or(name);
             let (rank, host) = match name.strip_prefix('~') {
-                Some(regex) => {
-                    (1, hosts(regex).map_or_else(unknown, |names| Condition::any(&names, Condition::host)))
-                }
+                Some(regex) => (
+                    1,
+                    hosts_from_regex(regex)
+                        .map_or_else(unknown, |names| Condition::matches_any_value(&names, Condition::host)),
+                ),
                 None if name.ends_with(".*") => (2, unknown()),
                 None => (if name.starts_with('*') { name.len() } else { usize::MAX }, Condition::host(plain)),
             };

@@ -1,6 +1,6 @@
 //! Resolves inherited nginx directives and the values of variables within a block.
 
-use crate::{syntax::Directive, values::substitute};
+use crate::{syntax::Directive, values::substitute_variables};
 
 const VARIABLE_BYTES_MAX: usize = 10_000;
 
@@ -29,26 +29,26 @@ impl<'a> Scope<'a> {
 
     /// Returns the directives called `name` from the innermost block that has any, which is nginx's
     /// inheritance rule.
-    pub(super) fn all(&self, name: &str) -> Vec<&'a Directive> {
+    pub(super) fn directives_named(&self, name: &str) -> Vec<&'a Directive> {
         let own = |block: &&'a [Directive]| block.iter().filter(|one| one.name == name).collect::<Vec<_>>();
         self.blocks.iter().rev().map(own).find(|found| !found.is_empty()).unwrap_or_default()
     }
 
-    pub(super) fn last(&self, name: &str) -> Option<&'a Directive> {
-        self.all(name).pop()
+    pub(super) fn last_directive_named(&self, name: &str) -> Option<&'a Directive> {
+        self.directives_named(name).pop()
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<&'a str> {
-        self.last(name).map(|directive| directive.argument(0))
+    pub(super) fn directive_value(&self, name: &str) -> Option<&'a str> {
+        self.last_directive_named(name).map(|directive| directive.argument(0))
     }
 
     /// Finds a directive in the current location or its `if` blocks, without inheritance.
-    pub(super) fn in_location(&self, name: &str) -> Option<&'a Directive> {
-        Self::new(self.blocks.get(self.outer..).unwrap_or_default()).last(name)
+    pub(super) fn find_in_location(&self, name: &str) -> Option<&'a Directive> {
+        Self::new(self.blocks.get(self.outer..).unwrap_or_default()).last_directive_named(name)
     }
 
-    pub(super) fn set(&mut self, name: &str, text: &str) {
-        let value = self.constant(text).filter(|value| value.len() < VARIABLE_BYTES_MAX);
+    pub(super) fn set_variable(&mut self, name: &str, text: &str) {
+        let value = self.expand_variables(text).filter(|value| value.len() < VARIABLE_BYTES_MAX);
         self.variables.push((name.trim_start_matches('$').to_owned(), value));
     }
 
@@ -57,8 +57,8 @@ impl<'a> Scope<'a> {
     }
 
     /// Expands the variables in `text`. Returns `None` if a value is not known at import time.
-    pub(super) fn constant(&self, text: &str) -> Option<String> {
-        substitute(text, &mut |name| self.variable_value(name))
+    pub(super) fn expand_variables(&self, text: &str) -> Option<String> {
+        substitute_variables(text, &mut |name| self.variable_value(name))
     }
 
     /// Converts a redirect target, replacing nginx variables with gogate's placeholders.
@@ -66,7 +66,7 @@ impl<'a> Scope<'a> {
         if text.replace("${", "").contains('{') {
             return None;
         }
-        let to = substitute(text, &mut |name| match name {
+        let to = substitute_variables(text, &mut |name| match name {
             "host" | "http_host" => Some("{host}".to_owned()),
             "request_uri" => Some("{uri}".to_owned()),
             "uri" | "document_uri" => Some("{path}".to_owned()),

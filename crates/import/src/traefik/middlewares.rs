@@ -4,14 +4,17 @@
 use super::{TraefikTranslator, qualified_name, redirect, redirect_to_scheme, rule, tree::Tree};
 use crate::{
     cases::{
-        Cases, Condition, FieldKind, Match, Outcome, always, choose, fail_closed, is_wildcard, prepend_policy,
+        CandidateRoutes, Condition, FieldKind, Match, Outcome, branch_on_condition, fail_closed,
+        for_all_requests, is_wildcard, prepend_policy,
     },
-    changes::{PathRewrite, replace_path, rewrite_cases},
+    changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
     output::{Note, Translation, insert_new},
     paths::Path,
-    policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit, compression, rate_limit},
-    services::forward_auth,
-    values::{duration, escaped, networks, substitute, whole_path_regex},
+    policies::{
+        HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy, rate_limit_policy,
+    },
+    services::forward_auth_policy,
+    values::{convert_duration, escape_regex, normalize_networks, substitute_variables, whole_path_regex},
 };
 use gogate_config::{
     path_regex::is_grouped,
@@ -19,7 +22,7 @@ use gogate_config::{
 };
 
 /// The maximum number of middlewares per router, after chains are expanded.
-pub(super) const CHAIN_MAX: usize = 64;
+pub(super) const MIDDLEWARES_PER_ROUTER_MAX: usize = 64;
 
 /// The properties of a router that its redirect middlewares depend on.
 #[derive(Clone, Copy)]
@@ -29,17 +32,17 @@ pub(super) struct RouterContext<'a> {
 }
 
 impl TraefikTranslator<'_> {
-    pub(super) fn middlewares(
+    pub(super) fn apply_middlewares(
         &mut self,
         names: &[String],
         (router, is_tls): (&Tree, bool),
-        service: Cases,
-    ) -> Cases {
+        service: CandidateRoutes,
+    ) -> CandidateRoutes {
         let mut waiting: Vec<String> = names.iter().rev().cloned().collect();
         let mut found: Vec<(String, &str, &Tree)> = Vec::new();
         while let Some(full) = waiting.pop() {
-            let fields = self.find("http.middlewares", &full).map_or(&[][..], |tree| &tree.fields);
-            if fields.is_empty() || found.len() > CHAIN_MAX {
+            let fields = self.find_in_section("http.middlewares", &full).map_or(&[][..], |tree| &tree.fields);
+            if fields.is_empty() || found.len() > MIDDLEWARES_PER_ROUTER_MAX {
                 let hint = "it is in another file, or empty";
                 return fail_closed(Note::new(&router.position, &format!("middleware {full}"), hint));
             }
@@ -55,19 +58,19 @@ impl TraefikTranslator<'_> {
         }
         let router = RouterContext { rule: router.text_at("rule").unwrap_or_default(), is_tls };
         found.iter().rev().fold(service, |cases, (name, kind, options)| {
-            apply(&mut self.output, (name, kind, options), router, cases)
+            apply_middleware(&mut self.output, (name, kind, options), router, cases)
         })
     }
 }
 
 /// Applies a Traefik middleware to the candidate routes in `cases`, ahead of their existing policies. If the
 /// middleware is unsupported, all their requests get a 503.
-pub(super) fn apply(
+pub(super) fn apply_middleware(
     output: &mut Translation,
     (name, kind, options): (&str, &str, &Tree),
     router: RouterContext<'_>,
-    mut cases: Cases,
-) -> Cases {
+    mut cases: CandidateRoutes,
+) -> CandidateRoutes {
     let note = |hint: &str| Note::new(&options.position, &format!("middleware {name} ({kind})"), hint);
     let text = |key: &str| options.text_at(key).unwrap_or_default();
     let kind = kind.to_ascii_lowercase();
@@ -75,18 +78,18 @@ pub(super) fn apply(
         "stripprefix" => match options.items_at("prefixes").as_slice() {
             [only] => Some(PathRewrite::StripPrefix(only.trim_end_matches('/').into())),
             all => {
-                let all: Vec<_> = all.iter().map(|text| escaped(text.trim_end_matches('/'))).collect();
+                let all: Vec<_> = all.iter().map(|text| escape_regex(text.trim_end_matches('/'))).collect();
                 Some(replace_path(&format!("^(?:{})(/|$)", all.join("|")), "/"))
             }
         },
-        "stripprefixregex" => strip_by_regex(&options.items_at("regex")),
+        "stripprefixregex" => translate_strip_prefix_regex(&options.items_at("regex")),
         "addprefix" => Some(PathRewrite::AddPrefix(text("prefix").trim_end_matches('/').into())),
         "replacepath" => Some(replace_path("^.*$", text("path"))),
         "replacepathregex" => Some(replace_path(text("regex"), text("replacement"))),
         _ => None,
     };
     if let Some(change) = change {
-        return rewrite_cases(cases, &change, &note("a route changes a path once"));
+        return prepend_rewrite_to_routes(cases, &change, &note("a route changes a path once"));
     }
     let is_permanent = options.is_true("permanent");
     let policy = match kind.as_str() {
@@ -94,28 +97,33 @@ pub(super) fn apply(
         "redirectscheme" if (text("scheme") != "http") == router.is_tls => return cases,
         "redirectscheme" => return redirect_to_scheme(options, text("port"), is_permanent),
         "chain" => return cases,
-        "redirectregex" => return redirect_regex(options, router, &note("use `redirect`"), cases),
+        "redirectregex" => return translate_redirect_regex(options, router, &note("use `redirect`"), cases),
         "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
             output.add_note(note(""));
             return cases;
         }
         "headers" if options.get("allowedHosts").is_none() => {
-            cases = choose(&cors_preflight_condition(options), always(Outcome::status(200)), cases);
+            cases = branch_on_condition(
+                &cors_preflight_condition(options),
+                for_all_requests(Outcome::status(200)),
+                cases,
+            );
             Some(headers_policy(options))
         }
-        "basicauth" => Some(basic_auth(options)),
+        "basicauth" => Some(basic_auth_policy(options)),
         "forwardauth" if options.get("authResponseHeadersRegex").is_none() => {
-            forward_auth(output, text("address"), forward_auth_headers(options))
+            forward_auth_policy(output, text("address"), forward_auth_headers(options))
         }
-        "ratelimit" => declare_budget(&mut output.document.budgets, name, options).map(rate_limit),
+        "ratelimit" => declare_rate_limit(&mut output.document.budgets, name, options).map(rate_limit_policy),
         "ipwhitelist" | "ipallowlist" if options.get("ipStrategy").is_none() => {
-            let ranges = networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
+            let ranges =
+                normalize_networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
             ranges.map(|ranges| PolicySpec { ip_allow: Some(ranges), ..Default::default() })
         }
-        "compress" => Some(compression()),
+        "compress" => Some(compression_policy()),
         "buffering" => {
             let limit = options.number_at("maxRequestBodyBytes");
-            Some(limit.map(Size::Bytes).map(body_limit).unwrap_or_default())
+            Some(limit.map(Size::Bytes).map(body_limit_policy).unwrap_or_default())
         }
         _ => None,
     };
@@ -128,12 +136,12 @@ pub(super) fn apply(
 
 /// Declares the rate limit of a `rateLimit` middleware and returns its name. All routers share that limit,
 /// whereas Traefik counts per router.
-fn declare_budget(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree) -> Option<String> {
+fn declare_rate_limit(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree) -> Option<String> {
     let rate = options.number_at("average").filter(|average| *average > 0)?;
     let header = options.text_at("sourceCriterion.requestHeaderName");
     let usual = if options.is_true("sourceCriterion.requestHost") { "global" } else { "client_ip" };
     let key = header.map_or(usual.to_owned(), |name| format!("header:{name}"));
-    let per = options.text_at("period").and_then(duration).unwrap_or_else(|| "1s".to_owned());
+    let per = options.text_at("period").and_then(convert_duration).unwrap_or_else(|| "1s".to_owned());
     let burst = Some(options.number_at("burst").unwrap_or(1).max(1));
     let budget = BudgetSpec { rate: Some(rate), per: Some(per), burst, key: Some(key), ..Default::default() };
     Some(if budgets.get(name) == Some(&budget) { name.to_owned() } else { insert_new(budgets, name, budget) })
@@ -149,13 +157,13 @@ pub(super) fn forward_auth_headers(options: &Tree) -> ForwardAuthSpec {
 
 /// Translates `stripPrefixRegex`. Returns `None` if an expression does not start with a slash or has
 /// top-level alternatives.
-fn strip_by_regex(all: &[String]) -> Option<PathRewrite> {
+fn translate_strip_prefix_regex(all: &[String]) -> Option<PathRewrite> {
     let all =
         all.iter().map(|one| one.trim_start_matches('^').strip_prefix('/').filter(|rest| is_grouped(rest)));
     match all.collect::<Option<Vec<_>>>()?.as_slice() {
         [] => None,
         // A literal prefix uses `strip_prefix`, which also sets `X-Forwarded-Prefix`.
-        [only] if escaped(only) == *only && !only.ends_with('/') => {
+        [only] if escape_regex(only) == *only && !only.ends_with('/') => {
             Some(PathRewrite::StripPrefix(format!("/{only}")))
         }
         all => {
@@ -169,7 +177,12 @@ fn strip_by_regex(all: &[String]) -> Option<PathRewrite> {
 
 /// Translates `redirectRegex`. Its expression matches the whole URL, so it is reduced to a path condition for
 /// each host of the router.
-fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases: Cases) -> Cases {
+fn translate_redirect_regex(
+    options: &Tree,
+    router: RouterContext<'_>,
+    note: &Note,
+    cases: CandidateRoutes,
+) -> CandidateRoutes {
     /// A sample path, used to test whether the replacement preserves the path.
     const SAMPLE_PATH: &str = "/the-rest";
     let [text, with] = ["regex", "replacement"].map(|key| options.text_at(key).unwrap_or_default());
@@ -180,7 +193,7 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
         // path, because a route cannot combine two path conditions.
         let own = path.strip_prefix(".*").filter(|own| router.rule.contains(&format!("`{own}`")));
         let path = own.map_or_else(|| Path::Regex(path.clone()), |own| Path::Exact(own.to_owned()));
-        return choose(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
+        return branch_on_condition(&Condition::path(path), redirect("{path}/?{query}", is_permanent), cases);
     }
     let (before, path) = text.split_at(path_start(text));
     let build = |text: &str| regex::RegexBuilder::new(text).size_limit(1 << 18).build().ok();
@@ -222,12 +235,12 @@ fn redirect_regex(options: &Tree, router: RouterContext<'_>, note: &Note, cases:
                 }
                 number => (number == origin.captures_len() && is_one_group).then(|| "{uri}".to_owned()),
             };
-            let to = regex.as_ref().and_then(|_| substitute(with, &mut group));
+            let to = regex.as_ref().and_then(|_| substitute_variables(with, &mut group));
             when.path = regex.map_or(Path::Any, Path::Regex);
             to
         };
         let then = to.map_or_else(|| fail_closed(note.clone()), |to| redirect(&to, is_permanent));
-        choose(&Condition::Is(when), then, cases)
+        branch_on_condition(&Condition::Is(when), then, cases)
     })
 }
 
@@ -258,7 +271,7 @@ fn path_start(text: &str) -> usize {
 fn cors_preflight_condition(options: &Tree) -> Condition {
     let has_cors = options.fields.iter().any(|(key, _)| key.to_lowercase().starts_with("accesscontrol"));
     let applies = Condition::constant(has_cors && options.get("accessControlAllowOriginList").is_none());
-    let header = Condition::field(FieldKind::Header, "Access-Control-Request-Method", "*");
+    let header = Condition::header_or_query(FieldKind::Header, "Access-Control-Request-Method", "*");
     Condition::All(vec![applies, Condition::methods(["OPTIONS"]), header])
 }
 
@@ -310,7 +323,7 @@ fn headers_policy(options: &Tree) -> PolicySpec {
     PolicySpec { cors, request_headers, response_headers, ..Default::default() }
 }
 
-fn basic_auth(options: &Tree) -> PolicySpec {
+fn basic_auth_policy(options: &Tree) -> PolicySpec {
     let mut auth = basic_auth_for_realm(options.text_at("realm").unwrap_or("traefik"));
     let file = options.text_at("usersFile");
     let users = options.items_at("users");

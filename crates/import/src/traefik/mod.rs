@@ -16,12 +16,14 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use self::tree::Tree;
 use super::{
     Reader, Source,
-    cases::{Action, Cases, Condition, Outcome, always, choose, fail_closed},
+    cases::{
+        Action, CandidateRoutes, Condition, Outcome, branch_on_condition, fail_closed, for_all_requests,
+    },
     output::{Note, Translation},
     policies::HeaderChanges,
     routes::{self, Listener},
-    services::{service_for_urls, sticky, untimed_service},
-    values::{list_contains, listen, networks, url},
+    services::{service_for_urls, service_with_max_timeout, sticky_cookie_spec},
+    values::{list_contains, normalize_networks, parse_listen_address, split_url},
 };
 use gogate_config::spec::{ServiceSpec, Shorthand};
 
@@ -60,7 +62,7 @@ fn translate(root: &mut Tree) -> Translation {
         guess_entry_points(root, &mut output);
     }
     let mut traefik = TraefikTranslator { output, root };
-    traefik.trusted_proxies();
+    traefik.translate_trusted_proxies();
     let points = root.fields_at("entryPoints").iter();
     let listeners = points.filter_map(|(name, point)| traefik.translate_entry_point(name, point)).collect();
     let mut output = traefik.output;
@@ -102,14 +104,14 @@ fn guess_entry_points(root: &mut Tree, output: &mut Translation) {
 
 /// Redirects GET with 301 or 302, and other methods with 308 or 307, so that clients do not turn a POST into
 /// a GET.
-fn redirect(to: &str, is_permanent: bool) -> Cases {
+fn redirect(to: &str, is_permanent: bool) -> CandidateRoutes {
     let statuses = if is_permanent { [301, 308] } else { [302, 307] };
-    let [get, others] = statuses.map(|status| always(Outcome::redirect(to, status)));
-    choose(&Condition::methods(["GET"]), get, others)
+    let [get, others] = statuses.map(|status| for_all_requests(Outcome::redirect(to, status)));
+    branch_on_condition(&Condition::methods(["GET"]), get, others)
 }
 
 /// Redirects to the same URL with another scheme, and with the port at the end of `address`.
-fn redirect_to_scheme(options: &Tree, address: &str, is_permanent: bool) -> Cases {
+fn redirect_to_scheme(options: &Tree, address: &str, is_permanent: bool) -> CandidateRoutes {
     let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
     let port = port.filter(|port| ![80, 443].contains(port)).map(|port| format!(":{port}"));
     let scheme = options.text_at("scheme").unwrap_or("https");
@@ -124,17 +126,18 @@ fn qualified_name(name: &str, user: &str) -> String {
 }
 
 impl<'a> TraefikTranslator<'a> {
-    fn find(&self, section: &str, name: &str) -> Option<&'a Tree> {
+    fn find_in_section(&self, section: &str, name: &str) -> Option<&'a Tree> {
         self.root.get(section)?.child(name.trim_end_matches("@file"))
     }
 
     /// Merges the trusted IPs of all entry points into one list. If the lists differ, IP filters fail closed,
     /// because a client could spoof its address.
-    fn trusted_proxies(&mut self) {
+    fn translate_trusted_proxies(&mut self) {
         let keys = ["proxyProtocol.trustedIPs", "forwardedHeaders.trustedIPs"];
         let ranges = |point: &Tree| keys.iter().flat_map(|key| point.items_at(key)).collect::<Vec<_>>();
         let points = self.root.fields_at("entryPoints").iter();
-        let lists: Vec<Option<Vec<String>>> = points.map(|(_, point)| networks(&ranges(point))).collect();
+        let lists: Vec<Option<Vec<String>>> =
+            points.map(|(_, point)| normalize_networks(&ranges(point))).collect();
         let note = Note::new(&self.root.position, "trustedIPs", "gogate has one list for all listeners");
         let differ = lists.iter().any(|list| list.is_none() || *list != lists[0]);
         self.output.client_ip_note = differ.then_some(note);
@@ -145,7 +148,7 @@ impl<'a> TraefikTranslator<'a> {
     /// Translates an entry point with its routers. Returns `None` if the entry point serves no HTTP.
     fn translate_entry_point(&mut self, name: &str, point: &Tree) -> Option<(SocketAddr, Listener)> {
         let address = point.text_at("address").filter(|address| !address.ends_with("/udp"))?;
-        let Some(address) = listen(address.trim_end_matches("/tcp")) else {
+        let Some(address) = parse_listen_address(address.trim_end_matches("/tcp")) else {
             self.output.add_note(Note::new(&point.position, address, "gogate listens at IP:PORT"));
             return None;
         };
@@ -160,11 +163,11 @@ impl<'a> TraefikTranslator<'a> {
             let own = router.text_at("priority").and_then(|text| text.parse().ok()).filter(|own| *own > 0);
             let priority = own.unwrap_or_else(|| router.text_at("rule").map_or(0, str::len));
             let cases = self.translate_router(name, router, is_tls, point);
-            listener.sites.push(((priority, 0), rule::condition(router), cases));
+            listener.sites.push(((priority, 0), rule::router_condition(router), cases));
         }
         if let Some(redirection) = point.get("http.redirections.entryPoint") {
             let to = redirection.text_at("to").unwrap_or("websecure");
-            let target = self.find("entryPoints", to).and_then(|point| point.text_at("address"));
+            let target = self.find_in_section("entryPoints", to).and_then(|point| point.text_at("address"));
             let cases =
                 redirect_to_scheme(redirection, target.unwrap_or(to), !redirection.is_false("permanent"));
             listener.sites.push(((usize::MAX, 0), Condition::constant(true), cases));
@@ -172,16 +175,26 @@ impl<'a> TraefikTranslator<'a> {
         (listener.name, listener.is_tls) = (Some(name.to_owned()), is_tls);
         listener.proxy_protocol = point.get("proxyProtocol").map(|_| true);
         if is_tls && !listener.sites.is_empty() {
-            self.certificates(&mut listener, point, &routers.map(|(_, router)| router).collect::<Vec<_>>());
+            self.add_certificates(
+                &mut listener,
+                point,
+                &routers.map(|(_, router)| router).collect::<Vec<_>>(),
+            );
         }
         (!listener.sites.is_empty()).then_some((address, listener))
     }
 
-    fn translate_router(&mut self, name: &str, router: &'a Tree, is_tls: bool, point: &Tree) -> Cases {
+    fn translate_router(
+        &mut self,
+        name: &str,
+        router: &'a Tree,
+        is_tls: bool,
+        point: &Tree,
+    ) -> CandidateRoutes {
         // A router's TLS settings replace those of its entry point.
         let own = if has_tls(router) { (router, "tls.options") } else { (point, "http.tls.options") };
         let own = own.0.text_at(own.1).filter(|own| *own != "default");
-        let options = self.find("tls.options", own.unwrap_or("default")).filter(|_| is_tls);
+        let options = self.find_in_section("tls.options", own.unwrap_or("default")).filter(|_| is_tls);
         if let Some(auth) = options.and_then(|options| options.get("clientAuth")) {
             return fail_closed(Note::new(
                 &auth.position,
@@ -199,32 +212,32 @@ impl<'a> TraefikTranslator<'a> {
         let names: Vec<String> = names.iter().map(|one| qualified_name(one, name)).collect();
         let service = router.text_at("service").unwrap_or_default();
         if service == "noop@internal" {
-            return self.router_cases(name, &names, (router, is_tls), Outcome::status(418));
+            return self.build_router_routes(name, &names, (router, is_tls), Outcome::status(418));
         } else if service.ends_with("@internal") {
             self.output.advice.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
-            return always(Outcome::status(404));
+            return for_all_requests(Outcome::status(404));
         } else if service == "@none" {
             let hint = "its container has several services: Traefik responds with 404, too";
             self.output.add_note(Note::new(&router.position, &format!("router {name}"), hint));
-            return always(Outcome::status(404));
+            return for_all_requests(Outcome::status(404));
         }
         let hint = "it is in another file, or not http://HOST:PORT";
         let note = Note::new(&router.position, &format!("service {service} of router {name}"), hint);
         let outcome = self
             .declare_service(&qualified_name(service, name))
             .unwrap_or_else(|| Outcome::fail_closed(note));
-        self.router_cases(name, &names, (router, is_tls), outcome)
+        self.build_router_routes(name, &names, (router, is_tls), outcome)
     }
 
     /// Applies a router's middlewares to `outcome`, and names all resulting routes after the router.
-    fn router_cases(
+    fn build_router_routes(
         &mut self,
         name: &str,
         middlewares: &[String],
         user: (&Tree, bool),
         outcome: Outcome,
-    ) -> Cases {
-        let mut cases = self.middlewares(middlewares, user, always(outcome));
+    ) -> CandidateRoutes {
+        let mut cases = self.apply_middlewares(middlewares, user, for_all_requests(outcome));
         cases.iter_mut().for_each(|case| case.then.name = Some(name.replace("@docker", "")));
         cases
     }
@@ -232,23 +245,24 @@ impl<'a> TraefikTranslator<'a> {
     /// Declares a service and returns the outcome that forwards to it, or `None` if the service is missing or
     /// unsupported.
     fn declare_service(&mut self, name: &str) -> Option<Outcome> {
-        let balancer = self.find("http.services", name)?.get("loadBalancer")?;
+        let balancer = self.find_in_section("http.services", name)?.get("loadBalancer")?;
         let urls = balancer.list_at("servers").iter().map(|server| server.text_at("url"));
         let urls = urls.collect::<Option<Vec<_>>>()?;
         let own = balancer.text_at("serversTransport");
-        let own = own.and_then(|name| self.find("http.serversTransports", name));
+        let own = own.and_then(|name| self.find_in_section("http.serversTransports", name));
         let transport = own.or(self.root.get("serversTransport"));
         let trusts_all = transport.is_some_and(|transport| transport.is_true("insecureSkipVerify"));
         let is_https = urls.first().is_some_and(|text| text.starts_with("https:"));
         let cookie =
             balancer.get("sticky.cookie").map(|cookie| cookie.text_at("name").unwrap_or(STICKY_COOKIE));
-        let mut service = ServiceSpec { sticky: cookie.map(sticky), ..untimed_service() };
+        let mut service =
+            ServiceSpec { sticky: cookie.map(sticky_cookie_spec), ..service_with_max_timeout() };
         if trusts_all && is_https {
             service.tls.get_or_insert_default().verify = Some(false);
         }
         let mut edit = HeaderChanges::default();
         if balancer.is_false("passHostHeader") {
-            edit.set("Host", url(urls.first()?).1);
+            edit.set("Host", split_url(urls.first()?).1);
         }
         let name =
             service_for_urls(&mut self.output, name.split('@').next().unwrap_or(name), &urls, service)?;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use super::{
     STICKY_COOKIE,
-    middlewares::{self, CHAIN_MAX, RouterContext, forward_auth_headers},
+    middlewares::{self, MIDDLEWARES_PER_ROUTER_MAX, RouterContext, forward_auth_headers},
     rule,
     tree::Tree,
 };
 use crate::{
-    cases::{Action, Cases, Outcome, always, fail_closed, prepend_policy},
+    cases::{Action, CandidateRoutes, Outcome, fail_closed, for_all_requests, prepend_policy},
     output::{Note, Translation},
     policies::Policy,
-    routes::{Sites, add_routes},
-    services::{sticky, untimed_service, with_scheme},
+    routes::{VirtualHosts, add_routes},
+    services::{service_with_max_timeout, sticky_cookie_spec, with_scheme},
 };
 use gogate_config::spec::{PolicySpec, ServiceSpec};
 
@@ -78,17 +78,17 @@ pub struct Middleware {
 #[must_use]
 pub fn translate_routers(routers: &[Router]) -> Translation {
     let mut output = Translation::default();
-    let mut listeners: BTreeMap<String, Sites> = BTreeMap::new();
+    let mut listeners: BTreeMap<String, VirtualHosts> = BTreeMap::new();
     for (index, router) in routers.iter().enumerate() {
         let rule = router.rule.trim();
         for (listener, is_tls) in &router.listeners {
             let context = RouterContext { rule, is_tls: *is_tls };
             let mut cases = match &router.target {
                 Target::Forward(service, steps) => {
-                    forward(&mut output, service, steps, context).unwrap_or_else(fail_closed)
+                    build_forwarding_routes(&mut output, service, steps, context).unwrap_or_else(fail_closed)
                 }
-                Target::NotFound => always(Outcome::status(404)),
-                Target::Unavailable => always(Outcome::status(503)),
+                Target::NotFound => for_all_requests(Outcome::status(404)),
+                Target::Unavailable => for_all_requests(Outcome::status(503)),
             };
             // Record which router produced each route. Skip routers that respond with 404, so that their
             // routes equal gogate's default response and can usually be omitted.
@@ -103,22 +103,33 @@ pub fn translate_routers(routers: &[Router]) -> Translation {
     output
 }
 
-fn forward(
+fn build_forwarding_routes(
     output: &mut Translation,
     service: &Service,
     steps: &[Step],
     router: RouterContext<'_>,
-) -> Result<Cases, Note> {
-    if steps.len() > CHAIN_MAX {
-        return Err(Note::new("", "middlewares", &format!("a router may have at most {CHAIN_MAX}")));
+) -> Result<CandidateRoutes, Note> {
+    if steps.len() > MIDDLEWARES_PER_ROUTER_MAX {
+        return Err(Note::new(
+            "",
+            "middlewares",
+            &format!("a router may have at most {MIDDLEWARES_PER_ROUTER_MAX}"),
+        ));
     }
-    output.document.services.entry(service.name.clone()).or_insert(service.to_spec(untimed_service())?);
-    let mut cases = always(Outcome::new(Action::Service(service.name.clone())));
+    output
+        .document
+        .services
+        .entry(service.name.clone())
+        .or_insert(service.to_spec(service_with_max_timeout())?);
+    let mut cases = for_all_requests(Outcome::new(Action::Service(service.name.clone())));
     for step in steps.iter().rev() {
         cases = match step {
-            Step::Middleware(Middleware { name, kind, options }) => {
-                middlewares::apply(output, (name, kind, &Tree::from_options(options)), router, cases)
-            }
+            Step::Middleware(Middleware { name, kind, options }) => middlewares::apply_middleware(
+                output,
+                (name, kind, &Tree::from_options(options)),
+                router,
+                cases,
+            ),
             Step::ForwardAuth(Middleware { name, options, .. }, service, path) => {
                 output
                     .document
@@ -139,7 +150,7 @@ impl Service {
     fn to_spec(&self, defaults: ServiceSpec) -> Result<ServiceSpec, Note> {
         let cookie =
             self.sticky_cookie.as_deref().map(|name| if name.is_empty() { STICKY_COOKIE } else { name });
-        with_scheme(ServiceSpec { sticky: cookie.map(sticky), ..defaults }, &self.scheme)
+        with_scheme(ServiceSpec { sticky: cookie.map(sticky_cookie_spec), ..defaults }, &self.scheme)
             .ok_or_else(|| Note::new("", &format!("service {}", self.name), "invalid scheme or cookie name"))
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     cases::{Condition, FieldKind},
     output::Note,
     paths::Path,
-    values::{self, hosts, networks, whole_path_regex},
+    values::{self, hosts_from_regex, normalize_networks, whole_path_regex},
 };
 
 const DEPTH_MAX: usize = 32;
@@ -16,7 +16,7 @@ struct RuleParser<'a> {
     note: &'a Note,
 }
 
-pub(super) fn condition(router: &Tree) -> Condition {
+pub(super) fn router_condition(router: &Tree) -> Condition {
     let rule = router.get("rule");
     parse(rule.map_or("", |rule| &rule.text), &rule.unwrap_or(router).position)
 }
@@ -90,25 +90,31 @@ impl RuleParser<'_> {
 fn translate_matcher(name: &str, arguments: &[String], note: &Note) -> Condition {
     let unknown = || Condition::Unknown(note.clone());
     match name {
-        "host" => Condition::any(arguments, Condition::host_of_one_level),
-        "hostregexp" => Condition::any(arguments, |regex| translate_host_regexp(regex, note)),
+        "host" => Condition::matches_any_value(arguments, Condition::host_with_single_label_wildcard),
+        "hostregexp" => Condition::matches_any_value(arguments, |regex| translate_host_regexp(regex, note)),
         // Traefik 2 path templates such as `/users/{id:[0-9]+}` are unsupported.
         "path" | "pathprefix" if arguments.iter().any(|text| text.contains('{')) => unknown(),
-        "path" => Condition::any(arguments, |text| Condition::path(Path::Exact(values::path(text)))),
-        "pathprefix" => Condition::any(arguments, |text| Condition::path(Path::prefix(&values::path(text)))),
-        "pathregexp" => Condition::any(arguments, |regex| {
+        "path" => Condition::matches_any_value(arguments, |text| {
+            Condition::path(Path::Exact(values::percent_encode_path(text)))
+        }),
+        "pathprefix" => Condition::matches_any_value(arguments, |text| {
+            Condition::path(Path::prefix(&values::percent_encode_path(text)))
+        }),
+        "pathregexp" => Condition::matches_any_value(arguments, |regex| {
             whole_path_regex(regex, false).map(Path::Regex).map_or_else(unknown, Condition::path)
         }),
         "method" => Condition::methods(arguments),
         "header" | "headers" | "query" => match arguments {
-            [key, value] => Condition::field(
+            [key, value] => Condition::header_or_query(
                 if name == "query" { FieldKind::Query } else { FieldKind::Header },
                 key,
                 value,
             ),
             _ => unknown(),
         },
-        "clientip" => networks(arguments).map_or_else(unknown, |all| Condition::Client(all, note.clone())),
+        "clientip" => {
+            normalize_networks(arguments).map_or_else(unknown, |all| Condition::Client(all, note.clone()))
+        }
         _ => unknown(),
     }
 }
@@ -121,8 +127,8 @@ fn translate_host_regexp(regex: &str, note: &Note) -> Condition {
     let regex = old.as_deref().unwrap_or(regex);
     if matches!(regex.trim_matches(['^', '$', '(', ')']), ".*" | ".+") {
         return Condition::constant(true);
-    } else if let Some(names) = hosts(regex) {
-        return Condition::any(&names, Condition::host);
+    } else if let Some(names) = hosts_from_regex(regex) {
+        return Condition::matches_any_value(&names, Condition::host);
     }
     // The host regex is unsupported, so the requests that it might match get a 503. If it ends with a literal
     // domain, limit that to the domain's subdomains.

@@ -10,7 +10,7 @@ use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 
 impl TraefikTranslator<'_> {
     /// Adds the certificate files to a listener, and the ACME certificates that its routers request.
-    pub(super) fn certificates(&mut self, listener: &mut Listener, point: &Tree, routers: &[&Tree]) {
+    pub(super) fn add_certificates(&mut self, listener: &mut Listener, point: &Tree, routers: &[&Tree]) {
         let listed = self.root.list_at("tls.certificates").iter();
         let all = self.root.get("tls.stores.default.defaultCertificate").into_iter().chain(listed);
         for files in all.filter_map(|one| one.text_at("certFile").zip(one.text_at("keyFile"))) {
@@ -20,13 +20,14 @@ impl TraefikTranslator<'_> {
         for router in routers {
             // A router's TLS settings replace those of its entry point.
             let tls = if has_tls(router) { router.get("tls") } else { point.get("http.tls") };
-            tls.into_iter().for_each(|tls| self.apply_resolver(listener, router, tls));
+            tls.into_iter().for_each(|tls| self.apply_certificate_resolver(listener, router, tls));
         }
     }
 
-    fn apply_resolver(&mut self, listener: &mut Listener, router: &Tree, tls: &Tree) {
+    fn apply_certificate_resolver(&mut self, listener: &mut Listener, router: &Tree, tls: &Tree) {
         let Some(name) = tls.text_at("certResolver") else { return };
-        let resolver = self.find("certificatesResolvers", name).and_then(|resolver| resolver.get("acme"));
+        let resolver =
+            self.find_in_section("certificatesResolvers", name).and_then(|resolver| resolver.get("acme"));
         let text = |key| resolver?.text_at(key).map(str::to_owned);
         let dns = resolver.and_then(|resolver| resolver.get("dnsChallenge"));
         let acme = AcmeSpec {
@@ -50,7 +51,7 @@ impl TraefikTranslator<'_> {
         let mut named: Vec<_> =
             listed.map(|one| [one.items_at("main"), one.items_at("sans")].concat()).collect();
         if named.is_empty() {
-            let hosts = rule::named_hosts(&rule::condition(router)).into_iter();
+            let hosts = rule::named_hosts(&rule::router_condition(router)).into_iter();
             named.extend(hosts.filter(|host| !is_wildcard(host)).map(|host| vec![host]));
         }
         named.iter().for_each(|domains| listener.order_certificate(&mut self.output, domains, acme.clone()));
