@@ -22,18 +22,16 @@ use gogate_cluster::{
 /// The cluster-wide limit in requests per second.
 const RATE: f64 = 10_000.0;
 const BURST: f64 = RATE;
-/// The offered load in requests per second.
 const OFFERED_REQUESTS_PER_SEC: f64 = 3.0 * RATE;
-/// When traffic starts, in seconds. The first leases are granted by then, as they are when a configuration is
-/// activated.
+/// When the simulated traffic starts. The delay lets the nodes get their first shares of the rate limit,
+/// which real nodes also wait for.
 const TRAFFIC_START_SECS: f64 = 2.0;
 const TRAFFIC_END_SECS: f64 = TRAFFIC_START_SECS + 60.0;
 /// The interval in seconds at which moving demand shifts to other nodes.
 const DEMAND_SHIFT_SECS: f64 = 5.0;
-/// The round-trip time to the central counter.
+/// The round-trip time to the central rate-limit counter that serves as a baseline.
 const COUNTER_ROUND_TRIP_MS: u32 = 1;
 
-/// The interval between two lease requests of a node.
 const LEASE_REQUEST_MS: u64 = 200;
 const TICK_MS: u64 = 1000;
 /// The time from proposing an entry until all nodes have applied it.
@@ -50,7 +48,6 @@ enum Demand {
     Moving,
 }
 
-/// A token bucket.
 #[derive(Debug, Default)]
 struct Bucket {
     rate: f64,
@@ -59,7 +56,7 @@ struct Bucket {
     at: f64,
 }
 
-/// Measures the requests that one sharing strategy admits.
+/// Counts the requests that one rate-limiting strategy admits, and how far they exceed the limit.
 #[derive(Debug, Default)]
 struct AdmissionMeter {
     admitted: f64,
@@ -75,11 +72,10 @@ struct Node {
     sampled_ms: u64,
     /// The number of requests since the last demand sample.
     requests: u64,
-    /// The last two demand samples, as fractions of the whole budget.
+    /// The node's last two measured request rates, as fractions of the cluster-wide rate limit.
     parts: [u32; 2],
 }
 
-/// The nodes and their leader.
 struct Cluster {
     start: Instant,
     budget: Arc<str>,
@@ -145,7 +141,6 @@ fn simulate(count: usize, demand: Demand) {
 }
 
 impl Demand {
-    /// Picks the node that receives a request.
     fn node(self, nodes: usize, at: f64, random: f64) -> usize {
         let count = nodes as f64;
         match self {
@@ -208,7 +203,8 @@ impl Node {
         self.bucket.spend(at)
     }
 
-    /// Applies the node's current lease, and requests slightly more than the recent demand.
+    /// Sets the node's token bucket to its leased share of the rate limit, and returns a request for slightly
+    /// more than its recent traffic.
     fn refresh_lease(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> LeaseDemand {
         let lease = self.questions.held(state);
         let part = |part: u32| f64::from(part) / f64::from(WHOLE);
@@ -236,7 +232,7 @@ impl Cluster {
             let id = at as NodeId + 1;
             let admitted = NewNode { name: format!("n{id}"), incarnation: id, id: Some(id) };
             state.apply(Command::AdmitNode(admitted), 0, &mut Vec::new());
-            // Stagger the nodes' lease requests.
+            // Stagger the nodes, so that they do not all request their rate-limit shares at the same time.
             let sampled_ms = at as u64 * LEASE_REQUEST_MS / count as u64;
             let (questions, bucket) = (LeaseTracker::new(id, 0), Bucket::default());
             Node { questions, bucket, sampled_ms, requests: 0, parts: [0; 2] }
@@ -255,7 +251,7 @@ impl Cluster {
         }
     }
 
-    /// Advances the lease protocol by one millisecond.
+    /// Advances the simulated cluster by one millisecond.
     fn step(&mut self, now_ms: u64) {
         if let Some((commands, _)) = self.entry.take_if(|(_, applied_ms)| *applied_ms <= now_ms) {
             for command in commands {
@@ -284,7 +280,8 @@ impl Cluster {
         self.has_new_requests = true;
     }
 
-    /// Runs the leader, which proposes a tick and grants when they are due.
+    /// Simulates the leader, which proposes a clock update once a second and new rate-limit shares when they
+    /// are needed.
     fn run_leader(&mut self, now_ms: u64) {
         let elapsed_ms = now_ms - self.ticked_ms;
         let is_tick = elapsed_ms >= TICK_MS;

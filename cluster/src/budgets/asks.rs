@@ -1,4 +1,5 @@
-//! Collects the nodes' lease requests on the leader, and turns them into grants to propose.
+//! Collects the nodes' requests for shares (leases) of cluster-wide rate limits on the leader, and computes
+//! the grants that the leader proposes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,14 +17,15 @@ use crate::{
 /// or follows another leader.
 const LEASE_REQUEST_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of names in one lease request: 10,000 budgets and `ANY_BUDGET`. Further budgets count as
-/// idle.
+/// Maximum number of rate limits of which a node can request a share at once: 10,000 and the wildcard.
+/// Further rate limits are treated as having no traffic.
 const BUDGETS_PER_REQUEST_MAX: usize = 10_001;
 
-/// Maximum total length of the budget names whose leases change in one log entry.
+/// Maximum total length of the rate-limit names in one batch of lease grants, which bounds the size of the
+/// log entry.
 const GRANT_BYTES_MAX: usize = 256 << 10;
 
-/// The latest lease request of each node.
+/// Each node's latest request for shares of the cluster-wide rate limits.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseDemands {
     latest: Mutex<BTreeMap<NodeId, (Arc<LeaseDemand>, Instant)>>,
@@ -35,13 +37,12 @@ fn parts_by_budget(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
 }
 
 impl LeaseDemands {
-    /// Stores the lease request of `node` and wakes the leader task.
+    /// Stores a node's request for rate-limit shares and wakes the leader task.
     pub(crate) fn put(&self, node: NodeId, ask: LeaseDemand) {
         self.latest.lock().insert(node, (Arc::new(ask), Instant::now()));
         self.news.notify_one();
     }
 
-    /// Stores a lease request that was received from a peer.
     pub(crate) fn store_peer_request(&self, request: v1::LeaseRequest) {
         let v1::LeaseRequest { node, turn, number, weight, wanted, held } = request;
         self.put(
@@ -56,7 +57,6 @@ impl LeaseDemands {
         );
     }
 
-    /// Waits for the next lease request.
     pub(crate) async fn wait_for_request(&self) {
         self.news.notified().await;
     }
@@ -70,14 +70,15 @@ impl LeaseDemands {
         let mut asks: BTreeMap<_, _> = latest.iter().map(|(node, (ask, _))| (*node, ask.clone())).collect();
         drop(latest);
         let needed = Command::Lease(Vec::new()).format();
-        // A removed node may still be running and requesting leases.
+        // Ignore requests from removed nodes, which may still be running.
         replica.read(|state| asks.retain(|node, _| state.members().has(*node)));
         let compute_grants = |state: &State| match state.format() {
             format if format < needed => Vec::new(),
             _ => division::grants(state.budgets(), &asks, state.members().count(), renew),
         };
         let mut grants = replica.read(compute_grants);
-        // Lease changes that do not fit into this entry are left for the next one.
+        // Limit the size of the Raft log entry. Rate-limit changes that do not fit are left for a later
+        // entry.
         let mut bytes = 0;
         for grant in &mut grants {
             grant.parts.retain(|(budget, _)| {

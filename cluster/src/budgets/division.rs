@@ -1,4 +1,4 @@
-//! The leader's algorithm for dividing budgets among the nodes that request leases.
+//! The leader's algorithm for dividing cluster-wide rate limits (budgets) into per-node shares (leases).
 //!
 //! [`grants`] uses weighted max-min fairness (Bertsekas and Gallager, Data Networks, 6.5.2). A node that
 //! wants less than its fair share gets all it wants, so a burst on another node takes nothing from it. Unused
@@ -18,31 +18,36 @@ use std::{
 
 use crate::state::{ANY_BUDGET, Budgets, Grant, LEASED, NodeId};
 
-/// At a renewal, leases stay unchanged if their total deviation from the fair shares is at most this much.
+/// The leader's periodic renewal does not rebalance a rate limit if the nodes' shares differ from the fair
+/// shares by at most this much in total.
 const SHARE_TOLERANCE_AT_RENEWAL: u32 = LEASED / 64;
 
 /// If the nodes together lack at most this share of a rate limit, the leader corrects their leases at its
 /// next periodic renewal instead of immediately.
 const SHARE_TOLERANCE_BETWEEN_TICKS: u32 = LEASED / 16;
 
-/// A node's request for leases.
+/// A node's request to the leader for time-limited shares (leases) of cluster-wide rate limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseDemand {
-    /// The number of lease grants that the node has seen, by which outdated requests are detected.
+    /// The number of rate-limit grants that the node has seen. The leader ignores the request if it has made
+    /// another grant since.
     pub turn: u64,
-    /// The sequence number of the request, by which the node looks up when it sent the request.
+    /// The sequence number of this request. The grant repeats it, so that the node can measure the lease's
+    /// duration from when it sent the request.
     pub number: u64,
     /// The node's weight relative to the other nodes.
     pub weight: u32,
-    /// The node's demand for each budget, as a fraction of [`WHOLE`](crate::state::WHOLE). Demand may exceed
-    /// the whole budget.
+    /// The share of each rate limit that the node wants, where [`WHOLE`](crate::state::WHOLE) is 100 %. It
+    /// may exceed 100 %.
     pub wanted: BTreeMap<Arc<str>, u32>,
-    /// The share of each budget that the node still uses although its lease has shrunk.
+    /// The share of each limit that the node's in-flight requests still use after its granted share was
+    /// reduced.
     pub held: BTreeMap<Arc<str>, u32>,
 }
 
 impl LeaseDemand {
-    /// Returns the node's demand for `budget`, or `None` if the node does not share that budget.
+    /// Returns the share of the rate limit `budget` that the node wants, or `None` if the node does not use
+    /// that limit.
     fn demand_for(&self, budget: &str) -> Option<u32> {
         self.wanted.get(budget).copied().or_else(|| self.requests_wildcard().then_some(0))
     }
@@ -52,10 +57,10 @@ impl LeaseDemand {
     }
 }
 
-/// Computes the grants that the leader should propose.
+/// Computes the shares (leases) of cluster-wide rate limits that the leader should propose.
 ///
 /// With `renew`, the leases of every requesting node are extended. Otherwise leases change only if a node has
-/// a large shortfall or no lease yet, or if all `members` request a new budget.
+/// a large shortfall or no lease yet, or if all `members` request a new rate limit.
 #[must_use]
 pub fn grants(
     budgets: &Budgets,
@@ -77,7 +82,7 @@ pub fn grants(
     for (node, ask) in asking {
         let mut parts = changed.remove(&node).unwrap_or_default();
         if renew && !ask.requests_wildcard() {
-            // Release the budgets that the node's configuration no longer has.
+            // Set the node's share to 0 for the rate limits that it no longer has in its configuration.
             let held = budgets.holding(node).parts;
             parts
                 .extend(held.into_keys().filter(|name| !ask.wanted.contains_key(name)).map(|name| (name, 0)));
@@ -90,7 +95,6 @@ pub fn grants(
     grants
 }
 
-/// The inputs for dividing the budgets.
 #[derive(Clone, Copy)]
 struct DivisionInput<'a> {
     budgets: &'a Budgets,
@@ -100,8 +104,8 @@ struct DivisionInput<'a> {
 }
 
 impl<'a> DivisionInput<'a> {
-    /// Returns the budgets to divide. Between ticks, these are only the budgets of which some node has too
-    /// little or no lease.
+    /// Returns the rate limits to rebalance. Except at the periodic renewal, these are only the limits of
+    /// which some node has no share or less than it wants.
     fn budgets_to_divide(self) -> BTreeSet<&'a Arc<str>> {
         let mut names = if self.renew { self.budgets.named() } else { BTreeSet::new() };
         for (node, ask) in self.asks {
@@ -112,7 +116,8 @@ impl<'a> DivisionInput<'a> {
         names
     }
 
-    /// Returns whether every node's lease of `ANY_BUDGET` covers its demand for `budget`.
+    /// Returns whether every node's default (wildcard) share is enough for its traffic under the rate limit
+    /// `budget`.
     fn is_covered_by_wildcard(self, budget: &str) -> bool {
         let is_served = |(node, ask): (&NodeId, &&LeaseDemand)| {
             let any = self.budgets.part(*node, ANY_BUDGET);
@@ -121,8 +126,9 @@ impl<'a> DivisionInput<'a> {
         budget != ANY_BUDGET && self.asks.iter().all(is_served)
     }
 
-    /// Returns the new share of `budget` for each node whose lease changes or that has to confirm a smaller
-    /// lease. Only nodes in `asking` can receive a grant now, but the fair shares of the others are reserved.
+    /// Returns the new share of the rate limit `budget` for each node whose share changes, or that has
+    /// capacity to release. Only nodes in `asking` get a grant, but the fair shares of the other nodes stay
+    /// reserved.
     fn changed_shares(
         self,
         asking: &BTreeMap<NodeId, &LeaseDemand>,
@@ -130,8 +136,8 @@ impl<'a> DivisionInput<'a> {
     ) -> Vec<(NodeId, u32)> {
         let Self { budgets, asks, members, renew } = self;
         if renew && self.is_covered_by_wildcard(budget) {
-            // Move the budget back to the wildcard lease, by proposing each node's wildcard share for it. The
-            // state machine drops a per-budget lease once it equals the wildcard lease.
+            // No node needs more of this rate limit than its default (wildcard) share, so reset every node to
+            // that share. The state machine then stops storing separate shares for this limit.
             let any = asking.keys().map(|node| (*node, budgets.part(*node, ANY_BUDGET)));
             return any.filter(|(node, any)| budgets.part(*node, budget) != *any).collect();
         }
@@ -140,8 +146,8 @@ impl<'a> DivisionInput<'a> {
         let sharing: Vec<(NodeId, u32, u32)> = sharing.collect();
         let wants: Vec<(u32, u32)> = sharing.iter().map(|(_, wanted, weight)| (*wanted, *weight)).collect();
         let is_any = **budget == *ANY_BUDGET;
-        // Reserve a share for members that have sent no request yet. Otherwise they would have to wait until
-        // the other nodes release it.
+        // Reserve a default share of the rate limits for members that have requested none yet. Otherwise they
+        // would have to wait until the other nodes release capacity.
         let whole = if is_any {
             LEASED / divisor(members.max(sharing.len())) * divisor(sharing.len())
         } else {
@@ -164,19 +170,20 @@ impl<'a> DivisionInput<'a> {
             };
             return first.filter_map(&mut grant).collect();
         }
-        // Divide a new budget only once all members have requested it, or at the periodic renewal. Otherwise
-        // the first requester would get all of it.
+        // Divide a new rate limit only once all members have requested a share, or at the periodic renewal.
+        // Otherwise the first requester would get all of it.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
         let slack = if renew { SHARE_TOLERANCE_AT_RENEWAL } else { SHARE_TOLERANCE_BETWEEN_TICKS };
         let lacks = (0..sharing.len()).map(|at| fair[at].min(wants[at].0).saturating_sub(held[at]));
         let lacks: u32 = lacks.sum();
-        // A node with under half of its fair share would run short as soon as its demand rises.
+        // Also rebalance if a node has under half of its fair share of the rate limit, because it would
+        // reject requests as soon as its traffic rises.
         let is_uneven = || (0..sharing.len()).any(|at| held[at] < fair[at] / 2);
         if lacks <= slack && !is_new && !(renew && (free > slack || is_uneven())) {
             return Vec::new();
         }
-        // Disable the tolerance for small lease changes while the wildcard shares are uneven. In a large
-        // cluster, a new member's share consists of tiny amounts from all other nodes.
+        // Apply even tiny changes while the nodes' default rate-limit shares are uneven, because a new member
+        // of a large cluster gets its share in tiny amounts from all other nodes.
         let slack = if is_any && is_uneven() { 0 } else { slack };
         let slack_each = slack / divisor(sharing.len());
         let mut changes = Vec::new();
@@ -195,7 +202,6 @@ impl<'a> DivisionInput<'a> {
     }
 }
 
-/// Converts a number of nodes to a nonzero divisor.
 fn divisor(nodes: usize) -> u32 {
     u32::try_from(nodes).unwrap_or(u32::MAX).max(1)
 }

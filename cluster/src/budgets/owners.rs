@@ -21,7 +21,8 @@ use crate::{consensus::group::Group, raft::Membership, state::NodeId};
 /// Timeout for reporting the usage of a rate-limit key to the node that counts that key.
 const USAGE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Timeout for an admission call to a budget's owner. A client's request waits for this call.
+/// Timeout for asking the node that counts a rate limit whether a request is allowed. The client's request
+/// waits meanwhile.
 const ADMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of nodes that are called to decide whether one request is within its rate limit.
@@ -36,14 +37,16 @@ pub(crate) const KEYS_PER_REPORT_MAX: usize = 65_536;
 /// The hash of a rate-limit key and the number of requests that were admitted for it.
 pub type Spent = (u64, u32);
 
-/// A callback that adds reported requests to a budget's keys, and returns the total usage of each key.
+/// A callback that adds a peer's request counts to the keys of a rate limit, and returns the total usage of
+/// each key.
 type CountCallback = Box<dyn Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync>;
 
-/// A callback that returns how many of the given requests a budget admits, or `None` if this node cannot
+/// A callback that returns how many of the given requests a rate limit allows, or `None` if this node cannot
 /// decide.
 type AdmitCallback = Box<dyn Fn(&str, u32) -> Option<u32> + Send + Sync>;
 
-/// Finds and calls the node that counts a budget or a key, and serves such calls from peers.
+/// Finds and calls the node that keeps the counter of a rate limit or a rate-limit key, and serves such calls
+/// from peers.
 #[derive(Default)]
 pub(crate) struct Owners {
     count: OnceLock<CountCallback>,
@@ -58,24 +61,25 @@ impl fmt::Debug for Owners {
 }
 
 impl Owners {
-    /// Installs the callback that counts reported usage. Only the first call has an effect.
+    /// Installs the callback that counts the rate-limit usage that peers report. Only the first call has an
+    /// effect.
     pub(crate) fn count_with(&self, count: CountCallback) {
         let _ = self.count.set(count);
     }
 
-    /// Installs the callback that admits requests for budgets that this node owns. Only the first call has an
-    /// effect.
+    /// Installs the callback that checks requests against the rate limits that this node counts. Only the
+    /// first call has an effect.
     pub(crate) fn admit_with(&self, admit: AdmitCallback) {
         let _ = self.admit.set(admit);
     }
 
-    /// Admits requests of a budget that this node owns.
+    /// Returns how many of `requests` are allowed by the rate limit `budget`, whose counter is on this node.
     pub(crate) fn admit(&self, budget: &str, requests: u32) -> Option<u32> {
         self.admit.get().and_then(|admit| admit(budget, requests))
     }
 
-    /// Calls the owner of `budget` and returns how many of `requests` it admits. Returns `None` if neither
-    /// the owner nor its successor responds.
+    /// Calls the node that counts the rate limit `budget`, and returns how many of `requests` it allows.
+    /// Returns `None` if neither that node nor its fallback responds.
     pub(crate) async fn request_admission(&self, group: &Group, budget: &str, requests: u32) -> Option<u32> {
         let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -105,7 +109,6 @@ impl Owners {
         None
     }
 
-    /// Returns the members that have not recently failed to respond.
     fn responsive_members(&self, membership: &Membership) -> Vec<NodeId> {
         let now = Instant::now();
         let mut unresponsive = self.unresponsive.lock();
@@ -113,15 +116,16 @@ impl Owners {
         membership.nodes.keys().copied().filter(|id| !unresponsive.contains_key(id)).collect()
     }
 
-    /// Counts the requests that a peer has admitted, and replies with the total usage.
+    /// Adds a peer's request counts to this node's rate-limit counters, and replies with the totals.
     pub(crate) fn handle_usage_report(&self, request: v1::SpendRequest) -> v1::SpendReply {
         let v1::SpendRequest { budget, keys, requests } = request;
         let spent: Vec<Spent> = keys.into_iter().zip(requests).take(KEYS_PER_REPORT_MAX).collect();
         v1::SpendReply { used: self.count.get().map(|count| count(&budget, &spent)).unwrap_or_default() }
     }
 
-    /// Reports this node's admitted requests to the owners of the keys. Returns the cluster-wide usage of
-    /// each key whose owner responded. Keys that this node owns are left out.
+    /// Sends this node's request count for each rate-limit key to the node that counts that key (its owner).
+    /// Returns the cluster-wide usage of each key whose owner responded. Keys that this node owns are left
+    /// out.
     pub(crate) async fn report_usage(
         &self,
         group: &Group,

@@ -26,51 +26,52 @@ use serde::{Deserialize, Serialize};
 use super::types::NodeId;
 use crate::bugs;
 
-/// The fixed-point value that represents 100 % of a budget.
+/// The fixed-point value that represents 100 % of a cluster-wide rate limit.
 pub const WHOLE: u32 = 1 << 24;
 
-/// The share of a budget that is reserved for the guaranteed minimums (floors) of all nodes.
+/// The share of each rate limit that is reserved, so that every node has a guaranteed minimum.
 const GUARANTEED_SHARES_TOTAL: u32 = WHOLE / 32;
 
-/// The share of each budget that is available for leases.
+/// The share of each rate limit that the leader can distribute among the nodes.
 pub const LEASED: u32 = WHOLE - GUARANTEED_SHARES_TOTAL;
 
-/// The duration of a lease. It is long enough to cover an election and the ticks before and after it.
+/// How long a node may use a granted share of a rate limit. It is long enough to span a leader election
+/// between two renewals.
 pub const LEASE: Duration = Duration::from_secs(3);
 
-/// The wildcard name under which all budgets are leased at once. It is not a valid budget name.
+/// The wildcard name under which a node gets a default share of all rate limits at once. No real rate limit
+/// can have this name.
 pub const ANY_BUDGET: &str = "*";
 
-/// The first storage format that supports the wildcard lease, [`ANY_BUDGET`].
+/// The first storage format in which a node can lease a share of all rate limits at once ([`ANY_BUDGET`]).
 pub(crate) const WILDCARD_LEASE_SINCE_FORMAT: u8 = 6;
 
-/// The leases of all nodes.
+/// The time-limited shares (leases) that the nodes have of the cluster-wide rate limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budgets {
     holders: BTreeMap<NodeId, NodeLeases>,
 }
 
-/// The leases of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeLeases {
-    /// The number of lease grants that the node has received, by which outdated requests are detected.
+    /// The number of rate-limit grants that the node has received. A request with another count is stale.
     turn: u64,
-    /// The sequence number of the last granted request.
+    /// The sequence number of the node's last granted request for rate-limit shares.
     ask: u64,
-    /// When the node's leases expire, on the log clock.
+    /// When the node's rate-limit shares expire, on the replicated clock.
     until_ms: u64,
     leases: BTreeMap<Arc<str>, Lease>,
 }
 
-/// A node's share of one budget, as a fraction of [`WHOLE`].
+/// A node's share of one rate limit, where [`WHOLE`] is 100 %.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease {
     part: u32,
-    /// The previous share, which the node may still be using.
+    /// The node's previous share of the rate limit, which it uses until it learns of the new share.
     before: u32,
 }
 
-/// The leader's response to a node's lease request.
+/// The leader's response to a node's request for shares of the cluster-wide rate limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The requesting node.
@@ -78,23 +79,26 @@ pub struct Grant {
     /// The number of grants that the node had seen when it sent the request. This grant is ignored if there
     /// has been another since.
     pub turn: u64,
-    /// The sequence number of the request, by which the node looks up when it sent the request.
+    /// The sequence number of the granted request, so that the node can measure the lease's duration from
+    /// when it sent that request.
     pub ask: u64,
-    /// The node's new share of each listed budget. Other budgets are unchanged.
+    /// The node's new share of each listed rate limit. Its other shares are unchanged.
     pub parts: Vec<(Arc<str>, u32)>,
-    /// The shares that the node was still using when it sent the request. They may exceed its leases, because
-    /// requests in flight are not aborted.
+    /// The share of each limit that the node reported as still in use. It may exceed the granted share,
+    /// because in-flight client requests are not aborted.
     pub held: Vec<(Arc<str>, u32)>,
 }
 
-/// A node's current leases, as read from its own replica.
+/// A node's current shares of the cluster-wide rate limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GrantedLeases {
-    /// The number of lease grants that the node has received, by which outdated requests are detected.
+    /// The number of rate-limit grants that the node has received. Its next request must repeat this count,
+    /// or is ignored as stale.
     pub turn: u64,
-    /// The sequence number of the last granted request.
+    /// The sequence number of the node's last granted request for rate-limit shares.
     pub ask: u64,
-    /// The node's fraction of [`WHOLE`] for each budget. Unlisted budgets use the share of [`ANY_BUDGET`].
+    /// The node's share of each rate limit, where [`WHOLE`] is 100 %. Unlisted limits use the wildcard entry,
+    /// [`ANY_BUDGET`].
     pub parts: BTreeMap<Arc<str>, u32>,
 }
 
@@ -110,8 +114,8 @@ pub fn places(spenders: usize) -> u32 {
     if spenders == 1 { 1 } else { places }
 }
 
-/// Returns the share of every budget that a node may use without a lease. A single node gets the whole
-/// budget.
+/// Returns the guaranteed minimum share of every rate limit for each of `spenders` nodes, which needs no
+/// grant from the leader. A single node gets 100 %.
 #[must_use]
 pub fn floor(spenders: usize) -> u32 {
     match places(spenders) {
@@ -122,7 +126,7 @@ pub fn floor(spenders: usize) -> u32 {
 }
 
 impl Budgets {
-    /// Returns the leases of `node`.
+    /// Returns the rate-limit shares that are leased to `node`.
     #[must_use]
     pub fn holding(&self, node: NodeId) -> GrantedLeases {
         let Some(holder) = self.holders.get(&node) else { return GrantedLeases::default() };
@@ -130,25 +134,26 @@ impl Budgets {
         GrantedLeases { turn: holder.turn, ask: holder.ask, parts }
     }
 
-    /// Returns the number of grants that `node` has received.
+    /// Returns how many times the leader has granted rate-limit shares to `node`.
     #[must_use]
     pub fn turn(&self, node: NodeId) -> u64 {
         self.holders.get(&node).map_or(0, |holder| holder.turn)
     }
 
-    /// Returns whether `node` has an unexpired lease.
     pub(super) fn has_leased(&self, node: NodeId) -> bool {
         self.holders.get(&node).is_some_and(|holder| !holder.leases.is_empty())
     }
 
-    /// Returns the share of `budget` that is leased to `node`.
+    /// Returns the share of the rate limit `budget` that is leased to `node`.
     #[must_use]
     pub fn part(&self, node: NodeId, budget: &str) -> u32 {
         self.lease(node, budget).part
     }
 
-    /// Returns the share of `budget` that no node can be using. For a node that has confirmed its latest
-    /// lease, `seen` returns the share that the node still uses.
+    /// Returns the unallocated share of the rate limit `budget`.
+    ///
+    /// The callback `seen` returns the share that a node reports as still in use, or `None` if the node has
+    /// not confirmed its latest grant. Such a node counts with the larger of its old and new share.
     #[must_use]
     pub fn free(&self, budget: &str, seen: impl Fn(NodeId) -> Option<u32>) -> u32 {
         let used = self.holders.keys().map(|node| {
@@ -158,15 +163,15 @@ impl Budgets {
         LEASED.saturating_sub(used.fold(0, u32::saturating_add))
     }
 
-    /// Returns whether `node` has capacity of `budget` to release, because its previous share is still
-    /// reserved and exceeds both its current lease and its actual use, `held`.
+    /// Returns whether more of the rate limit `budget` is reserved for `node` than it needs. That is the case
+    /// if its previous share exceeds both its current share and its reported use, `held`.
     #[must_use]
     pub fn is_shrinking(&self, node: NodeId, budget: &str, held: u32) -> bool {
         let lease = self.lease(node, budget);
         lease.before > lease.part.max(held)
     }
 
-    /// Returns the names of all budgets on which some node has an explicit lease.
+    /// Returns the names of all rate limits for which some node has a share stored under that name.
     #[must_use]
     pub fn named(&self) -> BTreeSet<&Arc<str>> {
         self.holders.values().flat_map(|holder| holder.leases.keys()).collect()
@@ -176,13 +181,13 @@ impl Budgets {
         self.holders.get(&node).map(|holder| holder.lease(budget)).unwrap_or_default()
     }
 
-    /// Applies `grants`, limiting each share to the free capacity.
+    /// Gives the nodes the rate-limit shares in `grants`, capping each share at the unallocated capacity.
     pub(super) fn grant(&mut self, mut grants: Vec<Grant>, now_ms: u64) {
         let until_ms = now_ms + LEASE.as_millis() as u64;
         grants.retain(|grant| self.holders.entry(grant.node).or_default().renew(grant, until_ms));
         let granted = || grants.iter().flat_map(|grant| &grant.parts).map(|(budget, _)| budget);
-        // A growing wildcard lease must not extend to budgets with named leases, because those may have less
-        // free capacity.
+        // Collect the rate limits that are divided individually. An increase of a node's default (wildcard)
+        // share must not apply to them, because they may have less free capacity.
         let named: BTreeSet<Arc<str>> = match granted().any(|budget| **budget == *ANY_BUDGET) {
             true => self.named().into_iter().chain(granted()).cloned().collect(),
             false => BTreeSet::new(),
@@ -210,8 +215,8 @@ impl Budgets {
         }
     }
 
-    /// Expires the leases that were not renewed. A node for which `is_gone` is true is removed along with its
-    /// leases.
+    /// Frees the rate-limit shares that were not renewed in time. If `is_gone` is true for their node, its
+    /// entry is deleted too.
     pub(super) fn expire(&mut self, now_ms: u64, is_gone: impl Fn(NodeId) -> bool) {
         self.holders.retain(|node, holder| {
             if holder.until_ms > now_ms {
@@ -228,14 +233,14 @@ impl NodeLeases {
         self.leases.get(budget).or_else(|| self.leases.get(ANY_BUDGET)).copied().unwrap_or_default()
     }
 
-    /// Returns the explicit lease of `budget`, creating it as a copy of the [`ANY_BUDGET`] lease if
+    /// Returns the node's entry for the rate limit `budget`, creating it from the wildcard entry if
     /// necessary.
     fn named_lease_mut(&mut self, budget: &Arc<str>) -> &mut Lease {
         let lease = self.lease(budget);
         self.leases.entry(budget.clone()).or_insert(lease)
     }
 
-    /// Extends the node's leases to `until_ms`. Returns `false` if the grant is stale.
+    /// Extends the node's rate-limit leases to `until_ms`. Returns `false` if the grant is stale.
     fn renew(&mut self, grant: &Grant, until_ms: u64) -> bool {
         if self.turn != grant.turn {
             return false;
@@ -246,8 +251,8 @@ impl NodeLeases {
         for budget in held.keys() {
             self.named_lease_mut(budget);
         }
-        // The node has seen its latest leases, so the earlier shares are released unless it reports them as
-        // in use.
+        // Release the node's previous rate-limit shares, because its request proves that it has seen the
+        // current ones. Capacity that it reports as in use stays reserved.
         for (budget, lease) in &mut self.leases {
             lease.before = held.get(budget).copied().unwrap_or(0).min(lease.in_use()).max(lease.part);
         }
@@ -265,7 +270,6 @@ impl NodeLeases {
 }
 
 impl Lease {
-    /// Returns the largest share that the node may be using.
     fn in_use(self) -> u32 {
         self.part.max(self.before)
     }

@@ -18,7 +18,7 @@ impl LogHash {
     }
 }
 
-/// Returns the SHA-256 digest of an entry, as [`State::extend_log_hash`](super::State::extend_log_hash) expects it.
+/// Returns the SHA-256 digest of `bytes`.
 pub(crate) fn digest(bytes: &[u8]) -> [u8; 32] {
     let digest = aws_lc_rs::digest::digest(&SHA256, bytes);
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")

@@ -17,13 +17,13 @@ pub type Checks = Arc<[Check]>;
 pub enum CheckStatus {
     /// The instance is healthy.
     Passing,
-    /// The instance still gets requests.
+    /// The health check reports a problem, but the instance still gets requests.
     Warning,
-    /// The instance gets no new requests.
+    /// The health check has failed, so the instance gets no new requests.
     Critical,
 }
 
-/// A check as it was registered.
+/// The settings with which a health check was registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckDefinition {
     /// The check's id. It is unique within the instance, and among all TTL checks.
@@ -106,11 +106,11 @@ pub struct Check {
     pub status: CheckStatus,
     /// The output that was reported when the status last changed.
     pub output: Arc<str>,
-    /// When the current status began, on the log clock. For a new check this is one period in the future, to
-    /// leave time for the first result.
+    /// When the health check's status last changed, on the replicated clock. A new check starts one TTL or
+    /// probe interval in the future, to leave time for its first result.
     pub(super) since_ms: u64,
-    /// When the check's TTL expires, on the log clock. It is `None` for a probe, and for the check that uses
-    /// the instance's deadline.
+    /// When the health check's TTL expires, on the replicated clock. It is `None` for a probe, and for the
+    /// first TTL check, which expires with the instance.
     pub(super) deadline_ms: Option<u64>,
 }
 
@@ -124,8 +124,8 @@ impl CheckDefinition {
         }
     }
 
-    /// Returns the size that counts towards a registrar's byte quota. The formula must never change, because
-    /// all nodes must refuse the same commands.
+    /// Returns the total length of the check's strings, which counts towards the registering client's quota.
+    /// The formula must never change, because all nodes must refuse the same commands.
     pub(crate) fn text_bytes(&self) -> usize {
         let probe = match &self.kind {
             CheckKind::Ttl(_) => 0,
@@ -179,14 +179,14 @@ impl Check {
         changes || explains
     }
 
-    /// Returns when this critical check deregisters its instance, on the log clock.
+    /// Returns when the instance is deregistered if this health check stays critical.
     pub(super) fn removes_at_ms(&self) -> Option<u64> {
         let after_ms =
             self.definition.deregister_after_ms.filter(|_| self.status == CheckStatus::Critical)?;
         Some(self.since_ms.saturating_add(after_ms))
     }
 
-    /// Returns when the check becomes critical unless it is renewed, on the log clock.
+    /// Returns when the health check becomes critical unless a heartbeat renews it.
     pub(super) fn fails_at_ms(&self) -> Option<u64> {
         self.deadline_ms.filter(|_| self.status != CheckStatus::Critical)
     }

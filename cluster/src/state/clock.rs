@@ -1,4 +1,4 @@
-//! The log clock, a deterministic clock that only log entries advance.
+//! The replicated clock (log clock), which is deterministic because only log entries advance it.
 //!
 //! About once a second the leader proposes a tick with the time that has elapsed on its monotonic clock. The
 //! first tick of a term carries 0. The log clock therefore never goes backwards and never runs ahead of real
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How often the leader proposes a tick.
+/// How often the leader proposes a tick, the log entry that advances the replicated clock.
 pub const TICK_PERIOD: Duration = Duration::from_secs(1);
 
-/// The maximum by which one tick advances the log clock, equal to two tick periods.
+/// The maximum by which one log entry can advance the replicated clock. It is twice [`TICK_PERIOD`].
 pub const ELAPSED_MS_MAX: u64 = 2000;
 
 /// The elapsed time that the cluster has agreed on, in milliseconds.
@@ -21,7 +21,7 @@ pub struct LogClock {
 }
 
 impl LogClock {
-    /// The time `since_tick_ms` after the last tick.
+    /// Returns the clock's time plus `since_tick_ms`, which is capped at [`ELAPSED_MS_MAX`].
     pub(super) fn at(self, since_tick_ms: u64) -> u64 {
         self.now_ms.saturating_add(since_tick_ms.min(ELAPSED_MS_MAX))
     }

@@ -18,13 +18,13 @@ use super::{
 /// A proposed change to the state, executed by [`super::State::apply`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Advances the log clock and renews the instances that sent heartbeats.
+    /// Advances the replicated clock and renews the instances that sent heartbeats.
     Tick {
-        /// Milliseconds since the previous tick of this term, or 0 for the first. The leader's batcher fills
-        /// this in unless it is 0. A proposed 0 means that more ticks with heartbeats follow, the last of
-        /// which carries the time.
+        /// The time by which the replicated clock advances, or 0 for a leader's first `Tick`. The leader
+        /// replaces a nonzero value with the measured time when it builds the log entry. If the heartbeats
+        /// are split over several `Tick` commands, all but the last carry 0.
         elapsed_ms: u64,
-        /// The heartbeats that any node has received since the previous tick.
+        /// The instance heartbeats that any node has received since the previous `Tick` command.
         heartbeats: Vec<Heartbeat>,
     },
     /// Adds an instance, or replaces the one of the same id.
@@ -34,11 +34,12 @@ pub enum Command {
         /// The instance id.
         id: Arc<str>,
     },
-    /// Stages a new version of the gateway document.
+    /// Stages a new version of the gateway configuration, so that the nodes can validate it before
+    /// activation.
     PutDocument(NewDocument),
-    /// Stages a new version with the content of an old one.
+    /// Stages a new configuration version with the content of an older version.
     RollbackDocument {
-        /// The version to take the content from.
+        /// The configuration version to roll back to.
         to: u64,
         /// If set, the command is refused unless this is the current version.
         expected: Option<u64>,
@@ -47,19 +48,18 @@ pub enum Command {
         /// The proposer's Unix time in milliseconds, for display only.
         at_ms: u64,
     },
-    /// Assigns a node an id that is never reused. Repeating the command for the same incarnation returns the
-    /// same id.
+    /// Assigns a node an id that is never reused. A retry from the same data directory returns the same id.
     AdmitNode(NewNode),
     /// Makes the staged document current, after every live node has confirmed that it can run it.
     ActivateDocument {
-        /// The staged version.
+        /// The number of the configuration version to activate.
         version: u64,
     },
     /// Discards the staged document, because a live node cannot run it.
     RefuseDocument {
-        /// The staged version.
+        /// The number of the configuration version to discard.
         version: u64,
-        /// Names the node that cannot run the document, and the error.
+        /// An error message that names the node that rejected the configuration, and the cause.
         reason: String,
     },
     /// Executes a command at most once per idempotency key. A retry returns the first outcome.
@@ -98,9 +98,10 @@ pub enum Command {
     Restore {
         /// The random id of the restore. Beginning another restore aborts this one.
         restore: u64,
-        /// The zero-based number of the step. A repeated step has no effect.
+        /// The zero-based position of this command among those that restore the backup. A duplicate has no
+        /// effect.
         part: u64,
-        /// The step's payload.
+        /// The backup data, or the marker that begins or finishes the restore.
         step: RestoreStep,
     },
     /// Raises the cluster's storage format, once every member supports the new one.
@@ -108,9 +109,9 @@ pub enum Command {
         /// The new format. A value below the current format has no effect.
         to: u8,
     },
-    /// Grants leases on cluster-wide budgets, as far as capacity is free.
+    /// Grants nodes time-limited shares of cluster-wide rate limits, capped at the unallocated capacity.
     Lease(Vec<Grant>),
-    /// Like `Register`, but subject to the registrar's quota.
+    /// Registers an instance, subject to the quota of the client that registers it.
     RegisterLimited {
         /// The instance to register.
         registration: Registration,
@@ -121,10 +122,10 @@ pub enum Command {
     DeregisterEpoch {
         /// The instance id.
         id: Arc<str>,
-        /// The epoch of the registration to remove.
+        /// The number that identifies the registration to remove (see [`Instance::epoch`]).
         epoch: u64,
     },
-    /// Stops new requests to an instance. The hold persists if the same id registers again.
+    /// Excludes an instance from load balancing. The exclusion persists if the same id registers again.
     HoldBack {
         /// The instance id.
         id: Arc<str>,
@@ -171,15 +172,18 @@ pub enum Seal {
     NewKey { key: u64, node: NodeId, wraps: Vec<Bytes>, expected: u64 },
     /// Replaces a node's wrapped copies of the cluster's encryption key, and removes those of former members.
     Wrap { key: u64, node: NodeId, wraps: Vec<Bytes> },
-    /// Requests the encryption key, wrapped for `public`, for a node that shares no secret with the others.
+    /// Requests the cluster's encryption key for a node that cannot decrypt any stored copy of it. Another
+    /// node responds by encrypting the key for the public key `public`.
     Request { key: u64, node: NodeId, public: Bytes },
     /// Delivers the cluster's encryption key to a node that requested it, encrypted for that node's public
     /// key.
     Grant { key: u64, node: NodeId, public: Bytes, wrap: Bytes },
 }
 
-/// The operations of [`Command::Check`]. `id` names an instance, which may have expired but be retained for
-/// its checks. `check` is one of those checks, and `registrar` is as in [`Command::RegisterLimited`].
+/// A Consul client's change to a service instance or its health checks.
+///
+/// In all variants, `id` names the instance, which may already have expired. `check` is one of its health
+/// checks, and `registrar` is the client whose quota applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields mean the same in all")]
 pub enum CheckChange {
@@ -195,7 +199,8 @@ pub enum CheckChange {
     Add { id: Arc<str>, registrar: Option<Registrar>, check: NewCheck },
     /// Removes a check.
     Remove { id: Arc<str>, check: Arc<str> },
-    /// Reports the status of a check. If `epoch` is set, that registration must still be alive.
+    /// Reports the status of a health check. If `epoch` is set, the report is refused unless it identifies
+    /// the instance's current registration.
     Report { id: Arc<str>, epoch: Option<u64>, check: Arc<str>, status: CheckStatus, output: String },
     /// Disables the instance until it is removed, with `note` as the reason. A `note` of `None` enables it
     /// again.
@@ -214,8 +219,8 @@ pub enum RestoreStep {
     },
     /// A batch of instances.
     Instances(Vec<Instance>),
-    /// A version of the gateway document. If it has the same number as the previous step's version, its
-    /// content is appended to that version.
+    /// A version of the gateway configuration. A large version is sent as consecutive chunks with the same
+    /// version number, which are concatenated.
     Document(Version),
     /// Replaces the cluster's instances and documents with the received ones.
     Finish {
@@ -223,7 +228,8 @@ pub enum RestoreStep {
         instances: u64,
         /// The expected number of document versions.
         versions: u64,
-        /// The change index at which the backup was taken. The restore gets a higher index.
+        /// The state's change counter when the backup was taken. After the restore, the counter is higher
+        /// than this.
         index: u64,
     },
     /// A batch of encrypted secrets.
@@ -242,9 +248,10 @@ pub enum RestoreStep {
 pub struct Heartbeat {
     /// The instance id.
     pub id: Arc<str>,
-    /// The epoch of the sending registration. A heartbeat of an earlier registration renews nothing.
+    /// Identifies the registration that sent the heartbeat. The heartbeat is ignored if the instance has
+    /// registered again since.
     pub epoch: u64,
-    /// How long before the tick the heartbeat arrived. It is rounded down, because overstating the age would
+    /// The heartbeat's age when the leader proposed it. It is rounded down, because overstating the age would
     /// expire the instance early.
     pub age_ms: u64,
 }
@@ -273,9 +280,9 @@ pub struct Registration {
 pub struct Registrar {
     /// The name under which the quota usage is counted.
     pub name: Arc<str>,
-    /// Maximum number of instances that the registrar may have at a time.
+    /// Maximum number of instances that this client may have registered at a time.
     pub instances_max: u64,
-    /// Maximum total length of the strings in the registrar's instances.
+    /// Maximum total length of the strings in the instances that this client has registered.
     pub bytes_max: u64,
     /// Whether nodes must validate the instance's resolved address before they connect to it.
     pub is_checked: bool,
@@ -335,14 +342,14 @@ pub enum Outcome {
     },
     /// The node was admitted to the cluster.
     Admitted {
-        /// A new node id, or the id that this incarnation already had.
+        /// The node's id. A node that was already admitted gets the same id again.
         node: NodeId,
     },
     /// The command was refused and changed nothing.
     Refused(Refusal),
     /// The document is staged until the nodes have reported whether they can run it.
     Staged {
-        /// The staged version.
+        /// The number of the configuration version that awaits activation.
         version: u64,
     },
     /// The node was removed permanently.
@@ -352,7 +359,7 @@ pub enum Outcome {
     },
     /// The chunk of an upload was stored.
     Stored,
-    /// The restore step was buffered until the restore finishes.
+    /// A chunk of a backup was accepted, and is buffered until the restore finishes.
     Gathered,
     /// The backup was restored.
     Restored {
@@ -368,7 +375,7 @@ pub enum Outcome {
     Leased,
     /// A `HoldBack` or `Release` command, which stops or resumes requests to an instance, was applied.
     Held {
-        /// The index of the last change.
+        /// The state's change counter after the command was applied.
         index: u64,
     },
     /// The change to the secrets was applied.
@@ -419,10 +426,10 @@ pub enum Refusal {
         /// The maximum number of instances.
         max: u64,
     },
-    /// Another document is already staged.
+    /// Another configuration version is still awaiting activation.
     #[error("version {version} of the document is being activated: try again")]
     Staging {
-        /// The staged version.
+        /// The number of the configuration version that awaits activation.
         version: u64,
     },
     /// The version is not staged, usually because it was already activated or refused.
@@ -450,30 +457,30 @@ pub enum Refusal {
     NotEmpty {
         /// The number of registered instances.
         instances: u64,
-        /// The staged or else the current document version, or 0 if there is none.
+        /// The newest configuration version, active or awaiting activation, or 0 if there is none.
         version: u64,
     },
     /// The restore step is out of order, or its restore was aborted.
     #[error("another restore began, or this one expired: start again")]
     RestoreLost,
-    /// The registrar has reached its quota of instances.
+    /// The client has registered as many instances as its quota allows.
     #[error(
         "`{registrar}` has {max} instances registered, as many as its `max_instances` allows: deregister some, or let them expire"
     )]
     TooManyInstances {
-        /// The registrar's name.
+        /// The name of the client whose quota is exhausted.
         registrar: Arc<str>,
-        /// The registrar's maximum number of instances.
+        /// The maximum number of instances that the client may register.
         max: u64,
     },
-    /// The registration would exceed the registrar's byte quota.
+    /// The registration would exceed the client's quota for the total size of its instances.
     #[error(
         "the instances of `{registrar}` would have more than the {max} bytes that its `max_bytes` allows: deregister some, or give them less metadata"
     )]
     TooManyBytes {
-        /// The registrar's name.
+        /// The name of the client whose quota is exhausted.
         registrar: Arc<str>,
-        /// The registrar's quota in bytes.
+        /// The client's quota in bytes.
         max: u64,
     },
     /// A newer registration with the same id has replaced the requested one.
@@ -483,7 +490,7 @@ pub enum Refusal {
     Replaced {
         /// The instance id.
         id: Arc<str>,
-        /// The epoch of the current registration.
+        /// The number that identifies the instance's current registration.
         epoch: u64,
     },
     /// The secret's revision is not the one that the caller expected.

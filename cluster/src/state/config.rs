@@ -27,8 +27,8 @@ pub const HISTORY: usize = 64;
 /// possible.
 const HISTORY_BYTES_MAX: usize = 64 << 20;
 
-/// A restore skips to the next multiple of this version number, to avoid the numbers that the old cluster
-/// used after the backup.
+/// After a backup is restored, configuration version numbers jump to the next multiple of this value. That
+/// avoids the numbers that the old cluster assigned after the backup.
 const RESTORE_VERSION_GAP: u64 = 1_000_000;
 
 /// The number of rejected document versions whose errors are retained for callers that still wait for the
@@ -44,7 +44,7 @@ pub enum ActivationStatus {
     Activated,
     /// The version was discarded without being activated.
     Refused {
-        /// Names the node that cannot run the document, and the error.
+        /// An error message that names the node that rejected the configuration, and the cause.
         reason: String,
     },
     /// The version never existed, or has been dropped from the history.
@@ -59,7 +59,8 @@ pub struct Documents {
     refused: VecDeque<(u64, String)>,
     /// The last version number that was assigned.
     last: u64,
-    /// The hashes of past documents. They have their own snapshot section since format 6.
+    /// The hashes of past configurations. Serde skips them, because they are appended to snapshots
+    /// separately.
     #[serde(skip)]
     contents: DocumentHashes,
 }
@@ -102,7 +103,6 @@ impl Documents {
         kept.map(|version| version.version).or_else(|| self.contents.version(sha256))
     }
 
-    /// Records the content hashes of the versions in the history.
     pub(super) fn record_document_hashes(&mut self) {
         for version in &self.versions {
             self.contents.record(&version.sha256, version.version);
@@ -130,8 +130,8 @@ impl Documents {
         }
     }
 
-    /// Stages a document and returns its version with `true`. Returns the current version with `false` if the
-    /// content is unchanged.
+    /// Stores a configuration that awaits activation, and returns `(new_version, true)`. Returns
+    /// `(current_version, false)` if the content is unchanged.
     pub(super) fn stage(&mut self, document: NewDocument) -> Result<(u64, bool), Refusal> {
         let NewDocument { expected, content, by, at_ms } = document;
         let current = self.current_version();
@@ -178,19 +178,20 @@ impl Documents {
         Ok(())
     }
 
-    /// Returns the last version number that was assigned.
     pub(super) fn last(&self) -> u64 {
         self.last
     }
 
-    /// Skips ahead in the version numbers, to avoid those that the original cluster may have assigned since
-    /// this state was saved.
+    /// Skips ahead in the configuration version numbers after a restore, to avoid those that the original
+    /// cluster may have assigned since the backup.
     pub(super) fn skip_used_numbers(&mut self) {
         self.last = next_multiple(self.last, RESTORE_VERSION_GAP);
     }
 
-    /// Replaces the history with `versions`. If the newest of them is not numbered above `last_assigned`, it is also
-    /// added as a new version. With `skips_old_numbers`, [`Self::skip_used_numbers`] is called first.
+    /// Replaces the configuration history with the `versions` of a backup.
+    ///
+    /// The active version number must increase, so the newest version is added again under a new number
+    /// unless it is above `last_assigned`. With `skips_old_numbers`, new numbers start after a large gap.
     pub(super) fn replace(
         &mut self,
         versions: Vec<Arc<Version>>,
@@ -218,7 +219,7 @@ impl Documents {
         }
     }
 
-    /// Drops the staged version.
+    /// Discards the configuration version that awaits activation, and records why.
     pub(super) fn refuse(&mut self, version: u64, reason: String) -> Result<(), Refusal> {
         self.take_staged(version)?;
         self.refused.push_back((version, reason));

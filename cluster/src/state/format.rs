@@ -25,7 +25,7 @@ use super::{
     command::{Command, RestoreStep},
 };
 
-/// The newest format that this build understands.
+/// The newest wire and disk format version that this build supports.
 pub const FORMAT: u8 = if cfg!(feature = "next-format") { 8 } else { 7 };
 
 /// The oldest format that this build reads, and the initial format of every cluster. Older formats were never
@@ -80,14 +80,15 @@ impl Command {
         }
     }
 
-    /// Converts the command to its newest equivalent in the given format. No command has been superseded so
-    /// far.
+    /// Returns the command unchanged. If a future storage format supersedes a command, this function converts
+    /// the command to its replacement.
     #[cfg(not(feature = "next-format"))]
     pub(crate) fn written_in(self, _format: u8) -> Self {
         self
     }
 
-    /// Converts the command to its newest equivalent in `format`.
+    /// Converts the command to the variant that supersedes it in the storage format `format`, if there is
+    /// one.
     #[cfg(feature = "next-format")]
     pub(crate) fn written_in(self, format: u8) -> Self {
         match self {

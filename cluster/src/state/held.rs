@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of unregistered ids whose holds are retained. At the limit, the least recently registered
-/// id is evicted.
+/// Maximum number of removed instances that are remembered as disabled, in case they register again. At the
+/// limit, the least recently registered id is evicted.
 const UNREGISTERED_IDS_MAX: usize = 10_000;
 
 /// Why an instance gets no new requests.
@@ -19,7 +19,7 @@ pub enum HoldReason {
     /// An operator has disabled the instance.
     Disabled,
     /// Another service has registered the same address since the instance's last heartbeat, as happens when
-    /// container addresses are reused. The next heartbeat releases the hold.
+    /// container addresses are reused. The instance gets requests again after its next heartbeat.
     AddressTaken,
     /// One of the instance's checks is critical.
     CheckFailed,
@@ -28,16 +28,17 @@ pub enum HoldReason {
 /// Describes why an instance gets no new requests, and until when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hold {
-    /// The reason for the hold. If several apply, this is the first in the order of [`HoldReason`].
+    /// Why the instance is excluded from load balancing. If several reasons apply, this is the first in
+    /// declaration order.
     pub reason: HoldReason,
-    /// When the hold expires, as the proposer's Unix time in milliseconds. It is for display only.
+    /// When the exclusion from load balancing ends, as Unix time in milliseconds. It is for display only.
     pub until_ms: Option<u64>,
 }
 
 /// The period for which an instance is excluded from load balancing for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HoldPeriod {
-    /// When the hold began, on the log clock.
+    /// When the exclusion from load balancing began, on the replicated clock.
     since_ms: u64,
     end: Option<HoldExpiry>,
     /// The reason that a Consul client gave for maintenance mode.
@@ -47,7 +48,7 @@ struct HoldPeriod {
 /// The time at which an instance's exclusion from load balancing ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HoldExpiry {
-    /// The expiry time on the log clock.
+    /// The expiry time on the replicated clock.
     pub(super) end_ms: u64,
     /// The expiry time as Unix time, for display only.
     pub(super) until_ms: u64,
@@ -57,9 +58,10 @@ pub(super) struct HoldExpiry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holds {
     reasons: BTreeMap<Arc<str>, BTreeMap<HoldReason, HoldPeriod>>,
-    /// The held ids that are not registered, each with the epoch of its last registration.
+    /// The disabled instances that are no longer registered, each with the number of its last registration,
+    /// by which the oldest is evicted.
     absent: BTreeMap<Arc<str>, u64>,
-    /// The earliest time at which a hold may expire, on the log clock.
+    /// The earliest time at which any exclusion from load balancing may end, on the replicated clock.
     next_end_ms: Option<u64>,
 }
 
@@ -87,7 +89,7 @@ impl Holds {
         self.reasons.keys()
     }
 
-    /// Adds a hold, replacing an existing hold with the same reason.
+    /// Excludes an instance from load balancing, replacing an existing exclusion with the same reason.
     pub(super) fn add(&mut self, id: Arc<str>, reason: HoldReason, since_ms: u64, end: Option<HoldExpiry>) {
         self.next_end_ms = self.next_end_ms.into_iter().chain(end.map(|end| end.end_ms)).min();
         self.reasons.entry(id).or_default().insert(reason, HoldPeriod { since_ms, end, note: None });
@@ -99,12 +101,11 @@ impl Holds {
         self.reasons.entry(id).or_default().insert(HoldReason::Disabled, span);
     }
 
-    /// Returns the maintenance note of an instance.
     pub(super) fn note(&self, id: &str) -> Option<Arc<str>> {
         self.reasons.get(id)?.get(&HoldReason::Disabled)?.note.clone()
     }
 
-    /// Removes a hold and returns whether it existed.
+    /// Removes one reason for excluding an instance from load balancing, and returns whether it was set.
     pub(super) fn remove(&mut self, id: &str, reason: HoldReason) -> bool {
         let Some(reasons) = self.reasons.get_mut(id) else { return false };
         let was_there = reasons.remove(&reason).is_some();
@@ -115,13 +116,15 @@ impl Holds {
         was_there
     }
 
-    /// Returns whether the hold began before `received_ms`.
+    /// Returns whether the instance was already excluded from load balancing for `reason` before
+    /// `received_ms`.
     pub(super) fn began_before(&self, id: &str, reason: HoldReason, received_ms: u64) -> bool {
         let span = self.reasons.get(id).and_then(|reasons| reasons.get(&reason));
         span.is_some_and(|span| span.since_ms < received_ms)
     }
 
-    /// Drops the holds that apply to one registration only, and retains those that belong to the id.
+    /// Clears the exclusions from load balancing that a reused address or a failed health check caused.
+    /// Disabled instances stay disabled.
     pub(super) fn without_registrations(mut self) -> Self {
         let ids: Vec<_> = self.ids().cloned().collect();
         for id in ids {
@@ -131,7 +134,7 @@ impl Holds {
         self
     }
 
-    /// Removes the expired holds and returns the ids of their instances.
+    /// Removes the expired exclusions from load balancing, and returns the ids of their instances.
     pub(super) fn expire(&mut self, now_ms: u64) -> Vec<Arc<str>> {
         if self.next_end_ms.is_none_or(|end_ms| end_ms > now_ms) {
             return Vec::new();
@@ -148,7 +151,6 @@ impl Holds {
         over.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// Records that an instance with this id is registered again.
     pub(super) fn mark_registered(&mut self, id: &str) {
         self.absent.remove(id);
     }
@@ -183,7 +185,7 @@ mod tests {
         for number in 0..UNREGISTERED_IDS_MAX + 3 {
             held.add(id(number), HoldReason::Disabled, 0, None);
         }
-        // Instance 0 stays registered.
+        // Unregister all instances except instance 0.
         for number in 1..UNREGISTERED_IDS_MAX + 3 {
             held.mark_unregistered(&id(number), number as u64);
         }

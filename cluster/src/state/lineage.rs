@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeId;
 
-/// The number of entries at the start of a term that all get a checkpoint. One is not enough, because
-/// diverged histories can have the same leader, term and first ticks.
+/// The number of entries at the start of a term whose log hashes are all stored. One is not enough, because
+/// diverged logs can have the same leader, term and first few entries.
 const CHECKPOINTS_AT_TERM_START: u64 = 16;
 
 /// Maximum number of hash checkpoints. They cover a hundred long terms in about 50 KiB.

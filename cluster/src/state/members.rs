@@ -27,7 +27,7 @@ struct AdmittedNode {
 }
 
 impl Members {
-    /// The id of the node with this incarnation.
+    /// Returns the id of the node whose data directory has the random identifier `incarnation`.
     #[must_use]
     pub fn by_incarnation(&self, incarnation: u64) -> Option<NodeId> {
         self.admitted.iter().find(|(_, node)| node.incarnation == incarnation).map(|(id, _)| *id)

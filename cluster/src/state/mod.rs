@@ -79,37 +79,38 @@ pub struct State {
     /// The cluster's storage format. It is stored as the first byte of a snapshot, not as a field.
     #[serde(skip)]
     format: Format,
-    /// The budget leases. They have their own snapshot section since format 4.
+    /// The nodes' shares of cluster-wide rate limits. Snapshots include them since storage format 4.
     #[serde(skip)]
     budgets: Budgets,
-    /// The rolling hash of the log, computed and stored since format 6.
+    /// The rolling hash of the log, computed and stored since storage format 6.
     #[serde(skip)]
     chain: LogHash,
-    /// Checkpoints of the rolling log hash, computed and stored since format 6.
+    /// Checkpoints of the rolling log hash, computed and stored since storage format 6.
     #[serde(skip)]
     lineage: HashCheckpoints,
-    /// The service and address of each loopback instance that existed at the upgrade to format 6.
     #[serde(skip)]
     legacy_loopback: LegacyLoopback,
-    /// The encrypted secrets, stored since format 6. Changing them does not advance `index`, because watchers
+    /// The encrypted secrets, stored since storage format 6. Changing them does not advance `index`, because watchers
     /// do not see secrets.
     #[serde(skip)]
     sealed: Sealed,
-    /// The number of deregistrations since the upgrade to format 8.
+    /// A counter of deregistrations, which upgrade tests use as the state of a future release.
     #[cfg(feature = "next-format")]
     #[serde(skip)]
     counted: u64,
 }
 
-/// The services and addresses of loopback instances that predate format 6. See [`State::is_legacy_loopback`].
+/// The service and address of each instance that used a loopback address before storage format 6 restricted
+/// such registrations. These instances may register again.
 pub(crate) type LegacyLoopback = BTreeSet<(Arc<str>, Arc<str>)>;
 
-/// Maximum number of loopback instances that are recorded at the upgrade to format 6.
+/// Maximum number of existing instances that an upgrade exempts from the restriction on loopback addresses.
 const LEGACY_LOOPBACK_MAX: usize = 10_000;
 
 /// A copy of [`State`] for serialization only; its bytes deserialize as a `State`. Applying entries is blocked while the copy is
 /// made, so it leaves out the indexes. Keep the fields in the same order as in `State`.
-// A field that serde skips is dead code until the snapshot codec reads it, so a field cannot be copied and then left unwritten.
+// `deny(dead_code)` makes it a compile error to add a `#[serde(skip)]` field that the snapshot encoder never
+// writes.
 #[deny(dead_code)]
 #[derive(Debug, Default, Serialize)]
 pub struct StateSnapshot {
@@ -154,7 +155,8 @@ pub struct Change {
 pub enum ChangeKind {
     /// A new instance.
     Registered(Arc<Instance>),
-    /// An instance was replaced by one with the same id, possibly in another service, or its hold changed.
+    /// An instance registered again, possibly in another service, or was excluded from or returned to load
+    /// balancing.
     Updated {
         /// The instance before the change.
         was: Arc<Instance>,
@@ -165,7 +167,8 @@ pub enum ChangeKind {
     Deregistered(Arc<Instance>),
     /// An instance expired because it sent no heartbeat within its TTL.
     Expired(Arc<Instance>),
-    /// Only the health-check view ([`InstanceHealth`]) of an instance changed. The instance may already have expired.
+    /// Only the health-check details ([`InstanceHealth`]) of an instance changed, which does not affect
+    /// routing. The instance may already have expired.
     Checked(Arc<Instance>),
     /// This document version was activated.
     Document(u64),
@@ -187,9 +190,9 @@ fn next_multiple(number: u64, step: u64) -> u64 {
 }
 
 impl State {
-    /// Executes one command and appends its visible effects to `changes`. `since_tick_ms` is the time between
-    /// the leader's last tick and its receipt of the command, so that a TTL starts at the command and not at
-    /// the tick.
+    /// Executes one command and appends its visible effects to `changes`. `since_tick_ms` is how long after
+    /// the last update of the replicated clock the leader received the command, so that a TTL starts at the
+    /// right time.
     ///
     /// This never fails, because an impossible command yields a refusal. One thread calls it, in log order.
     pub fn apply(&mut self, command: Command, since_tick_ms: u64, changes: &mut Vec<Change>) -> Outcome {
@@ -197,16 +200,16 @@ impl State {
         match command {
             Command::Tick { elapsed_ms, heartbeats } => {
                 let now_ms = self.clock.advance(elapsed_ms);
-                // A tick with only heartbeats does not advance the clock, so add the time since the last tick
-                // that did.
+                // Add the time since the replicated clock last advanced, because a `Tick` command that only
+                // carries heartbeats leaves the clock behind.
                 let received_ms = self.clock.at(since_tick_ms);
                 for heartbeat in &heartbeats {
                     if let Some((was, now)) = self.registry.renew(heartbeat, received_ms) {
                         self.record_change(ChangeKind::Updated { was, now }, changes);
                     }
                 }
-                // Since format 6, a tick with no elapsed time expires no instance, because it is part of a
-                // split batch whose later heartbeats may still renew them.
+                // Expire no instance if `elapsed_ms` is 0, because the next `Tick` command may carry more
+                // heartbeats of the same batch. Storage formats before 6 lack this rule.
                 let may_expire = elapsed_ms > 0 || self.format() < 6;
                 let expired =
                     if may_expire { self.registry.expire(now_ms, self.format()) } else { Vec::new() };
@@ -307,7 +310,8 @@ impl State {
                 }
                 self.format = self.format.max(Format(to));
                 if self.format() >= 6 {
-                    // Clients treat index 0 as "no index", and would not wait for the first change.
+                    // Start the change counter at 1, because clients treat 0 as "no index" and would not wait
+                    // for the first change.
                     self.index = self.index.max(1);
                 }
                 self.record_document_hashes();
@@ -343,7 +347,7 @@ impl State {
         &self.lineage
     }
 
-    /// Returns the rolling hash of the applied log, or `None` before format 6.
+    /// Returns the rolling hash of the applied log, or `None` before storage format 6.
     pub(crate) fn chain(&self) -> Option<u64> {
         (self.chain != LogHash::default()).then_some(self.chain.0)
     }
@@ -370,8 +374,8 @@ impl State {
                 self.registry.hold_back_others_at_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms)
             }
         };
-        // Clear the instance's `held` field, which is not serialized, so that callers on the leader and on
-        // followers get the same outcome.
+        // Omit the instance's load-balancing exclusion (`held`) from the outcome. That field is not
+        // serialized, so callers on the leader and on followers would otherwise get different outcomes.
         let instance = match now.held {
             None => now.clone(),
             Some(_) => Arc::new(Instance { held: None, ..Instance::clone(&now) }),
@@ -408,7 +412,7 @@ impl State {
         match result {
             Err(refusal) => return Outcome::Refused(refusal),
             Ok(Some((was, now))) => self.record_change(ChangeKind::Updated { was, now }, changes),
-            // The instance's reported `held` status is unchanged, so watchers need no event.
+            // The instance's load-balancing status is unchanged, so watchers need no event.
             Ok(None) => {}
         }
         Outcome::Held { index: self.index }
@@ -482,8 +486,8 @@ impl State {
                 if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !gathered.force) {
                     return Outcome::Refused(refusal);
                 }
-                // An epoch is the change index of a registration, so the index must move past all restored
-                // epochs.
+                // Move the change counter past the registration numbers (epochs) of all restored instances,
+                // because new registrations are numbered from that counter.
                 let newest = gathered.instances.iter().map(|instance| instance.epoch).max().unwrap_or(0);
                 self.index = self.index.max(newest).max(index);
                 let skips_old_numbers = self.format() >= 6;
@@ -492,7 +496,8 @@ impl State {
                 }
                 self.registry.replace(gathered.instances, now_ms);
                 self.registry.restore_checks(gathered.checks, now_ms);
-                // Before format 3, a restore could reuse the number of a refused version.
+                // Choose the number that the restored configuration's version must exceed. Storage formats
+                // before 3 ignore rejected versions here, and so may reuse their numbers.
                 let last_assigned = match self.format() {
                     ..3 => self.documents.current_version(),
                     3.. => self.documents.last(),
@@ -529,7 +534,8 @@ impl State {
     }
 
     /// Copies the state for a snapshot.
-    // The pattern names every field, and an unused name is an error. A new field therefore does not compile until it is copied.
+    // The function destructures `self` and denies unused variables, so that forgetting to copy a new field is
+    // a compile error.
     #[deny(unused_variables)]
     #[must_use]
     pub fn freeze(&self) -> StateSnapshot {
@@ -579,23 +585,24 @@ impl State {
         self.format.0
     }
 
-    /// Returns the nodes' leases on cluster-wide budgets.
+    /// Returns the nodes' shares of the cluster-wide rate limits.
     #[must_use]
     pub fn budgets(&self) -> &Budgets {
         &self.budgets
     }
 
-    /// Returns how many nodes may be using the budgets, from the view of `node`. The count includes the
-    /// members, removed nodes with unexpired leases, and `node` itself even if it is not a member.
+    /// Returns how many nodes may be sharing the cluster-wide rate limits. The count includes the members,
+    /// removed nodes whose shares have not expired, and `node` itself even if it is not a member.
     #[must_use]
     pub fn spenders(&self, node: NodeId) -> usize {
         let gone = self.members.retired().filter(|gone| *gone != node && self.budgets.has_leased(*gone));
         let spenders = self.members.count() + gone.count();
-        // A joining node's replica may list no members yet, but the node must not assume that it is alone.
+        // A non-member counts at least two nodes. A joining node may not know any member yet, and would
+        // otherwise take the whole rate limit.
         if self.members.has(node) { spenders } else { (spenders + 1).max(2) }
     }
 
-    /// Returns the number of deregistrations since the upgrade to format 8.
+    /// Returns the deregistration counter, which upgrade tests use as the state of a future release.
     #[cfg(feature = "next-format")]
     #[must_use]
     pub fn counted(&self) -> u64 {
@@ -607,63 +614,53 @@ impl State {
         Self { format: Format(format), ..self }
     }
 
-    /// Adds the snapshot section with the budget leases.
     pub(crate) fn with_budgets(self, budgets: Budgets) -> Self {
         Self { budgets, ..self }
     }
 
-    /// Adds the snapshot section with the registrars of the instances.
     pub(crate) fn with_registered_by(mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) -> Self {
         self.registry.set_registered_by(registered_by);
         self
     }
 
-    /// Adds the snapshot section with the holds on instances.
     pub(crate) fn with_holds(mut self, held: Holds) -> Self {
         self.registry.set_held(held);
         self
     }
 
-    /// Adds the snapshot section with the hashes of past documents.
     pub(crate) fn with_document_hashes(mut self, contents: DocumentHashes) -> Self {
         self.documents.set_contents(contents);
         self
     }
 
-    /// Adds the snapshot section with the rolling log hash.
     pub(crate) fn with_log_hash(self, chain: u64) -> Self {
         Self { chain: LogHash(chain), ..self }
     }
 
-    /// Adds the snapshot section with the checkpoints of the log hash.
     pub(crate) fn with_hash_checkpoints(self, lineage: HashCheckpoints) -> Self {
         Self { lineage, ..self }
     }
 
-    /// Adds the snapshot section with the loopback instances that predate format 6.
     pub(crate) fn with_legacy_loopback(self, legacy_loopback: LegacyLoopback) -> Self {
         Self { legacy_loopback, ..self }
     }
 
-    /// Adds the snapshot section with the encrypted secrets.
     pub(crate) fn with_sealed(self, sealed: Sealed) -> Self {
         Self { sealed, ..self }
     }
 
-    /// Adds the snapshot section with the health checks.
     pub(crate) fn with_checks(mut self, (stored, gathered): (ChecksSnapshot, RestoredChecks)) -> Self {
         self.registry.load_checks(stored);
         self.restores.set_checks(gathered);
         self
     }
 
-    /// Adds the snapshot section with the deregistration counter.
     #[cfg(feature = "next-format")]
     pub(crate) fn with_counted(self, counted: u64) -> Self {
         Self { counted, ..self }
     }
 
-    /// The index of the last change.
+    /// Returns the change index, a counter that increases with every change that watchers can see.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
@@ -682,7 +679,7 @@ impl State {
         !self.legacy_loopback.is_empty() && self.legacy_loopback.contains(&(service.into(), address.into()))
     }
 
-    /// The gateway documents.
+    /// Returns the version history of the gateway configuration.
     #[must_use]
     pub fn documents(&self) -> &Documents {
         &self.documents

@@ -1,7 +1,7 @@
 //! A cache of outcomes by idempotency key, so that a retried command returns the same response and has no
 //! effect.
 //!
-//! An outcome is cached for [`OUTCOME_TTL_MS`] on the log clock, or until [`OUTCOMES_MAX`] newer outcomes evict it.
+//! An outcome is cached for [`OUTCOME_TTL_MS`] on the replicated clock, or until [`OUTCOMES_MAX`] newer outcomes evict it.
 //! Refusals are cached too, except for transient ones, so that a retry cannot succeed where the first attempt
 //! was rejected.
 
@@ -27,13 +27,12 @@ pub const OUTCOMES_MAX: usize = 65_536;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OutcomeCache {
     by_key: BTreeMap<Arc<str>, ([u8; 16], Outcome)>,
-    /// The expiry time of each key on the log clock, oldest first.
+    /// The expiry time of each key on the replicated clock, oldest first.
     expiries: VecDeque<(u64, Arc<str>)>,
 }
 
-/// Strips the metadata and tags from an outcome before it is cached, so that a
-/// [`Registrar`](super::Registrar) cannot use idempotency keys to store more than its quota. A retry supplies
-/// them again.
+/// Strips an instance's metadata and tags from a cached registration result, so that a client cannot exceed
+/// its storage quota by using many idempotency keys. A retry supplies them again.
 pub(super) fn strip_labels(outcome: &Outcome) -> Outcome {
     with_labels(outcome, BTreeMap::new(), Vec::new())
 }
@@ -74,7 +73,7 @@ impl OutcomeCache {
 
     /// Caches the outcome for a key that is not in the cache yet.
     pub(super) fn insert(&mut self, key: Arc<str>, fingerprint: [u8; 16], outcome: Outcome, now_ms: u64) {
-        // These refusals are transient, so a retry must be executed again.
+        // Do not cache transient failures, so that a retry is executed again.
         if matches!(outcome, Outcome::Refused(Refusal::Staging { .. } | Refusal::UploadGone)) {
             return;
         }

@@ -1,8 +1,8 @@
 //! The registry of service instances, and their expiry.
 //!
-//! The indexes and the quota totals always match the stored instances. An instance expires only at a tick,
-//! and a heartbeat renews only the registration (epoch) that sent it. The expiry of most of a large service
-//! is spread over [`SPREAD_TICKS`] ticks.
+//! The indexes and the quota totals always match the stored instances. Instances expire only when the
+//! replicated clock advances (a tick), and a heartbeat renews only the registration that sent it. If most
+//! instances of a large service are overdue at once, their expiry is spread over [`SPREAD_TICKS`] ticks.
 
 mod addresses;
 mod checks;
@@ -27,16 +27,16 @@ use super::{
     types::Instance,
 };
 
-/// The grace period in which a timely heartbeat can still reach the leader. With one tick per second, an
-/// instance expires at most 1.5 s late and never early.
+/// The grace period after an instance's TTL, in which a timely heartbeat can still reach the leader. Expiry
+/// is checked once a second, so an instance expires at most 1.5 s late and never early.
 pub const EXPIRY_GRACE_MS: u64 = 500;
 
-/// The number of ticks over which a mass expiry is spread. If more than half of a service is overdue at once,
-/// a partition is more likely than a crash, and the delay lets late heartbeats save the instances. An
-/// instance that stays overdue is always removed within this many ticks.
+/// The number of once-a-second expiry passes over which a mass expiry is spread. If more than half of a
+/// service's instances are overdue at once, a partition is more likely than a crash, and the delay lets late
+/// heartbeats save them. An instance that stays overdue is always removed within this many passes.
 pub const SPREAD_TICKS: usize = 5;
 
-/// An expiry is spread over several ticks only if more than this many instances of a service are overdue.
+/// Expiry is throttled only if more than this many instances of a service are overdue at once.
 pub const SPREAD_MIN: usize = 20;
 
 /// Maximum number of instances. It is ten times the design capacity, so that a runaway client is refused
@@ -52,18 +52,17 @@ pub struct Registry {
     deadlines: BTreeSet<(u64, Arc<str>)>,
     /// An index by address of the instances that have a TTL or probes.
     addresses: Addresses,
-    /// The services whose expiry is spread over several ticks, each with the number of instances to expire
-    /// per tick.
+    /// The services whose mass expiry is throttled, each with the number of instances to remove per expiry
+    /// pass.
     spread: BTreeMap<Arc<str>, usize>,
-    /// The quota usage of each registrar, by name.
+    /// The quota usage of each client that registers instances, by client name.
     totals: BTreeMap<Arc<str>, QuotaUsage>,
-    /// The holds on instances, mirrored in `Instance::held`. They have their own snapshot section.
+    /// The exclusions of instances from load balancing, mirrored in `Instance::held`.
     held: Holds,
-    /// Expired instances that are retained because they have checks. Snapshots store them in the section for
-    /// checks.
+    /// Expired instances that are retained because a health-check report can still revive them.
     lapsed: BTreeMap<Arc<str>, RegistryEntry>,
     lapsed_services: IdIndex,
-    /// The ids of the instances that have each check id.
+    /// Maps each health-check id to the instances that have such a check.
     check_ids: IdIndex,
     /// The next check deadline of each instance, earliest first.
     checks_due: BTreeSet<(u64, Arc<str>)>,
@@ -72,14 +71,12 @@ pub struct Registry {
 /// An index from a service name or a check id to instance ids.
 type IdIndex = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
 
-/// An instance before and after a change.
 pub(super) type Replaced = (Arc<Instance>, Arc<Instance>);
 
-/// The quota usage of a [`Registrar`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct QuotaUsage {
     instances: u64,
-    /// The sum of [`text_bytes`] over the registrar's instances, plus the size of their checks.
+    /// The total length of the strings in the client's instances and their health checks.
     bytes: u64,
 }
 
@@ -103,17 +100,18 @@ struct RegistrySnapshotRef<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RegistryEntry {
     instance: Arc<Instance>,
-    /// When the instance expires on the log clock, or `None` if it has no TTL.
+    /// When the instance expires on the replicated clock, or `None` if it has no TTL.
     deadline_ms: Option<u64>,
-    /// The registrar, or `None` if no quota applies. It has its own snapshot section since format 5.
+    /// The client whose quota the instance counts towards, if any. Snapshots include it since storage format
+    /// 5.
     #[serde(skip)]
     registered_by: Option<RegisteredBy>,
-    /// The health checks. They have their own snapshot section since format 6.
+    /// The instance's health checks. Snapshots include them since storage format 6.
     #[serde(skip)]
     checks: Option<Checks>,
 }
 
-/// The [`Registrar`] that registered an instance.
+/// The client that registered an instance under a quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RegisteredBy {
     name: Arc<str>,
@@ -198,8 +196,8 @@ impl Registry {
         from.take_while(move |(id, _)| id.starts_with(start)).map(|(_, entry)| &entry.instance)
     }
 
-    /// Iterates over the instances of a service that may receive requests, each with its [`Self::is_checked`]
-    /// flag.
+    /// Iterates over the instances of a service that may receive requests. The flag is true if nodes must
+    /// validate the instance's resolved address before they connect.
     pub fn endpoints_of(&self, name: &str) -> impl Iterator<Item = (&Arc<Instance>, bool)> {
         self.entries_of(name)
             .filter(|entry| entry.instance.held.is_none() && entry.instance.has_port())
@@ -284,9 +282,9 @@ impl Registry {
         Ok((was, instance))
     }
 
-    /// Refuses a registration that would exceed the registrar's quota. An existing instance may be renewed or
-    /// shrunk even above the quota. That does not apply to another registrar's instance, because two
-    /// registrars could otherwise evade their quotas by passing instances to each other.
+    /// Refuses a registration that would exceed the client's quota. An existing instance may be renewed or
+    /// shrunk even above the quota, unless it belongs to another client. Two clients could otherwise evade
+    /// their quotas by passing instances to each other.
     fn check_quota(
         &self,
         registration: &Registration,
@@ -322,7 +320,8 @@ impl Registry {
     }
 
     /// Replaces all instances with those of a backup. Each gets a full TTL, because it could not send
-    /// heartbeats before. An instance that already exists at the same address keeps its registrar.
+    /// heartbeats before. An instance that already exists at the same address keeps counting towards the same
+    /// client's quota.
     pub(super) fn replace(&mut self, instances: Vec<Arc<Instance>>, now_ms: u64) {
         let mut before = std::mem::take(self);
         for instance in instances {
@@ -344,11 +343,11 @@ impl Registry {
         }
     }
 
-    /// If `instance` has a new address, holds back the instances of other services at that address until
-    /// their next heartbeat.
+    /// Handles a reused address: if `instance` is new at its address, the instances of other services there
+    /// get no requests until their next heartbeat.
     ///
-    /// An instance without a TTL sends no heartbeats, so it is held only if its probes have failed. Otherwise
-    /// those probes would mistake the new service for it. Such an instance has to register again.
+    /// An instance without a TTL sends no heartbeats. It is excluded only if its health probes have failed,
+    /// because the new service would make those probes pass again. It then has to register again.
     pub(super) fn hold_back_others_at_address(
         &mut self,
         was: Option<&Instance>,
@@ -375,7 +374,7 @@ impl Registry {
         held
     }
 
-    /// Replaces all holds and updates the affected instances.
+    /// Replaces all exclusions from load balancing, and updates the affected instances.
     pub(super) fn set_held(&mut self, held: Holds) {
         self.held = held;
         let ids: Vec<_> = self.held.ids().filter(|id| self.instances.contains_key(*id)).cloned().collect();
@@ -401,8 +400,8 @@ impl Registry {
         Ok(self.refresh_hold(&id))
     }
 
-    /// Removes a hold, even if the id is no longer registered. Returns the old and the new instance if the
-    /// visible hold changed.
+    /// Ends an exclusion from load balancing, even if the id is no longer registered. Returns the old and the
+    /// new instance if its status changed.
     pub(super) fn release(&mut self, id: Arc<str>, reason: HoldReason) -> Result<Option<Replaced>, Refusal> {
         if !self.held.remove(&id, reason) && !self.instances.contains_key(&id) {
             return Err(Refusal::UnknownInstance { id });
@@ -410,14 +409,14 @@ impl Registry {
         Ok(self.refresh_hold(&id))
     }
 
-    /// Removes the expired holds, and returns the instances whose visible hold changed.
+    /// Ends the expired exclusions from load balancing, and returns the instances whose status changed.
     pub(super) fn expire_holds(&mut self, now_ms: u64) -> Vec<Replaced> {
         let ended = self.held.expire(now_ms);
         ended.iter().filter_map(|id| self.refresh_hold(id)).collect()
     }
 
-    /// Updates `Instance::held` from the stored holds. Returns the old and the new instance if the field
-    /// changed.
+    /// Copies an instance's current exclusion from load balancing into `Instance::held`. Returns the old and
+    /// the new instance if that field changed.
     fn refresh_hold(&mut self, id: &str) -> Option<Replaced> {
         let held = self.held.of(id);
         let entry = self.instances.get_mut(id).filter(|entry| entry.instance.held != held)?;
@@ -425,7 +424,7 @@ impl Registry {
         Some((std::mem::replace(&mut entry.instance, now.clone()), now))
     }
 
-    /// Restores the registrars of instances from a snapshot, and recomputes the quota usage.
+    /// Restores from a snapshot which client registered each instance, and recomputes the quota usage.
     pub(super) fn set_registered_by(&mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) {
         for (id, by) in registered_by {
             let Some(entry) = self.instances.get_mut(&id) else { continue };
@@ -453,7 +452,7 @@ impl Registry {
         Some(instance)
     }
 
-    /// Removes an instance and its index entries, but retains the holds that belong to its id.
+    /// Removes an instance and its index entries, but remembers if an operator has disabled its id.
     fn remove_keeping_holds(&mut self, id: &str) -> Option<Arc<Instance>> {
         let entry = self.instances.remove(id)?;
         self.unindex_entry(&entry);
@@ -468,8 +467,9 @@ impl Registry {
         Some(instance)
     }
 
-    /// Extends the deadline to one TTL after the heartbeat arrived, and never shortens it. Returns the old
-    /// and the new instance if the heartbeat visibly released an `AddressTaken` hold.
+    /// Extends an instance's deadline to one TTL after the heartbeat arrived, and never shortens it. The
+    /// heartbeat also ends an exclusion from load balancing for a reused address. Returns the old and the new
+    /// instance if that changed its status.
     pub(super) fn renew(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Option<Replaced> {
         let Some(entry) = self.instances.get_mut(&heartbeat.id) else {
             self.renew_check(heartbeat, now_ms);
@@ -493,13 +493,14 @@ impl Registry {
         self.refresh_hold(&heartbeat.id)
     }
 
-    /// Iterates over the services whose mass expiry is being spread over several ticks.
+    /// Iterates over the services whose expiry is throttled because most of their instances became overdue at
+    /// once.
     pub fn spread(&self) -> impl Iterator<Item = &Arc<str>> {
         self.spread.keys()
     }
 
-    /// Removes the instances that are overdue by [`EXPIRY_GRACE_MS`], in deadline order. A mass expiry is
-    /// throttled by the rules of the cluster's `format`.
+    /// Removes the instances that are overdue by [`EXPIRY_GRACE_MS`], in deadline order. The storage `format`
+    /// selects the algorithm that throttles a mass expiry, so that old and new builds agree.
     pub(super) fn expire(&mut self, now_ms: u64, format: u8) -> Vec<Arc<Instance>> {
         let overdue = |deadline_ms: u64| deadline_ms.saturating_add(EXPIRY_GRACE_MS) <= now_ms;
         let due: Vec<Arc<Instance>> = self
@@ -524,9 +525,9 @@ impl Registry {
         expired
     }
 
-    /// Returns how many instances may expire at this tick, for each service with a mass expiry. The limit is
-    /// the overdue count divided by [`SPREAD_TICKS`], and never decreases. Instances expire in deadline
-    /// order, so all that are overdue now are removed within that many ticks.
+    /// Returns how many instances may expire in this pass, for each service whose mass expiry is throttled.
+    /// The limit is the overdue count divided by [`SPREAD_TICKS`], and never decreases. Instances expire in
+    /// deadline order, so all that are overdue now are removed within that many passes.
     fn expiry_limits(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
         let mut before = std::mem::take(&mut self.spread);
         for (name, due) in count_by_service(due) {
@@ -537,7 +538,8 @@ impl Registry {
                 None if due > SPREAD_MIN && due * 2 > size => share,
                 None => continue,
             };
-            // Throttling ends at the tick that removes the remaining instances.
+            // Keep throttling the service's expiry only while more instances are overdue than one pass may
+            // remove.
             if due > share {
                 self.spread.insert(name.clone(), share);
             }
@@ -545,11 +547,11 @@ impl Registry {
         self.spread.clone()
     }
 
-    /// Returns the per-tick expiry limits as computed before format 6, where the first tick's overdue count
-    /// fixes the limit.
+    /// Returns how many instances of each throttled service may expire in this pass, for storage formats
+    /// before 6. There, the limit is fixed when the throttling begins.
     fn legacy_expiry_limits(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
         let counts = count_by_service(due);
-        // Throttling ends at the tick that removes the remaining instances.
+        // Stop throttling the expiry of services whose overdue instances can all be removed in this pass.
         self.spread.retain(|name, share| counts.get(name).is_some_and(|due| *due > *share));
         for (name, due) in counts {
             let size = self.services.get(name).map_or(0, BTreeSet::len);
@@ -588,8 +590,8 @@ impl Instance {
     }
 }
 
-/// Returns the size that counts towards a registrar's byte quota. The formula must never change, because all
-/// nodes must refuse the same commands.
+/// Returns the size with which an instance counts towards its client's quota. The formula must never change,
+/// because all nodes must refuse the same commands.
 fn text_bytes(
     id: &str,
     name: &str,
@@ -615,7 +617,7 @@ impl QuotaUsage {
 }
 
 impl RegistrySnapshot {
-    /// Returns the id and the registrar of each instance that has a registrar.
+    /// Returns the id of each instance that is under a quota, with the client that registered it.
     pub(super) fn registered_by(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
         let entries = self.entries.iter();
         entries.filter_map(|entry| Some((&entry.instance.id, entry.registered_by.as_ref()?))).collect()
@@ -667,7 +669,8 @@ mod tests {
             panic!("an empty registry refused an instance")
         };
         let entry = RegistryEntry { instance, deadline_ms: None, registered_by: None, checks: None };
-        // The other indexes do not affect the limit, and would take seconds to fill.
+        // Fill only the instance map, because the secondary indexes do not affect the instance limit and
+        // would take seconds to fill.
         registry.instances.extend((1..INSTANCES_MAX).map(|n| (Arc::from(format!("i{n}")), entry.clone())));
         let refused = Refusal::RegistryFull { max: INSTANCES_MAX as u64 };
         assert_eq!(registry.register(registration(INSTANCES_MAX), None, None, 2, 0), Err(refused));
@@ -717,7 +720,7 @@ mod tests {
             let expiring = Registration { ttl_ms: 1000, ..registration(number) };
             registry.register(expiring, None, None, number as u64 + 1, 0).unwrap();
         }
-        // Only a fifth of the overdue instances expires at the first tick.
+        // The first expiry pass removes only a fifth of the overdue instances.
         let now_ms = 1000 + EXPIRY_GRACE_MS;
         assert_eq!(registry.expire(now_ms, FORMAT).len(), 20);
         assert_eq!(registry.spread().map(|name| &**name).collect::<Vec<_>>(), ["api"]);
@@ -740,7 +743,7 @@ mod tests {
 
     #[test]
     fn overdue_instances_expire_within_five_ticks_while_more_become_overdue() {
-        // `first` instances become overdue at the first tick, and `more` at each later tick.
+        // `first` instances become overdue in the first second, and `more` instances in each later second.
         for (first, more) in [(25, 0), (100, 0), (150, 0), (1001, 0), (30, 20), (30, 400), (400, 1)] {
             let (mut registry, mut number) = (Registry::default(), 0);
             for tick in 0..40 {

@@ -16,7 +16,7 @@ use super::{
     types::{Instance, Version},
 };
 
-/// An unfinished restore is discarded this long after it began, on the log clock.
+/// An unfinished restore is discarded this long after it began, on the replicated clock.
 const RESTORE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
 /// The restore in progress and the result of the last finished one.
@@ -31,36 +31,39 @@ pub(super) struct Restores {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PendingRestore {
     restore: u64,
-    /// The number of the next expected step.
+    /// The sequence number of the next expected chunk of the backup.
     next: u64,
     began_ms: u64,
     /// Whether existing instances and documents may be overwritten.
     pub(super) force: bool,
     pub(super) instances: Vec<Arc<Instance>>,
     pub(super) versions: Vec<Arc<Version>>,
-    /// The received checks. Since format 6, snapshots store them in the section for checks.
+    /// The backup's health checks. Serde skips them, because they are appended to snapshots separately.
     #[serde(skip)]
     pub(super) checks: RestoredChecks,
 }
 
-/// The checks of instances, by their ids.
+/// The health checks in a backup, by instance id.
 pub(crate) type RestoredChecks = Vec<(Arc<str>, Checks)>;
 
 /// The result of a restore step, which `State` has to act on.
 pub(super) enum RestoreProgress {
-    /// The step was buffered or was a duplicate. No action is needed.
+    /// The chunk of the backup was buffered or was a duplicate, so the caller has nothing to do.
     Gathered,
     /// A new restore began, so the secrets of an earlier one must be discarded.
     Begun,
-    /// These secrets, encrypted with the key of this id, must be buffered until the restore finishes.
+    /// The caller must buffer these encrypted secrets until the restore finishes. The number is the id of
+    /// their encryption key.
     Sealed(u64, Vec<(Arc<str>, Bytes)>),
-    /// The restore has already finished at this change index.
+    /// The command is a retry for a finished restore. The number is the state's change counter after that
+    /// restore.
     Done(u64),
     /// The step is out of order, or the restore is unknown or incomplete.
     Lost,
     /// The backup has more instances than the registry allows.
     TooMany,
-    /// The backup, taken at this change index, is complete and must replace the cluster's data.
+    /// The whole backup has arrived and must replace the cluster's data. The number is the state's change
+    /// counter when the backup was taken.
     Complete(PendingRestore, u64),
 }
 
@@ -110,7 +113,8 @@ impl Restores {
                 gathered.instances.extend(instances.into_iter().map(Arc::new));
             }
             RestoreStep::Checks(checks) => {
-                // Checks arrive after their instances, so the number of instances bounds them.
+                // Accept at most one list of health checks per received instance, to bound memory. A backup
+                // sends its instances first.
                 let capacity = gathered.instances.len().saturating_sub(gathered.checks.len());
                 gathered.checks.extend(checks.into_iter().take(capacity));
             }
@@ -161,7 +165,8 @@ impl Restores {
 }
 
 impl PendingRestore {
-    /// Adds a document version, or appends to the last one if it has the same number.
+    /// Buffers a configuration version. A chunk with the same version number as the previous chunk is
+    /// appended to it.
     fn add(&mut self, version: Version) {
         match self.versions.last_mut() {
             Some(last) if last.version == version.version => {

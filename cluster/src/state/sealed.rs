@@ -37,10 +37,11 @@ pub struct Sealed {
     restored: BTreeMap<Arc<str>, Bytes>,
 }
 
-/// The data from which one node obtains the encryption key.
+/// One node's encrypted copies of the cluster's encryption key, and its pending request for that key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyHolder {
-    /// The encryption key, wrapped with each of the node's secrets.
+    /// Copies of the cluster's encryption key, each encrypted with one of the secrets that the node is
+    /// configured with.
     pub wraps: Vec<Bytes>,
     /// The public key with which the node has requested the encryption key.
     pub request: Option<Bytes>,
@@ -116,7 +117,7 @@ impl Sealed {
         self.key.filter(|_| !values.is_empty()).map(|key| SealedBackup { key, wraps, values })
     }
 
-    /// Applies a change and returns its revision.
+    /// Applies a change to the secrets or their encryption key, and returns the new revision.
     pub(super) fn apply(&mut self, change: Seal, members: &Members) -> Result<u64, Refusal> {
         let revision = self.revision + 1;
         match change {
@@ -145,7 +146,8 @@ impl Sealed {
             }
             Seal::Request { key, node, public } => {
                 self.check_holder(key, node, members)?;
-                // Retain the node's wrapped keys, because the operator may still recover the missing secret.
+                // Keep the node's existing encrypted copies of the key. The node cannot decrypt them now, but
+                // the operator may still restore the secret that does.
                 let holder = self.holders.entry(node).or_default();
                 if holder.request.as_ref() != Some(&public) {
                     (holder.request, holder.grant) = (Some(public), None);
@@ -247,7 +249,6 @@ mod tests {
         Seal::Wrap { key: KEY, node, wraps: vec![wrap.into()] }
     }
 
-    /// Returns a state with two members and a key that the first has created.
     fn state() -> State {
         let mut state = State::default();
         state.apply(Command::RaiseFormat { to: FORMAT }, 0, &mut Vec::new());

@@ -28,7 +28,6 @@ fn admit(incarnation: u64, id: Option<NodeId>) -> Command {
     Command::AdmitNode(NewNode { name: format!("n{incarnation}"), incarnation, id })
 }
 
-/// Returns a new state with `commands` applied.
 fn state(commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = State::default();
     commands.into_iter().for_each(|command| {
@@ -37,7 +36,7 @@ fn state(commands: impl IntoIterator<Item = Command>) -> State {
     state
 }
 
-/// Applies a tick and returns the ids of the instances that expired.
+/// Advances the replicated clock and returns the ids of the instances that expired.
 fn tick(state: &mut State, elapsed_ms: u64, heartbeats: Vec<Heartbeat>) -> Vec<String> {
     let mut changes = Vec::new();
     state.apply(Command::Tick { elapsed_ms, heartbeats }, 0, &mut changes);
@@ -191,7 +190,8 @@ fn an_instance_whose_address_is_taken_is_held_until_its_next_heartbeat() {
     );
     assert_eq!(apply(&mut state, tick(vec![heartbeat("hello", 3, 500)]), 0), 1);
     assert_eq!(held(&state), ["hello-2"]);
-    // Registering again at the same address holds back no other instance, and clears the instance's own hold.
+    // An instance that registers again at its own address returns to load balancing, and excludes no other
+    // instance.
     assert_eq!(apply(&mut state, register("time", "time", "10.0.0.1:80", 9000), 0), 1);
     apply(&mut state, register("hello-2", "hello", "10.0.0.1:80", 9000), 0);
     assert_eq!(held(&state), [""; 0]);
@@ -214,7 +214,6 @@ fn registering_the_same_id_replaces_the_instance() {
     assert_eq!(tick(&mut state, 2000, vec![]), [""; 0], "the old deadline is removed");
 }
 
-/// Stages and activates a document.
 fn activate(state: &mut State, content: &str, expected: Option<u64>) -> Outcome {
     match state.apply(put(content, expected), 0, &mut Vec::new()) {
         Outcome::Staged { version } => state.apply(Command::ActivateDocument { version }, 0, &mut Vec::new()),

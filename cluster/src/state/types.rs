@@ -26,10 +26,11 @@ pub struct Instance {
     pub metadata: BTreeMap<String, String>,
     /// User-defined tags, by which instances can be filtered.
     pub tags: Vec<String>,
-    /// The change index of the registration, which distinguishes registrations with the same id.
+    /// Distinguishes successive registrations of the same id. It is the state's change counter at the time of
+    /// registration.
     pub epoch: u64,
-    /// Why the instance gets no new requests. Snapshots store holds in a separate section since format 6.
-    /// Outcomes and backups omit them.
+    /// Why the instance is excluded from load balancing, if it is. Command outcomes and backups omit this
+    /// field, and snapshots store it separately.
     #[serde(skip)]
     pub held: Option<Hold>,
 }

@@ -28,7 +28,7 @@ pub(super) struct Uploads {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Upload {
     parts: BTreeMap<u32, Bytes>,
-    /// When the last chunk arrived, on the log clock.
+    /// When the last chunk arrived, on the replicated clock.
     at_ms: u64,
 }
 

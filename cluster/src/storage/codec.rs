@@ -108,14 +108,14 @@ pub struct NodeRecord {
 /// The commands of one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The time between the leader's last tick and its creation of this batch.
+    /// The time from the leader's last update of the replicated clock until it created this batch.
     pub since_tick_ms: u64,
     /// The commands, in the order in which they are applied.
     pub commands: Vec<Command>,
 }
 
-/// Encodes `value` in the oldest format. This suits the record types of this module, and commands and
-/// outcomes sent between nodes, because their encoding never changes.
+/// Encodes `value`, prefixed with the oldest format version. Use this for types whose encoding never changes,
+/// such as votes, log positions, commands and outcomes.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     encode_in(OLDEST, value)
 }
@@ -125,7 +125,7 @@ pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
     Bytes::from(append_encoded(vec![format], value))
 }
 
-/// A component of the state that a later format added. It is appended after the older fields.
+/// A field of the state that a newer storage format added. Snapshots store it after the older fields.
 struct SnapshotSection {
     since: u8,
     write: fn(&StateSnapshot, Vec<u8>) -> Vec<u8>,
@@ -203,7 +203,7 @@ fn read_section<T: DeserializeOwned>(
     decode_prefix(STATE_ERROR_LABEL, bytes).map(|(part, left)| (add(state, part), left))
 }
 
-/// Encodes a state in the format that the state records.
+/// Encodes the state for a snapshot, in the storage format that the cluster currently uses.
 pub fn encode_state(state: &StateSnapshot) -> Bytes {
     let first = append_encoded(vec![state.format()], state);
     Bytes::from(sections(state.format()).fold(first, |bytes, section| (section.write)(state, bytes)))

@@ -31,8 +31,8 @@ const DIVERGED_BACKUP_PREFIX: &str = "set-aside-";
 const UNCOMMITTED_BACKUP_PREFIX: &str = "set-aside-uncommitted-";
 const BACKUP_SUFFIX: &str = ".backup";
 
-/// Maximum number of backup files of discarded state per file prefix, so that repeated divergence cannot fill
-/// the disk.
+/// Maximum number of backup files of each kind (diverged state, uncommitted writes), so that repeated
+/// divergence cannot fill the disk.
 const BACKUP_FILES_MAX: usize = 8;
 
 /// The node that opens a data directory. An existing directory must belong to this node.
@@ -54,7 +54,7 @@ pub struct Owner<'a> {
 pub struct DataDir {
     /// The identity of the node and its cluster. Change it with [`DataDir::save_identity`].
     pub identity: Identity,
-    /// The record of the newest format in the directory.
+    /// Tracks the newest storage format that has been written to the directory.
     pub formats: Arc<Formats>,
     /// The Raft log.
     pub log: Arc<dyn LogStore>,
@@ -64,7 +64,7 @@ pub struct DataDir {
     pub used: bool,
     path: PathBuf,
     _lock: DirectoryLock,
-    /// The temporary directory, if this is a copy. It is removed on drop.
+    /// The temporary copy of the data directory that is used after a disk failure. It is removed on drop.
     _copy: Option<TemporaryDirectory>,
 }
 
@@ -204,8 +204,8 @@ impl DataDir {
     }
 
     fn open_with_stored_identity(path: &Path, format: u8) -> Result<Self, StorageError> {
-        // This read happens without the lock. `open` takes the lock, which fails if the node is running, and
-        // reads the identity again.
+        // Read the identity file without locking the directory. That is safe, because `open` then takes the
+        // lock and reads the file again.
         match Identity::load(path)? {
             Some(identity) => {
                 let Identity { cluster_name, name, learner, .. } = &identity;
@@ -225,7 +225,7 @@ impl DataDir {
     }
 }
 
-/// Removes the log entries and the snapshots. After a crash, the next start repeats this.
+/// Removes the log entries and the snapshots. If a crash interrupts the removal, the next start repeats it.
 fn clear_log_and_snapshots(path: &Path, identity: Identity) -> Result<Identity, StorageError> {
     renewal::replace_with_empty_log(&path.join("log"))?;
     Snapshots::remove_all(&path.join("snapshots"))?;
@@ -251,7 +251,6 @@ fn next_backup_path(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> 
     Ok(file(numbers.last().map_or(1, |last| last + 1)))
 }
 
-/// Returns whether anything was ever stored in `log`.
 fn is_used(log: &dyn LogStore) -> Result<bool, StorageError> {
     for meta in Meta::ALL {
         if log.get(meta)?.is_some() {

@@ -1,4 +1,5 @@
-//! The disk of the current thread: the operating system's files with sled, unless a simulation has replaced them.
+//! The storage backend, selected per thread. It is the real file system with a sled log, unless a test
+//! installs a simulated disk.
 
 use std::{cell::RefCell, io, path::Path, sync::Arc};
 
@@ -14,7 +15,8 @@ thread_local! {
     static CURRENT: RefCell<Arc<dyn Disk>> = RefCell::new(Arc::new(OsFiles));
 }
 
-/// A file system that also stores logs. A log is a directory, which can be renamed, copied and removed while it is closed.
+/// A file system that can also open Raft logs. Each log is a directory, which can be renamed, copied and
+/// removed while the log is closed.
 pub trait Disk: Files {
     /// Returns whether a log was created at `path`.
     fn has_log(&self, path: &Path) -> bool;
@@ -34,7 +36,7 @@ pub fn install_disk(disk: Arc<dyn Disk>) {
     CURRENT.set(disk);
 }
 
-/// Returns the disk of this thread.
+/// Returns this thread's storage backend, which is the real file system except in simulation tests.
 pub(super) fn disk() -> Arc<dyn Disk> {
     CURRENT.with_borrow(Arc::clone)
 }
@@ -55,10 +57,10 @@ impl Disk for OsFiles {
     #[expect(clippy::disallowed_methods, reason = "this is the implementation for the operating system")]
     fn check_space_for_copy(&self, path: &Path) -> Result<(), StorageError> {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
-        // A missing log is reported when it is opened.
+        // Skip the free-space check if the log file is missing. Opening the log reports that error later.
         let Ok(file) = std::fs::metadata(path.join("db")) else { return Ok(()) };
         let space = rustix::fs::statvfs(path).map_err(|error| io(error.into()))?;
-        // A file system without blocks, such as a tmpfs without a size, does not report its free space.
+        // Assume that there is enough space if the file system reports no size, as an unlimited tmpfs does.
         if space.f_blocks == 0 || space.f_bavail.saturating_mul(space.f_frsize) >= file.len() {
             return Ok(());
         }

@@ -34,8 +34,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Converts a decoding error for `path`. An unsupported format is a refusal and not damage, because the
-    /// data is intact.
+    /// Converts an error from decoding `path`. An unsupported format version becomes `Refused` rather than
+    /// `Damaged`, because the data is intact.
     pub(crate) fn of(path: impl Into<PathBuf>, error: &codec::CodecError) -> Self {
         let (path, problem) = (path.into(), error.to_string());
         match error {

@@ -55,10 +55,11 @@ pub trait Files: Send + Sync {
     /// Copies the contents of a directory into another one.
     fn copy_directory(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Creates an empty directory in each location for temporary files, one after the other, starting with memory.
+    /// Lazily creates an empty temporary directory in each candidate location, starting with a memory-backed
+    /// file system.
     fn temporary_directories(&self) -> Box<dyn Iterator<Item = TemporaryDirectory> + '_>;
 
-    /// Makes the names in a directory durable.
+    /// Syncs a directory, so that file creations, renames and removals in it survive a power cut.
     fn sync_directory(&self, path: &Path) -> Result<(), StorageError>;
 
     /// Locks a directory. The error is of the kind `WouldBlock` if the directory is already locked.
@@ -73,7 +74,7 @@ pub trait Files: Send + Sync {
         self.sync_parent(path)
     }
 
-    /// Makes the name of `path` durable.
+    /// Syncs the parent directory of `path`, so that its directory entry survives a power cut.
     fn sync_parent(&self, path: &Path) -> Result<(), StorageError> {
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         self.sync_directory(parent.unwrap_or(Path::new(".")))

@@ -21,7 +21,6 @@ use super::{
 };
 use crate::BUILD;
 
-/// The file's name in the data directory.
 const FILE: &str = "format";
 
 /// The newest format that a node supports, and the newest one in its data directory.
@@ -62,7 +61,7 @@ impl Formats {
         Ok(Self { path, understood, recorded: Mutex::new(recorded) })
     }
 
-    /// The newest format that this node understands.
+    /// Returns the newest storage format version that this node supports.
     pub fn understood(&self) -> u8 {
         self.understood
     }

@@ -54,7 +54,7 @@ pub(super) fn checksum(sealed: &[u8]) -> u32 {
     if sealed.len() < HEADER_BYTES { 0 } else { u32_at(sealed, 5) }
 }
 
-/// Returns the previous record's checksum, with which a chained payload begins.
+/// Returns the checksum of the previous log record, which is stored at the start of each record's payload.
 pub(super) fn previous_checksum(sealed: &[u8]) -> Result<u32, String> {
     if sealed.len() < HEADER_BYTES + PREVIOUS_CHECKSUM_BYTES {
         return Err("the record is too short".to_owned());

@@ -15,13 +15,12 @@ use super::{
 };
 use crate::{platform, state::NodeId};
 
-/// The file's name in the data directory.
 const FILE: &str = "identity";
 
 const FORMAT: u32 = 1;
 
-/// The upper 32 bits of a temporary node's incarnation. They let every member recognize such a node from its
-/// membership record.
+/// The upper 32 bits of the random identifier (incarnation) of a temporary node, which leaves the cluster
+/// when it stops. Other members recognize such a node by this marker.
 const TEMPORARY_NODE_MARKER: u32 = 0x7e3b_0a1f;
 
 /// The persistent identity of a node and its cluster.
@@ -53,8 +52,8 @@ pub struct Identity {
     /// possible.
     #[serde(default)]
     pub holds_format: bool,
-    /// The voters' address changes that were confirmed without a leader and are not in the Raft membership
-    /// yet.
+    /// New addresses of voters that this node accepted while the cluster had no leader. They apply until the
+    /// Raft membership is updated.
     #[serde(default)]
     pub moves: BTreeMap<NodeId, ConfirmedMove>,
     /// Whether the node was a voter when its address changed. It then requests promotion again, even if it is
@@ -66,7 +65,7 @@ pub struct Identity {
 /// A voter's change of address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmedMove {
-    /// The peer address in the membership.
+    /// The voter's old peer address, as the Raft membership lists it.
     pub from: String,
     /// The new peer address.
     pub to: String,
@@ -99,7 +98,8 @@ impl Identity {
         }
     }
 
-    /// Returns whether the incarnation belongs to a temporary node, which leaves the cluster when it stops.
+    /// Returns whether a node's random identifier marks it as temporary, meaning that it leaves the cluster
+    /// when it stops.
     pub(crate) fn is_temporary(incarnation: u64) -> bool {
         incarnation >> 32 == u64::from(TEMPORARY_NODE_MARKER)
     }

@@ -28,7 +28,8 @@ impl Meta {
 pub trait LogStore: Send + Sync + 'static {
     /// Returns the range of stored indexes, or `0..0` if the log is empty.
     fn indexes(&self) -> Range<u64>;
-    /// Returns the index of the first record. An empty log returns the index after the last purged record, if it knows it.
+    /// Returns the index of the first record. An empty log returns the index after the last purged record, or
+    /// 0 if the store does not track that.
     fn first(&self) -> u64 {
         self.indexes().start
     }
@@ -46,8 +47,8 @@ pub trait LogStore: Send + Sync + 'static {
     fn get(&self, meta: Meta) -> Result<Option<Bytes>, StorageError>;
     /// Blocks until all earlier writes are durable.
     fn barrier(&self) -> Result<(), StorageError>;
-    /// Returns how long the writer waits before the next barrier. A simulated disk reports its latency here, because it
-    /// cannot block in virtual time.
+    /// Returns how long the caller must wait before it syncs the log. A simulated disk reports its latency
+    /// here, because it cannot block in virtual time.
     fn barrier_delay(&self) -> Option<Duration> {
         None
     }

@@ -1,4 +1,4 @@
-//! The file system of a real node.
+//! Implements the storage layer's file operations on the real file system.
 
 #![expect(clippy::disallowed_methods, reason = "this module makes the calls that `Files` wraps")]
 
@@ -17,7 +17,6 @@ use super::{
     files::{DirectoryLock, Files, OpenFile, TemporaryDirectory},
 };
 
-/// The operating system's files.
 pub(super) struct OsFiles;
 
 /// An open directory on which this process holds the lock.
@@ -72,13 +71,15 @@ impl Files for OsFiles {
         fs::create_dir_all(path)
     }
 
-    /// The directory is private because documents contain secrets, and because any user who can read it can also lock it.
-    /// An empty directory that a package has created is made private too. One with contents may be shared on purpose.
+    /// Creates a directory with mode 0700, because configurations contain secrets and any user who can read
+    /// the directory can also lock it. An existing directory is restricted only if it is empty, since one
+    /// with contents may be shared on purpose.
     fn create_private_directory(&self, path: &Path) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         let is_open = fs::metadata(path)?.permissions().mode() & 0o077 != 0;
         if is_open && fs::read_dir(path)?.next().is_none() {
-            // This fails if the directory belongs to another user, as a volume may.
+            // Ignore a failure to restrict the permissions, because a mounted volume may belong to another
+            // user.
             let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
         }
         Ok(())
@@ -106,7 +107,7 @@ impl Files for OsFiles {
     }
 
     fn temporary_directories(&self) -> Box<dyn Iterator<Item = TemporaryDirectory> + '_> {
-        // /dev/shm exists even in a container image that has no directories of its own.
+        // Try /dev/shm first, because it exists even in a minimal container without /tmp.
         let locations = [PathBuf::from("/dev/shm"), env::temp_dir()];
         let create = |location| Some(Box::new(tempfile::tempdir_in(location).ok()?) as TemporaryDirectory);
         Box::new(locations.into_iter().filter_map(create))

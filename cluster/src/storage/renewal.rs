@@ -19,7 +19,6 @@ use super::{
     log::{LogStore, Meta},
 };
 
-/// The number of records that are copied per batch.
 const COPY_BATCH_RECORDS: u64 = 32;
 
 /// Rewrites the log at `path`. The old log is replaced only after the new one is durable.
@@ -56,7 +55,8 @@ fn replace(
 ) -> Result<(), StorageError> {
     let disk = disk();
     if !disk.has_log(path) {
-        // Opening a missing log would create an empty one, and the node would lose its vote.
+        // Report a missing log as damage. Opening it would create an empty log, and the node would forget its
+        // Raft vote.
         return Err(StorageError::Damaged {
             path: path.to_owned(),
             problem: "the log is missing".to_owned(),

@@ -109,8 +109,8 @@ const SEGMENT_BYTES: usize = 512 * 1024;
 /// once.
 const CACHE_BYTES: u64 = 512 * 1024;
 
-/// Maximum number of bytes added or removed between two barriers, except in a single batch. sled writes
-/// several times as much because it rewrites leaves, and that total must stay below one segment.
+/// Maximum number of bytes added or removed between two disk syncs, except in a single batch. sled amplifies
+/// writes several times, and a power cut can corrupt the store if more than one segment is unsynced.
 const UNSYNCED_BYTES_MAX: usize = 8 * CHUNK_BYTES;
 
 /// Maximum size of a batch with several records, because sled frees no memory during a batch.
@@ -135,14 +135,14 @@ pub struct SledLog {
     watermark: Mutex<Watermark>,
     /// The number of bytes added or removed since the last disk sync.
     unsynced_bytes: AtomicUsize,
-    /// Set after a failed write or barrier. Further writes are refused, because the state of the disk is
+    /// Set after a failed write or sync. Further writes are refused, because the state of the disk is
     /// unknown.
     failed: AtomicBool,
     _lock: DirectoryLock,
 }
 
-/// A summary of the log's expected contents, rewritten by every batch. The stored copy may not include the
-/// newest records.
+/// The log's index range and checksums, against which the log is verified on open. Small appends do not
+/// update the stored copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct LogSummary {
     /// The number of batches and unbatched records written since the store was created.
@@ -169,7 +169,8 @@ impl SledLog {
         let lock = OsFiles.lock(path)?;
         let durable = clean_up_and_read_watermark(path)?;
         let db = open_sled(path)?;
-        // sled never syncs this file, and does not open again if a power cut kept its length without its content.
+        // Sync sled's `conf` file, because sled never does, and cannot open the database if a power cut loses
+        // the file's content.
         File::open(path.join("conf")).and_then(|conf| conf.sync_all()).map_err(io)?;
         let file = File::open(path.join("db")).map_err(io)?;
         let (head, torn) = guard::catch_panic(path, || match durable {
@@ -212,8 +213,8 @@ impl SledLog {
         path.join("watermark").exists()
     }
 
-    /// Atomically writes the batch and the head that `fill` prepares. `bytes` is the amount of data that the
-    /// batch adds or removes.
+    /// Atomically writes a sled batch and the updated log summary, both prepared by `fill`. `bytes` is the
+    /// amount of data that the batch adds or removes.
     fn write(
         &self,
         bytes: usize,
@@ -300,7 +301,8 @@ impl LogStore for SledLog {
             return self.append(first + front.len() as u64, back);
         }
         let mut numbered = (first..).zip(records);
-        // An append to an empty log needs a batch, because only the head records the first index.
+        // Use an atomic batch for a large append. An empty log needs one too, because only a batch stores the
+        // log's first index.
         if bytes > UNSYNCED_BYTES_MAX || self.indexes().is_empty() {
             return self.write(bytes, |batch, head| {
                 numbered.try_for_each(|(index, record)| {
@@ -433,8 +435,8 @@ impl LogStore for SledLog {
                 .map_err(|source| StorageError::Io { path: self.path.join("watermark"), source })
         });
         if synced.is_err() {
-            // The kernel reports a failed write-back only once, so a later successful sync would prove
-            // nothing.
+            // Refuse all further writes after a failed sync. The kernel reports a failed write-back only
+            // once, so a later sync could succeed although data was lost.
             self.failed.store(true, Ordering::Release);
         }
         synced
@@ -442,12 +444,12 @@ impl LogStore for SledLog {
 }
 
 impl LogSummary {
-    /// Frames a record for storage, chained to the checksum of the last record.
+    /// Encodes a log record for storage, with its own checksum and that of the previous record.
     fn frame_record(&self, index: u64, record: &[u8]) -> Bytes {
         frame::seal(&record_key(index, 0), &[&self.chain.to_le_bytes(), record])
     }
 
-    /// Advances the head past the next record. Fails if `index` is not the next index.
+    /// Updates the log summary for an appended record. Fails if `index` is not the next index.
     fn advance(&mut self, index: u64, sealed: &[u8]) -> Result<(), String> {
         if self.first == self.next {
             (self.first, self.next) = (index, index);
@@ -460,7 +462,8 @@ impl LogSummary {
         Ok(())
     }
 
-    /// Returns whether a record is chained to the current last record.
+    /// Returns whether the encoded record `sealed` contains the checksum of the log's last record as its
+    /// predecessor.
     fn is_followed_by(&self, sealed: &[u8]) -> Result<bool, String> {
         Ok(frame::previous_checksum(sealed)? == self.chain)
     }
@@ -488,9 +491,9 @@ impl Watermark {
     }
 }
 
-// === opening ===
 
-/// Removes files left by a crash and returns the watermark. 0 means that the store must be initialized.
+/// Removes files left by a crash, and returns the number of writes that are known to be durable. 0 means that
+/// the store must be initialized.
 fn clean_up_and_read_watermark(path: &Path) -> Result<u64, StorageError> {
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let watermark = path.join("watermark");
@@ -535,7 +538,8 @@ fn open_sled(path: &Path) -> Result<sled::Db, StorageError> {
     let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
     loop {
         match guard::catch_panic(path, || config.open().map_err(|error| sled_error(path, error))) {
-            // We hold the directory lock, so sled is still releasing a store that this process has closed.
+            // Retry while sled's file lock is busy. We hold the directory lock, so only a database that this
+            // process is still closing can hold sled's lock.
             Err(StorageError::Io { source, .. })
                 if source.to_string().contains("could not acquire lock") && Instant::now() < deadline =>
             {
@@ -546,8 +550,8 @@ fn open_sled(path: &Path) -> Result<sled::Db, StorageError> {
     }
 }
 
-/// Verifies the whole log and returns its head, advanced past any unbatched records. Also returns the keys of
-/// a torn last record, which a crash interrupted before its barrier.
+/// Verifies the checksums of the whole log and returns its up-to-date summary. Also returns the keys of a
+/// last record that a crash left partially written.
 fn verify_log(
     db: &sled::Db,
     path: &Path,

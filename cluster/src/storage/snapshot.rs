@@ -23,7 +23,6 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 4 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
-/// The file name suffix of a complete snapshot, which follows its index.
 const SUFFIX: &str = ".snapshot";
 
 /// The file name suffix of a snapshot that is still being written.
@@ -60,8 +59,8 @@ impl Snapshots {
             disk.create_directory(path).map_err(io)?;
             disk.sync_parent(path)?;
         }
-        // A killed process may have renamed the newest snapshot without a sync. The name must be durable
-        // before the log is purged.
+        // Sync the directory, because a killed process may have renamed the newest snapshot without a sync.
+        // The rename must be durable before the log is purged.
         disk.sync_directory(path)?;
         let mut indexes = Vec::new();
         for name in disk.list(path).map_err(io)? {

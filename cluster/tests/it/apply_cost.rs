@@ -1,6 +1,7 @@
-//! The work of a command in `State::apply` does not grow with the registry, because every write waits for that one thread.
+//! Checks that the cost of applying a command does not grow with the number of registered instances. A slow
+//! command would delay all writes, because one thread applies them.
 //!
-//! The work is counted in instructions by valgrind, so that the result does not depend on the machine's load.
+//! Valgrind counts the instructions, so that the result does not depend on the machine's load.
 
 use std::{collections::BTreeMap, env, fs, process, sync::Arc};
 
@@ -18,7 +19,7 @@ const REPETITIONS: usize = 20;
 /// Builds a command about the instance with the given number.
 type CommandBuilder = fn(&State, usize) -> Command;
 
-/// The commands, in an order in which none is refused.
+/// The commands to measure, ordered so that each finds the instances that it needs.
 const COMMANDS: [(&str, CommandBuilder); 14] = [
     ("register at the shared address", |_, number| {
         Command::Register(registration("shared", number, SHARED_ADDRESS))
@@ -113,7 +114,8 @@ fn apply(state: &mut State, command: Command) {
     assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
 }
 
-/// Valgrind finds this function by its name.
+/// Applies the commands whose instructions valgrind counts. The valgrind options refer to this function by
+/// name.
 #[inline(never)]
 fn counted_apply(state: &mut State, commands: Vec<Command>) {
     for command in commands {

@@ -43,8 +43,8 @@ fn contents(node: &Cluster) -> (Vec<Instance>, Vec<(u64, String)>) {
     })
 }
 
-/// Waits until all nodes use the newest format, because a restore skips ahead in indexes and versions only
-/// since format 6.
+/// Waits until all nodes use the newest storage format, because older formats number configuration versions
+/// differently after a restore.
 async fn wait_for_newest_format(nodes: &[Cluster]) {
     let is_newest = |node: &Cluster| node.read(|state| state.format()) == FORMAT;
     eventually("the newest format is in use", || nodes.iter().all(is_newest).then_some(())).await;
@@ -85,7 +85,7 @@ async fn a_restore_reproduces_the_old_cluster_in_one_change() {
     assert_eq!(follower.status().members.len(), 3);
     let remaining_ms = follower.read(|state| state.expires_in_ms("001")).unwrap();
     assert!(remaining_ms > 590_000, "the TTL restarts: {remaining_ms}");
-    // New versions and epochs are higher than any in the old cluster.
+    // New configuration versions and registrations get higher numbers than any in the old cluster.
     assert_eq!(
         put_document(follower, "three").await,
         1_000_001,

@@ -1,9 +1,9 @@
-//! Property tests of shared budgets, with simulated nodes that act on possibly stale replicas.
+//! Property tests of cluster-wide rate limits, with simulated nodes that act on possibly stale replicas.
 //!
-//! Each node applies the log late or not at all, and uses its last known lease until that expires on its own
-//! clock. Despite lost, delayed and repeated messages and leader changes, the nodes never use more than the
-//! whole budget, leases expire on time, and replicas with the same log are identical. Under steady demand, no
-//! node runs short while capacity is free.
+//! Each node applies the log late or not at all, and uses its last known share (lease) until that expires on
+//! its own clock. Despite lost, delayed and repeated messages and leader changes, the nodes never exceed the
+//! limit, leases expire on time, and replicas with the same log are identical. Under steady demand, no node
+//! runs short while capacity is free.
 
 use std::{
     collections::BTreeMap,
@@ -24,44 +24,46 @@ enum Event {
     Wait {
         ms: u64,
     },
-    /// A node applies all but the last `late` log entries, adopts its leases and sends a lease request.
+    /// A node applies all but the last `late` log entries, and requests new rate-limit shares.
     Refresh {
         node: usize,
         late: usize,
         wanted: [u32; 2],
     },
-    /// A normal round, in which the nodes request leases, the leader ticks, and the nodes apply the grants.
-    /// Node `wants` demands the whole budget, and node `away` is unreachable.
+    /// The nodes request rate-limit shares, the leader grants them, and the nodes apply the grants. The node
+    /// at index `wants` requests the whole limit, and the node at index `away` is unreachable.
     Round {
         ms: u64,
         wants: usize,
         away: usize,
     },
-    /// The leader receives the lease request sent `back` requests before the latest, as a delayed or
-    /// duplicate message.
+    /// The leader receives a node's request for rate-limit shares, possibly late or twice. `back` selects the
+    /// request, where 0 is the newest.
     Deliver {
         back: usize,
     },
     Tick,
-    /// The leader creates a tick that is never committed.
+    /// The leader proposes an update of the replicated clock that is never committed.
     LoseTick,
-    /// The leader grants leases between ticks. With `greedy`, it proposes the whole budget for every node.
+    /// The leader rebalances the rate limits outside its periodic renewal. With `greedy`, it proposes 100 %
+    /// for every node.
     Divide {
         greedy: bool,
     },
-    /// An earlier `Lease` command, `back` such commands before the latest, is committed again.
+    /// An earlier grant of rate-limit shares is committed a second time. `back` selects the grant, where 0 is
+    /// the newest.
     Repeat {
         back: usize,
     },
-    /// A new leader takes over, without any lease requests.
+    /// A new leader takes over, so the rate-limit requests that the old leader had received are lost.
     ChangeLeader,
-    /// The cluster upgrades to the newest format, in which a wildcard lease covers idle budgets.
+    /// The cluster upgrades to the newest storage format, in which one wildcard share covers all idle rate
+    /// limits.
     Upgrade,
     Join,
     Remove {
         node: usize,
     },
-    /// A node restarts.
     Restart {
         node: usize,
         first: u64,
@@ -106,7 +108,6 @@ struct Node {
     replica: State,
     applied: usize,
     questions: LeaseTracker,
-    /// The lease that the node currently uses.
     lease: Lease,
 }
 
@@ -124,7 +125,7 @@ impl Node {
         self.lease = self.questions.held(&self.replica);
     }
 
-    /// Returns the share of `budget` that the node may be using at `now`.
+    /// Returns the share of the rate limit `budget` that the node may be using at `now`.
     fn usable_share(&self, budget: &str, now: Instant) -> u32 {
         let leased = self.lease.until.is_some_and(|until| until > now);
         let part = if leased { self.lease.part(budget) } else { 0 };
@@ -136,15 +137,15 @@ struct World {
     now: Instant,
     ticked: Option<Instant>,
     nodes: Vec<Node>,
-    /// Every lease request that was sent.
+    /// Every request for rate-limit shares that a node has sent.
     sent: Vec<(NodeId, LeaseDemand)>,
-    /// The latest lease request that the leader has received from each node.
+    /// The latest request for rate-limit shares that the leader has received from each node.
     received: BTreeMap<NodeId, LeaseDemand>,
     log: Vec<(Command, u64)>,
     /// The state after applying the whole log.
     state: State,
     clock_ms: u64,
-    /// When each node's leases expire, on the log clock and at the latest in real time.
+    /// When each node's rate-limit shares must have expired, as a replicated-clock time and as a real time.
     ends: BTreeMap<NodeId, (u64, Instant)>,
 }
 
@@ -200,7 +201,8 @@ impl World {
         let members = self.state.members();
         let alone = members.ids().find(|id| members.has(*id) && members.count() == 1);
         self.commit(Command::AdmitNode(node));
-        // A single node is the leader, so it learns of the new member immediately.
+        // If the cluster had only one node, update its replica now, because as the leader it learns of the
+        // new member immediately.
         if let Some(alone) = self.nodes.iter_mut().find(|node| Some(node.id) == alone) {
             alone.refresh(&self.log);
         }
@@ -295,7 +297,6 @@ fn encoded_state(state: &State) -> bytes::Bytes {
     encode_state(&state.freeze())
 }
 
-// === invariants ===
 
 /// Asserts that the nodes' shares add up to at most the rate limit. The only allowed excess is the guaranteed
 /// minimum share of a removed node, or of a node that has not yet seen that minimum shrink.
@@ -326,7 +327,6 @@ fn invariant_a_node_stops_before_its_grant_ends(world: &World) {
     }
 }
 
-// === properties ===
 
 #[test]
 fn a_node_with_a_stale_replica_does_not_assume_that_it_is_alone() {
@@ -421,7 +421,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(30))]
 
-    /// Two ticks after demand changes, the nodes have their fair shares to within a few percent.
+    /// Two seconds after the traffic changes, the nodes have their fair shares of the rate limit to within a
+    /// few percent.
     #[test]
     fn leases_converge_to_fair_shares_within_two_ticks(
         demand in vec([0..2 * WHOLE, 0..2 * WHOLE], 2..24),

@@ -20,8 +20,8 @@ use crate::harness::{
     NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, shutdown_all, start_all,
 };
 
-/// The number of entries by which one node's log is ahead. It is twice what the leader's one tick per second
-/// can add to the other logs before a test times out.
+/// The number of entries by which the diverged node's log is longer. An idle leader appends one entry per
+/// second, so the other logs cannot catch up before a test times out.
 const ENTRIES_AHEAD: usize = 2 * TIMEOUT.as_secs() as usize;
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -108,7 +108,8 @@ async fn check_recovery_from_two_restored_disks(old_leader: usize, new_leader: u
     let nodes = start_led_by(&fixtures, 3, old_leader, format).await;
     register_all(&nodes[0], "old", ENTRIES_AHEAD).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
-    // Persist the applied position, because the node will set aside the state that it starts with.
+    // Persist the third node's applied index, so that the diverged state that it saves after the restart
+    // includes all these writes.
     nodes[2].keep_applied().await;
     shutdown_all(nodes).await;
 
@@ -250,8 +251,8 @@ async fn followers_do_not_adopt_the_state_of_a_diverged_leader() {
     write_and_persist(&nodes, "new", 2 * SNAPSHOT_ENTRIES).await;
     shutdown_all(nodes).await;
 
-    // The third node wins with its higher term and shorter log. While the first node is down, neither state
-    // has a majority.
+    // Start only the second and the diverged third node. The third wins the election with its higher term,
+    // and neither node's state has a majority.
     let mut nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
     eventually("the divergence is detected", || {
         nodes.iter().any(|node| node.metrics().differences > 0).then_some(())
@@ -435,7 +436,8 @@ async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
     shutdown_all(nodes).await;
 }
 
-/// The third node has the write in its log, but may not have recorded that the write is committed.
+/// When the nodes stop, the third node has the last write in its log but may not have stored that it is
+/// committed. It must still save that write to a backup file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_write_of_a_log_is_saved_before_restored_nodes_replace_it() {
     let fixtures = fixtures(3);

@@ -97,9 +97,10 @@ async fn ticks_continue_with_more_heartbeats_than_fit_in_one_entry() {
     // These heartbeats exceed the size limit of one write. Their ids are unknown, so they renew nothing.
     let unregistered = |at| Heartbeat { id: format!("{at:0>250}").into(), epoch: 1, age_ms: 0 };
     let mut heartbeats: Vec<_> = (0..20_000).map(unregistered).collect();
-    // Put the valid heartbeat last, so that it goes into the last tick.
+    // Put the valid heartbeat last, so that it ends up in the last log entry when the batch is split.
     heartbeats.push(mortal);
-    // Let the registration age beyond the grace period plus a tick, so that a lost heartbeat is noticed.
+    // Wait until two seconds of the TTL have passed, so that losing the heartbeat would make the instance
+    // expire measurably early.
     let remaining = || node.read(|state| state.expires_in_ms("mortal")).map(Duration::from_millis);
     eventually("the registration ages", || remaining().filter(|left| *left <= TTL)).await;
     let sent_at = Instant::now();
@@ -135,7 +136,8 @@ async fn a_leader_without_a_quorum_accepts_no_heartbeat() {
     let alone = nodes.remove(leader(&nodes).await);
     let mortal = register_with_ttl(&alone, Duration::from_secs(60)).await;
     shutdown_all(nodes).await;
-    // At first the node still believes that it is the leader, and it has the instance.
+    // Keep sending heartbeats. None may be accepted, even while the isolated node still believes that it is
+    // the leader.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match alone.forward_heartbeats(vec![mortal.clone()]).await {
@@ -174,8 +176,8 @@ async fn an_accepted_heartbeat_survives_a_leader_failure() {
             nodes.iter().all(over).then_some(())
         })
         .await;
-        // Send the heartbeat to the leader or to a follower. The leader then almost always stops before its
-        // next tick.
+        // Send the heartbeat to the leader or to a follower, and stop the leader at once, almost always
+        // before it has written the heartbeat to the log.
         assert_eq!(send_heartbeats(&nodes[(leads + arrives) % 3], &[heartbeat]).await, [0; 0]);
         nodes.remove(leads).shutdown().await;
         eventually("the new leader applies the heartbeat", || {

@@ -108,7 +108,7 @@ fn a_data_directory_is_accessible_only_to_its_owner() {
     let mode = || std::fs::metadata(fixture.data_dir()).unwrap().permissions().mode() & 0o777;
     for was_made in [false, true] {
         if was_made {
-            // A package or an operator may have created the directory.
+            // Create the data directory in advance and world-readable, as a package or an operator might.
             std::fs::create_dir(fixture.data_dir()).unwrap();
             std::fs::set_permissions(fixture.data_dir(), Permissions::from_mode(0o755)).unwrap();
         }

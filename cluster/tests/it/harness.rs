@@ -125,7 +125,7 @@ pub async fn shutdown_all(nodes: Vec<Cluster>) {
     futures_util::future::join_all(nodes.iter().map(Cluster::shutdown)).await;
 }
 
-/// Waits until `condition` holds and returns what it found.
+/// Polls `condition` until it returns `Some`, and returns the value. Panics after [`TIMEOUT`].
 pub async fn eventually<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
     eventually_within(TIMEOUT, what, condition).await
 }
@@ -199,7 +199,7 @@ pub fn has(node: &Cluster, id: &str) -> bool {
     node.read(|state| state.registry().get(id).is_some())
 }
 
-/// A TCP proxy in front of a node. While it is shut, it silently drops all traffic.
+/// A TCP proxy in front of a node, which can silently drop all traffic to simulate a partition.
 pub struct BlockableProxy {
     pub address: String,
     open: watch::Sender<bool>,

@@ -42,7 +42,6 @@ impl Rng {
     }
 }
 
-// === both stores ===
 
 fn exercise_empty_log(log: &dyn LogStore) {
     assert_eq!(log.indexes(), 0..0);
@@ -142,7 +141,6 @@ fn a_locked_directory_is_refused() {
     SledLog::open(directory.path()).unwrap();
 }
 
-// === damage ===
 
 fn copy_directory(from: &Path) -> TempDir {
     let to = TempDir::new().unwrap();
@@ -185,7 +183,6 @@ fn assert_damaged(directory: &TempDir, what: &str) {
     }
 }
 
-/// Returns all offsets of `pattern` in `content`.
 fn offsets(content: &[u8], pattern: &[u8]) -> Vec<usize> {
     let windows = content.windows(pattern.len()).enumerate();
     windows.filter(|(_, window)| *window == pattern).map(|(at, _)| at).collect()
@@ -198,7 +195,7 @@ fn a_flipped_byte_in_a_value_is_damage() {
     let mut patterns: Vec<_> = [1, 2, 50, 77, 199, 200].map(|index| format!("record {index:08}")).into();
     patterns.push("the vote at 00000195".to_owned());
     for pattern in patterns {
-        // Corrupt every copy, because the file still contains old versions of rewritten leaves.
+        // Corrupt every occurrence of the value, because sled's file also contains stale copies of it.
         let mut damaged = content.clone();
         let offsets = offsets(&content, pattern.as_bytes());
         assert!(!offsets.is_empty(), "{pattern} is in the file");
@@ -206,7 +203,8 @@ fn a_flipped_byte_in_a_value_is_damage() {
         let directory = copy_directory(intact.path());
         fs::write(directory.path().join("db"), damaged).unwrap();
         assert_damaged(&directory, &pattern);
-        // sled has truncated its file during the first open. The log must still be reported as damaged.
+        // Open the corrupt log a second time. It must still be reported as damaged, although sled truncated
+        // its file during the first attempt.
         assert_damaged(&directory, &pattern);
     }
 }
@@ -287,7 +285,7 @@ fn a_torn_record_is_removed_if_unsynced_and_is_damage_if_synced() {
         let log = SledLog::open(directory.path()).unwrap();
         log.append(1, &records(1..100)).unwrap();
         log.barrier().unwrap();
-        // Record 100 spans several chunks.
+        // Append a record that is large enough to be stored under several sled keys.
         log.append(100, &records(100..101)).unwrap();
         if passed {
             log.barrier().unwrap();
@@ -322,7 +320,6 @@ fn files_left_by_a_kill_during_open_are_removed() {
     SledLog::open(unformed.path()).unwrap().append(1, &records(1..2)).unwrap();
 }
 
-// === the data directory ===
 
 const OWNER: Owner<'static> =
     Owner { cluster_name: "demo", name: "n1", learner: false, temporary: false, format: FORMAT };
@@ -374,7 +371,6 @@ fn an_incomplete_data_directory_is_reported_as_damage() {
     }
 }
 
-// === kill -9 ===
 
 /// The child process of [`synced_writes_survive_kill_9`]. It reads its directory from standard
 /// input.

@@ -293,7 +293,8 @@ async fn eventually_refused(node: &Cluster, address: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_node_that_still_runs_does_not_block_a_join() {
-    // Sort the nodes in the order in which they are contacted, so that the removed node responds last.
+    // Sort the nodes by address, which is the order in which a joining node contacts them, so that the
+    // removed node responds last.
     let mut all = fixtures(4);
     all.sort_by(|left, right| left.address.cmp(&right.address));
     let (joining, founders) = all.split_first().expect("there are four nodes");
@@ -303,7 +304,7 @@ async fn a_removed_node_that_still_runs_does_not_block_a_join() {
     make_leader(one, one.node_id()).await;
     one.remove_member(removed.node_id(), TIMEOUT).await.unwrap();
     eventually("the node learns of its removal", || removed.is_removed().then_some(())).await;
-    // The removed node does not learn of the new leader.
+    // Change the leader, so that the removed node's information about the leader is stale.
     make_leader(one, other.node_id()).await;
     let joined = tokio::time::timeout(TIMEOUT, joining.start(&all)).await;
     let joined = joined.expect("the node joins in time").unwrap();

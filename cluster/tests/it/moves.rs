@@ -1,4 +1,4 @@
-//! Nodes whose addresses change, and copies of their disks.
+//! Tests of nodes that restart at a new address, and of nodes that run on a copy of another node's disk.
 
 use std::{net::TcpListener, time::Duration};
 
@@ -167,8 +167,9 @@ async fn two_nodes_write_again_after_the_follower_has_moved() {
     shutdown_all(nodes).await;
 }
 
-/// The operator must confirm the new address, because the remaining node cannot rule out that the moved node
-/// is a copy whose original still writes with the third node behind a partition.
+/// One voter is dead and another has a new address, which the operator must confirm. The remaining voter
+/// cannot rule out that the moved node is a clone, and that the two other voters still commit writes behind a
+/// partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_it() {
     let fixtures = fixtures(3);
@@ -210,7 +211,8 @@ async fn a_leader_that_outlives_a_dead_and_a_moved_voter_writes_after_the_operat
     let config = at_new_address(&fixtures[moves], &addresses(&fixtures));
     let address = config.advertise.clone();
     let moved = Cluster::start(config).await.unwrap();
-    // The survivor must be the new leader, which has not yet noticed that the third voter is dead.
+    // Delay the moved node's election campaign, so that the old leader is re-elected before it notices that
+    // the third voter is dead.
     moved.hold_back();
     eventually("the survivor steps down", || survivor.status().leader.is_none().then_some(())).await;
 

@@ -110,7 +110,8 @@ async fn followers_write_although_a_firewall_blocks_calls_to_the_leader() {
     let blocked = leader(&nodes).await;
     gates[blocked].shut();
     for follower in (0..3).filter(|node| *node != blocked) {
-        // A write that was sent into the firewall waits for its whole timeout.
+        // Retry with a short timeout, because a write that is forwarded to the blocked leader hangs until it
+        // times out.
         let deadline = Instant::now() + TIMEOUT;
         let write = || Command::Register(registration(&format!("at-{follower}")));
         while let Err(error) = nodes[follower].propose(write(), Duration::from_secs(2)).await {

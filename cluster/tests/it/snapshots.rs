@@ -50,7 +50,7 @@ async fn a_lagging_node_receives_a_snapshot_in_chunks() {
         equal.then_some(())
     })
     .await;
-    // The node's log now begins after the snapshot, so a restart has to load both.
+    // Restart the node, to check that it loads both the received snapshot and the log entries after it.
     back.shutdown().await;
     let back = Cluster::start(with_small_threshold(fixture, &fixtures)).await.unwrap();
     assert!(has(&back, "000") && has(&back, "149"));

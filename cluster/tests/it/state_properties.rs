@@ -26,7 +26,7 @@ enum Event {
         ms: u64,
     },
     Tick,
-    /// The leader creates a tick that is never committed.
+    /// The leader proposes an update of the replicated clock that is never committed.
     LoseTick,
     /// A new leader takes over. The pending heartbeats are either resent to it or lost.
     ChangeLeader {
@@ -68,7 +68,8 @@ enum Event {
     Rollback {
         to: u64,
     },
-    /// The staged document is activated or refused. If `late`, the decision names the already active version.
+    /// The pending configuration version is activated or rejected. With `late`, the command is stale and
+    /// refers to the active version instead.
     Decide {
         ready: bool,
         late: bool,
@@ -85,11 +86,12 @@ enum Event {
     Retire {
         node: NodeId,
     },
-    /// A series of ticks, which lets abandoned uploads and restores expire.
+    /// The replicated clock advances repeatedly, so that abandoned uploads and restores expire.
     Idle {
         ticks: usize,
     },
-    /// A restore step whose number is `off` away from the expected number.
+    /// One command of a backup restore. `off` is added to its sequence number, to simulate a duplicate (-1)
+    /// or a gap (1).
     Restore {
         restore: u64,
         off: i64,
@@ -102,7 +104,6 @@ enum Event {
     Restart,
 }
 
-/// The payload of a generated restore step.
 #[derive(Debug, Clone)]
 enum RestorePayload {
     Begin {
@@ -110,12 +111,13 @@ enum RestorePayload {
     },
     /// The id, epoch and TTL of each instance.
     Instances(Vec<(u8, u64, u64)>),
-    /// A document version that is `gap` above the previous one. A gap of 0 appends to the previous version.
+    /// A configuration version whose number is the previous number plus `gap`. With a gap of 0, it is a
+    /// further chunk of the previous version.
     Document {
         gap: u64,
     },
-    /// The final step. `whole` selects whether its counts are correct, and `index` is the backup's change
-    /// index.
+    /// The command that finishes a restore. If `whole` is false, it announces more instances than were sent.
+    /// `index` is the backup's change counter.
     Finish {
         whole: bool,
         index: u64,
@@ -160,15 +162,15 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// The model of one registration.
 #[derive(Debug, Clone)]
 struct ModelInstance {
     epoch: u64,
     ttl_ms: u64,
     received_ms: u64,
-    /// The remaining TTL at the previous step, used to check that the log clock never goes backwards.
+    /// The instance's remaining TTL after the previous command, used to check that the replicated clock never
+    /// goes backwards.
     expires_in_ms: Option<u64>,
-    /// The registrar whose quota the instance counts towards, if any.
+    /// The client whose quota the instance counts towards, if any.
     registrar: Option<u8>,
     bytes: u64,
 }
@@ -178,15 +180,15 @@ struct ModelInstance {
 struct Model {
     now_ms: u64,
     ticked_ms: Option<u64>,
-    /// The instance id, epoch and arrival time of each heartbeat that waits for a tick.
+    /// The instance id, registration number and arrival time of each heartbeat that is not in the log yet.
     pending: Vec<(u8, u64, u64)>,
     registrations: BTreeMap<u8, ModelInstance>,
     epochs: BTreeMap<u8, Vec<u64>>,
-    /// The disabled instances, with the expiry of each hold on the log clock.
+    /// The disabled instances, each with the time at which it is enabled again, if any.
     held: BTreeMap<u8, Option<u64>>,
     admitted: BTreeMap<NodeId, u64>,
     retired: BTreeSet<NodeId>,
-    /// The replicated clock in milliseconds, which only the leader's ticks advance.
+    /// The expected value of the state machine's replicated clock.
     clock_ms: u64,
     index: u64,
     format: u8,
@@ -197,7 +199,7 @@ struct Model {
     last_version: u64,
     /// The most recently refused versions, with their reasons.
     refused: VecDeque<(u64, &'static str)>,
-    /// The chunks of each upload, and the log time of its last chunk.
+    /// The chunk numbers that each upload has received, and when its last chunk arrived.
     stored: BTreeMap<u64, (BTreeSet<u32>, u64)>,
     /// The restore in progress.
     gathered: Option<PendingRestore>,
@@ -229,7 +231,6 @@ fn next_multiple(number: u64, step: u64) -> u64 {
     (number / step + 1) * step
 }
 
-/// The quota of each registrar.
 const REGISTRAR_INSTANCES_MAX: u64 = 2;
 const REGISTRAR_BYTES_MAX: u64 = 60;
 
@@ -257,7 +258,8 @@ fn text_bytes(ttl_ms: u64) -> u64 {
 }
 
 impl Model {
-    /// Converts an event to the command that the leader proposes, and the time since its last tick.
+    /// Returns the command that the leader proposes for `event`, and the time since the leader last advanced
+    /// the replicated clock.
     fn command(&mut self, event: &Event) -> Option<(Command, u64)> {
         let since_tick_ms = self.ticked_ms.map_or(0, |ticked_ms| self.now_ms - ticked_ms);
         let command = match *event {
@@ -308,7 +310,7 @@ impl Model {
                 }
             }
             Event::Deregister { id: number } => Command::Deregister { id: id(number) },
-            // Holds cannot be proposed before format 6.
+            // Skip disabling and enabling instances, because those commands require storage format 6.
             Event::Hold { .. } | Event::Release { .. } if self.format < 6 => return None,
             Event::Hold { id: number, for_ms } => {
                 Command::HoldBack { id: id(number), reason: HoldReason::Disabled, for_ms, at_ms: self.now_ms }
@@ -372,13 +374,14 @@ impl Model {
         Some((command, since_tick_ms))
     }
 
-    /// Returns the registrar of a service. From format 5 on, two of the three services have one.
+    /// Returns the client under whose quota the service `name` is registered. Only services 0 and 1 have a
+    /// quota, and only from storage format 5 on.
     fn registrar(&self, name: u8) -> Option<u8> {
         Some(name).filter(|name| *name < 2 && self.format >= 5)
     }
 
-    /// Returns the expected quota refusal. A registrar may always renew an unchanged instance that is its own
-    /// or has no registrar.
+    /// Returns the quota error that a registration should get, if any. A client may always renew an unchanged
+    /// instance, unless another client owns it.
     fn quota_refusal(&self, number: u8, registrar: u8, bytes: u64) -> Option<Refusal> {
         let others =
             self.registrations.iter().filter(|(other, _)| **other != number).map(|(_, modelled)| modelled);
@@ -685,7 +688,8 @@ impl Model {
         }
         self.versions = gathered.versions;
         let current = self.versions.last().copied();
-        // Since format 3, version numbers are never reused.
+        // The restored configuration's version must exceed this number. Since storage format 3, rejected
+        // versions count too.
         let given = if self.format >= 3 { self.last_version } else { self.version };
         self.last_version = self.last_version.max(current.unwrap_or(0));
         if leaves_old {
@@ -719,7 +723,8 @@ impl Model {
         for change in changes {
             let instance = match &change.kind {
                 ChangeKind::Expired(instance) => instance,
-                // A hold expired, or a heartbeat released an `AddressTaken` hold.
+                // Ignore the end of an instance's exclusion from load balancing, which a timeout or a
+                // heartbeat can cause.
                 ChangeKind::Updated { was, now } if was.held.is_some() && was.held != now.held => continue,
                 other => panic!("a tick made {other:?}"),
             };
@@ -732,7 +737,6 @@ impl Model {
     }
 }
 
-/// Returns the version number that is `gap` above the last one received.
 fn next_version(gathered: Option<&PendingRestore>, gap: u64) -> u64 {
     match gathered.and_then(|gathered| gathered.versions.last()) {
         Some(last) => last + gap,
@@ -740,7 +744,6 @@ fn next_version(gathered: Option<&PendingRestore>, gap: u64) -> u64 {
     }
 }
 
-// === invariants ===
 
 fn invariant_instances_match_the_model(state: &State, model: &Model) {
     let living = state.registry().iter().filter(|instance| &*instance.name != "kept");
@@ -823,7 +826,6 @@ fn encoded_state(state: &State) -> bytes::Bytes {
     encode_state(&state.freeze())
 }
 
-// === properties ===
 
 #[derive(Default)]
 struct Run {

@@ -181,7 +181,8 @@ async fn a_wiped_node_rejoins_under_a_new_id() {
     assert!(nodes[0].status().members.iter().all(|member| member.id != old_id));
     eventually("the new node has the state", || has(&back, "a").then_some(())).await;
     register(&back, "b").await;
-    // The new node's vote counts, because it forms a majority with one other node.
+    // Stop another node, so that the next write succeeds only if the rejoined node counts towards the
+    // majority.
     nodes.remove(0).shutdown().await;
     register(&back, "c").await;
     back.shutdown().await;
@@ -296,7 +297,8 @@ async fn a_write_on_an_isolated_leader_times_out_with_an_unknown_outcome() {
     let registration = Registration { ttl_ms: 60_000, ..registration("a") };
     register_as(&nodes[0], registration).await;
     let alone = nodes.remove(alone);
-    // Wait until just after a tick, so that no tick is in flight when the followers stop.
+    // Wait until the leader has just committed its periodic clock update, so that none is in flight when the
+    // followers stop.
     let remaining_ms = || alone.read(|state| state.expires_in_ms("a"));
     for _ in 0..2 {
         let before = remaining_ms();
@@ -318,7 +320,8 @@ async fn a_write_on_an_isolated_leader_times_out_with_an_unknown_outcome() {
     };
     futures_util::future::join(shutdown_all(nodes), writes).await;
     eventually("the isolated leader steps down", || alone.status().leader.is_none().then_some(())).await;
-    // On a busy machine the caller's timeout may fire first, which gives an unknown outcome.
+    // A write without a leader must fail definitely. Allow a few retries, because on a busy machine the
+    // timeout may fire first and leave the outcome unknown.
     for tries in 1.. {
         match alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(400)).await {
             Err(ProposeError::NotDone { .. }) => break,
@@ -355,7 +358,8 @@ async fn a_partitioned_follower_does_not_depose_the_leader() {
     for round in 0..ROUNDS {
         let cut = (leads + 1 + usize::try_from(round % 2).unwrap()) % 3;
         gates[cut].shut();
-        // Once the follower reports no leader, it has already requested votes.
+        // Wait until the partitioned follower reports no leader, by which time it has tried to start an
+        // election.
         eventually("the follower reports no leader", || nodes[cut].status().leader.is_none().then_some(()))
             .await;
         register(&nodes[leads], &format!("i{round}")).await;
@@ -383,7 +387,8 @@ async fn a_learner_is_not_promoted_by_changing_its_configuration() {
     learner.shutdown().await;
     let learner = Cluster::start(config(false)).await.unwrap();
     register(&learner, "b").await;
-    // A node that wants a vote requests it every 200 ms, so a promotion would show within a second.
+    // Watch the voters for one second. That is long enough, because a learner that wants to be promoted
+    // requests it every 200 ms.
     let until = Instant::now() + Duration::from_secs(1);
     while Instant::now() < until {
         assert_eq!(voters(&voter), [1]);
@@ -437,7 +442,7 @@ async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
     for id in ["a", "b", "c"] {
         let large = Registration { tags: vec!["x".repeat(500 << 10)], ..registration(id) };
         let mut is_written = false;
-        // A busy machine may elect another leader.
+        // Try the write up to three times, because the leader may change on a busy machine.
         for _ in 0..3 {
             let leader = &nodes[leader(&nodes).await];
             is_written =

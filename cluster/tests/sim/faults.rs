@@ -1,4 +1,5 @@
-//! The faults that need no operator. Most are applied, last for a while, and are undone. A changed clock stays as it is.
+//! Injects crashes and network, disk and clock faults into the simulation. All but the clock faults are
+//! undone after a while.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::{
 /// A link from one machine to another.
 type Link = (usize, usize);
 
-/// Injects one of the plan's faults after the other, until the plan's duration has passed.
+/// Injects random faults one at a time, until the simulation's fault phase ends.
 pub async fn inject_faults(world: &World) {
     loop {
         world.sleep(world.millis(0..=5000)).await;
@@ -75,7 +76,8 @@ async fn inject(world: &World, fault: Fault, duration: Duration) {
         }
         Fault::PartialPartition if world.chance(0.5) => partial_partition(world, victim, duration).await,
         Fault::PartialPartition => {
-            // A leader that reaches only a minority harms progress only if the partition lasts.
+            // Partially partition the leader for longer than the write deadline, because a shorter partition
+            // could not reveal a stalled cluster.
             let duration = world.millis(13_000..=16_000).min(world.plan.duration - now());
             partial_partition(world, world.leader(), duration).await;
         }
@@ -104,8 +106,8 @@ async fn inject(world: &World, fault: Fault, duration: Duration) {
     }
 }
 
-/// Partitions `victim` from all machines except one bridge. Other voters may be isolated, so that every
-/// majority needs the bridge.
+/// Partitions `victim` from all machines except one voter, which stays connected to both sides. Other voters
+/// may be isolated, so that every majority must include that voter.
 async fn partial_partition(world: &World, victim: usize, duration: Duration) {
     let (all, voters) = (world.in_service(), world.voters());
     let others = without(&voters, &[victim]);

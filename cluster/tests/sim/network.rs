@@ -17,12 +17,12 @@ use turmoil_net::{
 
 use crate::timeline::{self, now};
 
-/// Maximum number of machines in a run, including those that were moved away from or removed.
+/// Maximum number of machines in a simulation run, including decommissioned ones.
 pub const MACHINES_MAX: usize = 16;
 
 const PEER_PORT: u16 = 7170;
 
-/// Linux's minimum retransmission timeout, and the value at which the doubling stops here.
+/// Linux's minimum TCP retransmission timeout.
 const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
 const RETRANSMISSION_MAX: Duration = Duration::from_millis(3200);
 
@@ -31,7 +31,8 @@ const RETRANSMISSION_MAX: Duration = Duration::from_millis(3200);
 pub enum Impairment {
     /// Every packet is dropped.
     Cut,
-    /// Packets to the peer port are dropped, while the responses to calls in the other direction pass.
+    /// The source machine cannot call the destination's peer port, but can still respond to the destination's
+    /// calls.
     Firewall,
     /// Packets take this much longer.
     Delay(Duration),
@@ -96,8 +97,8 @@ fn flow_id(packet: &Packet) -> FlowId {
     (machine_at(packet.src), machine_at(packet.dst), segment(packet).src_port, segment(packet).dst_port)
 }
 
-/// Returns whether `packet` resets a connection that is not accepted yet. turmoil-net would never free that socket, and its port
-/// could not be bound again. Without the reset, the socket is closed together with its listener.
+/// Returns whether `packet` is a TCP reset for a connection that is still in its handshake. Such packets must
+/// be dropped, because turmoil-net would leak the socket and its port could not be bound again.
 fn resets_handshake(packet: &Packet) -> bool {
     let source = SocketAddr::new(packet.src, segment(packet).src_port);
     segment(packet).flags.rst
@@ -172,9 +173,9 @@ impl Network {
             .all(|link| link.last_slow <= since && link.impairments.iter().all(|fault| fault.disconnects()))
     }
 
-    /// Makes a machine forget the connections that its last process has left, without notifying their other ends.
+    /// Drops all TCP connections of a machine without notifying the peers, as a power cut does.
     ///
-    /// A power cut does that. A new process needs it too, because turmoil-net has no `SO_REUSEADDR`.
+    /// A restart also needs this to bind its port again, because turmoil-net has no `SO_REUSEADDR`.
     pub fn forget_connections(&mut self, machine: usize) {
         for socket in turmoil_net::netstat(IpAddr::V4(ip(machine))).entries {
             let Some(peer) = socket.peer else { continue };
@@ -235,7 +236,8 @@ impl Network {
         }
         link.busy_until = link.busy_until.max(now()) + transmission;
         let mut arrival = link.busy_until + delay + self.rng.random_range(Duration::ZERO..=self.jitter);
-        // A lost acknowledgement costs nothing, because the next one covers it.
+        // Simulate packet loss as a retransmission delay. Bare ACKs are exempt, because the next ACK makes up
+        // for a lost one.
         while !segment(&packet).payload.is_empty() && self.rng.random_bool(loss) {
             arrival += RETRANSMISSION_MIN + 2 * delay;
         }
@@ -249,7 +251,8 @@ impl Network {
     fn deliver_first(&mut self, id: FlowId) {
         let is_blocked = self.is_blocked(id);
         let flow = self.flows.get_mut(&id).unwrap();
-        // A SYN is not sent again, because a node gives up connecting before the first retransmission.
+        // Schedule a retransmission if the link is blocked. A SYN is dropped instead, because a node's
+        // connect timeout ends before the first retransmission.
         if is_blocked && !segment(&flow.packets[0].1).flags.syn {
             self.arrivals.insert((now() + flow.backoff, id));
             flow.backoff = RETRANSMISSION_MAX.min(2 * flow.backoff);

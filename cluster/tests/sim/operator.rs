@@ -50,7 +50,8 @@ impl<'a> Operator<'a> {
         operator
     }
 
-    /// Adds the remaining nodes, and then performs operations until the plan's duration has passed.
+    /// Adds the nodes that are not initial members, and then performs random administrative operations until
+    /// the simulation's fault phase ends.
     pub async fn run(&self) {
         let (world, plan) = (self.world, &self.world.plan);
         if plan.grows {
@@ -71,7 +72,7 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Performs an operation. Returns `None` if it does not suit the cluster as it is.
+    /// Performs an administrative operation. Returns `None` if the cluster's current state does not allow it.
     async fn perform(&self, operation: Operation) -> Option<()> {
         let world = self.world;
         let (victim, voters) = (world.victim(), world.voters());
@@ -86,7 +87,7 @@ impl<'a> Operator<'a> {
                 self.promote(world.choose(&without(&world.in_service(), &voters))?).await;
             }
             Operation::Remove if voters != [victim] => self.remove(victim).await,
-            // The other voters must be a majority without the lost disk.
+            // Replace a voter's disk only if the other voters still form a majority.
             Operation::ReplaceDisk if voters.len() >= 3 || !voters.contains(&victim) => {
                 self.replace_disk(victim).await;
             }
@@ -110,7 +111,8 @@ impl<'a> Operator<'a> {
                     && voters.contains(&0) =>
             {
                 let (name, image) = self.first_node.get()?;
-                // A node whose disk was replaced has the same name, but it is another member.
+                // Restore the old disk image only if machine 0 still runs the original member. After a disk
+                // replacement, it has the same name but a new node id.
                 if self.node_id(0) == 1 && world.machine(0).settings.name == *name {
                     self.restore_disk(0, image).await;
                 }
@@ -132,7 +134,6 @@ impl<'a> Operator<'a> {
         Some(())
     }
 
-    /// Returns the settings of a new node that joins the cluster.
     fn settings(&self, learner: bool) -> Settings {
         let world = self.world;
         let name = format!("n{}", world.machines.borrow().len());
@@ -174,7 +175,7 @@ impl<'a> Operator<'a> {
         self.world.machine(machine).identity().unwrap().node.unwrap()
     }
 
-    /// Switches a machine off for good, and removes its address from the node files.
+    /// Switches a machine off permanently, and removes its address from the other nodes' peer lists.
     fn retire(&self, machine: usize) {
         note(format_args!("m{machine} is taken out of service"));
         let world = self.world;
@@ -279,8 +280,8 @@ impl<'a> Operator<'a> {
         let end = now() + duration;
         let run = async {
             world.wait_until(|| now() >= end || has_taken_over()).await;
-            // If all other voters consider the original dead, the clone replaces it and acts like a node with
-            // a restored disk.
+            // If the other voters have accepted the clone in place of the original, track it like a node with
+            // a restored disk, because it lacks the original's latest votes and entries.
             if has_taken_over() {
                 world.amnesiac.set(Some(RestoredNode::new(clone, &world.machine(original).disk)));
             }

@@ -8,7 +8,7 @@ use std::{sync::LazyLock, time::Duration};
 use gogate_cluster::state::FORMAT;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-/// A fault that needs no operator. Several of them may overlap.
+/// A crash or a network, disk or clock fault that the simulation injects. Several faults may overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     Kill,
@@ -71,9 +71,9 @@ const OPERATIONS: &[Operation] = {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     pub seed: u64,
-    /// Faults begin until this time. The run then continues until the cluster has settled.
+    /// How long new faults are injected. The simulation then continues until the cluster has recovered.
     pub duration: Duration,
-    /// The time by which all machines advance at once, which is also the shortest latency of the network.
+    /// The length of one simulation step, which is also the minimum network latency.
     pub step: Duration,
     pub jitter: Duration,
     pub disk_latency: Duration,
@@ -95,7 +95,7 @@ pub struct Plan {
     pub shows_entries: bool,
 }
 
-/// Returns the deliberate bug of `cluster/src/bugs.rs` that the cluster runs with.
+/// Returns the name of the deliberately injected bug that `GOGATE_BUG` enables (see `cluster/src/bugs.rs`).
 #[expect(clippy::disallowed_methods, reason = "the cluster reads the same variable")]
 pub fn enabled_bug() -> Option<&'static str> {
     static BUG: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("GOGATE_BUG").ok());

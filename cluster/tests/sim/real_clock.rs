@@ -22,7 +22,8 @@ pub fn while_stopped<T>(code: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Replaces the C library's function in this test program. rustix reads the real clocks without the C library.
+/// Overrides libc's `clock_gettime` in this test binary, so that simulation threads see a frozen time. Other
+/// threads get the real time from rustix, which bypasses libc.
 #[expect(
     unsafe_code,
     reason = "the name must not be mangled; the signature is that of the C library on 64-bit Linux"

@@ -55,7 +55,8 @@ fn a_learner_is_asked_about_a_document_after_the_disk_of_the_only_voter_hung() {
     assert_no_violation(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
 }
 
-/// The node must neither elect itself between the check of a message and its handling, nor skip the check while it stops.
+/// A node with a restored disk checks each leader message for a diverged log before handling it. The node
+/// must not elect itself between those two steps, nor skip the check during shutdown.
 #[test]
 fn a_restored_first_node_handles_only_checked_messages_of_the_leader() {
     assert_no_violation(short_plan(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));

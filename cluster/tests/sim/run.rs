@@ -1,4 +1,4 @@
-//! Simulates one plan from its first step to its final checks.
+//! Runs one simulation of the cluster, from startup to the final invariant checks.
 
 use std::{
     fmt,
@@ -24,7 +24,6 @@ use crate::{
 /// The time that the cluster has to settle after the last fault, including an operation that is still in progress.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The result of a run.
 pub struct Report {
     pub plan: Plan,
     pub timeline: Timeline,
@@ -91,7 +90,8 @@ impl fmt::Display for Report {
         self.timeline.lines.iter().try_for_each(|line| writeln!(formatter, "{line}"))?;
         let (seed, verdict) = (self.plan.seed, self.timeline.violation.as_deref().unwrap_or("no violation"));
         writeln!(formatter, "\nseed {seed}: {verdict}")?;
-        // Print the command to reproduce the run only if the seed alone determines the plan.
+        // Print the replay command only if the seed alone reproduces the run, which is not so if a test has
+        // overridden parameters.
         if self.plan == (Plan { shows_entries: self.plan.shows_entries, ..Plan::from_seed(seed) }) {
             let bug = enabled_bug().map(|bug| format!("GOGATE_BUG={bug} ")).unwrap_or_default();
             writeln!(formatter, "To repeat this run: {bug}.ci/simulate replay {seed}")?;

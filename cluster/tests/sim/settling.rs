@@ -15,12 +15,14 @@ use crate::{
 pub const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
-/// The operator waits this long for a move to be confirmed automatically.
+/// How long the simulated operator waits for the cluster to accept a node's new address, before confirming it
+/// manually.
 const AUTO_CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
-/// Returns when every machine in service is a member in its intended role, and has made a linearizable read in the same term.
+/// Waits until every machine in service is a member in its intended role, and has made a linearizable read in
+/// the same term.
 ///
-/// Meanwhile the operator confirms moves, as a node's warning tells the operator to do.
+/// Meanwhile, it confirms the new address of any node that warns that it needs `gogate cluster add`.
 pub async fn settle(world: &World) {
     let mut next_help = now() + AUTO_CONFIRM_WAIT;
     while !is_settled(world).await {

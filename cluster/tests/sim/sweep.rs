@@ -13,7 +13,8 @@ use crate::{
     run::{Report, simulate},
 };
 
-/// Paths that few runs reach, each with the text by which it appears in a timeline.
+/// Code paths that few simulation runs reach, each with a name and the log text that shows that it was
+/// reached.
 const RARE_PATHS: [(&str, &str); 10] = [
     ("a state set aside", "replica diverged from the majority"),
     ("uncommitted writes saved", "the leader replaces uncommitted writes"),
@@ -74,7 +75,6 @@ impl Summary {
         }
     }
 
-    /// Returns the rare paths that no run reached.
     pub fn unreached_paths(&self) -> Vec<&'static str> {
         RARE_PATHS
             .iter()

@@ -41,7 +41,8 @@ pub fn begin() {
         let subscriber = tracing_subscriber::registry().with(targets).with(LogCapture);
         tracing::subscriber::set_global_default(subscriber).unwrap();
         let default_hook = panic::take_hook();
-        // tokio catches the panic of a task, so the run would otherwise continue without noticing it.
+        // Record every panic as a failure of the simulation, because tokio catches panics in tasks and they
+        // would go unnoticed.
         panic::set_hook(Box::new(move |info| {
             violation("no panics", info);
             default_hook(info);
@@ -65,7 +66,7 @@ pub fn advance(step: Duration) {
     NOW.set(now() + step);
 }
 
-/// Attributes the following lines to a machine, or to the simulation.
+/// Labels subsequent log lines with `machine`, or with the simulator itself if it is `None`.
 pub fn set_source(machine: Option<usize>) {
     update(|timeline| timeline.source = machine);
 }

@@ -42,10 +42,11 @@ pub struct World {
 #[derive(Debug, Clone, Copy)]
 pub struct RestoredNode {
     pub machine: usize,
-    /// The last entry and the vote of the disk that was replaced.
+    /// The position of the last log entry that the node had before its disk was restored.
     position: Option<LogPosition>,
     vote: Option<(u64, u64)>,
-    /// The last entry on the node's disk at the end of the previous step, so without any entry of a forked history.
+    /// How far the restored node's log had caught up at the end of the previous simulation step, before it
+    /// could have diverged.
     recovered: Option<LogPosition>,
 }
 
@@ -212,7 +213,8 @@ impl World {
         if self.chance(0.5) { self.leader() } else { self.choose(&self.in_service()).unwrap() }
     }
 
-    /// Makes a call on a machine. Returns `None` if its node does not run, or ends before it has responded.
+    /// Runs `call` on a machine's node. Returns `None` if the node is not running, or stops before the call
+    /// returns.
     pub async fn call<T: 'static>(
         &self,
         machine: usize,
@@ -248,7 +250,6 @@ impl World {
         self.rng.borrow_mut().random_range(range)
     }
 
-    /// Returns a random duration, given a range of milliseconds.
     pub fn millis(&self, range: RangeInclusive<u64>) -> Duration {
         Duration::from_millis(self.number(range))
     }

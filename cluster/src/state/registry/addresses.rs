@@ -7,8 +7,8 @@ use crate::state::types::Instance;
 /// Address, service name and instance id.
 type Key = (Arc<str>, Arc<str>, Arc<str>);
 
-/// Instances ordered by address and then by service. The order lets a registration skip its own service, which may have
-/// thousands of instances at one address.
+/// An index of instances, sorted by address and then by service. A search for address conflicts can therefore
+/// skip one service, which may have thousands of instances at the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Addresses(BTreeSet<Key>);
 
@@ -25,12 +25,14 @@ impl Addresses {
         self.0.remove(&key(instance));
     }
 
-    /// Returns the ids at `address` that belong to other services than `name`, without visiting those of `name`.
+    /// Returns the ids of the instances at `address`, except those of the service `name`, which are not
+    /// scanned.
     pub(super) fn of_other_services(&self, address: &str, name: &str) -> impl Iterator<Item = &Arc<str>> {
         let address: Arc<str> = address.into();
         let start_of = |name: &str| -> Key { (address.clone(), name.into(), Arc::default()) };
         let before = self.0.range(start_of("")..start_of(name));
-        // No text sorts between `name` and `name` followed by NUL.
+        // Continue after the entries of the service `name`. Appending NUL gives the smallest string that
+        // sorts after `name`.
         let after = self.0.range(start_of(&format!("{name}\0"))..);
         before.chain(after.take_while(move |(other, ..)| *other == address)).map(|(.., id)| id)
     }

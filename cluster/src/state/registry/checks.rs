@@ -32,16 +32,16 @@ pub struct InstanceHealth {
     pub note: Option<Arc<str>>,
     /// Whether nodes must validate the instance's resolved address before they connect to it.
     pub is_checked: bool,
-    /// The first reason for which the instance is held back.
+    /// Why the instance is excluded from load balancing, if it is.
     hold: Option<HoldReason>,
     checks: Option<Checks>,
 }
 
 /// The visible effect of changing an instance's checks.
 pub(in crate::state) enum CheckEffect {
-    /// The instance's hold changed.
+    /// The instance was excluded from or returned to load balancing.
     Replaced(Replaced),
-    /// Only the health-check view of the instance changed.
+    /// Only the instance's health-check details changed, which does not affect routing.
     Checked(Arc<Instance>),
     /// A live instance was removed.
     Removed(Arc<Instance>),
@@ -53,7 +53,7 @@ pub(in crate::state) struct PlannedRegistration {
     pub(in crate::state) checks: Option<Checks>,
 }
 
-/// The snapshot section with all checks and lapsed instances.
+/// The snapshot section with all health checks, and the expired instances that are retained for their checks.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ChecksSnapshot {
     alive: Vec<(Arc<str>, Checks)>,
@@ -72,14 +72,15 @@ impl InstanceHealth {
         self.checks.as_deref().unwrap_or_default()
     }
 
-    /// Returns the reason for a hold that is not caused by checks. `AddressTaken` is ignored too, because
-    /// Consul clients register one address under several names.
+    /// Returns why the instance is excluded from load balancing, ignoring failed health checks and address
+    /// conflicts. Conflicts are ignored because Consul clients register one address under several service
+    /// names.
     #[must_use]
     pub fn other_hold(&self) -> Option<HoldReason> {
         self.hold.filter(|reason| !matches!(reason, HoldReason::AddressTaken | HoldReason::CheckFailed))
     }
 
-    /// Returns the worst status of the checks, or critical if there is an [`Self::other_hold`].
+    /// Returns the worst status among the instance's health checks, or critical if the instance is disabled.
     #[must_use]
     pub fn status(&self) -> CheckStatus {
         let held = self.other_hold().map(|_| CheckStatus::Critical);
@@ -139,13 +140,15 @@ impl RegistrySnapshot {
 }
 
 impl Registry {
-    /// Returns the live or lapsed instance with this id.
+    /// Returns the instance with this id and its health checks, even if it has expired and is only retained
+    /// for those checks.
     #[must_use]
     pub fn listed(&self, id: &str) -> Option<InstanceHealth> {
         self.alive_or_lapsed(id).map(|entry| self.health_of(entry))
     }
 
-    /// Iterates over the live and then the lapsed instances of one service, each ordered by id.
+    /// Iterates over a service's instances with their health checks. Live instances come before expired ones,
+    /// each ordered by id.
     pub fn listed_of(&self, name: &str) -> impl Iterator<Item = InstanceHealth> {
         let lapsed =
             self.lapsed_services.get(name).into_iter().flatten().filter_map(|id| self.lapsed.get(id));
@@ -163,7 +166,8 @@ impl Registry {
         names.find(|own| own.eq_ignore_ascii_case(name)).map_or(name, |own| own)
     }
 
-    /// Iterates over all live and then all lapsed instances, each ordered by id.
+    /// Iterates over all instances with their health checks. Live instances come before expired ones, each
+    /// ordered by id.
     pub fn all_listed(&self) -> impl Iterator<Item = InstanceHealth> {
         self.instances.values().chain(self.lapsed.values()).map(|entry| self.health_of(entry))
     }
@@ -246,8 +250,8 @@ impl Registry {
         Ok(PlannedRegistration::new(registration, checks))
     }
 
-    /// Returns the instance's current registrar with unlimited quotas, so that an update by an unrestricted
-    /// caller does not change the registrar.
+    /// Returns the client that registered the instance, with unlimited quotas. This lets an unrestricted
+    /// caller update the instance without changing its owner.
     pub(in crate::state) fn current_registrar_without_quota(&self, id: &str) -> Option<Registrar> {
         let RegisteredBy { name, is_checked } = self.alive_or_lapsed(id)?.registered_by.clone()?;
         Some(Registrar { name, instances_max: u64::MAX, bytes_max: u64::MAX, is_checked })
@@ -332,7 +336,8 @@ impl Registry {
         Some(())
     }
 
-    /// Removes an expired instance. An instance with checks is retained as lapsed.
+    /// Expires an instance. If it has health checks, it is retained as inactive, so that a passing check can
+    /// revive it.
     pub(super) fn expire_instance(&mut self, id: &str, now_ms: u64) -> Option<Arc<Instance>> {
         let entry = self.instances.get(id)?;
         if entry.checks.is_none() {
@@ -385,7 +390,7 @@ impl Registry {
         }
     }
 
-    /// Adds a live or lapsed entry to its registrar's quota usage and to the check indexes.
+    /// Adds an instance to its client's quota usage and to the health-check indexes.
     pub(super) fn index_entry(&mut self, entry: &RegistryEntry) {
         let id = &entry.instance.id;
         if let Some(by) = &entry.registered_by {
@@ -400,7 +405,7 @@ impl Registry {
         self.checks_due.extend(entry.checks_due_ms().map(|due_ms| (due_ms, id.clone())));
     }
 
-    /// Removes an entry from its registrar's quota usage and from the check indexes.
+    /// Removes an instance from its client's quota usage and from the health-check indexes.
     pub(super) fn unindex_entry(&mut self, entry: &RegistryEntry) {
         let id = &entry.instance.id;
         if let Some(by) = &entry.registered_by
@@ -422,7 +427,7 @@ impl Registry {
         }
     }
 
-    /// Restores the checks and the lapsed instances from their snapshot section.
+    /// Loads the health checks from a snapshot, together with the expired instances that still have checks.
     pub(in crate::state) fn load_checks(&mut self, snapshot: ChecksSnapshot) {
         for (id, checks) in snapshot.alive {
             self.set_checks(&id, checks);

@@ -6,8 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::storage::{error::StorageError, frame};
 
-/// Maximum number of bytes stored under one key. sled writes a leaf of up to 20 values as one message. A
-/// message above a quarter of a segment becomes a blob file, which is neither synced nor verified in time.
+/// Maximum number of bytes stored under one sled key. It keeps a tree leaf of 20 values below a quarter of a
+/// segment. sled would move a larger leaf to a separate blob file, which it does not sync.
 pub(super) const CHUNK_BYTES: usize = 6 * 1024;
 
 /// Calls `visit` with the index, the frame and the content of each record in `range`, in order. A missing

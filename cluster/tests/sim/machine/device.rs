@@ -32,7 +32,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// A sync of the healthy device takes up to `latency`.
+    /// Creates a fault-free disk whose syncs take up to `latency`.
     pub fn new(latency: Duration, rng: SmallRng) -> Self {
         Self {
             faults: Vec::new(),
@@ -64,7 +64,7 @@ impl Device {
         self.operations_until_power_cut == Some(0)
     }
 
-    /// Returns how long a sync takes that starts now.
+    /// Returns the duration of a sync that starts now.
     pub fn sync_latency(&mut self) -> Duration {
         let healthy = self.rng.random_range(Duration::ZERO..=self.latency);
         let latency = |fault: &DiskFault| match *fault {

@@ -1,7 +1,7 @@
-//! A simulated file system with an ordered journal.
+//! A simulated file system that can lose unsynced changes in a power cut.
 //!
-//! Each change adds a version of the whole, small tree. Syncing a directory discards the versions before its last change, and a
-//! power cut returns to any version that remains.
+//! Each change appends a copy of the whole file tree to a history, and a power cut reverts to a random copy.
+//! Syncing a directory discards the copies from before that directory's last change.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,8 @@ type Tree = BTreeMap<PathBuf, Entry>;
 
 pub struct SimDisk {
     device: Arc<Mutex<Device>>,
-    /// The versions that a power cut may leave, each with the path that changed. The last one is visible.
+    /// The states of the file tree to which a power cut may revert, each with the path that changed. Reads
+    /// see the newest state.
     versions: Mutex<Vec<(PathBuf, Tree)>>,
     locks: Mutex<BTreeMap<PathBuf, Weak<()>>>,
     events: Arc<Mutex<Vec<DiskEvent>>>,
@@ -71,7 +72,7 @@ impl SimDisk {
         self.device.lock().unwrap()
     }
 
-    /// Returns a copy such as a block device's snapshot makes: the contents that a power cut would leave now.
+    /// Returns a crash-consistent copy of the disk, with the contents that a power cut would leave now.
     pub fn image(&self) -> Self {
         let image = Self::new(Duration::from_millis(5), SmallRng::from_rng(&mut self.device().rng));
         let copy = |(path, entry): (&PathBuf, &Entry)| (path.clone(), entry.deep_copy());
@@ -81,7 +82,7 @@ impl SimDisk {
         image
     }
 
-    /// Replaces the contents with those of `other`. The condition of the device stays.
+    /// Replaces the disk's contents with those of `other`. Injected disk faults stay active.
     pub fn overwrite_with(&self, other: &Self) {
         self.versions.lock().unwrap().clone_from(&other.image().versions.lock().unwrap());
     }
@@ -163,7 +164,7 @@ impl Files for SimDisk {
         self.begin_operation(path, false)?;
         let result = self.begin_operation(path, true);
         if result.is_err() {
-            // The write is torn: the file exists and has some of its contents.
+            // Simulate a torn write by keeping only a random prefix of the contents.
             contents.truncate(self.device().rng.random_range(0..=contents.len()));
         }
         self.insert(path, Entry::File(contents.into()));

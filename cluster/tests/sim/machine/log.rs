@@ -1,5 +1,5 @@
-//! A simulated log. It keeps the contract of `LogStore` and nothing more: writes reach the device in order, and only a barrier
-//! makes them durable.
+//! A simulated Raft log store. Writes reach the disk in order, and a crash may lose any that have not been
+//! synced.
 
 use std::{
     collections::BTreeMap,
@@ -22,9 +22,10 @@ use crate::{plan::enabled_bug, timeline};
 /// A disk write that is reported to the invariant checks.
 pub enum DiskEvent {
     Appended(EntryRecord),
-    /// The node saved a vote. If the vote is not committed, the node campaigned, granted it, or learned of a campaign.
+    /// The node persisted a Raft vote. An uncommitted vote means that the node started, voted in or learned
+    /// of an election.
     Voted(VoteRecord),
-    /// The node saved this backup before it discarded writes.
+    /// The node wrote a backup file with these contents before it discarded diverged writes.
     SetAside(Bytes),
 }
 
@@ -44,17 +45,17 @@ pub struct LogContents {
     purged_end: u64,
 }
 
-/// The stored form of a log.
+/// The contents of a simulated Raft log, with its synced and unsynced writes kept apart.
 #[derive(Clone, Default)]
 pub struct LogFile {
     pub durable: LogContents,
     pub visible: LogContents,
     unsynced: Vec<Write>,
-    /// The number of unsynced writes that the kernel has, so that they survive the end of the process.
+    /// The number of unsynced writes that are in the simulated page cache, and so survive a process crash but
+    /// not a power cut.
     in_kernel: usize,
 }
 
-/// An open log.
 pub struct SimLog {
     pub file: Arc<Mutex<LogFile>>,
     /// The backing device, or `None` for an in-memory log.
@@ -63,7 +64,8 @@ pub struct SimLog {
     pub _lock: DirectoryLock,
 }
 
-/// The bug `sync-skipped` is in the code around sled, which is not simulated, so this log imitates it.
+/// Returns whether the deliberately injected bug `sync-skipped` is enabled. The simulated log must imitate
+/// that bug, because it replaces the sled log that contains it.
 fn skips_syncs() -> bool {
     enabled_bug().is_some_and(|bug| bug == "sync-skipped")
 }
@@ -202,7 +204,8 @@ impl LogStore for SimLog {
     }
 
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {
-        // A log that is being rewritten receives the old vote before it has any other contents.
+        // Do not report a vote that is written to an empty log. It is the old vote being copied during a log
+        // rewrite, and not a new vote.
         let is_copy = self.get(Meta::Vote)?.is_none() && self.indexes().is_empty();
         self.write(Write::Put(meta, value.map(Bytes::copy_from_slice)))?;
         if let Some(vote) = value.filter(|_| meta == Meta::Vote && !is_copy) {

@@ -31,7 +31,7 @@ pub use self::{
 use self::{process::Process, socket::SimListener};
 use crate::timeline::{self, now};
 
-/// The largest error of a machine's monotonic clock.
+/// The maximum drift of a simulated machine's clock, as a fraction of the elapsed time.
 pub const DRIFT_MAX: f64 = 0.01;
 
 /// A supervisor starts a process again this long after it has exited.
@@ -58,14 +58,15 @@ pub struct Machine {
     pub is_retired: bool,
     /// The node is being added, moved, restored or removed, so the cluster cannot count on it.
     pub is_changing: bool,
-    /// The number of faults that keep the process from starting, and of those that pause it.
+    /// The number of active faults that keep the process from starting.
     pub stops: u32,
     pub pauses: u32,
     pub clock_rate: f64,
     pub wall_clock_origin: Arc<Mutex<Duration>>,
-    /// The last time at which the node was stopped, paused or changing, or had no working disk.
+    /// The last time at which the node was unavailable because of a stop, a pause, a disk failure or an
+    /// operator's action.
     pub last_down: Duration,
-    /// The last time at which `is_changing` was set.
+    /// The last time at which the node was being added, moved, restored or removed.
     pub last_change: Duration,
     /// The last time at which the disk was slow.
     pub last_slow: Duration,

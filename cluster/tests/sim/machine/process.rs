@@ -79,11 +79,13 @@ impl Process {
         let missed = std::mem::take(&mut self.missed);
         self.clock += missed + step;
         let run = async {
-            // After a pause all overdue timers fire at once.
+            // Advance the clock by the time that the process was paused, so that all overdue timers fire at
+            // once.
             if !missed.is_zero() {
                 tokio::time::advance(missed).await;
             }
-            // A timer has a resolution of 1 ms and rounds up, so this keeps a drifting clock from running ahead.
+            // Round the sleep down to whole milliseconds. tokio would round it up, and the process's clock
+            // would then run too fast.
             let whole_millis = self.clock.duration_since(Instant::now()).as_millis();
             sleep_until(Instant::now() + Duration::from_millis(whole_millis as u64)).await;
         };
@@ -147,7 +149,8 @@ impl Platform for SimPlatform {
         )
     }
 
-    /// The work runs at once after a short delay, and its result is held back for as long as its syncs would have taken.
+    /// Simulates a blocking task. It runs `work` after a short random delay, and then waits for the simulated
+    /// latency of the disk syncs that `work` made.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         let (disk, delay) = (self.disk.clone(), self.rng.lock().unwrap().random_range(0..3));
         let task = tokio::spawn(async move {

@@ -19,20 +19,19 @@ use crate::{
 
 const BUDGET: &str = "requests";
 
-/// The interval between a node's requests for its lease.
 const LEASE_REQUEST_PERIOD: Duration = Duration::from_millis(500);
 
-/// The time after a join in which the first node may still use the whole budget. A node that restarts within it may not have
-/// stored that the join is committed.
+/// How long a formerly single node may still use the whole rate limit after a second node joins. If it
+/// restarts in that time, it may not know yet that the join is committed.
 const JOIN_GRACE: Duration = Duration::from_secs(2);
 
-/// A node's floor (the share it may spend without a lease) in a cluster of two to four nodes. docs/limits.md
-/// allows this much excess for each node that was removed or has just joined.
+/// A node's guaranteed minimum share of a rate limit in a cluster of two to four nodes. The limit may be
+/// exceeded by this much for each node that was removed or has just joined (docs/limits.md).
 const GUARANTEED_SHARE_MAX: u32 = WHOLE / 128;
 
 #[derive(Default)]
 pub struct Budgets {
-    /// The share of each machine, for as long as its process runs.
+    /// Each running machine's current share of the rate limit.
     shares: RefCell<BTreeMap<usize, Weak<RefCell<Share>>>>,
 }
 
@@ -42,7 +41,8 @@ struct Share {
     /// When the lease expires, in global simulation time.
     until: Duration,
     floor: u32,
-    /// The number of nodes for which this node assumes that a guaranteed minimum share is reserved.
+    /// The cluster size, rounded up, from which this node computed its guaranteed minimum share of the rate
+    /// limit.
     places: u32,
 }
 
@@ -86,7 +86,8 @@ impl Workload for Budgets {
         let shares =
             shares.iter().filter_map(|(machine, share)| Some((*machine, *share.upgrade()?.borrow())));
         let places = shares.clone().map(|(_, share)| share.places).min().unwrap_or(0);
-        // A single node has the whole budget until it learns that a second node has joined.
+        // Skip the check while a second node joins, because the first node uses the whole rate limit until it
+        // learns of the join.
         let is_joining = |machine: &Machine| machine.last_change + JOIN_GRACE >= now();
         if (places == 1 && view.machines.iter().any(is_joining))
             || view.was_forked(now().saturating_sub(LEASE))

@@ -17,13 +17,15 @@ const LIVE_AFTER: Duration = Duration::from_secs(8);
 
 pub struct Documents {
     bytes: usize,
-    /// The decisions that the nodes reported in this step: the document if it was activated, or `None` if it was refused.
+    /// The configuration versions that the nodes saw decided in this simulation step, each with its content
+    /// if activated, or `None` if rejected.
     reports: RefCell<Vec<(u64, Option<Arc<Version>>)>>,
     /// For each version, the hash of the activated document, or `None` if it was refused.
     decisions: RefCell<BTreeMap<u64, Option<String>>>,
 }
 
-/// Returns the machine that cannot run a document. The document's author field names it.
+/// Returns the machine that is meant to reject a test configuration. The test stores that machine's index in
+/// the author field.
 fn rejected_by(document: &Version) -> Option<usize> {
     document.by.parse().ok()
 }
@@ -45,12 +47,14 @@ impl Documents {
                 if client.rng.random() { client.rng.random_range(0..5).to_string() } else { String::new() };
             let document =
                 NewDocument { expected: None, content: content.into(), by, at_ms: now().as_millis() as u64 };
-            // The outcome does not matter, because the nodes report what becomes of every staged document.
+            // Ignore the proposal's result, because every node separately records whether the configuration
+            // is activated or rejected.
             let _ = client.cluster.propose(Command::PutDocument(document), CALL_TIMEOUT).await;
         }
     }
 
-    /// Reports whether this node can run each staged document, and records the decisions.
+    /// Reports to the leader whether this node accepts each proposed configuration, and records which
+    /// versions are activated or rejected.
     async fn report_readiness(self: Rc<Self>, client: Client) {
         let mut changes = client.cluster.changes();
         loop {

@@ -26,9 +26,9 @@ pub struct Instances {
 
 #[derive(Default)]
 struct Lifetime {
-    /// The start of the registration's call.
+    /// When the registration request was sent.
     registered: Duration,
-    /// The start of the last call whose heartbeat was acknowledged.
+    /// When the last acknowledged heartbeat was sent.
     renewed: Option<Duration>,
     /// The time at which the first node reported the expiry.
     expired: Option<Duration>,

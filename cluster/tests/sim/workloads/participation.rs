@@ -1,6 +1,6 @@
-//! A node leaves the consensus only after an error of its disk, or to give up a forked history.
+//! Checks that a node stops taking part in Raft only after a disk error, or to discard a diverged log.
 //!
-//! A node rejoins by itself, so an internal error of the consensus core would otherwise pass unnoticed.
+//! A node rejoins automatically, so an internal Raft error would otherwise go unnoticed.
 
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
@@ -15,7 +15,7 @@ const DISK_ERROR_REACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Participation {
-    /// The machines whose nodes had left the consensus after the previous step.
+    /// The machines whose nodes were not taking part in Raft at the previous check.
     absent: RefCell<BTreeSet<usize>>,
 }
 

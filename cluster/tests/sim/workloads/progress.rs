@@ -19,7 +19,8 @@ use crate::{
     timeline::{now, violation},
 };
 
-/// The time within which a write must succeed. It includes a client's call that hangs for 5 s, and the client's pause of 2 s.
+/// The time within which a healthy majority must commit a write. It allows for one request that times out
+/// after 5 s, and for the client's 2 s pause between requests.
 const WRITE_DEADLINE: Duration = Duration::from_secs(12);
 
 /// The time within which a write must succeed if a link or a disk of the majority is slow.
@@ -31,7 +32,8 @@ pub struct Progress {
     writes: Rc<Writes>,
     /// For each machine, the last membership that it appended to its log.
     memberships: RefCell<BTreeMap<usize, MembershipRecord>>,
-    /// The newest membership in any log. A node may have received it in a snapshot, and not as an entry.
+    /// The newest Raft membership in any node's log. It is tracked separately, because a node that installs a
+    /// snapshot never appends the membership entry.
     newest: RefCell<Option<(LogPosition, MembershipRecord)>>,
     last_membership_change: Cell<Duration>,
     next_check: Cell<Duration>,
@@ -67,7 +69,8 @@ impl Progress {
             && all_pairs(machines, |one, other| view.network.was_fast(one, other, since));
         let since = if is_fast { since } else { now().saturating_sub(SLOW_WRITE_DEADLINE) };
         let memberships = self.memberships.borrow();
-        // During a membership change the nodes disagree about the voters, and each of their views must have a majority.
+        // Require a majority under every machine's latest membership, because nodes disagree about the voters
+        // during a membership change.
         let mut views = machines.iter().filter_map(|machine| memberships.get(&machine.index));
         machines
             .iter()

@@ -7,14 +7,15 @@ use gogate_cluster::{Cluster, storage::codec};
 use super::workload::{View, Workload};
 use crate::timeline::{now, violation};
 
-/// States are compared at the multiples of this index, because encoding every state would dominate the run.
+/// Replicas are compared only at log indexes that are multiples of this number, because encoding the state at
+/// every index would be too slow.
 const INDEX_STRIDE: u64 = 8;
 
 #[derive(Default)]
 pub struct Replicas {
-    /// For each index, the first machine that was seen there and the checksum of its state.
+    /// For each log index, the first machine that reached it and the checksum of that machine's state.
     checksums: RefCell<BTreeMap<u64, (usize, u32)>>,
-    /// For each machine, the index at which it was last compared.
+    /// For each machine, the log index at which its state was last compared with the other replicas.
     compared: RefCell<BTreeMap<usize, u64>>,
 }
 

@@ -31,7 +31,8 @@ pub trait Workload {
     fn check_final(&self, _state: &State, _read_at: Duration) {}
 }
 
-/// The part of a process that uses the cluster, as the gateway's control plane does.
+/// A simulated client that runs inside a node's process and calls the cluster API, as the gateway's control
+/// plane does.
 pub struct Client {
     pub cluster: Cluster,
     pub machine: usize,
@@ -67,7 +68,8 @@ impl Client {
 }
 
 impl View<'_> {
-    /// Returns whether the history may have been forked at any time since `since`. Most invariants do not hold then.
+    /// Returns whether a restored disk may have made the nodes' logs diverge at any time since `since`. Most
+    /// invariants do not hold then.
     pub fn was_forked(&self, since: Duration) -> bool {
         self.exemptions.forked >= Some(since)
     }

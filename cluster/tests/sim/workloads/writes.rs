@@ -40,7 +40,8 @@ struct History {
     step_began_at: u64,
     /// The writes that were acknowledged or refused in this step.
     completed: Vec<usize>,
-    /// The reads that ended in this step. They are checked after the step, when it is known whether the history has forked.
+    /// The reads that ended in this simulation step. They are checked after the step, when it is known
+    /// whether the nodes' logs may have diverged.
     reads: Vec<Read>,
     leaders: BTreeMap<u64, NodeId>,
     /// The event sequence number from which the logs may have diverged, or `None` if they cannot differ now.
@@ -52,7 +53,7 @@ struct History {
 
 #[derive(Default)]
 struct Write {
-    /// The entry in which a leader proposed the write.
+    /// The position of the Raft log entry that contains the write.
     position: Option<LogPosition>,
     /// The event sequence number at which the write was acknowledged.
     acknowledged_at: Option<u64>,
@@ -82,9 +83,9 @@ enum Guarantee {
     /// The write survives or is saved to a backup file. This applies if a node with a restored disk voted
     /// while no majority had the write.
     SurvivesOrIsSaved,
-    /// The write may be lost, because no disk had it any more or a backup was being restored.
+    /// The write may be lost, because a disk restore destroyed its last copy or a backup was being restored.
     None,
-    /// A backup without the write was restored after the write was acknowledged.
+    /// The write must be absent, because an older backup was restored after it was acknowledged.
     Disappears,
 }
 
@@ -98,7 +99,7 @@ fn describe_position(position: Option<LogPosition>) -> String {
     })
 }
 
-/// Returns the numbers of the writes among `instances`.
+/// Returns the sequence numbers of the test writes that registered `instances`.
 pub fn writes_in<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeSet<usize> {
     instances.into_iter().filter_map(|instance| parse_write_number(&instance.id)).collect()
 }
@@ -121,7 +122,8 @@ impl History {
 
     fn check_read(&mut self, Read { machine, began, ended, seen, status }: Read) {
         let forked_at = self.forked_at;
-        // If a restored disk lists its node as the only voter, that node serves reads without consulting any other.
+        // Skip the linearizability check for a node whose restored disk lists it as the only voter, because
+        // it serves reads without consulting other nodes.
         if forked_at.is_some() && status.members.iter().filter(|member| member.voter).count() == 1 {
             return;
         }
@@ -130,7 +132,8 @@ impl History {
                 write.visible_at = Some(write.visible_at.map_or(ended, |at| at.min(ended)));
                 continue;
             }
-            // Even while the history is forked, a leader's followers must see what that leader has acknowledged.
+            // Even while the nodes' logs have diverged, a read must include the writes that the reading
+            // node's own leader has acknowledged.
             let is_from_leader = write
                 .position
                 .is_some_and(|at| Some(at.node) == status.leader && at.term >= status.term)
@@ -192,8 +195,9 @@ impl Writes {
         self.history.borrow().writes.iter().filter(|write| write.acknowledged_at.is_some()).count()
     }
 
-    /// Weakens the guarantees because a node with a restored disk has voted. The arguments are the last log
-    /// positions on the voters' disks, and the last position on any disk.
+    /// Relaxes the durability expected of earlier writes, because a node with a restored disk has voted and
+    /// the logs may diverge. `voters` has each voter's last log position, and `longest` is the highest on any
+    /// disk.
     pub fn begin_fork(&self, mut voters: Vec<Option<LogPosition>>, longest: Option<LogPosition>) {
         voters.sort_unstable();
         let on_majority = voters[(voters.len() - 1) / 2];
