@@ -20,9 +20,9 @@ use gogate_cluster::{
 };
 
 /// The cluster-wide limit in requests per second.
-const RATE: f64 = 10_000.0;
-const BURST: f64 = RATE;
-const OFFERED_REQUESTS_PER_SEC: f64 = 3.0 * RATE;
+const LIMIT_PER_SEC: f64 = 10_000.0;
+const BURST_REQUESTS: f64 = LIMIT_PER_SEC;
+const OFFERED_REQUESTS_PER_SEC: f64 = 3.0 * LIMIT_PER_SEC;
 /// When the simulated traffic starts. The delay lets the nodes get their first shares of the rate limit,
 /// which real nodes also wait for.
 const TRAFFIC_START_SECS: f64 = 2.0;
@@ -32,14 +32,14 @@ const DEMAND_SHIFT_SECS: f64 = 5.0;
 /// The round-trip time to the central rate-limit counter that serves as a baseline.
 const COUNTER_ROUND_TRIP_MS: u32 = 1;
 
-const LEASE_REQUEST_MS: u64 = 200;
-const TICK_MS: u64 = 1000;
+const LEASE_REQUEST_INTERVAL_MS: u64 = 200;
+const LEASE_RENEWAL_INTERVAL_MS: u64 = 1000;
 /// The time from proposing an entry until all nodes have applied it.
 const COMMIT_LATENCY_MS: u64 = 2;
 
 /// How requests are distributed over the nodes.
 #[derive(Debug, Clone, Copy)]
-enum Demand {
+enum TrafficPattern {
     /// All nodes receive the same load.
     Even,
     /// The load of the n-th node is roughly proportional to 1/n.
@@ -49,7 +49,7 @@ enum Demand {
 }
 
 #[derive(Debug, Default)]
-struct Bucket {
+struct TokenBucket {
     rate: f64,
     burst: f64,
     tokens: f64,
@@ -67,8 +67,8 @@ struct AdmissionMeter {
 }
 
 struct Node {
-    questions: LeaseTracker,
-    bucket: Bucket,
+    lease_tracker: LeaseTracker,
+    bucket: TokenBucket,
     sampled_ms: u64,
     /// The number of requests since the last demand sample.
     requests: u64,
@@ -98,39 +98,45 @@ fn main() {
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|");
     for nodes in [3, 30, 300] {
-        for demand in [Demand::Even, Demand::Skewed, Demand::Moving] {
+        for demand in [TrafficPattern::Even, TrafficPattern::Skewed, TrafficPattern::Moving] {
             simulate(nodes, demand);
         }
     }
 }
 
-fn simulate(count: usize, demand: Demand) {
+fn simulate(count: usize, demand: TrafficPattern) {
     let mut random = Rng(0x9e37_79b9_7f4a_7c15);
     let mut cluster = Cluster::new(count);
-    let mut fixed: Vec<Bucket> =
-        (0..count).map(|_| Bucket::full(RATE / count as f64, BURST / count as f64)).collect();
-    let mut central = Bucket::full(RATE, BURST);
+    let mut fixed: Vec<TokenBucket> = (0..count)
+        .map(|_| TokenBucket::new_full(LIMIT_PER_SEC / count as f64, BURST_REQUESTS / count as f64))
+        .collect();
+    let mut central = TokenBucket::new_full(LIMIT_PER_SEC, BURST_REQUESTS);
     let mut meters = [(); 3].map(|()| AdmissionMeter::default());
     let (mut at, mut now_ms) = (TRAFFIC_START_SECS, 0);
     while at < TRAFFIC_END_SECS {
         while now_ms as f64 <= at * 1000.0 {
-            cluster.step(now_ms);
+            cluster.advance_one_ms(now_ms);
             now_ms += 1;
         }
-        let node = demand.node(count, at, random.next());
-        let admitted = [cluster.nodes[node].spend(at), fixed[node].spend(at), central.spend(at)];
+        let node = demand.pick_node(count, at, random.next_fraction());
+        let admitted = [
+            cluster.nodes[node].try_take_token(at),
+            fixed[node].try_take_token(at),
+            central.try_take_token(at),
+        ];
         for (meter, admitted) in meters.iter_mut().zip(admitted) {
-            meter.count(at, admitted);
+            meter.record_request(at, admitted);
         }
-        at -= (1.0 - random.next()).ln() / OFFERED_REQUESTS_PER_SEC;
+        at -= (1.0 - random.next_fraction()).ln() / OFFERED_REQUESTS_PER_SEC;
     }
     let [leases, fixed, central] = meters.map(|meter| {
         (
             format!(
                 "{:.1} %",
-                100.0 * meter.admitted / (RATE * (TRAFFIC_END_SECS - TRAFFIC_START_SECS) + BURST)
+                100.0 * meter.admitted
+                    / (LIMIT_PER_SEC * (TRAFFIC_END_SECS - TRAFFIC_START_SECS) + BURST_REQUESTS)
             ),
-            meter.worst_excess(),
+            meter.max_requests_over_limit(),
         )
     });
     let entries = f64::from(cluster.entries) / TRAFFIC_END_SECS;
@@ -140,8 +146,8 @@ fn simulate(count: usize, demand: Demand) {
     );
 }
 
-impl Demand {
-    fn node(self, nodes: usize, at: f64, random: f64) -> usize {
+impl TrafficPattern {
+    fn pick_node(self, nodes: usize, at: f64, random: f64) -> usize {
         let count = nodes as f64;
         match self {
             Self::Even => (count * random) as usize,
@@ -156,7 +162,7 @@ impl Demand {
 
 impl Rng {
     /// Returns a random number in `[0, 1)`.
-    fn next(&mut self) -> f64 {
+    fn next_fraction(&mut self) -> f64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -164,18 +170,18 @@ impl Rng {
     }
 }
 
-impl Bucket {
-    fn full(rate: f64, burst: f64) -> Self {
+impl TokenBucket {
+    fn new_full(rate: f64, burst: f64) -> Self {
         Self { rate, burst, tokens: burst, at: TRAFFIC_START_SECS }
     }
 
-    fn fill(&mut self, at: f64) {
+    fn refill(&mut self, at: f64) {
         self.tokens = (self.tokens + (at - self.at) * self.rate).min(self.burst);
         self.at = at;
     }
 
-    fn spend(&mut self, at: f64) -> bool {
-        self.fill(at);
+    fn try_take_token(&mut self, at: f64) -> bool {
+        self.refill(at);
         let is_enough = self.tokens >= 1.0;
         self.tokens -= f64::from(u8::from(is_enough));
         is_enough
@@ -183,44 +189,44 @@ impl Bucket {
 }
 
 impl AdmissionMeter {
-    fn count(&mut self, at: f64, admitted: bool) {
+    fn record_request(&mut self, at: f64, admitted: bool) {
         if admitted {
-            self.ahead = (self.ahead - (at - self.at) * RATE).max(0.0) + 1.0;
+            self.ahead = (self.ahead - (at - self.at) * LIMIT_PER_SEC).max(0.0) + 1.0;
             self.ahead_max = self.ahead_max.max(self.ahead);
             self.at = at;
             self.admitted += 1.0;
         }
     }
 
-    fn worst_excess(&self) -> f64 {
-        (self.ahead_max - BURST).max(0.0).floor()
+    fn max_requests_over_limit(&self) -> f64 {
+        (self.ahead_max - BURST_REQUESTS).max(0.0).floor()
     }
 }
 
 impl Node {
-    fn spend(&mut self, at: f64) -> bool {
+    fn try_take_token(&mut self, at: f64) -> bool {
         self.requests += 1;
-        self.bucket.spend(at)
+        self.bucket.try_take_token(at)
     }
 
     /// Sets the node's token bucket to its leased share of the rate limit, and returns a request for slightly
     /// more than its recent traffic.
     fn refresh_lease(&mut self, now_ms: u64, now: Instant, state: &State, budget: &Arc<str>) -> LeaseDemand {
-        let lease = self.questions.held(state);
+        let lease = self.lease_tracker.held(state);
         let part = |part: u32| f64::from(part) / f64::from(WHOLE);
         let leased = lease.part(budget);
-        let shared = (BURST - f64::from(lease.places)).max(0.0);
-        self.bucket.fill(now_ms as f64 / 1000.0);
-        self.bucket.rate = RATE * part(leased + lease.floor);
+        let shared = (BURST_REQUESTS - f64::from(lease.places)).max(0.0);
+        self.bucket.refill(now_ms as f64 / 1000.0);
+        self.bucket.rate = LIMIT_PER_SEC * part(leased + lease.floor);
         self.bucket.burst = 1.0 + shared * part(leased);
         let passed_ms = now_ms - self.sampled_ms;
-        if passed_ms >= LEASE_REQUEST_MS / 4 {
+        if passed_ms >= LEASE_REQUEST_INTERVAL_MS / 4 {
             let rate = self.requests as f64 * 1000.0 / passed_ms as f64;
-            self.parts = [(rate / RATE * f64::from(WHOLE)) as u32, self.parts[0]];
+            self.parts = [(rate / LIMIT_PER_SEC * f64::from(WHOLE)) as u32, self.parts[0]];
             (self.requests, self.sampled_ms) = (0, now_ms);
         }
         let wanted = self.parts[0].max(self.parts[1]);
-        self.questions.ask([(budget.clone(), wanted.saturating_add(wanted / 8))].into(), 1, now)
+        self.lease_tracker.ask([(budget.clone(), wanted.saturating_add(wanted / 8))].into(), 1, now)
     }
 }
 
@@ -233,9 +239,9 @@ impl Cluster {
             let admitted = NewNode { name: format!("n{id}"), incarnation: id, id: Some(id) };
             state.apply(Command::AdmitNode(admitted), 0, &mut Vec::new());
             // Stagger the nodes, so that they do not all request their rate-limit shares at the same time.
-            let sampled_ms = at as u64 * LEASE_REQUEST_MS / count as u64;
-            let (questions, bucket) = (LeaseTracker::new(id, 0), Bucket::default());
-            Node { questions, bucket, sampled_ms, requests: 0, parts: [0; 2] }
+            let sampled_ms = at as u64 * LEASE_REQUEST_INTERVAL_MS / count as u64;
+            let (lease_tracker, bucket) = (LeaseTracker::new(id, 0), TokenBucket::default());
+            Node { lease_tracker, bucket, sampled_ms, requests: 0, parts: [0; 2] }
         };
         let nodes = (0..count).map(node).collect();
         Self {
@@ -252,7 +258,7 @@ impl Cluster {
     }
 
     /// Advances the simulated cluster by one millisecond.
-    fn step(&mut self, now_ms: u64) {
+    fn advance_one_ms(&mut self, now_ms: u64) {
         if let Some((commands, _)) = self.entry.take_if(|(_, applied_ms)| *applied_ms <= now_ms) {
             for command in commands {
                 let granted = match &command {
@@ -264,7 +270,7 @@ impl Cluster {
             }
         }
         for at in 0..self.nodes.len() {
-            if now_ms >= self.nodes[at].sampled_ms + LEASE_REQUEST_MS {
+            if now_ms >= self.nodes[at].sampled_ms + LEASE_REQUEST_INTERVAL_MS {
                 self.refresh_lease(at as NodeId + 1, now_ms);
             }
         }
@@ -284,7 +290,7 @@ impl Cluster {
     /// are needed.
     fn run_leader(&mut self, now_ms: u64) {
         let elapsed_ms = now_ms - self.ticked_ms;
-        let is_tick = elapsed_ms >= TICK_MS;
+        let is_tick = elapsed_ms >= LEASE_RENEWAL_INTERVAL_MS;
         let mut commands = Vec::new();
         if is_tick {
             commands.push(Command::Tick { elapsed_ms, heartbeats: Vec::new() });

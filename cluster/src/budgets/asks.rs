@@ -23,7 +23,7 @@ const BUDGETS_PER_REQUEST_MAX: usize = 10_001;
 
 /// Maximum total length of the rate-limit names in one batch of lease grants, which bounds the size of the
 /// log entry.
-const GRANT_BYTES_MAX: usize = 256 << 10;
+const BUDGET_NAME_BYTES_PER_ENTRY_MAX: usize = 256 << 10;
 
 /// Each node's latest request for shares of the cluster-wide rate limits.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub(crate) struct LeaseDemands {
     news: Notify,
 }
 
-fn parts_by_budget(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
+fn shares_by_budget_name(parts: Vec<v1::Want>) -> BTreeMap<Arc<str>, u32> {
     parts.into_iter().take(BUDGETS_PER_REQUEST_MAX).map(|want| (want.budget.into(), want.part)).collect()
 }
 
@@ -51,8 +51,8 @@ impl LeaseDemands {
                 turn,
                 number,
                 weight,
-                wanted: parts_by_budget(wanted),
-                held: parts_by_budget(held),
+                wanted: shares_by_budget_name(wanted),
+                held: shares_by_budget_name(held),
             },
         );
     }
@@ -83,7 +83,7 @@ impl LeaseDemands {
         for grant in &mut grants {
             grant.parts.retain(|(budget, _)| {
                 bytes += budget.len();
-                bytes <= GRANT_BYTES_MAX
+                bytes <= BUDGET_NAME_BYTES_PER_ENTRY_MAX
             });
         }
         grants

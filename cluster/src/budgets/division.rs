@@ -24,7 +24,7 @@ const SHARE_TOLERANCE_AT_RENEWAL: u32 = LEASED / 64;
 
 /// If the nodes together lack at most this share of a rate limit, the leader corrects their leases at its
 /// next periodic renewal instead of immediately.
-const SHARE_TOLERANCE_BETWEEN_TICKS: u32 = LEASED / 16;
+const SHARE_TOLERANCE_BETWEEN_RENEWALS: u32 = LEASED / 16;
 
 /// A node's request to the leader for time-limited shares (leases) of cluster-wide rate limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,10 +49,10 @@ impl LeaseDemand {
     /// Returns the share of the rate limit `budget` that the node wants, or `None` if the node does not use
     /// that limit.
     fn demand_for(&self, budget: &str) -> Option<u32> {
-        self.wanted.get(budget).copied().or_else(|| self.requests_wildcard().then_some(0))
+        self.wanted.get(budget).copied().or_else(|| self.requests_wildcard_lease().then_some(0))
     }
 
-    fn requests_wildcard(&self) -> bool {
+    fn requests_wildcard_lease(&self) -> bool {
         self.wanted.contains_key(ANY_BUDGET)
     }
 }
@@ -69,7 +69,7 @@ pub fn grants(
     renew: bool,
 ) -> Vec<Grant> {
     let asks: BTreeMap<NodeId, &LeaseDemand> = asks.iter().map(|(node, ask)| (*node, ask.borrow())).collect();
-    let sharing = DivisionInput { budgets, asks: &asks, members, renew };
+    let sharing = ShareAllocationInput { budgets, asks: &asks, members, renew };
     let mut changed: BTreeMap<NodeId, Vec<(Arc<str>, u32)>> = BTreeMap::new();
     let mut asking = asks.clone();
     asking.retain(|node, ask| budgets.turn(*node) == ask.turn);
@@ -81,7 +81,7 @@ pub fn grants(
     let mut grants = Vec::new();
     for (node, ask) in asking {
         let mut parts = changed.remove(&node).unwrap_or_default();
-        if renew && !ask.requests_wildcard() {
+        if renew && !ask.requests_wildcard_lease() {
             // Set the node's share to 0 for the rate limits that it no longer has in its configuration.
             let held = budgets.holding(node).parts;
             parts
@@ -96,14 +96,14 @@ pub fn grants(
 }
 
 #[derive(Clone, Copy)]
-struct DivisionInput<'a> {
+struct ShareAllocationInput<'a> {
     budgets: &'a Budgets,
     asks: &'a BTreeMap<NodeId, &'a LeaseDemand>,
     members: usize,
     renew: bool,
 }
 
-impl<'a> DivisionInput<'a> {
+impl<'a> ShareAllocationInput<'a> {
     /// Returns the rate limits to rebalance. Except at the periodic renewal, these are only the limits of
     /// which some node has no share or less than it wants.
     fn budgets_to_divide(self) -> BTreeSet<&'a Arc<str>> {
@@ -149,7 +149,7 @@ impl<'a> DivisionInput<'a> {
         // Reserve a default share of the rate limits for members that have requested none yet. Otherwise they
         // would have to wait until the other nodes release capacity.
         let whole = if is_any {
-            LEASED / divisor(members.max(sharing.len())) * divisor(sharing.len())
+            LEASED / node_count_as_divisor(members.max(sharing.len())) * node_count_as_divisor(sharing.len())
         } else {
             LEASED
         };
@@ -163,8 +163,9 @@ impl<'a> DivisionInput<'a> {
             let mut grant = |at: usize| {
                 // Limit the grant to the free capacity, because with unequal weights other nodes may hold
                 // more than their fair share. If very little is free, grant nothing.
-                let part = Some(fair[at].min(free))
-                    .filter(|part| *part > 0 && *part >= fair[at].min(LEASED / divisor(members)) / 2)?;
+                let part = Some(fair[at].min(free)).filter(|part| {
+                    *part > 0 && *part >= fair[at].min(LEASED / node_count_as_divisor(members)) / 2
+                })?;
                 free -= part;
                 Some((sharing[at].0, part))
             };
@@ -173,7 +174,7 @@ impl<'a> DivisionInput<'a> {
         // Divide a new rate limit only once all members have requested a share, or at the periodic renewal.
         // Otherwise the first requester would get all of it.
         let is_new = free == LEASED && (renew || sharing.len() >= members);
-        let slack = if renew { SHARE_TOLERANCE_AT_RENEWAL } else { SHARE_TOLERANCE_BETWEEN_TICKS };
+        let slack = if renew { SHARE_TOLERANCE_AT_RENEWAL } else { SHARE_TOLERANCE_BETWEEN_RENEWALS };
         let lacks = (0..sharing.len()).map(|at| fair[at].min(wants[at].0).saturating_sub(held[at]));
         let lacks: u32 = lacks.sum();
         // Also rebalance if a node has under half of its fair share of the rate limit, because it would
@@ -185,7 +186,7 @@ impl<'a> DivisionInput<'a> {
         // Apply even tiny changes while the nodes' default rate-limit shares are uneven, because a new member
         // of a large cluster gets its share in tiny amounts from all other nodes.
         let slack = if is_any && is_uneven() { 0 } else { slack };
-        let slack_each = slack / divisor(sharing.len());
+        let slack_each = slack / node_count_as_divisor(sharing.len());
         let mut changes = Vec::new();
         for (at, (node, ..)) in sharing.iter().enumerate().filter(|(_, (node, ..))| asking.contains_key(node))
         {
@@ -202,7 +203,7 @@ impl<'a> DivisionInput<'a> {
     }
 }
 
-fn divisor(nodes: usize) -> u32 {
+fn node_count_as_divisor(nodes: usize) -> u32 {
     u32::try_from(nodes).unwrap_or(u32::MAX).max(1)
 }
 

@@ -23,7 +23,7 @@ const USAGE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Timeout for asking the node that counts a rate limit whether a request is allowed. The client's request
 /// waits meanwhile.
-const ADMIT_TIMEOUT: Duration = Duration::from_millis(100);
+const ADMISSION_CALL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of nodes that are called to decide whether one request is within its rate limit.
 const OWNER_ATTEMPTS_MAX: usize = 2;
@@ -39,7 +39,7 @@ pub type Spent = (u64, u32);
 
 /// A callback that adds a peer's request counts to the keys of a rate limit, and returns the total usage of
 /// each key.
-type CountCallback = Box<dyn Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync>;
+type RecordUsageCallback = Box<dyn Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync>;
 
 /// A callback that returns how many of the given requests a rate limit allows, or `None` if this node cannot
 /// decide.
@@ -49,7 +49,7 @@ type AdmitCallback = Box<dyn Fn(&str, u32) -> Option<u32> + Send + Sync>;
 /// from peers.
 #[derive(Default)]
 pub(crate) struct Owners {
-    count: OnceLock<CountCallback>,
+    count: OnceLock<RecordUsageCallback>,
     admit: OnceLock<AdmitCallback>,
     unresponsive: Mutex<BTreeMap<NodeId, Instant>>,
 }
@@ -63,7 +63,7 @@ impl fmt::Debug for Owners {
 impl Owners {
     /// Installs the callback that counts the rate-limit usage that peers report. Only the first call has an
     /// effect.
-    pub(crate) fn count_with(&self, count: CountCallback) {
+    pub(crate) fn count_with(&self, count: RecordUsageCallback) {
         let _ = self.count.set(count);
     }
 
@@ -100,8 +100,8 @@ impl Owners {
             let link = group.links.member(owner, membership.nodes.get(&owner)?);
             let request = v1::AdmitRequest { budget: budget.to_owned(), requests };
             let mut client = link.client();
-            let call = client.admit(link.request(request, Some(ADMIT_TIMEOUT)));
-            match tokio::time::timeout(ADMIT_TIMEOUT, call).await {
+            let call = client.admit(link.request(request, Some(ADMISSION_CALL_TIMEOUT)));
+            match tokio::time::timeout(ADMISSION_CALL_TIMEOUT, call).await {
                 Ok(Ok(reply)) => return Some(reply.into_inner().admitted),
                 Ok(Err(_)) | Err(_) => self.unresponsive.lock().insert(owner, Instant::now()),
             };
@@ -178,7 +178,7 @@ fn rendezvous_score(node: NodeId, key: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn owner(nodes: &[NodeId], key: u64) -> NodeId {
+    fn owner_of_key(nodes: &[NodeId], key: u64) -> NodeId {
         nodes.iter().copied().max_by_key(|node| rendezvous_score(*node, key)).unwrap()
     }
 
@@ -186,10 +186,10 @@ mod tests {
     fn keys_are_spread_evenly_and_only_a_removed_nodes_keys_move() {
         let mut counts = BTreeMap::new();
         for key in 0..30_000 {
-            let before = owner(&[1, 2, 3], key);
+            let before = owner_of_key(&[1, 2, 3], key);
             *counts.entry(before).or_insert(0) += 1;
             if before != 2 {
-                assert_eq!(owner(&[1, 3], key), before);
+                assert_eq!(owner_of_key(&[1, 3], key), before);
             }
         }
         assert!(counts.values().all(|count| (9_500..10_500).contains(count)), "{counts:?}");

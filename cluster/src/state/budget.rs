@@ -140,14 +140,14 @@ impl Budgets {
         self.holders.get(&node).map_or(0, |holder| holder.turn)
     }
 
-    pub(super) fn has_leased(&self, node: NodeId) -> bool {
+    pub(super) fn has_unexpired_lease(&self, node: NodeId) -> bool {
         self.holders.get(&node).is_some_and(|holder| !holder.leases.is_empty())
     }
 
     /// Returns the share of the rate limit `budget` that is leased to `node`.
     #[must_use]
     pub fn part(&self, node: NodeId, budget: &str) -> u32 {
-        self.lease(node, budget).part
+        self.effective_lease(node, budget).part
     }
 
     /// Returns the unallocated share of the rate limit `budget`.
@@ -157,8 +157,8 @@ impl Budgets {
     #[must_use]
     pub fn free(&self, budget: &str, seen: impl Fn(NodeId) -> Option<u32>) -> u32 {
         let used = self.holders.keys().map(|node| {
-            let lease = self.lease(*node, budget);
-            seen(*node).map_or(lease.in_use(), |held| lease.part.max(held))
+            let lease = self.effective_lease(*node, budget);
+            seen(*node).map_or(lease.max_share_in_use(), |held| lease.part.max(held))
         });
         LEASED.saturating_sub(used.fold(0, u32::saturating_add))
     }
@@ -167,7 +167,7 @@ impl Budgets {
     /// if its previous share exceeds both its current share and its reported use, `held`.
     #[must_use]
     pub fn is_shrinking(&self, node: NodeId, budget: &str, held: u32) -> bool {
-        let lease = self.lease(node, budget);
+        let lease = self.effective_lease(node, budget);
         lease.before > lease.part.max(held)
     }
 
@@ -177,8 +177,8 @@ impl Budgets {
         self.holders.values().flat_map(|holder| holder.leases.keys()).collect()
     }
 
-    fn lease(&self, node: NodeId, budget: &str) -> Lease {
-        self.holders.get(&node).map(|holder| holder.lease(budget)).unwrap_or_default()
+    fn effective_lease(&self, node: NodeId, budget: &str) -> Lease {
+        self.holders.get(&node).map(|holder| holder.effective_lease(budget)).unwrap_or_default()
     }
 
     /// Gives the nodes the rate-limit shares in `grants`, capping each share at the unallocated capacity.
@@ -197,15 +197,15 @@ impl Budgets {
             for (budget, part) in parts {
                 let free = free.entry(budget).or_insert_with(|| self.free(budget, |_| None));
                 let Some(holder) = self.holders.get_mut(node) else { continue };
-                if **budget == *ANY_BUDGET && *part > holder.lease(ANY_BUDGET).in_use() {
+                if **budget == *ANY_BUDGET && *part > holder.effective_lease(ANY_BUDGET).max_share_in_use() {
                     for budget in &named {
                         holder.named_lease_mut(budget);
                     }
                 }
                 let lease = holder.named_lease_mut(budget);
-                let available = *free + lease.in_use();
+                let available = *free + lease.max_share_in_use();
                 lease.part = available.min(*part);
-                *free = available - lease.in_use();
+                *free = available - lease.max_share_in_use();
             }
         }
         for grant in &grants {
@@ -229,14 +229,14 @@ impl Budgets {
 }
 
 impl NodeLeases {
-    fn lease(&self, budget: &str) -> Lease {
+    fn effective_lease(&self, budget: &str) -> Lease {
         self.leases.get(budget).or_else(|| self.leases.get(ANY_BUDGET)).copied().unwrap_or_default()
     }
 
     /// Returns the node's entry for the rate limit `budget`, creating it from the wildcard entry if
     /// necessary.
     fn named_lease_mut(&mut self, budget: &Arc<str>) -> &mut Lease {
-        let lease = self.lease(budget);
+        let lease = self.effective_lease(budget);
         self.leases.entry(budget.clone()).or_insert(lease)
     }
 
@@ -254,15 +254,16 @@ impl NodeLeases {
         // Release the node's previous rate-limit shares, because its request proves that it has seen the
         // current ones. Capacity that it reports as in use stays reserved.
         for (budget, lease) in &mut self.leases {
-            lease.before = held.get(budget).copied().unwrap_or(0).min(lease.in_use()).max(lease.part);
+            lease.before =
+                held.get(budget).copied().unwrap_or(0).min(lease.max_share_in_use()).max(lease.part);
         }
         true
     }
 
     fn remove_redundant_leases(&mut self) {
-        let any = self.lease(ANY_BUDGET);
+        let any = self.effective_lease(ANY_BUDGET);
         let is_needed = |budget: &str, lease: Lease| match budget {
-            ANY_BUDGET => lease.in_use() > 0,
+            ANY_BUDGET => lease.max_share_in_use() > 0,
             _ => lease != any,
         };
         self.leases.retain(|budget, lease| is_needed(budget, *lease));
@@ -270,7 +271,7 @@ impl NodeLeases {
 }
 
 impl Lease {
-    fn in_use(self) -> u32 {
+    fn max_share_in_use(self) -> u32 {
         self.part.max(self.before)
     }
 }
@@ -307,17 +308,17 @@ mod tests {
         assert_eq!(budgets.part(2, "b"), LEASED - 1000);
     }
 
-    fn grant_any(node: NodeId, turn: u64, part: u32) -> Grant {
+    fn wildcard_grant(node: NodeId, turn: u64, part: u32) -> Grant {
         Grant { parts: vec![(ANY_BUDGET.into(), part)], ..grant(node, turn, 0) }
     }
 
     #[test]
     fn a_wildcard_lease_does_not_grow_into_named_leases_of_other_nodes() {
         let mut budgets = Budgets::default();
-        budgets.grant(vec![grant_any(1, 0, 1000), grant(2, 0, LEASED)], 0);
+        budgets.grant(vec![wildcard_grant(1, 0, 1000), grant(2, 0, LEASED)], 0);
         assert_eq!([1, 2].map(|node| budgets.part(node, "b")), [0, LEASED]);
         assert_eq!([1, 2].map(|node| budgets.part(node, "other")), [1000, 0]);
-        budgets.grant(vec![grant_any(1, 1, 5000)], 0);
+        budgets.grant(vec![wildcard_grant(1, 1, 5000)], 0);
         assert_eq!(["b", "other"].map(|budget| budgets.part(1, budget)), [0, 5000]);
         budgets.grant(vec![Grant { parts: vec![("other".into(), LEASED)], ..grant(2, 1, 0) }], 0);
         assert_eq!(budgets.part(2, "other"), LEASED - 5000);
@@ -326,10 +327,10 @@ mod tests {
     #[test]
     fn a_share_still_in_use_under_a_wildcard_lease_is_not_reassigned() {
         let mut budgets = Budgets::default();
-        budgets.grant(vec![grant_any(1, 0, 9000)], 0);
-        budgets.grant(vec![grant_any(1, 1, 1000)], 0);
+        budgets.grant(vec![wildcard_grant(1, 0, 9000)], 0);
+        budgets.grant(vec![wildcard_grant(1, 1, 1000)], 0);
         let held = vec![("b".into(), 5000)];
-        budgets.grant(vec![Grant { held, ..grant_any(1, 2, 1000) }, grant_any(2, 0, LEASED)], 0);
+        budgets.grant(vec![Grant { held, ..wildcard_grant(1, 2, 1000) }, wildcard_grant(2, 0, LEASED)], 0);
         assert_eq!(budgets.part(2, "other"), LEASED - 1000);
         budgets.grant(vec![grant(2, 1, LEASED)], 0);
         assert_eq!(budgets.part(2, "b"), LEASED - 5000);

@@ -167,7 +167,7 @@ impl Check {
 
     /// Records a result and returns whether the check changed. The output is stored only if the status
     /// changes or there was no output yet.
-    pub(super) fn set(&mut self, status: CheckStatus, output: &str, now_ms: u64) -> bool {
+    pub(super) fn record_result(&mut self, status: CheckStatus, output: &str, now_ms: u64) -> bool {
         let changes = self.status != status;
         if changes {
             (self.status, self.output, self.since_ms) = (status, output.into(), now_ms);
@@ -180,7 +180,7 @@ impl Check {
     }
 
     /// Returns when the instance is deregistered if this health check stays critical.
-    pub(super) fn removes_at_ms(&self) -> Option<u64> {
+    pub(super) fn deregisters_at_ms(&self) -> Option<u64> {
         let after_ms =
             self.definition.deregister_after_ms.filter(|_| self.status == CheckStatus::Critical)?;
         Some(self.since_ms.saturating_add(after_ms))

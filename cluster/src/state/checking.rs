@@ -39,23 +39,23 @@ impl State {
         match change {
             CheckChange::Register { registration, registrar, checks, keeps_others } => {
                 let planned = self.registry.plan_registration(registration, checks, keeps_others, now_ms)?;
-                self.register_planned(planned, registrar, now_ms, changes)
+                self.apply_planned_registration(planned, registrar, now_ms, changes)
             }
             CheckChange::Add { id, registrar, check } => {
-                let InstanceHealth { instance, is_checked, .. } = self.listed(&id)?;
+                let InstanceHealth { instance, is_checked, .. } = self.require_instance_health(&id)?;
                 let registrar = registrar.map(|registrar| Registrar { is_checked, ..registrar });
                 let registrar = registrar.or_else(|| self.registry.current_registrar_without_quota(&id));
                 let planned =
                     self.registry.plan_registration(registration_of(&instance), vec![check], true, now_ms)?;
-                self.register_planned(planned, registrar, now_ms, changes)
+                self.apply_planned_registration(planned, registrar, now_ms, changes)
             }
             CheckChange::Remove { id, check } => {
-                let listed = self.listed(&id)?;
+                let listed = self.require_instance_health(&id)?;
                 listed.check(&check).ok_or_else(|| Refusal::UnknownCheck { check: check.clone() })?;
                 let others =
                     listed.checks().iter().filter(|own| own.definition.id != check).cloned().collect();
                 let planned = PlannedRegistration::new(registration_of(&listed.instance), others);
-                self.register_planned(
+                self.apply_planned_registration(
                     planned,
                     self.registry.current_registrar_without_quota(&id),
                     now_ms,
@@ -66,18 +66,24 @@ impl State {
                 if let Some(epoch) = epoch {
                     self.registry.registration(&id, epoch)?;
                 }
-                self.report_check_status(&self.listed(&id)?, &check, (status, &output), now_ms, changes)
+                self.report_check_status(
+                    &self.require_instance_health(&id)?,
+                    &check,
+                    (status, &output),
+                    now_ms,
+                    changes,
+                )
             }
             CheckChange::Maintain { id, note } => {
-                self.listed(&id)?;
+                self.require_instance_health(&id)?;
                 let effect = self.registry.set_maintenance(&id, note, now_ms);
-                self.publish_effects(effect, changes);
+                self.record_check_effects(effect, changes);
                 Ok(())
             }
             CheckChange::Deregister { id } => {
                 let effect =
                     self.registry.remove_live_or_expired(&id).ok_or(Refusal::UnknownInstance { id })?;
-                self.publish_effects([effect], changes);
+                self.record_check_effects([effect], changes);
                 Ok(())
             }
         }
@@ -96,12 +102,12 @@ impl State {
         let mut checks = listed.checks().to_vec();
         let own = checks.iter_mut().find(|own| own.definition.id == *check);
         let own = own.ok_or_else(|| Refusal::UnknownCheck { check: check.clone() })?;
-        let has_changed = own.set(status, output, now_ms);
+        let has_changed = own.record_result(status, output, now_ms);
         let heartbeat = own.definition.ttl_ms().map(|_| own.heartbeat_id(id));
         if listed.is_lapsed && heartbeat.is_some() && status != CheckStatus::Critical {
             own.deadline_ms = own.definition.ttl_ms().map(|ttl_ms| now_ms.saturating_add(ttl_ms));
             let planned = PlannedRegistration::new(registration_of(&listed.instance), checks);
-            return self.register_planned(
+            return self.apply_planned_registration(
                 planned,
                 self.registry.current_registrar_without_quota(id),
                 now_ms,
@@ -110,20 +116,20 @@ impl State {
         }
         if has_changed {
             let effect = self.registry.change_checks(id, checks.into(), now_ms);
-            self.publish_effects(effect, changes);
+            self.record_check_effects(effect, changes);
         }
         if let Some(id) = heartbeat {
             let renewed = self.registry.renew(&Heartbeat { id, epoch: *epoch, age_ms: 0 }, now_ms);
-            self.publish_effects(renewed.map(CheckEffect::Replaced), changes);
+            self.record_check_effects(renewed.map(CheckEffect::Replaced), changes);
         }
         Ok(())
     }
 
-    fn listed(&self, id: &Arc<str>) -> Result<InstanceHealth, Refusal> {
+    fn require_instance_health(&self, id: &Arc<str>) -> Result<InstanceHealth, Refusal> {
         self.registry.listed(id).ok_or_else(|| Refusal::UnknownInstance { id: id.clone() })
     }
 
-    fn register_planned(
+    fn apply_planned_registration(
         &mut self,
         planned: PlannedRegistration,
         registrar: Option<Registrar>,
@@ -136,7 +142,7 @@ impl State {
         }
     }
 
-    pub(super) fn publish_effects(
+    pub(super) fn record_check_effects(
         &mut self,
         effects: impl IntoIterator<Item = CheckEffect>,
         changes: &mut Vec<Change>,

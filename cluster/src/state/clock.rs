@@ -22,12 +22,12 @@ pub struct LogClock {
 
 impl LogClock {
     /// Returns the clock's time plus `since_tick_ms`, which is capped at [`ELAPSED_MS_MAX`].
-    pub(super) fn at(self, since_tick_ms: u64) -> u64 {
+    pub(super) fn now_plus_ms(self, since_tick_ms: u64) -> u64 {
         self.now_ms.saturating_add(since_tick_ms.min(ELAPSED_MS_MAX))
     }
 
     pub(super) fn advance(&mut self, elapsed_ms: u64) -> u64 {
-        self.now_ms = self.at(elapsed_ms);
+        self.now_ms = self.now_plus_ms(elapsed_ms);
         self.now_ms
     }
 }

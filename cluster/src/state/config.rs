@@ -100,7 +100,7 @@ impl Documents {
     #[must_use]
     pub fn last_version_of(&self, sha256: &str) -> Option<u64> {
         let kept = self.versions.iter().rev().find(|version| version.sha256 == sha256);
-        kept.map(|version| version.version).or_else(|| self.contents.version(sha256))
+        kept.map(|version| version.version).or_else(|| self.contents.last_version_with_hash(sha256))
     }
 
     pub(super) fn record_document_hashes(&mut self) {
@@ -109,11 +109,11 @@ impl Documents {
         }
     }
 
-    pub(super) fn contents(&self) -> &DocumentHashes {
+    pub(super) fn document_hashes(&self) -> &DocumentHashes {
         &self.contents
     }
 
-    pub(super) fn set_contents(&mut self, contents: DocumentHashes) {
+    pub(super) fn set_document_hashes(&mut self, contents: DocumentHashes) {
         self.contents = contents;
     }
 
@@ -178,7 +178,7 @@ impl Documents {
         Ok(())
     }
 
-    pub(super) fn last(&self) -> u64 {
+    pub(super) fn last_assigned_version(&self) -> u64 {
         self.last
     }
 

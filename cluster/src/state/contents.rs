@@ -32,7 +32,7 @@ impl DocumentHashes {
         }
     }
 
-    pub(super) fn version(&self, sha256: &str) -> Option<u64> {
+    pub(super) fn last_version_with_hash(&self, sha256: &str) -> Option<u64> {
         self.0.get(&parse_hash_prefix(sha256)?).copied()
     }
 }
@@ -50,6 +50,9 @@ mod tests {
         }
         contents.record(&sha256(1), 20_000);
         contents.record(&sha256(30_000), 30_000);
-        assert_eq!([1, 2, 3].map(|number| contents.version(&sha256(number))), [Some(20_000), None, Some(3)]);
+        assert_eq!(
+            [1, 2, 3].map(|number| contents.last_version_with_hash(&sha256(number))),
+            [Some(20_000), None, Some(3)]
+        );
     }
 }

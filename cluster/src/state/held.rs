@@ -80,7 +80,7 @@ impl HoldReason {
 impl Holds {
     /// Returns why the instance `id` gets no new requests. If several reasons apply, only the first is
     /// reported.
-    pub(super) fn of(&self, id: &str) -> Option<Hold> {
+    pub(super) fn active_hold(&self, id: &str) -> Option<Hold> {
         let (reason, span) = self.reasons.get(id)?.first_key_value()?;
         Some(Hold { reason: *reason, until_ms: span.end.map(|end| end.until_ms) })
     }
@@ -101,7 +101,7 @@ impl Holds {
         self.reasons.entry(id).or_default().insert(HoldReason::Disabled, span);
     }
 
-    pub(super) fn note(&self, id: &str) -> Option<Arc<str>> {
+    pub(super) fn maintenance_note(&self, id: &str) -> Option<Arc<str>> {
         self.reasons.get(id)?.get(&HoldReason::Disabled)?.note.clone()
     }
 
@@ -125,7 +125,7 @@ impl Holds {
 
     /// Clears the exclusions from load balancing that a reused address or a failed health check caused.
     /// Disabled instances stay disabled.
-    pub(super) fn without_registrations(mut self) -> Self {
+    pub(super) fn retain_only_disabled(mut self) -> Self {
         let ids: Vec<_> = self.ids().cloned().collect();
         for id in ids {
             self.remove(&id, HoldReason::AddressTaken);
@@ -157,7 +157,7 @@ impl Holds {
 
     /// Records that the instance `id` was removed. `epoch` identifies its last registration.
     pub(super) fn mark_unregistered(&mut self, id: &Arc<str>, epoch: u64) {
-        if self.note(id).is_some() {
+        if self.maintenance_note(id).is_some() {
             self.remove(id, HoldReason::Disabled);
         }
         if !self.reasons.contains_key(id) {
@@ -189,7 +189,7 @@ mod tests {
         for number in 1..UNREGISTERED_IDS_MAX + 3 {
             held.mark_unregistered(&id(number), number as u64);
         }
-        let is_held = |number: usize| held.of(&id(number)).is_some();
+        let is_held = |number: usize| held.active_hold(&id(number)).is_some();
         assert_eq!([0, 1, 2, 3].map(is_held), [true, false, false, true]);
     }
 }

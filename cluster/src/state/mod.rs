@@ -58,9 +58,9 @@ use self::{
     chain::LogHash,
     format::Format,
     held::HoldExpiry,
-    once::{OutcomeCache, restore_labels, strip_labels},
+    once::{OutcomeCache, restore_metadata_and_tags, strip_metadata_and_tags},
     registry::{ChecksSnapshot, INSTANCES_MAX, RegisteredBy, RegistrySnapshot, Replaced},
-    restore::{RestoreProgress, RestoredChecks, Restores},
+    restore::{RestoreProgress, RestoreTracker, RestoredChecks},
     uploads::Uploads,
 };
 
@@ -75,7 +75,7 @@ pub struct State {
     members: Members,
     outcomes: OutcomeCache,
     uploads: Uploads,
-    restores: Restores,
+    restores: RestoreTracker,
     /// The cluster's storage format. It is stored as the first byte of a snapshot, not as a field.
     #[serde(skip)]
     format: Format,
@@ -89,7 +89,7 @@ pub struct State {
     #[serde(skip)]
     lineage: HashCheckpoints,
     #[serde(skip)]
-    legacy_loopback: LegacyLoopback,
+    legacy_loopback: LegacyLoopbackInstances,
     /// The encrypted secrets, stored since storage format 6. Changing them does not advance `index`, because watchers
     /// do not see secrets.
     #[serde(skip)]
@@ -102,10 +102,10 @@ pub struct State {
 
 /// The service and address of each instance that used a loopback address before storage format 6 restricted
 /// such registrations. These instances may register again.
-pub(crate) type LegacyLoopback = BTreeSet<(Arc<str>, Arc<str>)>;
+pub(crate) type LegacyLoopbackInstances = BTreeSet<(Arc<str>, Arc<str>)>;
 
 /// Maximum number of existing instances that an upgrade exempts from the restriction on loopback addresses.
-const LEGACY_LOOPBACK_MAX: usize = 10_000;
+const LEGACY_LOOPBACK_INSTANCES_MAX: usize = 10_000;
 
 /// A copy of [`State`] for serialization only; its bytes deserialize as a `State`. Applying entries is blocked while the copy is
 /// made, so it leaves out the indexes. Keep the fields in the same order as in `State`.
@@ -121,7 +121,7 @@ pub struct StateSnapshot {
     members: Members,
     outcomes: OutcomeCache,
     uploads: Uploads,
-    restores: Restores,
+    restores: RestoreTracker,
     #[serde(skip)]
     format: Format,
     #[serde(skip)]
@@ -133,7 +133,7 @@ pub struct StateSnapshot {
     #[serde(skip)]
     lineage: HashCheckpoints,
     #[serde(skip)]
-    legacy_loopback: LegacyLoopback,
+    legacy_loopback: LegacyLoopbackInstances,
     #[serde(skip)]
     sealed: Sealed,
     #[cfg(feature = "next-format")]
@@ -196,13 +196,13 @@ impl State {
     ///
     /// This never fails, because an impossible command yields a refusal. One thread calls it, in log order.
     pub fn apply(&mut self, command: Command, since_tick_ms: u64, changes: &mut Vec<Change>) -> Outcome {
-        let now_ms = self.clock.at(since_tick_ms);
+        let now_ms = self.clock.now_plus_ms(since_tick_ms);
         match command {
             Command::Tick { elapsed_ms, heartbeats } => {
                 let now_ms = self.clock.advance(elapsed_ms);
                 // Add the time since the replicated clock last advanced, because a `Tick` command that only
                 // carries heartbeats leaves the clock behind.
-                let received_ms = self.clock.at(since_tick_ms);
+                let received_ms = self.clock.now_plus_ms(since_tick_ms);
                 for heartbeat in &heartbeats {
                     if let Some((was, now)) = self.registry.renew(heartbeat, received_ms) {
                         self.record_change(ChangeKind::Updated { was, now }, changes);
@@ -218,7 +218,7 @@ impl State {
                 }
                 if may_expire {
                     let effects = self.registry.expire_checks(now_ms);
-                    self.publish_effects(effects, changes);
+                    self.record_check_effects(effects, changes);
                 }
                 for (was, now) in self.registry.expire_holds(now_ms) {
                     self.record_change(ChangeKind::Updated { was, now }, changes);
@@ -249,49 +249,51 @@ impl State {
                     until_ms: at_ms.saturating_add(for_ms),
                 });
                 let held = self.registry.hold_back(id, reason, now_ms, end);
-                self.hold_outcome(held, changes)
+                self.record_hold_change(held, changes)
             }
             Command::Release { id, reason } => {
                 let released = self.registry.release(id, reason);
-                self.hold_outcome(released, changes)
+                self.record_hold_change(released, changes)
             }
             Command::PutDocument(document) => {
                 let staged = self.documents.stage(document);
-                self.staging_outcome(staged, changes)
+                self.record_document_staged(staged, changes)
             }
             Command::RollbackDocument { to, expected, by, at_ms } => {
                 let staged = self.documents.stage_rollback(to, expected, by, at_ms);
-                self.staging_outcome(staged, changes)
+                self.record_document_staged(staged, changes)
             }
             Command::StorePart { upload, part, bytes } => {
                 self.uploads.insert(upload, part, bytes, now_ms);
                 Outcome::Stored
             }
             Command::PutUploaded { upload, parts, document } => {
-                let content =
-                    self.uploads.take(upload, parts).and_then(|bytes| String::from_utf8(bytes).ok());
+                let content = self
+                    .uploads
+                    .take_if_complete(upload, parts)
+                    .and_then(|bytes| String::from_utf8(bytes).ok());
                 let staged = content.ok_or(Refusal::UploadGone).and_then(|content| {
                     self.documents.stage(NewDocument { content: content.into(), ..document })
                 });
-                self.staging_outcome(staged, changes)
+                self.record_document_staged(staged, changes)
             }
             Command::ActivateDocument { version } => {
                 let activated = self.documents.activate(version);
                 self.record_document_hashes();
-                self.activation_outcome(activated, version, ChangeKind::Document(version), changes)
+                self.record_activation_decision(activated, version, ChangeKind::Document(version), changes)
             }
             Command::RefuseDocument { version, reason } => {
                 let refused = self.documents.refuse(version, reason);
-                self.activation_outcome(refused, version, ChangeKind::Refused(version), changes)
+                self.record_activation_decision(refused, version, ChangeKind::Refused(version), changes)
             }
             Command::Once { key, fingerprint, command } => {
                 if let Some(cached) = self.outcomes.get(&key, fingerprint) {
-                    return restore_labels(cached, *command);
+                    return restore_metadata_and_tags(cached, *command);
                 }
                 let is_limited = matches!(*command, Command::RegisterLimited { .. });
                 let outcome = self.apply(*command, since_tick_ms, changes);
-                let cached = if is_limited { strip_labels(&outcome) } else { outcome.clone() };
-                self.outcomes.insert(key, fingerprint, cached, self.clock.at(since_tick_ms));
+                let cached = if is_limited { strip_metadata_and_tags(&outcome) } else { outcome.clone() };
+                self.outcomes.insert(key, fingerprint, cached, self.clock.now_plus_ms(since_tick_ms));
                 outcome
             }
             Command::AdmitNode(node) => match self.members.admit(node) {
@@ -305,8 +307,11 @@ impl State {
             },
             Command::RaiseFormat { to } => {
                 if self.format() < 6 && to >= 6 {
-                    self.legacy_loopback =
-                        self.registry.unchecked_loopback().take(LEGACY_LOOPBACK_MAX).collect();
+                    self.legacy_loopback = self
+                        .registry
+                        .unvalidated_loopback_instances()
+                        .take(LEGACY_LOOPBACK_INSTANCES_MAX)
+                        .collect();
                 }
                 self.format = self.format.max(Format(to));
                 if self.format() >= 6 {
@@ -360,7 +365,7 @@ impl State {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> Outcome {
-        let lapsed = self.registry.lapsed(&registration.id).cloned();
+        let lapsed = self.registry.expired_instance(&registration.id).cloned();
         let (was, now) = match self.registry.register(registration, checks, registrar, self.index + 1, now_ms)
         {
             Ok(registered) => registered,
@@ -404,7 +409,7 @@ impl State {
         }
     }
 
-    fn hold_outcome(
+    fn record_hold_change(
         &mut self,
         result: Result<Option<Replaced>, Refusal>,
         changes: &mut Vec<Change>,
@@ -418,7 +423,7 @@ impl State {
         Outcome::Held { index: self.index }
     }
 
-    fn staging_outcome(
+    fn record_document_staged(
         &mut self,
         result: Result<(u64, bool), Refusal>,
         changes: &mut Vec<Change>,
@@ -433,7 +438,7 @@ impl State {
         }
     }
 
-    fn activation_outcome(
+    fn record_activation_decision(
         &mut self,
         result: Result<(), Refusal>,
         version: u64,
@@ -466,13 +471,13 @@ impl State {
         if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !forced) {
             return Outcome::Refused(refusal);
         }
-        match self.restores.step(restore, part, step, now_ms) {
+        match self.restores.apply_step(restore, part, step, now_ms) {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
                 self.sealed.discard_restore();
                 Outcome::Gathered
             }
-            RestoreProgress::Sealed(key, values) => match self.sealed.buffer_restored(key, values) {
+            RestoreProgress::Sealed(key, values) => match self.sealed.buffer_restored_secrets(key, values) {
                 Ok(()) => Outcome::Gathered,
                 Err(refusal) => {
                     self.restores.abandon();
@@ -500,7 +505,7 @@ impl State {
                 // before 3 ignore rejected versions here, and so may reuse their numbers.
                 let last_assigned = match self.format() {
                     ..3 => self.documents.current_version(),
-                    3.. => self.documents.last(),
+                    3.. => self.documents.last_assigned_version(),
                 };
                 self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
                 self.record_document_hashes();
@@ -595,7 +600,8 @@ impl State {
     /// removed nodes whose shares have not expired, and `node` itself even if it is not a member.
     #[must_use]
     pub fn spenders(&self, node: NodeId) -> usize {
-        let gone = self.members.retired().filter(|gone| *gone != node && self.budgets.has_leased(*gone));
+        let gone =
+            self.members.retired().filter(|gone| *gone != node && self.budgets.has_unexpired_lease(*gone));
         let spenders = self.members.count() + gone.count();
         // A non-member counts at least two nodes. A joining node may not know any member yet, and would
         // otherwise take the whole rate limit.
@@ -618,18 +624,18 @@ impl State {
         Self { budgets, ..self }
     }
 
-    pub(crate) fn with_registered_by(mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) -> Self {
-        self.registry.set_registered_by(registered_by);
+    pub(crate) fn with_instance_registrars(mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) -> Self {
+        self.registry.set_instance_registrars(registered_by);
         self
     }
 
     pub(crate) fn with_holds(mut self, held: Holds) -> Self {
-        self.registry.set_held(held);
+        self.registry.replace_holds(held);
         self
     }
 
     pub(crate) fn with_document_hashes(mut self, contents: DocumentHashes) -> Self {
-        self.documents.set_contents(contents);
+        self.documents.set_document_hashes(contents);
         self
     }
 
@@ -641,11 +647,11 @@ impl State {
         Self { lineage, ..self }
     }
 
-    pub(crate) fn with_legacy_loopback(self, legacy_loopback: LegacyLoopback) -> Self {
+    pub(crate) fn with_legacy_loopback_instances(self, legacy_loopback: LegacyLoopbackInstances) -> Self {
         Self { legacy_loopback, ..self }
     }
 
-    pub(crate) fn with_sealed(self, sealed: Sealed) -> Self {
+    pub(crate) fn with_encrypted_secrets(self, sealed: Sealed) -> Self {
         Self { sealed, ..self }
     }
 
@@ -656,7 +662,7 @@ impl State {
     }
 
     #[cfg(feature = "next-format")]
-    pub(crate) fn with_counted(self, counted: u64) -> Self {
+    pub(crate) fn with_deregistration_count(self, counted: u64) -> Self {
         Self { counted, ..self }
     }
 
@@ -702,7 +708,7 @@ impl State {
     #[must_use]
     pub fn expires_in_ms(&self, id: &str) -> Option<u64> {
         let deadline_ms = self.registry.deadline_ms(id)?;
-        Some(deadline_ms.saturating_sub(self.clock.at(0)))
+        Some(deadline_ms.saturating_sub(self.clock.now_plus_ms(0)))
     }
 }
 
@@ -716,16 +722,16 @@ impl StateSnapshot {
         &self.budgets
     }
 
-    pub(crate) fn registered_by(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
-        self.registry.registered_by()
+    pub(crate) fn registrars_by_instance(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
+        self.registry.registrars_by_instance()
     }
 
-    pub(crate) fn held(&self) -> &Holds {
+    pub(crate) fn instance_holds(&self) -> &Holds {
         &self.held
     }
 
-    pub(crate) fn contents(&self) -> &DocumentHashes {
-        self.documents.contents()
+    pub(crate) fn document_hashes(&self) -> &DocumentHashes {
+        self.documents.document_hashes()
     }
 
     pub(crate) fn lineage(&self) -> &HashCheckpoints {
@@ -736,7 +742,7 @@ impl StateSnapshot {
         self.chain.0
     }
 
-    pub(crate) fn legacy_loopback(&self) -> &LegacyLoopback {
+    pub(crate) fn legacy_loopback_instances(&self) -> &LegacyLoopbackInstances {
         &self.legacy_loopback
     }
 

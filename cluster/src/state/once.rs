@@ -1,7 +1,7 @@
 //! A cache of outcomes by idempotency key, so that a retried command returns the same response and has no
 //! effect.
 //!
-//! An outcome is cached for [`OUTCOME_TTL_MS`] on the replicated clock, or until [`OUTCOMES_MAX`] newer outcomes evict it.
+//! An outcome is cached for [`OUTCOME_TTL_MS`] on the replicated clock, or until [`CACHED_OUTCOMES_MAX`] newer outcomes evict it.
 //! Refusals are cached too, except for transient ones, so that a retry cannot succeed where the first attempt
 //! was rejected.
 
@@ -21,7 +21,7 @@ use super::{
 pub const OUTCOME_TTL_MS: u64 = 3_600_000;
 
 /// Maximum number of cached outcomes. The oldest are evicted first.
-pub const OUTCOMES_MAX: usize = 65_536;
+pub const CACHED_OUTCOMES_MAX: usize = 65_536;
 
 /// The cached outcomes, by idempotency key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,21 +33,25 @@ pub(super) struct OutcomeCache {
 
 /// Strips an instance's metadata and tags from a cached registration result, so that a client cannot exceed
 /// its storage quota by using many idempotency keys. A retry supplies them again.
-pub(super) fn strip_labels(outcome: &Outcome) -> Outcome {
-    with_labels(outcome, BTreeMap::new(), Vec::new())
+pub(super) fn strip_metadata_and_tags(outcome: &Outcome) -> Outcome {
+    with_metadata_and_tags(outcome, BTreeMap::new(), Vec::new())
 }
 
 /// Restores the metadata and tags of a cached outcome from the retried command.
-pub(super) fn restore_labels(outcome: Outcome, command: Command) -> Outcome {
+pub(super) fn restore_metadata_and_tags(outcome: Outcome, command: Command) -> Outcome {
     match command {
         Command::Register(registration) | Command::RegisterLimited { registration, .. } => {
-            with_labels(&outcome, registration.metadata, registration.tags)
+            with_metadata_and_tags(&outcome, registration.metadata, registration.tags)
         }
         _ => outcome,
     }
 }
 
-fn with_labels(outcome: &Outcome, metadata: BTreeMap<String, String>, tags: Vec<String>) -> Outcome {
+fn with_metadata_and_tags(
+    outcome: &Outcome,
+    metadata: BTreeMap<String, String>,
+    tags: Vec<String>,
+) -> Outcome {
     let Outcome::Registered { instance, created, expires_in_ms } = outcome else { return outcome.clone() };
     let Instance { id, name, address, ttl_ms, weight, epoch, .. } = &**instance;
     let instance = Arc::new(Instance {
@@ -77,7 +81,7 @@ impl OutcomeCache {
         if matches!(outcome, Outcome::Refused(Refusal::Staging { .. } | Refusal::UploadGone)) {
             return;
         }
-        if self.expiries.len() >= OUTCOMES_MAX {
+        if self.expiries.len() >= CACHED_OUTCOMES_MAX {
             self.evict_oldest();
         }
         self.by_key.insert(key.clone(), (fingerprint, outcome));
@@ -106,7 +110,7 @@ mod tests {
     fn the_cache_is_bounded_and_evicts_the_oldest_outcome() {
         let mut outcomes = OutcomeCache::default();
         let key = |number: usize| Arc::from(number.to_string());
-        for number in 0..=OUTCOMES_MAX {
+        for number in 0..=CACHED_OUTCOMES_MAX {
             outcomes.insert(key(number), [0; 16], Outcome::Ticked, number as u64);
         }
         assert_eq!(outcomes.get(&key(0), [0; 16]), None);

@@ -16,7 +16,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use self::addresses::Addresses;
+use self::addresses::AddressIndex;
 pub(crate) use self::checks::ChecksSnapshot;
 pub use self::checks::InstanceHealth;
 pub(super) use self::checks::{CheckEffect, PlannedRegistration};
@@ -48,10 +48,10 @@ pub const INSTANCES_MAX: usize = 1_000_000;
 #[serde(from = "RegistrySnapshot")]
 pub struct Registry {
     instances: BTreeMap<Arc<str>, RegistryEntry>,
-    services: IdIndex,
+    services: InstanceIdIndex,
     deadlines: BTreeSet<(u64, Arc<str>)>,
     /// An index by address of the instances that have a TTL or probes.
-    addresses: Addresses,
+    addresses: AddressIndex,
     /// The services whose mass expiry is throttled, each with the number of instances to remove per expiry
     /// pass.
     spread: BTreeMap<Arc<str>, usize>,
@@ -61,15 +61,15 @@ pub struct Registry {
     held: Holds,
     /// Expired instances that are retained because a health-check report can still revive them.
     lapsed: BTreeMap<Arc<str>, RegistryEntry>,
-    lapsed_services: IdIndex,
+    lapsed_services: InstanceIdIndex,
     /// Maps each health-check id to the instances that have such a check.
-    check_ids: IdIndex,
+    check_ids: InstanceIdIndex,
     /// The next check deadline of each instance, earliest first.
     checks_due: BTreeSet<(u64, Arc<str>)>,
 }
 
 /// An index from a service name or a check id to instance ids.
-type IdIndex = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
+type InstanceIdIndex = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
 
 pub(super) type Replaced = (Arc<Instance>, Arc<Instance>);
 
@@ -124,7 +124,7 @@ fn is_loopback_address(address: &str) -> bool {
         || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_loopback())
 }
 
-fn remove_from(ids: &mut IdIndex, key: &str, id: &str) {
+fn remove_from_index(ids: &mut InstanceIdIndex, key: &str, id: &str) {
     if let Some(shared) = ids.get_mut(key) {
         shared.remove(id);
         if shared.is_empty() {
@@ -187,7 +187,7 @@ impl Registry {
 
     /// Iterates over the instances of one service, ordered by id.
     pub fn of_service(&self, name: &str) -> impl Iterator<Item = &Arc<Instance>> {
-        self.entries_of(name).map(|entry| &entry.instance)
+        self.entries_of_service(name).map(|entry| &entry.instance)
     }
 
     /// Iterates in order over the instances whose ids have the prefix `start`.
@@ -199,12 +199,12 @@ impl Registry {
     /// Iterates over the instances of a service that may receive requests. The flag is true if nodes must
     /// validate the instance's resolved address before they connect.
     pub fn endpoints_of(&self, name: &str) -> impl Iterator<Item = (&Arc<Instance>, bool)> {
-        self.entries_of(name)
+        self.entries_of_service(name)
             .filter(|entry| entry.instance.held.is_none() && entry.instance.has_port())
             .map(|entry| (&entry.instance, entry.is_checked()))
     }
 
-    fn entries_of(&self, name: &str) -> impl Iterator<Item = &RegistryEntry> {
+    fn entries_of_service(&self, name: &str) -> impl Iterator<Item = &RegistryEntry> {
         self.services.get(name).into_iter().flatten().filter_map(|id| self.instances.get(id))
     }
 
@@ -214,7 +214,7 @@ impl Registry {
     }
 
     /// Returns the service and address of each loopback instance that is exempt from address validation.
-    pub(super) fn unchecked_loopback(&self) -> impl Iterator<Item = (Arc<str>, Arc<str>)> {
+    pub(super) fn unvalidated_loopback_instances(&self) -> impl Iterator<Item = (Arc<str>, Arc<str>)> {
         let unchecked = self
             .instances
             .values()
@@ -262,7 +262,8 @@ impl Registry {
         index: u64,
         now_ms: u64,
     ) -> Result<(Option<Arc<Instance>>, Arc<Instance>), Refusal> {
-        if self.len() + self.lapsed.len() >= INSTANCES_MAX && self.alive_or_lapsed(&registration.id).is_none()
+        if self.len() + self.lapsed.len() >= INSTANCES_MAX
+            && self.live_or_expired_entry(&registration.id).is_none()
         {
             return Err(Refusal::RegistryFull { max: INSTANCES_MAX as u64 });
         }
@@ -271,9 +272,9 @@ impl Registry {
         }
         let registered_by = registrar.map(|by| RegisteredBy { name: by.name, is_checked: by.is_checked });
         let was = self.remove_keeping_holds(&registration.id);
-        self.take_lapsed(&registration.id);
-        self.hold_if_critical(&registration.id, checks.as_ref(), now_ms);
-        let held = self.held.of(&registration.id);
+        self.remove_expired_entry(&registration.id);
+        self.exclude_if_check_critical(&registration.id, checks.as_ref(), now_ms);
+        let held = self.held.active_hold(&registration.id);
         let Registration { id, name, address, ttl_ms, weight, metadata, tags } = registration;
         let instance =
             Arc::new(Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch: index, held });
@@ -292,17 +293,17 @@ impl Registry {
         registrar: &Registrar,
     ) -> Result<(), Refusal> {
         let Registration { id, name, address, metadata, tags, .. } = registration;
-        let bytes = text_bytes(id, name, address, metadata, tags) + checks_bytes as u64;
+        let bytes = quota_bytes(id, name, address, metadata, tags) + checks_bytes as u64;
         let mut total = self.totals.get(&registrar.name).copied().unwrap_or_default();
         let mut replaced_bytes = None;
-        if let Some(entry) = self.alive_or_lapsed(id) {
+        if let Some(entry) = self.live_or_expired_entry(id) {
             match &entry.registered_by {
                 Some(by) if by.name == registrar.name => {
                     total.remove(entry);
-                    replaced_bytes = Some(entry.text_bytes());
+                    replaced_bytes = Some(entry.quota_bytes());
                 }
                 Some(_) => {}
-                None => replaced_bytes = Some(entry.text_bytes()),
+                None => replaced_bytes = Some(entry.quota_bytes()),
             }
         }
         let registrar_name = || registrar.name.clone();
@@ -335,7 +336,7 @@ impl Registry {
             self.insert(RegistryEntry { instance, deadline_ms, registered_by, checks: None });
         }
         let held = std::mem::take(&mut before.held);
-        self.set_held(held.without_registrations());
+        self.replace_holds(held.retain_only_disabled());
         for (id, entry) in before.instances.into_iter().chain(before.lapsed) {
             if !self.instances.contains_key(&id) {
                 self.held.mark_unregistered(&id, entry.instance.epoch);
@@ -361,11 +362,15 @@ impl Registry {
         let can_be_held = |id: &&Arc<str>| {
             self.instances
                 .get(*id)
-                .is_some_and(|other| other.deadline_ms.is_some() || other.has_failed(now_ms))
+                .is_some_and(|other| other.deadline_ms.is_some() || other.has_failed_check(now_ms))
         };
         // Sort the instances by id, because nodes of all releases must emit these changes in the same order.
-        let others: BTreeSet<_> =
-            self.addresses.of_other_services(address, name).filter(can_be_held).cloned().collect();
+        let others: BTreeSet<_> = self
+            .addresses
+            .instance_ids_of_other_services(address, name)
+            .filter(can_be_held)
+            .cloned()
+            .collect();
         let mut held = Vec::new();
         for id in others {
             self.held.add(id.clone(), HoldReason::AddressTaken, now_ms, None);
@@ -375,7 +380,7 @@ impl Registry {
     }
 
     /// Replaces all exclusions from load balancing, and updates the affected instances.
-    pub(super) fn set_held(&mut self, held: Holds) {
+    pub(super) fn replace_holds(&mut self, held: Holds) {
         self.held = held;
         let ids: Vec<_> = self.held.ids().filter(|id| self.instances.contains_key(*id)).cloned().collect();
         for id in ids {
@@ -418,14 +423,14 @@ impl Registry {
     /// Copies an instance's current exclusion from load balancing into `Instance::held`. Returns the old and
     /// the new instance if that field changed.
     fn refresh_hold(&mut self, id: &str) -> Option<Replaced> {
-        let held = self.held.of(id);
+        let held = self.held.active_hold(id);
         let entry = self.instances.get_mut(id).filter(|entry| entry.instance.held != held)?;
         let now = Arc::new(Instance { held, ..Instance::clone(&entry.instance) });
         Some((std::mem::replace(&mut entry.instance, now.clone()), now))
     }
 
     /// Restores from a snapshot which client registered each instance, and recomputes the quota usage.
-    pub(super) fn set_registered_by(&mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) {
+    pub(super) fn set_instance_registrars(&mut self, registered_by: Vec<(Arc<str>, RegisteredBy)>) {
         for (id, by) in registered_by {
             let Some(entry) = self.instances.get_mut(&id) else { continue };
             self.totals.entry(by.name.clone()).or_default().add(entry);
@@ -463,7 +468,7 @@ impl Registry {
         }
         self.held.remove(id, HoldReason::AddressTaken);
         self.held.remove(id, HoldReason::CheckFailed);
-        remove_from(&mut self.services, &instance.name, id);
+        remove_from_index(&mut self.services, &instance.name, id);
         Some(instance)
     }
 
@@ -511,7 +516,7 @@ impl Registry {
             .collect();
         let mut left = match format {
             ..6 => self.legacy_expiry_limits(&due),
-            6.. => self.expiry_limits(&due),
+            6.. => self.mass_expiry_limits(&due),
         };
         let mut expired = Vec::new();
         for instance in due {
@@ -528,7 +533,7 @@ impl Registry {
     /// Returns how many instances may expire in this pass, for each service whose mass expiry is throttled.
     /// The limit is the overdue count divided by [`SPREAD_TICKS`], and never decreases. Instances expire in
     /// deadline order, so all that are overdue now are removed within that many passes.
-    fn expiry_limits(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
+    fn mass_expiry_limits(&mut self, due: &[Arc<Instance>]) -> BTreeMap<Arc<str>, usize> {
         let mut before = std::mem::take(&mut self.spread);
         for (name, due) in count_by_service(due) {
             let share = due.div_ceil(SPREAD_TICKS);
@@ -576,9 +581,9 @@ impl RegistryEntry {
         self.registered_by.as_ref().is_some_and(|by| by.is_checked)
     }
 
-    fn text_bytes(&self) -> u64 {
+    fn quota_bytes(&self) -> u64 {
         let Instance { id, name, address, metadata, tags, .. } = &*self.instance;
-        text_bytes(id, name, address, metadata, tags) + checks_bytes(self.checks()) as u64
+        quota_bytes(id, name, address, metadata, tags) + checks_bytes(self.checks()) as u64
     }
 }
 
@@ -592,7 +597,7 @@ impl Instance {
 
 /// Returns the size with which an instance counts towards its client's quota. The formula must never change,
 /// because all nodes must refuse the same commands.
-fn text_bytes(
+fn quota_bytes(
     id: &str,
     name: &str,
     address: &str,
@@ -607,18 +612,18 @@ fn text_bytes(
 impl QuotaUsage {
     fn add(&mut self, entry: &RegistryEntry) {
         self.instances += 1;
-        self.bytes += entry.text_bytes();
+        self.bytes += entry.quota_bytes();
     }
 
     fn remove(&mut self, entry: &RegistryEntry) {
         self.instances -= 1;
-        self.bytes -= entry.text_bytes();
+        self.bytes -= entry.quota_bytes();
     }
 }
 
 impl RegistrySnapshot {
     /// Returns the id of each instance that is under a quota, with the client that registered it.
-    pub(super) fn registered_by(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
+    pub(super) fn registrars_by_instance(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
         let entries = self.entries.iter();
         entries.filter_map(|entry| Some((&entry.instance.id, entry.registered_by.as_ref()?))).collect()
     }

@@ -21,7 +21,7 @@ const RESTORE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
 /// The restore in progress and the result of the last finished one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Restores {
+pub(super) struct RestoreTracker {
     gathered: Option<PendingRestore>,
     /// The id and the change index of the last finished restore, so that its final step can be retried.
     done: Option<(u64, u64)>,
@@ -67,8 +67,8 @@ pub(super) enum RestoreProgress {
     Complete(PendingRestore, u64),
 }
 
-impl Restores {
-    pub(super) fn step(
+impl RestoreTracker {
+    pub(super) fn apply_step(
         &mut self,
         restore: u64,
         part: u64,
@@ -118,7 +118,7 @@ impl Restores {
                 let capacity = gathered.instances.len().saturating_sub(gathered.checks.len());
                 gathered.checks.extend(checks.into_iter().take(capacity));
             }
-            RestoreStep::Document(version) => gathered.add(version),
+            RestoreStep::Document(version) => gathered.add_document_chunk(version),
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
             RestoreStep::Finish { instances, versions, index } => {
                 let complete = gathered.instances.len() as u64 == instances
@@ -167,7 +167,7 @@ impl Restores {
 impl PendingRestore {
     /// Buffers a configuration version. A chunk with the same version number as the previous chunk is
     /// appended to it.
-    fn add(&mut self, version: Version) {
+    fn add_document_chunk(&mut self, version: Version) {
         match self.versions.last_mut() {
             Some(last) if last.version == version.version => {
                 let content = format!("{}{}", last.content, version.content).into();

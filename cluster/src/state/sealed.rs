@@ -17,14 +17,14 @@ use super::{
 };
 
 /// Maximum size of one value, which is 64 KiB plus the encryption overhead.
-const VALUE_BYTES_MAX: usize = (64 << 10) + 64;
+const SECRET_BYTES_MAX: usize = (64 << 10) + 64;
 
-const NAME_BYTES_MAX: usize = 300;
+const SECRET_NAME_BYTES_MAX: usize = 300;
 
 const SECRETS_MAX: usize = 20_000;
 
 /// Maximum total size of all values.
-const TOTAL_BYTES_MAX: usize = 32 << 20;
+const TOTAL_SECRET_BYTES_MAX: usize = 32 << 20;
 
 /// The cluster's secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,10 +122,10 @@ impl Sealed {
         let revision = self.revision + 1;
         match change {
             Seal::Put { key, name, bytes, is_backed_up, expected } => {
-                self.check_key(key)?;
+                self.require_current_key(key)?;
                 self.check_revision(&name, expected)?;
                 let others = self.values.iter().filter(|(other, _)| **other != name);
-                check_size(others.map(|(name, value)| (name, &value.bytes)).chain([(&name, &bytes)]))?;
+                check_size_limits(others.map(|(name, value)| (name, &value.bytes)).chain([(&name, &bytes)]))?;
                 self.values.insert(name, SealedValue { revision, bytes, is_backed_up });
             }
             Seal::Remove { name, expected } => {
@@ -140,12 +140,12 @@ impl Sealed {
                 *self = Self { key: Some(key), holders, ..Self::default() };
             }
             Seal::Wrap { key, node, wraps } => {
-                self.check_holder(key, node, members)?;
+                self.require_current_key_and_member(key, node, members)?;
                 self.holders.retain(|holder, _| members.has(*holder));
                 self.holders.insert(node, KeyHolder { wraps, ..KeyHolder::default() });
             }
             Seal::Request { key, node, public } => {
-                self.check_holder(key, node, members)?;
+                self.require_current_key_and_member(key, node, members)?;
                 // Keep the node's existing encrypted copies of the key. The node cannot decrypt them now, but
                 // the operator may still restore the secret that does.
                 let holder = self.holders.entry(node).or_default();
@@ -154,7 +154,7 @@ impl Sealed {
                 }
             }
             Seal::Grant { key, node, public, wrap } => {
-                self.check_holder(key, node, members)?;
+                self.require_current_key_and_member(key, node, members)?;
                 let holder = self.holders.get_mut(&node);
                 if let Some(holder) = holder.filter(|holder| holder.request == Some(public)) {
                     holder.grant = Some(wrap);
@@ -166,15 +166,15 @@ impl Sealed {
     }
 
     /// Buffers secrets of a backup until the restore finishes.
-    pub(super) fn buffer_restored(
+    pub(super) fn buffer_restored_secrets(
         &mut self,
         key: u64,
         values: Vec<(Arc<str>, Bytes)>,
     ) -> Result<(), Refusal> {
-        self.check_key(key)?;
+        self.require_current_key(key)?;
         self.restored.extend(values);
         let others = self.values.iter().filter(|(name, _)| !self.restored.contains_key(*name));
-        check_size(others.map(|(name, value)| (name, &value.bytes)).chain(&self.restored))
+        check_size_limits(others.map(|(name, value)| (name, &value.bytes)).chain(&self.restored))
     }
 
     /// Stores the buffered secrets, replacing those with the same names. Other secrets are retained, so that
@@ -190,12 +190,17 @@ impl Sealed {
         self.restored.clear();
     }
 
-    fn check_key(&self, key: u64) -> Result<(), Refusal> {
+    fn require_current_key(&self, key: u64) -> Result<(), Refusal> {
         if self.key == Some(key) { Ok(()) } else { Err(Refusal::OtherKey) }
     }
 
-    fn check_holder(&self, key: u64, node: NodeId, members: &Members) -> Result<(), Refusal> {
-        self.check_key(key)?;
+    fn require_current_key_and_member(
+        &self,
+        key: u64,
+        node: NodeId,
+        members: &Members,
+    ) -> Result<(), Refusal> {
+        self.require_current_key(key)?;
         if members.has(node) { Ok(()) } else { Err(Refusal::UnknownNode { node }) }
     }
 
@@ -208,12 +213,12 @@ impl Sealed {
     }
 }
 
-fn check_size<'a>(values: impl Iterator<Item = (&'a Arc<str>, &'a Bytes)>) -> Result<(), Refusal> {
+fn check_size_limits<'a>(values: impl Iterator<Item = (&'a Arc<str>, &'a Bytes)>) -> Result<(), Refusal> {
     let mut total = 0;
     for (before, (name, bytes)) in values.enumerate() {
         total += bytes.len();
-        let is_too_large = name.len() > NAME_BYTES_MAX || bytes.len() > VALUE_BYTES_MAX;
-        if is_too_large || before >= SECRETS_MAX || total > TOTAL_BYTES_MAX {
+        let is_too_large = name.len() > SECRET_NAME_BYTES_MAX || bytes.len() > SECRET_BYTES_MAX;
+        if is_too_large || before >= SECRETS_MAX || total > TOTAL_SECRET_BYTES_MAX {
             return Err(Refusal::SealedFull);
         }
     }
@@ -228,9 +233,9 @@ mod tests {
     };
     use crate::storage::codec;
 
-    const KEY: u64 = 7;
+    const KEY_ID: u64 = 7;
 
-    fn seal(state: &mut State, change: Seal) -> Result<u64, Refusal> {
+    fn apply_secret_change(state: &mut State, change: Seal) -> Result<u64, Refusal> {
         let mut changes = Vec::new();
         let outcome = state.apply(Command::Seal(change), 0, &mut changes);
         assert_eq!(changes, [], "watchers are not notified of secrets");
@@ -241,26 +246,30 @@ mod tests {
         }
     }
 
-    fn put(name: &str, bytes: impl Into<Bytes>, expected: Option<u64>) -> Seal {
-        Seal::Put { key: KEY, name: name.into(), bytes: bytes.into(), is_backed_up: true, expected }
+    fn put_secret(name: &str, bytes: impl Into<Bytes>, expected: Option<u64>) -> Seal {
+        Seal::Put { key: KEY_ID, name: name.into(), bytes: bytes.into(), is_backed_up: true, expected }
     }
 
-    fn wrap(node: NodeId, wrap: &'static str) -> Seal {
-        Seal::Wrap { key: KEY, node, wraps: vec![wrap.into()] }
+    fn store_wrapped_key(node: NodeId, wrap: &'static str) -> Seal {
+        Seal::Wrap { key: KEY_ID, node, wraps: vec![wrap.into()] }
     }
 
-    fn state() -> State {
+    fn state_with_two_members_and_key() -> State {
         let mut state = State::default();
         state.apply(Command::RaiseFormat { to: FORMAT }, 0, &mut Vec::new());
         for incarnation in [1, 2] {
             let node = NewNode { name: format!("n{incarnation}"), incarnation, id: None };
             state.apply(Command::AdmitNode(node), 0, &mut Vec::new());
         }
-        seal(&mut state, Seal::NewKey { key: KEY, node: 1, wraps: vec!["one".into()], expected: 0 }).unwrap();
+        apply_secret_change(
+            &mut state,
+            Seal::NewKey { key: KEY_ID, node: 1, wraps: vec!["one".into()], expected: 0 },
+        )
+        .unwrap();
         state
     }
 
-    fn restore(state: &mut State, restore: u64, part: u64, step: RestoreStep) -> Outcome {
+    fn apply_restore_step(state: &mut State, restore: u64, part: u64, step: RestoreStep) -> Outcome {
         let outcome = state.apply(Command::Restore { restore, part, step }, 0, &mut Vec::new());
         assert_eq!(codec::decode_state(&codec::encode_state(&state.freeze())).as_ref(), Ok(&*state));
         outcome
@@ -268,71 +277,93 @@ mod tests {
 
     #[test]
     fn a_conditional_write_requires_the_expected_revision() {
-        let mut state = state();
-        let first = seal(&mut state, put("a", "1", Some(0))).unwrap();
+        let mut state = state_with_two_members_and_key();
+        let first = apply_secret_change(&mut state, put_secret("a", "1", Some(0))).unwrap();
         let changed = Err(Refusal::SealedChanged { current: first });
-        assert_eq!(seal(&mut state, put("a", "2", Some(0))), changed);
-        assert_eq!(seal(&mut state, Seal::Remove { name: "a".into(), expected: Some(first + 1) }), changed);
-        seal(&mut state, Seal::Remove { name: "a".into(), expected: Some(first) }).unwrap();
-        assert_eq!(seal(&mut state, put("a", "3", Some(first))), Err(Refusal::SealedChanged { current: 0 }));
-        assert!(seal(&mut state, put("a", "4", None)).unwrap() > first);
+        assert_eq!(apply_secret_change(&mut state, put_secret("a", "2", Some(0))), changed);
+        assert_eq!(
+            apply_secret_change(&mut state, Seal::Remove { name: "a".into(), expected: Some(first + 1) }),
+            changed
+        );
+        apply_secret_change(&mut state, Seal::Remove { name: "a".into(), expected: Some(first) }).unwrap();
+        assert_eq!(
+            apply_secret_change(&mut state, put_secret("a", "3", Some(first))),
+            Err(Refusal::SealedChanged { current: 0 })
+        );
+        assert!(apply_secret_change(&mut state, put_secret("a", "4", None)).unwrap() > first);
     }
 
     #[test]
     fn a_new_key_requires_the_current_revision_and_invalidates_the_old_key() {
-        let mut state = state();
+        let mut state = state_with_two_members_and_key();
         let new = |expected| Seal::NewKey { key: 8, node: 2, wraps: vec!["two".into()], expected };
-        assert_eq!(seal(&mut state, new(0)), Err(Refusal::SealedChanged { current: 1 }));
-        let revision = seal(&mut state, put("a", "1", None)).unwrap();
-        assert_eq!(seal(&mut state, new(revision)), Ok(revision + 1));
+        assert_eq!(apply_secret_change(&mut state, new(0)), Err(Refusal::SealedChanged { current: 1 }));
+        let revision = apply_secret_change(&mut state, put_secret("a", "1", None)).unwrap();
+        assert_eq!(apply_secret_change(&mut state, new(revision)), Ok(revision + 1));
         assert!(state.sealed().values().is_empty());
-        assert_eq!(seal(&mut state, put("a", "1", None)), Err(Refusal::OtherKey));
-        assert_eq!(seal(&mut state, wrap(1, "one")), Err(Refusal::OtherKey));
+        assert_eq!(apply_secret_change(&mut state, put_secret("a", "1", None)), Err(Refusal::OtherKey));
+        assert_eq!(apply_secret_change(&mut state, store_wrapped_key(1, "one")), Err(Refusal::OtherKey));
     }
 
     #[test]
     fn a_removed_nodes_wrapped_key_is_retained_until_a_member_stores_one() {
-        let mut state = state();
-        seal(&mut state, Seal::Request { key: KEY, node: 1, public: "public".into() }).unwrap();
+        let mut state = state_with_two_members_and_key();
+        apply_secret_change(&mut state, Seal::Request { key: KEY_ID, node: 1, public: "public".into() })
+            .unwrap();
         state.apply(Command::RetireNode { node: 1 }, 0, &mut Vec::new());
-        assert_eq!(seal(&mut state, wrap(1, "late")), Err(Refusal::UnknownNode { node: 1 }));
+        assert_eq!(
+            apply_secret_change(&mut state, store_wrapped_key(1, "late")),
+            Err(Refusal::UnknownNode { node: 1 })
+        );
         assert_eq!(state.sealed().wraps().collect::<Vec<_>>(), ["one"]);
-        seal(&mut state, wrap(2, "two")).unwrap();
+        apply_secret_change(&mut state, store_wrapped_key(2, "two")).unwrap();
         assert_eq!(state.sealed().wraps().collect::<Vec<_>>(), ["two"]);
     }
 
     #[test]
     fn secrets_are_limited_in_individual_and_total_size() {
-        let mut state = state();
-        let large = Bytes::from(vec![0; VALUE_BYTES_MAX]);
-        assert_eq!(seal(&mut state, put("a", vec![0; VALUE_BYTES_MAX + 1], None)), Err(Refusal::SealedFull));
-        assert_eq!(seal(&mut state, put(&"n".repeat(301), "", None)), Err(Refusal::SealedFull));
-        for number in 0..TOTAL_BYTES_MAX / VALUE_BYTES_MAX {
-            seal(&mut state, put(&number.to_string(), large.clone(), None)).unwrap();
+        let mut state = state_with_two_members_and_key();
+        let large = Bytes::from(vec![0; SECRET_BYTES_MAX]);
+        assert_eq!(
+            apply_secret_change(&mut state, put_secret("a", vec![0; SECRET_BYTES_MAX + 1], None)),
+            Err(Refusal::SealedFull)
+        );
+        assert_eq!(
+            apply_secret_change(&mut state, put_secret(&"n".repeat(301), "", None)),
+            Err(Refusal::SealedFull)
+        );
+        for number in 0..TOTAL_SECRET_BYTES_MAX / SECRET_BYTES_MAX {
+            apply_secret_change(&mut state, put_secret(&number.to_string(), large.clone(), None)).unwrap();
         }
-        assert_eq!(seal(&mut state, put("more", large.clone(), None)), Err(Refusal::SealedFull));
-        seal(&mut state, put("0", large, None)).unwrap();
+        assert_eq!(
+            apply_secret_change(&mut state, put_secret("more", large.clone(), None)),
+            Err(Refusal::SealedFull)
+        );
+        apply_secret_change(&mut state, put_secret("0", large, None)).unwrap();
     }
 
     #[test]
     fn restored_secrets_appear_only_when_their_restore_finishes() {
-        let mut state = state();
-        seal(&mut state, put("stays", "own", None)).unwrap();
-        let before = seal(&mut state, put("both", "own", None)).unwrap();
+        let mut state = state_with_two_members_and_key();
+        apply_secret_change(&mut state, put_secret("stays", "own", None)).unwrap();
+        let before = apply_secret_change(&mut state, put_secret("both", "own", None)).unwrap();
         let secret_step =
             |key, name: &str| RestoreStep::Sealed { key, values: vec![(name.into(), "backup".into())] };
         let begin = || RestoreStep::Begin { force: true };
         let finish = || RestoreStep::Finish { instances: 0, versions: 0, index: 1 };
-        restore(&mut state, 1, 0, begin());
-        assert_eq!(restore(&mut state, 1, 1, secret_step(8, "other")), Outcome::Refused(Refusal::OtherKey));
-        assert_eq!(restore(&mut state, 1, 2, finish()), Outcome::Refused(Refusal::RestoreLost));
-        restore(&mut state, 2, 0, begin());
-        restore(&mut state, 2, 1, secret_step(KEY, "unfinished"));
-        restore(&mut state, 3, 0, begin());
-        restore(&mut state, 3, 1, secret_step(KEY, "both"));
-        restore(&mut state, 3, 0, begin());
+        apply_restore_step(&mut state, 1, 0, begin());
+        assert_eq!(
+            apply_restore_step(&mut state, 1, 1, secret_step(8, "other")),
+            Outcome::Refused(Refusal::OtherKey)
+        );
+        assert_eq!(apply_restore_step(&mut state, 1, 2, finish()), Outcome::Refused(Refusal::RestoreLost));
+        apply_restore_step(&mut state, 2, 0, begin());
+        apply_restore_step(&mut state, 2, 1, secret_step(KEY_ID, "unfinished"));
+        apply_restore_step(&mut state, 3, 0, begin());
+        apply_restore_step(&mut state, 3, 1, secret_step(KEY_ID, "both"));
+        apply_restore_step(&mut state, 3, 0, begin());
         assert_eq!(state.sealed().values()["both"].bytes, "own");
-        assert!(matches!(restore(&mut state, 3, 2, finish()), Outcome::Restored { .. }));
+        assert!(matches!(apply_restore_step(&mut state, 3, 2, finish()), Outcome::Restored { .. }));
         let values = state.sealed().values();
         let found: Vec<_> = values.iter().map(|(name, value)| (&**name, &value.bytes[..])).collect();
         assert_eq!(found, [("both", &b"backup"[..]), ("stays", b"own")]);

@@ -20,15 +20,15 @@ fn heartbeat(id: &str, epoch: u64, age_ms: u64) -> Heartbeat {
     Heartbeat { id: id.into(), epoch, age_ms }
 }
 
-fn put(content: &str, expected: Option<u64>) -> Command {
+fn put_document_command(content: &str, expected: Option<u64>) -> Command {
     Command::PutDocument(NewDocument { expected, content: content.into(), by: "a test".to_owned(), at_ms: 0 })
 }
 
-fn admit(incarnation: u64, id: Option<NodeId>) -> Command {
+fn admit_node(incarnation: u64, id: Option<NodeId>) -> Command {
     Command::AdmitNode(NewNode { name: format!("n{incarnation}"), incarnation, id })
 }
 
-fn state(commands: impl IntoIterator<Item = Command>) -> State {
+fn state_after(commands: impl IntoIterator<Item = Command>) -> State {
     let mut state = State::default();
     commands.into_iter().for_each(|command| {
         state.apply(command, 0, &mut Vec::new());
@@ -49,7 +49,7 @@ fn tick(state: &mut State, elapsed_ms: u64, heartbeats: Vec<Heartbeat>) -> Vec<S
 
 #[test]
 fn an_instance_expires_once_its_ttl_has_passed_and_not_before() {
-    let mut state = state([register("a", 1500), register("b", 1500), register("for-ever", 0)]);
+    let mut state = state_after([register("a", 1500), register("b", 1500), register("for-ever", 0)]);
     assert_eq!(tick(&mut state, 1499 + EXPIRY_GRACE_MS, vec![]), [""; 0]);
     assert_eq!(tick(&mut state, 1, vec![]), ["a", "b"]);
     assert_eq!(tick(&mut state, 2000, vec![]), [""; 0]);
@@ -58,7 +58,7 @@ fn an_instance_expires_once_its_ttl_has_passed_and_not_before() {
 
 #[test]
 fn a_tick_moves_the_clock_by_two_periods_at_most() {
-    let mut state = state([register("a", ELAPSED_MS_MAX + 1 - EXPIRY_GRACE_MS)]);
+    let mut state = state_after([register("a", ELAPSED_MS_MAX + 1 - EXPIRY_GRACE_MS)]);
     assert_eq!(tick(&mut state, u64::MAX, vec![]), [""; 0]);
     assert_eq!(tick(&mut state, 1, vec![]), ["a"]);
 }
@@ -74,7 +74,7 @@ fn a_ttl_starts_at_the_registration_and_not_at_the_last_tick() {
 
 #[test]
 fn a_heartbeat_renews_the_ttl_from_its_arrival_time() {
-    let mut state = state([register("a", 1500)]);
+    let mut state = state_after([register("a", 1500)]);
     assert_eq!(tick(&mut state, 1000, vec![heartbeat("a", 1, 400)]), [""; 0]);
     assert_eq!(state.expires_in_ms("a"), Some(1100));
     assert_eq!(tick(&mut state, 0, vec![heartbeat("a", 1, 900)]), [""; 0]);
@@ -88,7 +88,7 @@ fn a_heartbeat_renews_the_ttl_from_its_arrival_time() {
 
 #[test]
 fn a_tick_without_elapsed_time_renews_from_the_heartbeats_arrival() {
-    let mut state = state([register("a", 1500)]);
+    let mut state = state_after([register("a", 1500)]);
     let tick = Command::Tick { elapsed_ms: 0, heartbeats: vec![heartbeat("a", 1, 100)] };
     state.apply(tick, 900, &mut Vec::new());
     assert_eq!(state.expires_in_ms("a"), Some(900 - 100 + 1500));
@@ -96,7 +96,7 @@ fn a_tick_without_elapsed_time_renews_from_the_heartbeats_arrival() {
 
 #[test]
 fn a_heartbeat_delivered_within_the_grace_period_prevents_expiry() {
-    let mut state = state([register("a", 1500)]);
+    let mut state = state_after([register("a", 1500)]);
     assert_eq!(tick(&mut state, 1500, vec![]), [""; 0]);
     assert_eq!(tick(&mut state, EXPIRY_GRACE_MS, vec![heartbeat("a", 1, EXPIRY_GRACE_MS)]), [""; 0]);
     assert_eq!(state.expires_in_ms("a"), Some(1500 - EXPIRY_GRACE_MS));
@@ -104,7 +104,7 @@ fn a_heartbeat_delivered_within_the_grace_period_prevents_expiry() {
 
 #[test]
 fn a_heartbeat_of_an_earlier_registration_renews_nothing() {
-    let mut state = state([register("a", 1500), register("a", 1500)]);
+    let mut state = state_after([register("a", 1500), register("a", 1500)]);
     assert_eq!(tick(&mut state, 1000, vec![heartbeat("a", 1, 0), heartbeat("unknown", 1, 0)]), [""; 0]);
     assert_eq!(state.expires_in_ms("a"), Some(500));
     assert_eq!(tick(&mut state, 500 + EXPIRY_GRACE_MS, vec![heartbeat("a", 1, 0)]), ["a"]);
@@ -112,7 +112,7 @@ fn a_heartbeat_of_an_earlier_registration_renews_nothing() {
 
 #[test]
 fn deregistering_an_old_epoch_does_not_remove_the_new_registration() {
-    let mut state = state([register("a", 1500), register("a", 1500)]);
+    let mut state = state_after([register("a", 1500), register("a", 1500)]);
     let mut deregister =
         |epoch| state.apply(Command::DeregisterEpoch { id: "a".into(), epoch }, 0, &mut Vec::new());
     let replaced = Refusal::Replaced { id: "a".into(), epoch: 2 };
@@ -125,7 +125,7 @@ fn deregistering_an_old_epoch_does_not_remove_the_new_registration() {
 
 #[test]
 fn a_hold_survives_reregistration_until_it_expires_or_is_released() {
-    let mut state = state([Command::RaiseFormat { to: FORMAT }, register("a", 0), register("b", 0)]);
+    let mut state = state_after([Command::RaiseFormat { to: FORMAT }, register("a", 0), register("b", 0)]);
     let reason = HoldReason::Disabled;
     let hold = |id: &str, for_ms| Command::HoldBack { id: id.into(), reason, for_ms, at_ms: 7_000_000 };
     let endpoints = |state: &State| -> Vec<String> {
@@ -162,7 +162,7 @@ fn an_instance_whose_address_is_taken_is_held_until_its_next_heartbeat() {
         let Command::Register(registration) = register(id, ttl_ms) else { unreachable!() };
         Command::Register(Registration { name: name.into(), address: address.to_owned(), ..registration })
     };
-    let mut state = state([
+    let mut state = state_after([
         Command::RaiseFormat { to: FORMAT },
         register("static", "static", "10.0.0.1:80", 0),
         register("hello", "hello", "10.0.0.1:80", 9000),
@@ -201,7 +201,7 @@ fn an_instance_whose_address_is_taken_is_held_until_its_next_heartbeat() {
 
 #[test]
 fn registering_the_same_id_replaces_the_instance() {
-    let mut state = state([register("a", 1500)]);
+    let mut state = state_after([register("a", 1500)]);
     let Command::Register(registration) = register("a", 0) else { unreachable!() };
     let moved = Registration { name: "web".into(), ..registration };
     let outcome = state.apply(Command::Register(moved), 0, &mut Vec::new());
@@ -215,7 +215,7 @@ fn registering_the_same_id_replaces_the_instance() {
 }
 
 fn activate(state: &mut State, content: &str, expected: Option<u64>) -> Outcome {
-    match state.apply(put(content, expected), 0, &mut Vec::new()) {
+    match state.apply(put_document_command(content, expected), 0, &mut Vec::new()) {
         Outcome::Staged { version } => state.apply(Command::ActivateDocument { version }, 0, &mut Vec::new()),
         other => other,
     }
@@ -262,11 +262,11 @@ fn a_document_is_refused_if_the_expected_version_is_stale() {
     activate(&mut state, "one", Some(0));
     activate(&mut state, "two", Some(1));
     let refused = |expected| Outcome::Refused(Refusal::StaleDocument { current: 2, expected });
-    assert_eq!(state.apply(put("three", Some(1)), 0, &mut Vec::new()), refused(1));
-    assert_eq!(state.apply(put("two", Some(0)), 0, &mut Vec::new()), refused(0));
+    assert_eq!(state.apply(put_document_command("three", Some(1)), 0, &mut Vec::new()), refused(1));
+    assert_eq!(state.apply(put_document_command("two", Some(0)), 0, &mut Vec::new()), refused(0));
     let unchanged = Outcome::Documented { version: 2, changed: false };
     let mut changes = Vec::new();
-    assert_eq!(state.apply(put("two", Some(2)), 0, &mut changes), unchanged);
+    assert_eq!(state.apply(put_document_command("two", Some(2)), 0, &mut changes), unchanged);
     assert_eq!(changes, []);
     let changed = Outcome::Documented { version: 3, changed: true };
     assert_eq!(activate(&mut state, "three", Some(2)), changed);
@@ -274,18 +274,22 @@ fn a_document_is_refused_if_the_expected_version_is_stale() {
 
 #[test]
 fn a_staged_document_runs_once_it_is_activated_and_never_if_it_is_refused() {
-    let mut state = state([put("one", None)]);
+    let mut state = state_after([put_document_command("one", None)]);
     assert_eq!(state.documents().current_version(), 0);
     assert_eq!(state.documents().activation_status(1), ActivationStatus::Staged);
     let mut apply = |command| state.apply(command, 0, &mut Vec::new());
-    assert_eq!(apply(put("two", None)), Outcome::Refused(Refusal::Staging { version: 1 }));
+    assert_eq!(apply(put_document_command("two", None)), Outcome::Refused(Refusal::Staging { version: 1 }));
     let reason = "n2: the port is in use".to_owned();
     let refuse = |version| Command::RefuseDocument { version, reason: reason.clone() };
     assert_eq!(apply(refuse(2)), Outcome::Refused(Refusal::NotStaged { version: 2 }));
     assert_eq!(apply(refuse(1)), Outcome::Documented { version: 1, changed: true });
     let activate = |version| Command::ActivateDocument { version };
     assert_eq!(apply(activate(1)), Outcome::Refused(Refusal::NotStaged { version: 1 }));
-    assert_eq!(apply(put("two", Some(0))), Outcome::Staged { version: 2 }, "version numbers are not reused");
+    assert_eq!(
+        apply(put_document_command("two", Some(0))),
+        Outcome::Staged { version: 2 },
+        "version numbers are not reused"
+    );
     assert_eq!(apply(activate(2)), Outcome::Documented { version: 2, changed: true });
     assert_eq!(state.documents().activation_status(1), ActivationStatus::Refused { reason });
     assert_eq!(state.documents().activation_status(2), ActivationStatus::Activated);
@@ -322,7 +326,7 @@ fn a_retried_registration_returns_its_tags_without_caching_them() {
     let Command::Register(registration) = register("a", 0) else { unreachable!() };
     let registration = Registration { tags: vec!["x".repeat(10_000)], ..registration };
     let registrar = Registrar { name: "shop".into(), instances_max: 1, bytes_max: 20_000, is_checked: true };
-    let mut state = state([Command::RaiseFormat { to: FORMAT }]);
+    let mut state = state_after([Command::RaiseFormat { to: FORMAT }]);
     let mut once = |key: &str| {
         let command =
             Command::RegisterLimited { registration: registration.clone(), registrar: registrar.clone() };
@@ -348,7 +352,7 @@ fn loopback_instances_from_before_the_upgrade_may_register_again() {
         _ => unreachable!(),
     };
     let near = ["127.0.0.1:1", "localhost:1", "[::1]:1"];
-    let mut state = state(near.iter().map(|address| at(address, address)));
+    let mut state = state_after(near.iter().map(|address| at(address, address)));
     let raise = || Command::RaiseFormat { to: FORMAT };
     let gone = |id: &str| Command::Deregister { id: id.into() };
     for command in [at("far", "10.0.0.1:1"), raise(), at("new", "127.0.0.1:2"), raise(), gone(near[0])] {
@@ -364,24 +368,24 @@ fn loopback_instances_from_before_the_upgrade_may_register_again() {
 
 #[test]
 fn a_node_id_is_assigned_only_once() {
-    let mut state = state([admit(10, Some(1)), admit(20, Some(3))]);
-    let mut admit = |incarnation, id| state.apply(admit(incarnation, id), 0, &mut Vec::new());
-    assert_eq!(admit(10, None), Outcome::Admitted { node: 1 }, "the same incarnation keeps its id");
-    assert_eq!(admit(30, None), Outcome::Admitted { node: 4 });
+    let mut state = state_after([admit_node(10, Some(1)), admit_node(20, Some(3))]);
+    let mut admit_node = |incarnation, id| state.apply(admit_node(incarnation, id), 0, &mut Vec::new());
+    assert_eq!(admit_node(10, None), Outcome::Admitted { node: 1 }, "the same incarnation keeps its id");
+    assert_eq!(admit_node(30, None), Outcome::Admitted { node: 4 });
     for node in [0, 1, 3, 4] {
-        assert_eq!(admit(40, Some(node)), Outcome::Refused(Refusal::UsedNode { node }));
+        assert_eq!(admit_node(40, Some(node)), Outcome::Refused(Refusal::UsedNode { node }));
     }
-    assert_eq!(admit(50, Some(NodeId::MAX)), Outcome::Admitted { node: NodeId::MAX });
-    assert_eq!(admit(60, None), Outcome::Refused(Refusal::UsedNode { node: NodeId::MAX }));
+    assert_eq!(admit_node(50, Some(NodeId::MAX)), Outcome::Admitted { node: NodeId::MAX });
+    assert_eq!(admit_node(60, None), Outcome::Refused(Refusal::UsedNode { node: NodeId::MAX }));
 }
 
 #[test]
 fn the_id_of_a_retired_node_is_never_reused() {
-    let mut state = state([admit(10, Some(1)), admit(20, Some(2))]);
+    let mut state = state_after([admit_node(10, Some(1)), admit_node(20, Some(2))]);
     let mut retire = |node| state.apply(Command::RetireNode { node }, 0, &mut Vec::new());
     assert_eq!(retire(2), Outcome::Retired { node: 2 });
     assert_eq!(retire(2), Outcome::Retired { node: 2 });
     assert_eq!(retire(3), Outcome::Refused(Refusal::UnknownNode { node: 3 }));
     assert!(state.members().is_retired(2) && !state.members().is_retired(1));
-    assert_eq!(state.apply(admit(30, None), 0, &mut Vec::new()), Outcome::Admitted { node: 3 });
+    assert_eq!(state.apply(admit_node(30, None), 0, &mut Vec::new()), Outcome::Admitted { node: 3 });
 }

@@ -2,7 +2,7 @@
 //!
 //! A large entry would delay the leader's heartbeats. `Cluster::propose` therefore sends a large value in
 //! chunks, followed by a command that refers to the upload. An upload expires [`UPLOAD_TTL_MS`] after its last
-//! chunk, and the oldest upload is evicted when the total exceeds [`TOTAL_BYTES_MAX`]. An incomplete upload is
+//! chunk, and the oldest upload is evicted when the total exceeds [`TOTAL_UPLOAD_BYTES_MAX`]. An incomplete upload is
 //! never used.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub const PART_BYTES: usize = 256 << 10;
 const UPLOAD_TTL_MS: u64 = 60_000;
 
 /// Maximum total size of the uploads in progress.
-const TOTAL_BYTES_MAX: usize = 64 << 20;
+const TOTAL_UPLOAD_BYTES_MAX: usize = 64 << 20;
 
 /// The uploads in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ impl Uploads {
         let upload = self.by_id.entry(id).or_default();
         upload.at_ms = now_ms;
         upload.parts.insert(part, bytes);
-        while self.by_id.values().map(Upload::len).sum::<usize>() > TOTAL_BYTES_MAX {
+        while self.by_id.values().map(Upload::len).sum::<usize>() > TOTAL_UPLOAD_BYTES_MAX {
             let oldest = self.by_id.iter().min_by_key(|(id, upload)| (upload.at_ms, **id));
             let Some(id) = oldest.map(|(id, _)| *id) else { return };
             self.by_id.remove(&id);
@@ -45,7 +45,7 @@ impl Uploads {
     }
 
     /// Removes an upload, and returns its data if all `parts` have arrived.
-    pub(super) fn take(&mut self, id: u64, parts: u32) -> Option<Vec<u8>> {
+    pub(super) fn take_if_complete(&mut self, id: u64, parts: u32) -> Option<Vec<u8>> {
         let upload = self.by_id.remove(&id)?;
         let whole = upload.parts.keys().copied().eq(0..parts);
         whole.then(|| upload.parts.into_values().flatten().collect())
@@ -73,9 +73,9 @@ mod tests {
         uploads.insert(7, 1, Bytes::from_static(b"b"), 0);
         uploads.insert(8, 1, Bytes::from_static(b"b"), 0);
         uploads.insert(7, 0, Bytes::from_static(b"a"), 0);
-        assert_eq!(uploads.take(7, 2).as_deref(), Some(&b"ab"[..]));
-        assert_eq!(uploads.take(7, 2), None);
-        assert_eq!(uploads.take(8, 2), None, "its first part is missing");
+        assert_eq!(uploads.take_if_complete(7, 2).as_deref(), Some(&b"ab"[..]));
+        assert_eq!(uploads.take_if_complete(7, 2), None);
+        assert_eq!(uploads.take_if_complete(8, 2), None, "its first part is missing");
     }
 
     #[test]
@@ -86,10 +86,10 @@ mod tests {
         assert!(uploads.by_id.contains_key(&1));
         uploads.expire(10 + UPLOAD_TTL_MS);
         assert!(uploads.by_id.is_empty());
-        for part in 0..=TOTAL_BYTES_MAX / PART_BYTES {
+        for part in 0..=TOTAL_UPLOAD_BYTES_MAX / PART_BYTES {
             uploads.insert(part as u64, 0, Bytes::from(vec![0; PART_BYTES]), part as u64);
         }
-        assert_eq!(uploads.by_id.len(), TOTAL_BYTES_MAX / PART_BYTES);
+        assert_eq!(uploads.by_id.len(), TOTAL_UPLOAD_BYTES_MAX / PART_BYTES);
         assert!(!uploads.by_id.contains_key(&0), "the oldest upload is evicted");
     }
 }

@@ -129,11 +129,11 @@ pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
 struct SnapshotSection {
     since: u8,
     write: fn(&StateSnapshot, Vec<u8>) -> Vec<u8>,
-    read: ReadSection,
+    read: SectionDecoder,
 }
 
 /// Decodes one section into the state, and returns the state and the remaining bytes.
-type ReadSection = for<'a> fn(State, &'a [u8]) -> Result<(State, &'a [u8]), CodecError>;
+type SectionDecoder = for<'a> fn(State, &'a [u8]) -> Result<(State, &'a [u8]), CodecError>;
 
 /// The snapshot sections in their stored order. Add new sections at the end.
 const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
@@ -144,17 +144,17 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
     },
     SnapshotSection {
         since: 5,
-        write: |state, bytes| append_encoded(bytes, &state.registered_by()),
-        read: |state, bytes| read_section(state, bytes, State::with_registered_by),
+        write: |state, bytes| append_encoded(bytes, &state.registrars_by_instance()),
+        read: |state, bytes| read_section(state, bytes, State::with_instance_registrars),
     },
     SnapshotSection {
         since: 6,
-        write: |state, bytes| append_encoded(bytes, state.held()),
+        write: |state, bytes| append_encoded(bytes, state.instance_holds()),
         read: |state, bytes| read_section(state, bytes, State::with_holds),
     },
     SnapshotSection {
         since: 6,
-        write: |state, bytes| append_encoded(bytes, state.contents()),
+        write: |state, bytes| append_encoded(bytes, state.document_hashes()),
         read: |state, bytes| read_section(state, bytes, State::with_document_hashes),
     },
     SnapshotSection {
@@ -169,13 +169,13 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
     },
     SnapshotSection {
         since: 6,
-        write: |state, bytes| append_encoded(bytes, state.legacy_loopback()),
-        read: |state, bytes| read_section(state, bytes, State::with_legacy_loopback),
+        write: |state, bytes| append_encoded(bytes, state.legacy_loopback_instances()),
+        read: |state, bytes| read_section(state, bytes, State::with_legacy_loopback_instances),
     },
     SnapshotSection {
         since: 6,
         write: |state, bytes| append_encoded(bytes, state.sealed()),
-        read: |state, bytes| read_section(state, bytes, State::with_sealed),
+        read: |state, bytes| read_section(state, bytes, State::with_encrypted_secrets),
     },
     SnapshotSection {
         since: 6,
@@ -186,11 +186,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
     SnapshotSection {
         since: 8,
         write: |state, bytes| append_encoded(bytes, &state.counted()),
-        read: |state, bytes| read_section(state, bytes, State::with_counted),
+        read: |state, bytes| read_section(state, bytes, State::with_deregistration_count),
     },
 ];
 
-fn sections(format: u8) -> impl Iterator<Item = &'static SnapshotSection> {
+fn sections_in_format(format: u8) -> impl Iterator<Item = &'static SnapshotSection> {
     SNAPSHOT_SECTIONS.iter().filter(move |section| section.since <= format)
 }
 
@@ -206,7 +206,9 @@ fn read_section<T: DeserializeOwned>(
 /// Encodes the state for a snapshot, in the storage format that the cluster currently uses.
 pub fn encode_state(state: &StateSnapshot) -> Bytes {
     let first = append_encoded(vec![state.format()], state);
-    Bytes::from(sections(state.format()).fold(first, |bytes, section| (section.write)(state, bytes)))
+    Bytes::from(
+        sections_in_format(state.format()).fold(first, |bytes, section| (section.write)(state, bytes)),
+    )
 }
 
 fn append_encoded<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
@@ -215,7 +217,7 @@ fn append_encoded<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
 
 /// Decodes a value that [`encode`] wrote. Trailing bytes are an error.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
-    let rest = strip_format(what, bytes)?;
+    let rest = strip_format_byte(what, bytes)?;
     let (value, left) = decode_prefix(what, rest)?;
     check_no_trailing_bytes(what, left)?;
     Ok(value)
@@ -223,9 +225,10 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 
 /// Decodes a state that [`encode_state`] wrote. Trailing bytes are an error.
 pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
-    let (state, left) = decode_prefix::<State>(STATE_ERROR_LABEL, strip_format(STATE_ERROR_LABEL, bytes)?)?;
+    let (state, left) =
+        decode_prefix::<State>(STATE_ERROR_LABEL, strip_format_byte(STATE_ERROR_LABEL, bytes)?)?;
     let state = state.with_format(format_of(bytes));
-    let (state, left) = sections(state.format())
+    let (state, left) = sections_in_format(state.format())
         .try_fold((state, left), |(state, left), section| (section.read)(state, left))?;
     check_no_trailing_bytes(STATE_ERROR_LABEL, left)?;
     Ok(state)
@@ -237,7 +240,7 @@ pub fn format_of(bytes: &[u8]) -> u8 {
 }
 
 /// Checks that this build supports the format number, and returns the bytes after it.
-fn strip_format<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
+fn strip_format_byte<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], CodecError> {
     match bytes.split_first() {
         None => Err(CodecError::Malformed { what, problem: "it is empty".to_owned() }),
         Some((&found, _)) if found > FORMAT => Err(CodecError::Newer { found }),

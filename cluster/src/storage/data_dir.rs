@@ -100,7 +100,7 @@ impl DataDir {
                 log.first()
             )));
         }
-        let used = is_used(&*log)? || snapshots.newest_index().is_some();
+        let used = log_was_ever_written(&*log)? || snapshots.newest_index().is_some();
         let identity = match stored_identity {
             Some(identity) => identity,
             None if used => {
@@ -166,7 +166,7 @@ impl DataDir {
             // build wrote.
             StorageError::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock => None,
             StorageError::Refused { .. } => None,
-            StorageError::Io { .. } | StorageError::Damaged { .. } => Self::open_copy(path, owner),
+            StorageError::Io { .. } | StorageError::Damaged { .. } => Self::open_temporary_copy(path, owner),
         };
         match copy {
             Some(copy) => Ok((copy, Some(error))),
@@ -177,7 +177,7 @@ impl DataDir {
     /// Opens a temporary copy of `path`, for a disk that is full, read-only or corrupt. If the full copy is
     /// unusable, only the identity is copied and the log is empty. Returns `None` if the directory is not
     /// this node's, or the node never joined a cluster.
-    fn open_copy(path: &Path, owner: Owner<'_>) -> Option<Self> {
+    fn open_temporary_copy(path: &Path, owner: Owner<'_>) -> Option<Self> {
         let identity = Identity::load(path).ok()??;
         identity.check(path, owner.cluster_name, owner.name).ok()?;
         identity.node?;
@@ -251,7 +251,7 @@ fn next_backup_path(path: &Path, prefix: &str) -> Result<PathBuf, StorageError> 
     Ok(file(numbers.last().map_or(1, |last| last + 1)))
 }
 
-fn is_used(log: &dyn LogStore) -> Result<bool, StorageError> {
+fn log_was_ever_written(log: &dyn LogStore) -> Result<bool, StorageError> {
     for meta in Meta::ALL {
         if log.get(meta)?.is_some() {
             return Ok(true);

@@ -12,7 +12,7 @@ use super::{
 };
 
 thread_local! {
-    static CURRENT: RefCell<Arc<dyn Disk>> = RefCell::new(Arc::new(OsFiles));
+    static THREAD_DISK: RefCell<Arc<dyn Disk>> = RefCell::new(Arc::new(OsFiles));
 }
 
 /// A file system that can also open Raft logs. Each log is a directory, which can be renamed, copied and
@@ -33,12 +33,12 @@ pub trait Disk: Files {
 
 /// Makes all cluster code on this thread use `disk`.
 pub fn install_disk(disk: Arc<dyn Disk>) {
-    CURRENT.set(disk);
+    THREAD_DISK.set(disk);
 }
 
 /// Returns this thread's storage backend, which is the real file system except in simulation tests.
 pub(super) fn disk() -> Arc<dyn Disk> {
-    CURRENT.with_borrow(Arc::clone)
+    THREAD_DISK.with_borrow(Arc::clone)
 }
 
 impl Disk for OsFiles {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::BUILD;
 
-const FILE: &str = "format";
+const FILE_NAME: &str = "format";
 
 /// The newest format that a node supports, and the newest one in its data directory.
 #[derive(Debug)]
@@ -34,13 +34,13 @@ pub struct Formats {
 impl Formats {
     /// Reads the `format` file, and refuses a directory whose format is newer than `understood` or too old.
     pub fn open(data_dir: &Path, understood: u8) -> Result<Self, StorageError> {
-        let path = data_dir.join(FILE);
+        let path = data_dir.join(FILE_NAME);
         let recorded = match disk().read(&path) {
             Ok(bytes) => {
                 let damaged = |problem| StorageError::Damaged { path: path.clone(), problem };
                 let text = verify_checksum_line(&bytes).map_err(damaged)?;
-                let (format, build) =
-                    parse(text).ok_or_else(|| damaged(format!("unexpected content `{text}`")))?;
+                let (format, build) = parse_format_and_build(text)
+                    .ok_or_else(|| damaged(format!("unexpected content `{text}`")))?;
                 if !(OLDEST..=understood).contains(&format) {
                     let advice = match format < OLDEST {
                         true => "upgrade through a build that understands both".to_owned(),
@@ -86,7 +86,7 @@ impl Formats {
     }
 }
 
-fn parse(text: &str) -> Option<(u8, &str)> {
+fn parse_format_and_build(text: &str) -> Option<(u8, &str)> {
     let (format, build) = text.strip_prefix("format ")?.split_once(", written by gogate ")?;
     Some((format.parse().ok()?, build))
 }
@@ -102,7 +102,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let formats = Formats::open(directory.path(), 8).unwrap();
         formats.admit(OLDEST).unwrap();
-        assert!(!directory.path().join(FILE).exists(), "the oldest format needs no file");
+        assert!(!directory.path().join(FILE_NAME).exists(), "the oldest format needs no file");
         formats.admit(7).unwrap();
         formats.admit(5).unwrap();
         let refused = formats.admit(9).unwrap_err().to_string();
@@ -121,7 +121,7 @@ mod tests {
     fn any_bit_flip_or_truncation_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         Formats::open(directory.path(), 8).unwrap().admit(7).unwrap();
-        let path = directory.path().join(FILE);
+        let path = directory.path().join(FILE_NAME);
         let intact = fs::read(&path).unwrap();
         for at in 0..intact.len() {
             let mut damaged = intact.clone();

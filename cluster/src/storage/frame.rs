@@ -14,7 +14,7 @@ const HEADER_BYTES: usize = 1 + 4 + 4;
 pub(super) const PREVIOUS_CHECKSUM_BYTES: usize = 4;
 
 /// Concatenates `parts` into a frame whose checksum also covers `key`.
-pub(super) fn seal(key: &[u8], parts: &[&[u8]]) -> Bytes {
+pub(super) fn encode_frame(key: &[u8], parts: &[&[u8]]) -> Bytes {
     let len: usize = parts.iter().map(|part| part.len()).sum();
     let len = u32::try_from(len).expect("stored values come from messages far below 4 GiB");
     let crc = parts.iter().fold(crc32c::crc32c(key), |crc, part| crc32c::crc32c_append(crc, part));
@@ -27,7 +27,7 @@ pub(super) fn seal(key: &[u8], parts: &[&[u8]]) -> Bytes {
 }
 
 /// Verifies a frame that was stored under `key`, and returns its payload.
-pub(super) fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], String> {
+pub(super) fn decode_frame<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], String> {
     let Some((header, payload)) = sealed.split_at_checked(HEADER_BYTES) else {
         return Err(format!("the value is truncated after {} bytes", sealed.len()));
     };

@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{platform, state::NodeId};
 
-const FILE: &str = "identity";
+const FILE_NAME: &str = "identity";
 
-const FORMAT: u32 = 1;
+const IDENTITY_FILE_VERSION: u32 = 1;
 
 /// The upper 32 bits of the random identifier (incarnation) of a temporary node, which leaves the cluster
 /// when it stops. Other members recognize such a node by this marker.
@@ -72,7 +72,7 @@ pub struct ConfirmedMove {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Versioned<T> {
+struct VersionedIdentity<T> {
     format: u32,
     identity: T,
 }
@@ -106,7 +106,7 @@ impl Identity {
 
     /// Reads the identity file. Returns `None` if the file does not exist.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
-        let path = data_dir.join(FILE);
+        let path = data_dir.join(FILE_NAME);
         match disk().read(&path) {
             Ok(bytes) => {
                 Self::decode(&bytes).map(Some).map_err(|problem| StorageError::Damaged { path, problem })
@@ -117,9 +117,9 @@ impl Identity {
     }
 
     pub(super) fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
-        let versioned = Versioned { format: FORMAT, identity: self };
+        let versioned = VersionedIdentity { format: IDENTITY_FILE_VERSION, identity: self };
         let json = serde_json::to_string_pretty(&versioned).expect("plain structs of strings and numbers");
-        disk().replace(&data_dir.join(FILE), append_checksum_line(&json).as_bytes())
+        disk().replace(&data_dir.join(FILE_NAME), append_checksum_line(&json).as_bytes())
     }
 
     /// Refuses a data directory that belongs to another node or cluster.
@@ -142,10 +142,10 @@ impl Identity {
 
     fn decode(bytes: &[u8]) -> Result<Self, String> {
         let json = verify_checksum_line(bytes)?;
-        let Versioned { format, identity }: Versioned<serde_json::Value> =
+        let VersionedIdentity { format, identity }: VersionedIdentity<serde_json::Value> =
             serde_json::from_str(json).map_err(|error| error.to_string())?;
-        if format != FORMAT {
-            return Err(format!("its format is {format}, this build reads {FORMAT}"));
+        if format != IDENTITY_FILE_VERSION {
+            return Err(format!("its format is {format}, this build reads {IDENTITY_FILE_VERSION}"));
         }
         serde_json::from_value(identity).map_err(|error| error.to_string())
     }
@@ -175,12 +175,12 @@ mod tests {
         identity.founders = vec![(1, NodeRecord { name: "n\"1\n".to_owned(), ..NodeRecord::default() })];
         identity.save(directory.path()).unwrap();
         assert_eq!(Identity::load(directory.path()).unwrap().as_ref(), Some(&identity));
-        let intact = fs::read(directory.path().join(FILE)).unwrap();
+        let intact = fs::read(directory.path().join(FILE_NAME)).unwrap();
         for at in 0..intact.len() {
             let mut damaged = intact.clone();
             damaged[at] ^= 0x10;
             for content in [&damaged[..], &intact[..at]] {
-                fs::write(directory.path().join(FILE), content).unwrap();
+                fs::write(directory.path().join(FILE_NAME), content).unwrap();
                 let found = Identity::load(directory.path());
                 assert!(matches!(found, Err(StorageError::Damaged { .. })), "at {at}: {found:?}");
             }

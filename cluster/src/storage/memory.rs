@@ -13,11 +13,11 @@ use super::{
 /// A [`LogStore`] that forgets everything when it is dropped.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
-    contents: Mutex<Contents>,
+    contents: Mutex<LogContents>,
 }
 
 #[derive(Debug, Default)]
-struct Contents {
+struct LogContents {
     records: BTreeMap<u64, Bytes>,
     meta: BTreeMap<Meta, Bytes>,
 }

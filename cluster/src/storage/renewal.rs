@@ -27,7 +27,7 @@ pub(super) fn rewrite_log(path: &Path) -> Result<(), StorageError> {
     // Check the free space before copying the log. Otherwise every retry on a nearly full disk would fill it
     // up for other programs too.
     disk().check_space_for_copy(path)?;
-    replace(path, |from, to| {
+    replace_log_with(path, |from, to| {
         for meta in Meta::ALL {
             to.put(meta, from.get(meta)?.as_deref())?;
         }
@@ -46,10 +46,10 @@ pub(super) fn rewrite_log(path: &Path) -> Result<(), StorageError> {
 /// a term.
 pub(super) fn replace_with_empty_log(path: &Path) -> Result<(), StorageError> {
     recover_interrupted_rewrite(path)?;
-    replace(path, |from, to| to.put(Meta::Vote, from.get(Meta::Vote)?.as_deref()))
+    replace_log_with(path, |from, to| to.put(Meta::Vote, from.get(Meta::Vote)?.as_deref()))
 }
 
-fn replace(
+fn replace_log_with(
     path: &Path,
     fill: impl FnOnce(&dyn LogStore, &dyn LogStore) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
@@ -98,13 +98,13 @@ mod tests {
     use super::*;
     use crate::storage::SledLog;
 
-    fn record(index: u64) -> Bytes {
+    fn test_record(index: u64) -> Bytes {
         Bytes::from(format!("record {index}").repeat(1000))
     }
 
-    fn log(path: &Path) -> SledLog {
+    fn create_filled_log(path: &Path) -> SledLog {
         let log = SledLog::open(path).unwrap();
-        log.append(1, &(1..100).map(record).collect::<Vec<_>>()).unwrap();
+        log.append(1, &(1..100).map(test_record).collect::<Vec<_>>()).unwrap();
         log.purge(9).unwrap();
         log.put(Meta::Vote, Some(b"a vote")).unwrap();
         log.barrier().unwrap();
@@ -114,7 +114,7 @@ mod tests {
     fn assert_log_intact(path: &Path) {
         let log = SledLog::open(path).unwrap();
         assert_eq!(log.indexes(), 10..100);
-        assert_eq!(log.read(10..100).unwrap(), (10..100).map(record).collect::<Vec<_>>());
+        assert_eq!(log.read(10..100).unwrap(), (10..100).map(test_record).collect::<Vec<_>>());
         assert_eq!(log.get(Meta::Vote).unwrap().as_deref(), Some(&b"a vote"[..]));
         assert!(
             new_and_old_paths(path).0.metadata().is_err() && new_and_old_paths(path).1.metadata().is_err()
@@ -125,7 +125,7 @@ mod tests {
     fn a_rewritten_log_has_the_same_records_and_vote() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        drop(log(&path));
+        drop(create_filled_log(&path));
         rewrite_log(&path).unwrap();
         assert_log_intact(&path);
     }
@@ -134,7 +134,7 @@ mod tests {
     fn an_emptied_log_keeps_the_vote() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
-        drop(log(&path));
+        drop(create_filled_log(&path));
         replace_with_empty_log(&path).unwrap();
         let emptied = SledLog::open(&path).unwrap();
         assert_eq!((emptied.indexes(), emptied.first()), (0..0, 0));
@@ -154,7 +154,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         let (new, old) = new_and_old_paths(&path);
-        drop(log(&path));
+        drop(create_filled_log(&path));
         fs::create_dir(&new).unwrap();
         fs::write(new.join("db"), "half").unwrap();
         recover_interrupted_rewrite(&path).unwrap();

@@ -89,7 +89,10 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
-use self::records::{CHUNK_BYTES, Records, chunks, each_record, record_key, sled_error, verify_record};
+use self::records::{
+    CHUNK_BYTES, RecordReader, for_each_record, record_key, sled_error, split_into_keyed_chunks,
+    verify_record,
+};
 use super::{
     codec,
     error::StorageError,
@@ -114,15 +117,15 @@ const CACHE_BYTES: u64 = 512 * 1024;
 const UNSYNCED_BYTES_MAX: usize = 8 * CHUNK_BYTES;
 
 /// Maximum size of a batch with several records, because sled frees no memory during a batch.
-const BATCH_BYTES: usize = 2 << 20;
+const APPEND_BATCH_BYTES_MAX: usize = 2 << 20;
 
 /// Maximum number of records that one batch removes.
-const BATCH_RECORDS: u64 = 256;
+const REMOVAL_BATCH_RECORDS_MAX: u64 = 256;
 
 /// How long to wait for sled to release the file lock of a store that this process has just closed.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const HEAD_KEY: &[u8] = b"h";
+const LOG_SUMMARY_KEY: &[u8] = b"h";
 
 /// A [`LogStore`] backed by a sled database.
 pub struct SledLog {
@@ -132,7 +135,7 @@ pub struct SledLog {
     /// A second descriptor of sled's data file, used for syncing.
     file: File,
     head: RwLock<LogSummary>,
-    watermark: Mutex<Watermark>,
+    watermark: Mutex<DurableWritesWatermark>,
     /// The number of bytes added or removed since the last disk sync.
     unsynced_bytes: AtomicUsize,
     /// Set after a failed write or sync. Further writes are refused, because the state of the disk is
@@ -156,7 +159,7 @@ struct LogSummary {
 }
 
 /// The file that records how many writes are known to be durable.
-struct Watermark {
+struct DurableWritesWatermark {
     file: File,
     writes: u64,
 }
@@ -184,7 +187,7 @@ impl SledLog {
             db,
             file,
             head: RwLock::new(head),
-            watermark: Mutex::new(Watermark { file: watermark, writes: durable }),
+            watermark: Mutex::new(DurableWritesWatermark { file: watermark, writes: durable }),
             unsynced_bytes: AtomicUsize::new(0),
             failed: AtomicBool::new(false),
             _lock: lock,
@@ -192,12 +195,12 @@ impl SledLog {
         if durable == 0 {
             // Initialize a new store. Its files must be synced before the `watermark` file records the first
             // write as durable.
-            log.write(0, |_, _| Ok(()))?;
+            log.write_batch(0, |_, _| Ok(()))?;
             log.db.flush().map_err(|error| sled_error(path, error))?;
             log.file.sync_all().map_err(io)?;
         }
         if !torn.is_empty() {
-            log.write(0, |batch, _| {
+            log.write_batch(0, |batch, _| {
                 torn.into_iter().for_each(|key| batch.remove(key));
                 Ok(())
             })?;
@@ -215,18 +218,19 @@ impl SledLog {
 
     /// Atomically writes a sled batch and the updated log summary, both prepared by `fill`. `bytes` is the
     /// amount of data that the batch adds or removes.
-    fn write(
+    fn write_batch(
         &self,
         bytes: usize,
         fill: impl FnOnce(&mut sled::Batch, &mut LogSummary) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        self.begin_write(bytes)?;
+        self.reserve_unsynced_bytes(bytes)?;
         let mut current = self.head.write();
         let mut head = current.clone();
         let mut batch = sled::Batch::default();
         fill(&mut batch, &mut head)?;
         head.writes += 1;
-        batch.insert(HEAD_KEY, frame::seal(HEAD_KEY, &[&codec::encode(&head)]).to_vec());
+        batch
+            .insert(LOG_SUMMARY_KEY, frame::encode_frame(LOG_SUMMARY_KEY, &[&codec::encode(&head)]).to_vec());
         let written = guard::catch_panic(&self.path, || {
             self.db.apply_batch(batch).map_err(|error| sled_error(&self.path, error))
         });
@@ -238,7 +242,7 @@ impl SledLog {
     }
 
     /// Syncs the log first if writing `bytes` would leave too much data unsynced.
-    fn begin_write(&self, bytes: usize) -> Result<(), StorageError> {
+    fn reserve_unsynced_bytes(&self, bytes: usize) -> Result<(), StorageError> {
         let unsynced = self.unsynced_bytes.load(Ordering::Relaxed);
         if unsynced > 0 && unsynced + bytes > UNSYNCED_BYTES_MAX {
             self.barrier()?;
@@ -256,21 +260,21 @@ impl SledLog {
         Ok(())
     }
 
-    fn head(&self) -> LogSummary {
+    fn log_summary(&self) -> LogSummary {
         self.head.read().clone()
     }
 
-    fn damaged(&self, problem: String) -> StorageError {
+    fn corruption_error(&self, problem: String) -> StorageError {
         StorageError::Damaged { path: self.path.clone(), problem }
     }
 
-    fn invalid(&self, problem: String) -> StorageError {
+    fn invalid_input_error(&self, problem: String) -> StorageError {
         let source = io::Error::new(io::ErrorKind::InvalidInput, problem);
         StorageError::Io { path: self.path.clone(), source }
     }
 
     /// Returns the keys of the records in `range`, and the total size of their values.
-    fn keys(&self, range: Range<u64>) -> Result<(Vec<sled::IVec>, usize), StorageError> {
+    fn record_keys_and_size(&self, range: Range<u64>) -> Result<(Vec<sled::IVec>, usize), StorageError> {
         guard::catch_panic(&self.path, || {
             let (mut keys, mut bytes) = (Vec::new(), 0);
             for chunk in self.db.range(record_key(range.start, 0)..record_key(range.end, 0)) {
@@ -285,17 +289,17 @@ impl SledLog {
 
 impl LogStore for SledLog {
     fn indexes(&self) -> Range<u64> {
-        let head = self.head();
+        let head = self.log_summary();
         if head.first < head.next { head.first..head.next } else { 0..0 }
     }
 
     fn first(&self) -> u64 {
-        self.head().first
+        self.log_summary().first
     }
 
     fn append(&self, first: u64, records: &[Bytes]) -> Result<(), StorageError> {
         let bytes = records.iter().map(Bytes::len).sum();
-        if bytes > BATCH_BYTES && records.len() > 1 {
+        if bytes > APPEND_BATCH_BYTES_MAX && records.len() > 1 {
             let (front, back) = records.split_at(records.len() / 2);
             self.append(first, front)?;
             return self.append(first + front.len() as u64, back);
@@ -304,25 +308,28 @@ impl LogStore for SledLog {
         // Use an atomic batch for a large append. An empty log needs one too, because only a batch stores the
         // log's first index.
         if bytes > UNSYNCED_BYTES_MAX || self.indexes().is_empty() {
-            return self.write(bytes, |batch, head| {
+            return self.write_batch(bytes, |batch, head| {
                 numbered.try_for_each(|(index, record)| {
                     let sealed = head.frame_record(index, record);
-                    head.advance(index, &sealed).map_err(|problem| self.invalid(problem))?;
-                    chunks(index, &sealed).for_each(|(key, part)| batch.insert(&key, part));
+                    head.record_append(index, &sealed)
+                        .map_err(|problem| self.invalid_input_error(problem))?;
+                    split_into_keyed_chunks(index, &sealed).for_each(|(key, part)| batch.insert(&key, part));
                     Ok(())
                 })
             });
         }
-        self.begin_write(bytes)?;
+        self.reserve_unsynced_bytes(bytes)?;
         let mut head = self.head.write();
         for (index, record) in numbered {
             let sealed = head.frame_record(index, record);
-            head.advance(index, &sealed).map_err(|problem| self.invalid(problem))?;
+            head.record_append(index, &sealed).map_err(|problem| self.invalid_input_error(problem))?;
             head.writes += 1;
             let written = guard::catch_panic(&self.path, || {
-                chunks(index, &sealed).try_for_each(|(key, part)| match self.db.insert(key, part) {
-                    Ok(_) => Ok(()),
-                    Err(error) => Err(sled_error(&self.path, error)),
+                split_into_keyed_chunks(index, &sealed).try_for_each(|(key, part)| {
+                    match self.db.insert(key, part) {
+                        Ok(_) => Ok(()),
+                        Err(error) => Err(sled_error(&self.path, error)),
+                    }
                 })
             });
             if written.is_err() {
@@ -336,21 +343,22 @@ impl LogStore for SledLog {
     fn truncate(&self, index: u64) -> Result<(), StorageError> {
         // Remove records from the end backwards, so that a crash leaves no gap.
         loop {
-            let head = self.head();
+            let head = self.log_summary();
             let index = index.max(head.first);
             if index >= head.next {
                 return Ok(());
             }
-            let from = index.max(head.next.saturating_sub(BATCH_RECORDS));
-            let (keys, bytes) = self.keys(from..head.next)?;
+            let from = index.max(head.next.saturating_sub(REMOVAL_BATCH_RECORDS_MAX));
+            let (keys, bytes) = self.record_keys_and_size(from..head.next)?;
             let mut chain = head.chain;
             guard::catch_panic(&self.path, || {
-                each_record(&self.db, &self.path, from..from + 1, |_, sealed, _| {
-                    chain = frame::previous_checksum(sealed).map_err(|problem| self.damaged(problem))?;
+                for_each_record(&self.db, &self.path, from..from + 1, |_, sealed, _| {
+                    chain =
+                        frame::previous_checksum(sealed).map_err(|problem| self.corruption_error(problem))?;
                     Ok(())
                 })
             })?;
-            self.write(bytes, |batch, head| {
+            self.write_batch(bytes, |batch, head| {
                 keys.into_iter().for_each(|key| batch.remove(key));
                 head.next = from;
                 head.chain = chain;
@@ -362,14 +370,14 @@ impl LogStore for SledLog {
     fn purge(&self, index: u64) -> Result<(), StorageError> {
         // Remove records from the front, so that a crash leaves no gap.
         loop {
-            let LogSummary { first, next, .. } = self.head();
+            let LogSummary { first, next, .. } = self.log_summary();
             let end = index.saturating_add(1).min(next);
             if first >= end {
                 return Ok(());
             }
-            let end = end.min(first + BATCH_RECORDS);
-            let (keys, bytes) = self.keys(first..end)?;
-            self.write(bytes, |batch, head| {
+            let end = end.min(first + REMOVAL_BATCH_RECORDS_MAX);
+            let (keys, bytes) = self.record_keys_and_size(first..end)?;
+            self.write_batch(bytes, |batch, head| {
                 keys.into_iter().for_each(|key| batch.remove(key));
                 head.first = end;
                 Ok(())
@@ -386,7 +394,7 @@ impl LogStore for SledLog {
         }
         let mut records = Vec::with_capacity((range.end - range.start) as usize);
         guard::catch_panic(&self.path, || {
-            each_record(&self.db, &self.path, range.clone(), |_, _, record| {
+            for_each_record(&self.db, &self.path, range.clone(), |_, _, record| {
                 records.push(record);
                 Ok(())
             })
@@ -396,14 +404,14 @@ impl LogStore for SledLog {
 
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = meta_key(meta);
-        self.write(value.map_or(0, <[u8]>::len), |batch, head| {
+        self.write_batch(value.map_or(0, <[u8]>::len), |batch, head| {
             match value {
                 None => {
                     batch.remove(&key);
                     head.metas.remove(&(meta as u8));
                 }
                 Some(value) => {
-                    let sealed = frame::seal(&key, &[value]);
+                    let sealed = frame::encode_frame(&key, &[value]);
                     head.metas.insert(meta as u8, frame::checksum(&sealed));
                     batch.insert(&key, sealed.to_vec());
                 }
@@ -419,7 +427,7 @@ impl LogStore for SledLog {
 
     fn barrier(&self) -> Result<(), StorageError> {
         self.check_not_failed()?;
-        let writes = self.head().writes;
+        let writes = self.log_summary().writes;
         self.unsynced_bytes.store(0, Ordering::Relaxed);
         let synced = guard::catch_panic(&self.path, || {
             self.db.flush().map_err(|error| sled_error(&self.path, error))?;
@@ -431,7 +439,7 @@ impl LogStore for SledLog {
         .and_then(|()| {
             let mut watermark = self.watermark.lock();
             watermark
-                .raise(writes)
+                .advance_to(writes)
                 .map_err(|source| StorageError::Io { path: self.path.join("watermark"), source })
         });
         if synced.is_err() {
@@ -446,11 +454,11 @@ impl LogStore for SledLog {
 impl LogSummary {
     /// Encodes a log record for storage, with its own checksum and that of the previous record.
     fn frame_record(&self, index: u64, record: &[u8]) -> Bytes {
-        frame::seal(&record_key(index, 0), &[&self.chain.to_le_bytes(), record])
+        frame::encode_frame(&record_key(index, 0), &[&self.chain.to_le_bytes(), record])
     }
 
     /// Updates the log summary for an appended record. Fails if `index` is not the next index.
-    fn advance(&mut self, index: u64, sealed: &[u8]) -> Result<(), String> {
+    fn record_append(&mut self, index: u64, sealed: &[u8]) -> Result<(), String> {
         if self.first == self.next {
             (self.first, self.next) = (index, index);
         }
@@ -464,13 +472,13 @@ impl LogSummary {
 
     /// Returns whether the encoded record `sealed` contains the checksum of the log's last record as its
     /// predecessor.
-    fn is_followed_by(&self, sealed: &[u8]) -> Result<bool, String> {
+    fn matches_previous_checksum(&self, sealed: &[u8]) -> Result<bool, String> {
         Ok(frame::previous_checksum(sealed)? == self.chain)
     }
 }
 
-impl Watermark {
-    fn raise(&mut self, writes: u64) -> io::Result<()> {
+impl DurableWritesWatermark {
+    fn advance_to(&mut self, writes: u64) -> io::Result<()> {
         if writes > self.writes {
             self.file.write_all_at(&Self::encode(writes), 0)?;
             self.writes = writes;
@@ -479,18 +487,17 @@ impl Watermark {
     }
 
     fn encode(writes: u64) -> Bytes {
-        frame::seal(b"watermark", &[&writes.to_le_bytes()])
+        frame::encode_frame(b"watermark", &[&writes.to_le_bytes()])
     }
 
     fn decode(bytes: &[u8]) -> Result<u64, String> {
-        let payload = frame::unseal(b"watermark", bytes)?;
+        let payload = frame::decode_frame(b"watermark", bytes)?;
         payload
             .try_into()
             .map(u64::from_le_bytes)
             .map_err(|_| format!("the watermark has {} bytes, expected 8", payload.len()))
     }
 }
-
 
 /// Removes files left by a crash, and returns the number of writes that are known to be durable. 0 means that
 /// the store must be initialized.
@@ -505,11 +512,11 @@ fn clean_up_and_read_watermark(path: &Path) -> Result<u64, StorageError> {
             if db.exists() {
                 return Err(damaged("there is a `db` without its `watermark`"));
             }
-            OsFiles.replace(&watermark, &Watermark::encode(0))?;
+            OsFiles.replace(&watermark, &DurableWritesWatermark::encode(0))?;
             0
         }
         Err(error) => return Err(io(error)),
-        Ok(bytes) => Watermark::decode(&bytes)
+        Ok(bytes) => DurableWritesWatermark::decode(&bytes)
             .map_err(|problem| StorageError::Damaged { path: watermark.clone(), problem })?,
     };
     if durable > 0 && !db.exists() {
@@ -558,17 +565,17 @@ fn verify_log(
     durable: u64,
 ) -> Result<(LogSummary, Vec<sled::IVec>), StorageError> {
     let damaged = |problem: String| StorageError::Damaged { path: path.to_owned(), problem };
-    let sealed = db.get(HEAD_KEY).map_err(|error| sled_error(path, error))?;
+    let sealed = db.get(LOG_SUMMARY_KEY).map_err(|error| sled_error(path, error))?;
     let sealed = sealed.ok_or_else(|| damaged("its head is missing".to_owned()))?;
-    let payload =
-        frame::unseal(HEAD_KEY, &sealed).map_err(|problem| damaged(format!("its head: {problem}")))?;
+    let payload = frame::decode_frame(LOG_SUMMARY_KEY, &sealed)
+        .map_err(|problem| damaged(format!("its head: {problem}")))?;
     let mut head: LogSummary =
         codec::decode("the head of a log", payload).map_err(|error| damaged(error.to_string()))?;
     for meta in Meta::ALL {
         read_meta(db, path, &head, meta)?;
     }
     let mut previous = None;
-    each_record(db, path, head.first..head.next, |index, sealed, _| {
+    for_each_record(db, path, head.first..head.next, |index, sealed, _| {
         let previous_checksum = frame::previous_checksum(sealed).map_err(damaged)?;
         if previous.is_some_and(|previous| previous != previous_checksum) {
             return Err(damaged(format!(
@@ -581,7 +588,7 @@ fn verify_log(
     if previous.is_some_and(|previous| previous != head.chain) {
         return Err(damaged(format!("record {} is not the last that was written", head.next - 1)));
     }
-    let mut records = Records::new(db, path, head.next..u64::MAX);
+    let mut records = RecordReader::new(db, path, head.next..u64::MAX);
     let mut torn = Vec::new();
     // Recover the records of small appends, which do not update the stored log summary (`LogSummary`). An append to
     // an empty log always updates it.
@@ -594,13 +601,13 @@ fn verify_log(
             break;
         }
         verify_record(path, head.next, &sealed)?;
-        if !head.is_followed_by(&sealed).map_err(damaged)? {
+        if !head.matches_previous_checksum(&sealed).map_err(damaged)? {
             return Err(damaged(format!(
                 "record {} does not match the checksum of the previous record",
                 head.next
             )));
         }
-        head.advance(head.next, &sealed).map_err(damaged)?;
+        head.record_append(head.next, &sealed).map_err(damaged)?;
         head.writes += 1;
     }
     if head.writes < durable {
@@ -632,7 +639,7 @@ fn read_meta(
         return Err(damaged("the value differs from the last one written".to_owned()));
     }
     let Some(sealed) = sealed else { return Ok(None) };
-    let payload = frame::unseal(&key, &sealed).map_err(damaged)?;
+    let payload = frame::decode_frame(&key, &sealed).map_err(damaged)?;
     Ok(Some(Bytes::copy_from_slice(payload)))
 }
 

@@ -23,7 +23,7 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 4 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
-const SUFFIX: &str = ".snapshot";
+const SNAPSHOT_FILE_SUFFIX: &str = ".snapshot";
 
 /// The file name suffix of a snapshot that is still being written.
 const UNFINISHED_SUFFIX: &str = ".new";
@@ -66,7 +66,7 @@ impl Snapshots {
         for name in disk.list(path).map_err(io)? {
             if name.ends_with(UNFINISHED_SUFFIX) {
                 disk.remove_file(&path.join(name)).map_err(io)?;
-            } else if let Some(index) = name.strip_suffix(SUFFIX) {
+            } else if let Some(index) = name.strip_suffix(SNAPSHOT_FILE_SUFFIX) {
                 let index = index.parse().map_err(|_| StorageError::Damaged {
                     path: path.join(&name),
                     problem: "its name has no index".to_owned(),
@@ -178,7 +178,7 @@ impl Snapshots {
 
     fn file_path(&self, index: u64) -> PathBuf {
         // Pad the index to the width of `u64::MAX`, so that the names sort by index.
-        self.path.join(format!("{index:020}{SUFFIX}"))
+        self.path.join(format!("{index:020}{SNAPSHOT_FILE_SUFFIX}"))
     }
 }
 
@@ -237,12 +237,12 @@ mod tests {
 
     use super::*;
 
-    fn snapshot(index: u64) -> Snapshot {
+    fn test_snapshot(index: u64) -> Snapshot {
         let state = (0..100_000_u64).map(|at| (at * index) as u8).collect();
         Snapshot { index, meta: Bytes::from(format!("meta of {index}")), state }
     }
 
-    fn names(path: &Path) -> Vec<String> {
+    fn file_names(path: &Path) -> Vec<String> {
         let entries = fs::read_dir(path).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }
@@ -253,27 +253,27 @@ mod tests {
         let snapshots = Snapshots::open(directory.path()).unwrap();
         assert_eq!(snapshots.newest().unwrap(), None);
         for index in [3, 7, 7, 5] {
-            snapshots.write(&snapshot(index)).unwrap();
+            snapshots.write(&test_snapshot(index)).unwrap();
         }
-        assert_eq!(snapshots.newest().unwrap(), Some(snapshot(7)));
+        assert_eq!(snapshots.newest().unwrap(), Some(test_snapshot(7)));
         drop(snapshots);
         let snapshots = Snapshots::open(directory.path()).unwrap();
-        assert_eq!(snapshots.newest().unwrap(), Some(snapshot(7)));
-        assert_eq!(names(directory.path()), ["00000000000000000007.snapshot"]);
+        assert_eq!(snapshots.newest().unwrap(), Some(test_snapshot(7)));
+        assert_eq!(file_names(directory.path()), ["00000000000000000007.snapshot"]);
     }
 
     #[test]
     fn opening_removes_files_left_by_a_crash() {
         let directory = tempfile::tempdir().unwrap();
-        Snapshots::open(directory.path()).unwrap().write(&snapshot(7)).unwrap();
-        snapshot(3).write_to(&directory.path().join("00000000000000000003.snapshot")).unwrap();
+        Snapshots::open(directory.path()).unwrap().write(&test_snapshot(7)).unwrap();
+        test_snapshot(3).write_to(&directory.path().join("00000000000000000003.snapshot")).unwrap();
         fs::write(directory.path().join("00000000000000000009.new"), b"gogate").unwrap();
         let snapshots = Snapshots::open(directory.path()).unwrap();
-        assert_eq!(snapshots.newest().unwrap(), Some(snapshot(7)));
-        assert_eq!(names(directory.path()), ["00000000000000000007.snapshot"]);
+        assert_eq!(snapshots.newest().unwrap(), Some(test_snapshot(7)));
+        assert_eq!(file_names(directory.path()), ["00000000000000000007.snapshot"]);
     }
 
-    async fn contents(mut file: Box<dyn OpenFile>) -> Bytes {
+    async fn read_whole_file(mut file: Box<dyn OpenFile>) -> Bytes {
         let mut bytes = Vec::new();
         file.rewind().await.unwrap();
         file.read_to_end(&mut bytes).await.unwrap();
@@ -284,35 +284,35 @@ mod tests {
     async fn a_snapshot_received_in_chunks_is_installed() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let sender = Snapshots::open(from.path()).unwrap();
-        sender.write(&snapshot(7)).unwrap();
-        let bytes = contents(sender.newest_file().unwrap().unwrap()).await;
+        sender.write(&test_snapshot(7)).unwrap();
+        let bytes = read_whole_file(sender.newest_file().unwrap().unwrap()).await;
 
         let receiver = Snapshots::open(to.path()).unwrap();
-        receiver.write(&snapshot(2)).unwrap();
+        receiver.write(&test_snapshot(2)).unwrap();
         let mut file = receiver.begin_receiving().unwrap();
         for chunk in bytes.chunks(1000) {
             file.write_all(chunk).await.unwrap();
         }
-        assert_eq!(receiver.install(&contents(file).await, |_| Ok(())).unwrap(), snapshot(7));
-        assert_eq!(Snapshots::open(to.path()).unwrap().newest().unwrap(), Some(snapshot(7)));
+        assert_eq!(receiver.install(&read_whole_file(file).await, |_| Ok(())).unwrap(), test_snapshot(7));
+        assert_eq!(Snapshots::open(to.path()).unwrap().newest().unwrap(), Some(test_snapshot(7)));
 
         let cut = bytes.slice(..bytes.len() / 2);
         assert!(matches!(receiver.install(&cut, |_| Ok(())), Err(StorageError::Damaged { .. })));
         let refused = || StorageError::Refused { path: PathBuf::new(), problem: String::new() };
-        sender.write(&snapshot(9)).unwrap();
-        let newer = contents(sender.newest_file().unwrap().unwrap()).await;
+        sender.write(&test_snapshot(9)).unwrap();
+        let newer = read_whole_file(sender.newest_file().unwrap().unwrap()).await;
         receiver.install(&newer, |_| Err(refused())).unwrap_err();
-        assert_eq!(receiver.newest().unwrap(), Some(snapshot(7)));
+        assert_eq!(receiver.newest().unwrap(), Some(test_snapshot(7)));
     }
 
     #[test]
     fn a_closed_snapshot_store_refuses_writes() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(directory.path()).unwrap();
-        snapshots.write(&snapshot(7)).unwrap();
+        snapshots.write(&test_snapshot(7)).unwrap();
         snapshots.close();
-        snapshots.write(&snapshot(9)).unwrap_err();
-        assert_eq!(names(directory.path()), ["00000000000000000007.snapshot"]);
+        snapshots.write(&test_snapshot(9)).unwrap_err();
+        assert_eq!(file_names(directory.path()), ["00000000000000000007.snapshot"]);
     }
 
     #[test]

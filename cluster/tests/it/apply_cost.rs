@@ -20,7 +20,7 @@ const REPETITIONS: usize = 20;
 type CommandBuilder = fn(&State, usize) -> Command;
 
 /// The commands to measure, ordered so that each finds the instances that it needs.
-const COMMANDS: [(&str, CommandBuilder); 14] = [
+const MEASURED_COMMANDS: [(&str, CommandBuilder); 14] = [
     ("register at the shared address", |_, number| {
         Command::Register(registration("shared", number, SHARED_ADDRESS))
     }),
@@ -30,37 +30,40 @@ const COMMANDS: [(&str, CommandBuilder); 14] = [
     ("replace", |_, number| Command::Register(registration("old", number, SHARED_ADDRESS))),
     ("register with a quota", |_, number| Command::RegisterLimited {
         registration: registration("limited", number, SHARED_ADDRESS),
-        registrar: registrar(),
+        registrar: unlimited_registrar(),
     }),
     ("register with a check", |_, number| register_with_check("checked", number)),
     ("tick", |_, _| Command::Tick { elapsed_ms: 1, heartbeats: Vec::new() }),
     ("heartbeat", |state, number| {
-        let id = id("old", number);
+        let id = numbered_id("old", number);
         let epoch = state.registry().get(&id).unwrap().epoch;
         Command::Tick { elapsed_ms: 1, heartbeats: vec![Heartbeat { id, epoch, age_ms: 0 }] }
     }),
     ("report a check", |_, number| {
         Command::Check(CheckChange::Report {
-            id: id("checked", number),
+            id: numbered_id("checked", number),
             epoch: None,
-            check: id("check-of-checked", number),
+            check: numbered_id("check-of-checked", number),
             status: CheckStatus::Warning,
             output: String::new(),
         })
     }),
     ("disable", |_, number| Command::HoldBack {
-        id: id("old", number),
+        id: numbered_id("old", number),
         reason: HoldReason::Disabled,
         for_ms: Some(60_000),
         at_ms: 0,
     }),
-    ("enable", |_, number| Command::Release { id: id("old", number), reason: HoldReason::Disabled }),
+    ("enable", |_, number| Command::Release { id: numbered_id("old", number), reason: HoldReason::Disabled }),
     ("register once", |_, number| {
-        once(id("new-key", number), Command::Register(registration("once", number, SHARED_ADDRESS)))
+        with_idempotency_key(
+            numbered_id("new-key", number),
+            Command::Register(registration("once", number, SHARED_ADDRESS)),
+        )
     }),
-    ("deregister", |_, number| Command::Deregister { id: id("old", number) }),
+    ("deregister", |_, number| Command::Deregister { id: numbered_id("old", number) }),
     ("deregister with a check", |_, number| {
-        Command::Check(CheckChange::Deregister { id: id("checked", number) })
+        Command::Check(CheckChange::Deregister { id: numbered_id("checked", number) })
     }),
     ("admit a node", |_, number| {
         Command::AdmitNode(NewNode { name: String::new(), incarnation: number as u64, id: None })
@@ -69,13 +72,13 @@ const COMMANDS: [(&str, CommandBuilder); 14] = [
 
 const SHARED_ADDRESS: &str = "shared:1";
 
-fn id(prefix: &str, number: usize) -> Arc<str> {
+fn numbered_id(prefix: &str, number: usize) -> Arc<str> {
     format!("{prefix}-{number}").into()
 }
 
 fn registration(prefix: &str, number: usize, address: &str) -> Registration {
     Registration {
-        id: id(prefix, number),
+        id: numbered_id(prefix, number),
         name: "api".into(),
         address: address.to_owned(),
         ttl_ms: 60_000,
@@ -85,13 +88,13 @@ fn registration(prefix: &str, number: usize, address: &str) -> Registration {
     }
 }
 
-fn registrar() -> Registrar {
+fn unlimited_registrar() -> Registrar {
     Registrar { name: "team".into(), instances_max: u64::MAX, bytes_max: u64::MAX, is_checked: false }
 }
 
 fn register_with_check(prefix: &str, number: usize) -> Command {
     let definition = CheckDefinition {
-        id: id(&format!("check-of-{prefix}"), number),
+        id: numbered_id(&format!("check-of-{prefix}"), number),
         name: String::new(),
         notes: String::new(),
         kind: CheckKind::Ttl(60_000),
@@ -99,13 +102,13 @@ fn register_with_check(prefix: &str, number: usize) -> Command {
     };
     Command::Check(CheckChange::Register {
         registration: registration(prefix, number, SHARED_ADDRESS),
-        registrar: Some(registrar()),
+        registrar: Some(unlimited_registrar()),
         checks: vec![NewCheck { definition: Arc::new(definition), status: Some(CheckStatus::Passing) }],
         keeps_others: false,
     })
 }
 
-fn once(key: Arc<str>, command: Command) -> Command {
+fn with_idempotency_key(key: Arc<str>, command: Command) -> Command {
     Command::Once { key, fingerprint: [0; 16], command: Box::new(command) }
 }
 
@@ -131,9 +134,15 @@ fn workload() {
         apply(&mut state, Command::RaiseFormat { to: FORMAT });
         for number in 0..size {
             apply(&mut state, Command::Register(registration("old", number, SHARED_ADDRESS)));
-            apply(&mut state, once(id("old-key", number), register_with_check("old-checked", number)));
+            apply(
+                &mut state,
+                with_idempotency_key(
+                    numbered_id("old-key", number),
+                    register_with_check("old-checked", number),
+                ),
+            );
         }
-        for (_, build) in COMMANDS {
+        for (_, build) in MEASURED_COMMANDS {
             let commands = (0..REPETITIONS).map(|number| build(&state, number)).collect();
             counted_apply(&mut state, commands);
         }
@@ -163,8 +172,8 @@ fn no_command_costs_more_in_a_larger_registry() {
         total / REPETITIONS as f64
     };
     let mut scans = Vec::new();
-    for (index, (name, _)) in COMMANDS.into_iter().enumerate() {
-        let (small, large) = (instructions(index), instructions(COMMANDS.len() + index));
+    for (index, (name, _)) in MEASURED_COMMANDS.into_iter().enumerate() {
+        let (small, large) = (instructions(index), instructions(MEASURED_COMMANDS.len() + index));
         println!("{name}: {small:.0} and {large:.0} instructions");
         assert!(small > 0.0, "valgrind counted nothing for `{name}`");
         scans.extend((large > COST_RATIO_MAX * small).then_some(name));

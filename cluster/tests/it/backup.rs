@@ -8,11 +8,11 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    TIMEOUT, eventually, fixtures, has, leader, register, registration, shutdown_all, start_all,
-    start_with_stable_leader,
+    TIMEOUT, eventually, has_instance, node_fixtures, register, registration, shutdown_all, start_all,
+    start_with_stable_leader, wait_for_leader,
 };
 
-const INSTANCES: usize = 40;
+const INSTANCE_COUNT: usize = 40;
 
 async fn put_document(node: &Cluster, content: &str) -> u64 {
     let document = NewDocument { expected: None, content: content.into(), by: "a test".to_owned(), at_ms: 7 };
@@ -25,7 +25,7 @@ async fn put_document(node: &Cluster, content: &str) -> u64 {
 
 /// Writes two document versions, and enough 60 KiB instances that a restore needs several steps.
 async fn write_test_data(node: &Cluster) {
-    for at in 0..INSTANCES {
+    for at in 0..INSTANCE_COUNT {
         let mut registration = registration(&format!("{at:03}"));
         registration.metadata = BTreeMap::from([("pad".to_owned(), format!("{at:03}").repeat(20 << 10))]);
         registration.ttl_ms = if at % 2 == 0 { 0 } else { 600_000 };
@@ -35,7 +35,7 @@ async fn write_test_data(node: &Cluster) {
     put_document(node, "two").await;
 }
 
-fn contents(node: &Cluster) -> (Vec<Instance>, Vec<(u64, String)>) {
+fn instances_and_documents(node: &Cluster) -> (Vec<Instance>, Vec<(u64, String)>) {
     node.read(|state| {
         let instances = state.registry().iter().map(|instance| Instance::clone(instance)).collect();
         let versions = state.documents().iter().map(|version| (version.version, version.content.to_string()));
@@ -58,22 +58,22 @@ async fn backup_of(node: &Cluster) -> Backup {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_reproduces_the_old_cluster_in_one_change() {
-    let old_fixtures = fixtures(1);
+    let old_fixtures = node_fixtures(1);
     let old = old_fixtures[0].start(&old_fixtures).await.unwrap();
     write_test_data(&old).await;
     let backup = backup_of(&old).await;
-    let (instances, versions) = contents(&old);
-    assert_eq!((instances.len(), versions.len()), (INSTANCES, 2));
+    let (instances, versions) = instances_and_documents(&old);
+    assert_eq!((instances.len(), versions.len()), (INSTANCE_COUNT, 2));
     old.shutdown().await;
 
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_with_stable_leader(&fixtures).await;
-    let follower = &nodes[(leader(&nodes).await + 1) % 3];
+    let follower = &nodes[(wait_for_leader(&nodes).await + 1) % 3];
     let uuid = follower.status().cluster_uuid;
     wait_for_newest_format(&nodes).await;
     let mut changes = follower.changes();
     let index = follower.restore(backup.clone(), false, TIMEOUT).await.unwrap();
-    assert!(contents(follower) == (instances, versions));
+    assert!(instances_and_documents(follower) == (instances, versions));
     assert!(index > backup.index + 1_000_000_000, "the index exceeds any of the old cluster");
     let change = changes.next().await.unwrap();
     assert_eq!(
@@ -95,17 +95,17 @@ async fn a_restore_reproduces_the_old_cluster_in_one_change() {
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
     }
-    assert!(nodes.iter().all(|node| contents(node) == contents(follower)));
+    assert!(nodes.iter().all(|node| instances_and_documents(node) == instances_and_documents(follower)));
     shutdown_all(nodes).await;
     // The restored data survives a restart.
     let nodes = start_all(&fixtures).await;
-    assert!(has(&nodes[0], "000"));
+    assert!(has_instance(&nodes[0], "000"));
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_non_empty_cluster_is_overwritten_only_when_forced() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     write_test_data(&node).await;
     wait_for_newest_format(std::slice::from_ref(&node)).await;
@@ -114,10 +114,10 @@ async fn a_non_empty_cluster_is_overwritten_only_when_forced() {
     node.propose(Command::Deregister { id: "000".into() }, TIMEOUT).await.unwrap();
     let refused = node.restore(backup.clone(), false, TIMEOUT).await;
     assert!(matches!(&refused, Err(ManageError::Refused(why)) if why.contains("version 3")), "{refused:?}");
-    assert!(!has(&node, "000"));
+    assert!(!has_instance(&node, "000"));
     node.restore(backup, true, TIMEOUT).await.unwrap();
-    assert!(has(&node, "000"));
-    let (_, versions) = contents(&node);
+    assert!(has_instance(&node, "000"));
+    let (_, versions) = instances_and_documents(&node);
     let expected =
         [(1, "one"), (2, "two"), (1_000_001, "two")].map(|(number, text)| (number, text.to_owned()));
     assert_eq!(versions, expected, "the number never goes down");
@@ -126,7 +126,7 @@ async fn a_non_empty_cluster_is_overwritten_only_when_forced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unfinished_restore_is_invisible_and_aborted_by_the_next_restore() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let source = register(&node, "a").await;
     node.propose(Command::Deregister { id: "a".into() }, TIMEOUT).await.unwrap();
@@ -136,7 +136,7 @@ async fn an_unfinished_restore_is_invisible_and_aborted_by_the_next_restore() {
     assert_eq!(step(7, 0, RestoreStep::Begin { force: false }).await, Ok(Outcome::Gathered));
     assert_eq!(step(7, 1, instances()).await, Ok(Outcome::Gathered));
     assert_eq!(step(7, 1, instances()).await, Ok(Outcome::Gathered), "a part that is repeated");
-    assert!(!has(&node, "a"));
+    assert!(!has_instance(&node, "a"));
     assert_eq!(step(8, 0, RestoreStep::Begin { force: false }).await, Ok(Outcome::Gathered));
     let lost = Ok(Outcome::Refused(Refusal::RestoreLost));
     assert_eq!(step(7, 2, finish.clone()).await, lost, "another restore began");
@@ -146,27 +146,27 @@ async fn an_unfinished_restore_is_invisible_and_aborted_by_the_next_restore() {
     register(&node, "b").await;
     let refused = step(8, 2, finish.clone()).await;
     assert!(matches!(refused, Ok(Outcome::Refused(Refusal::NotEmpty { .. }))), "{refused:?}");
-    assert!(has(&node, "b") && !has(&node, "a"));
+    assert!(has_instance(&node, "b") && !has_instance(&node, "a"));
 
     assert_eq!(step(9, 0, RestoreStep::Begin { force: true }).await, Ok(Outcome::Gathered));
     assert_eq!(step(9, 1, instances()).await, Ok(Outcome::Gathered));
     let done = step(9, 2, finish.clone()).await;
     assert!(matches!(done, Ok(Outcome::Restored { .. })), "{done:?}");
     assert_eq!(step(9, 2, finish).await, done, "the last part that is repeated");
-    assert!(has(&node, "a") && !has(&node, "b"));
+    assert!(has_instance(&node, "a") && !has_instance(&node, "b"));
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_survives_leadership_transfers() {
-    let old_fixtures = fixtures(1);
+    let old_fixtures = node_fixtures(1);
     let old = old_fixtures[0].start(&old_fixtures).await.unwrap();
     write_test_data(&old).await;
     let backup = backup_of(&old).await;
     old.shutdown().await;
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     let moves = async {
         for _ in 0..4 {
             let _ = nodes[0].transfer_leader(None, TIMEOUT).await;
@@ -175,7 +175,7 @@ async fn a_restore_survives_leadership_transfers() {
     let (restored, ()) = tokio::join!(nodes[1].restore(backup, false, TIMEOUT), moves);
     restored.unwrap();
     eventually("all nodes have the restored instances", || {
-        nodes.iter().all(|node| has(node, "039")).then_some(())
+        nodes.iter().all(|node| has_instance(node, "039")).then_some(())
     })
     .await;
     shutdown_all(nodes).await;

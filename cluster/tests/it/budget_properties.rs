@@ -18,7 +18,7 @@ use gogate_cluster::{
 };
 use proptest::{collection::vec, prelude::*};
 
-/// A generated event. Nodes are identified by their index in `World::nodes`.
+/// A generated event. Nodes are identified by their index in `SimulatedCluster::nodes`.
 #[derive(Debug, Clone)]
 enum Event {
     Wait {
@@ -70,7 +70,7 @@ enum Event {
     },
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event_strategy() -> impl Strategy<Value = Event> {
     let part = prop_oneof![Just(0), 0..WHOLE, Just(4 * WHOLE)];
     let wanted = [part.clone(), part];
     let node = 0..5usize;
@@ -95,10 +95,10 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-const BUDGETS: [&str; 2] = ["a", "b"];
+const BUDGET_NAMES: [&str; 2] = ["a", "b"];
 
 fn demand_by_budget(parts: [u32; 2], lease: &Lease) -> BTreeMap<Arc<str>, u32> {
-    let parts = BUDGETS.into_iter().map(Arc::from).zip(parts);
+    let parts = BUDGET_NAMES.into_iter().map(Arc::from).zip(parts);
     parts.filter(|(_, part)| *part > 0 || lease.needs_all_names).collect()
 }
 
@@ -107,22 +107,22 @@ struct Node {
     id: NodeId,
     replica: State,
     applied: usize,
-    questions: LeaseTracker,
+    lease_tracker: LeaseTracker,
     lease: Lease,
 }
 
 impl Node {
     fn new(id: NodeId) -> Self {
-        let (replica, questions) = (State::default(), LeaseTracker::new(id, 0));
-        Self { id, replica, applied: 0, questions, lease: Lease::default() }
+        let (replica, lease_tracker) = (State::default(), LeaseTracker::new(id, 0));
+        Self { id, replica, applied: 0, lease_tracker, lease: Lease::default() }
     }
 
-    fn refresh(&mut self, log: &[(Command, u64)]) {
+    fn catch_up_with_log(&mut self, log: &[(Command, u64)]) {
         for (command, since_tick_ms) in log.get(self.applied..).unwrap_or_default() {
             self.replica.apply(command.clone(), *since_tick_ms, &mut Vec::new());
         }
         self.applied = self.applied.max(log.len());
-        self.lease = self.questions.held(&self.replica);
+        self.lease = self.lease_tracker.held(&self.replica);
     }
 
     /// Returns the share of the rate limit `budget` that the node may be using at `now`.
@@ -133,7 +133,7 @@ impl Node {
     }
 }
 
-struct World {
+struct SimulatedCluster {
     now: Instant,
     ticked: Option<Instant>,
     nodes: Vec<Node>,
@@ -149,12 +149,12 @@ struct World {
     ends: BTreeMap<NodeId, (u64, Instant)>,
 }
 
-impl World {
+impl SimulatedCluster {
     fn new(members: u64) -> Self {
-        Self::in_format(FORMAT, members)
+        Self::with_storage_format(FORMAT, members)
     }
 
-    fn in_format(format: u8, members: u64) -> Self {
+    fn with_storage_format(format: u8, members: u64) -> Self {
         let mut world = Self {
             now: Instant::now(),
             ticked: None,
@@ -167,7 +167,7 @@ impl World {
             ends: BTreeMap::new(),
         };
         world.commit(Command::RaiseFormat { to: format });
-        (0..members).for_each(|_| world.join());
+        (0..members).for_each(|_| world.add_node());
         world
     }
 
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    fn join(&mut self) {
+    fn add_node(&mut self) {
         let id = self.nodes.len() as u64 + 1;
         let node = NewNode { name: format!("n{id}"), incarnation: id, id: Some(id) };
         let members = self.state.members();
@@ -204,24 +204,24 @@ impl World {
         // If the cluster had only one node, update its replica now, because as the leader it learns of the
         // new member immediately.
         if let Some(alone) = self.nodes.iter_mut().find(|node| Some(node.id) == alone) {
-            alone.refresh(&self.log);
+            alone.catch_up_with_log(&self.log);
         }
         self.nodes.push(Node::new(id));
     }
 
-    fn refresh(&mut self, at: usize, late: usize, wanted: [u32; 2]) {
+    fn send_lease_request(&mut self, at: usize, late: usize, wanted: [u32; 2]) {
         let Some(node) = self.nodes.get_mut(at) else { return };
-        node.refresh(&self.log[..self.log.len().saturating_sub(late)]);
-        self.sent.push((node.id, node.questions.ask(demand_by_budget(wanted, &node.lease), 1, self.now)));
+        node.catch_up_with_log(&self.log[..self.log.len().saturating_sub(late)]);
+        self.sent.push((node.id, node.lease_tracker.ask(demand_by_budget(wanted, &node.lease), 1, self.now)));
     }
 
-    fn deliver(&mut self, back: usize) {
+    fn deliver_lease_request(&mut self, back: usize) {
         if let Some((node, ask)) = self.sent.iter().rev().nth(back) {
             self.received.insert(*node, ask.clone());
         }
     }
 
-    fn tick(&mut self) {
+    fn advance_clock_and_renew_leases(&mut self) {
         let elapsed_ms = self.since_tick_ms();
         self.ticked = Some(self.now);
         self.clock_ms += elapsed_ms.min(ELAPSED_MS_MAX);
@@ -230,10 +230,10 @@ impl World {
             let parts = self.state.budgets().holding(*node).parts;
             assert!(*ends_ms > self.clock_ms || parts.is_empty(), "a lease outlived its expiry time");
         }
-        self.divide(true);
+        self.grant_leases(true);
     }
 
-    fn divide(&mut self, renew: bool) {
+    fn grant_leases(&mut self, renew: bool) {
         let members = self.state.members().count();
         let grants = grants(self.state.budgets(), &self.received, members, renew);
         if !grants.is_empty() {
@@ -241,26 +241,26 @@ impl World {
         }
     }
 
-    fn step(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &Event) {
         match *event {
             Event::Wait { ms } => self.now += Duration::from_millis(ms),
-            Event::Refresh { node, late, wanted } => self.refresh(node, late, wanted),
+            Event::Refresh { node, late, wanted } => self.send_lease_request(node, late, wanted),
             Event::Round { ms, wants, away } => {
                 self.now += Duration::from_millis(ms);
                 let refresh = |world: &mut Self| {
                     for node in (0..world.nodes.len()).filter(|node| *node != away) {
-                        world.refresh(node, 0, if node == wants { [WHOLE; 2] } else { [0; 2] });
-                        world.deliver(0);
+                        world.send_lease_request(node, 0, if node == wants { [WHOLE; 2] } else { [0; 2] });
+                        world.deliver_lease_request(0);
                     }
                 };
                 refresh(self);
-                self.tick();
+                self.advance_clock_and_renew_leases();
                 refresh(self);
             }
-            Event::Deliver { back } => self.deliver(back),
-            Event::Tick => self.tick(),
+            Event::Deliver { back } => self.deliver_lease_request(back),
+            Event::Tick => self.advance_clock_and_renew_leases(),
             Event::LoseTick => self.ticked = Some(self.now),
-            Event::Divide { greedy: false } => self.divide(false),
+            Event::Divide { greedy: false } => self.grant_leases(false),
             Event::Divide { greedy: true } => {
                 let all = |(node, ask): (&NodeId, &LeaseDemand)| {
                     let parts = ask.wanted.keys().map(|budget| (budget.clone(), WHOLE)).collect();
@@ -277,7 +277,7 @@ impl World {
             }
             Event::ChangeLeader => (self.ticked, self.received) = (None, BTreeMap::new()),
             Event::Upgrade => self.commit(Command::RaiseFormat { to: FORMAT }),
-            Event::Join => self.join(),
+            Event::Join => self.add_node(),
             Event::Remove { node } => {
                 if let Some(node) = self.nodes.get(node).filter(|_| self.state.members().count() > 1) {
                     self.commit(Command::RetireNode { node: node.id });
@@ -286,7 +286,7 @@ impl World {
             Event::Restart { node, first } => {
                 if let Some(node) = self.nodes.get_mut(node) {
                     node.replica = decode_state(&encoded_state(&node.replica)).unwrap();
-                    (node.questions, node.lease) = (LeaseTracker::new(node.id, first), Lease::default());
+                    (node.lease_tracker, node.lease) = (LeaseTracker::new(node.id, first), Lease::default());
                 }
             }
         }
@@ -297,13 +297,12 @@ fn encoded_state(state: &State) -> bytes::Bytes {
     encode_state(&state.freeze())
 }
 
-
 /// Asserts that the nodes' shares add up to at most the rate limit. The only allowed excess is the guaranteed
 /// minimum share of a removed node, or of a node that has not yet seen that minimum shrink.
-fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
+fn assert_shares_stay_within_rate_limit(world: &SimulatedCluster) {
     let members = world.state.members();
     let floor = floor(members.count());
-    for budget in BUDGETS.into_iter().chain(["never named"]) {
+    for budget in BUDGET_NAMES.into_iter().chain(["never named"]) {
         let spent = world.nodes.iter().map(|node| u64::from(node.usable_share(budget, world.now)));
         let outside = world.nodes.iter().filter(|node| !members.has(node.id) || node.lease.floor > floor);
         let outside: u64 = outside.map(|node| u64::from(node.lease.floor)).sum();
@@ -312,14 +311,14 @@ fn invariant_nodes_spend_no_more_than_the_whole(world: &World) {
     }
 }
 
-fn invariant_replicas_with_one_log_hold_equal_bytes(world: &World) {
+fn invariant_replicas_with_one_log_hold_equal_bytes(world: &SimulatedCluster) {
     let all = encoded_state(&world.state);
     for node in world.nodes.iter().filter(|node| node.applied == world.log.len()) {
         assert_eq!(encoded_state(&node.replica), all, "n{}", node.id);
     }
 }
 
-fn invariant_a_node_stops_before_its_grant_ends(world: &World) {
+fn assert_no_lease_is_used_after_expiry(world: &SimulatedCluster) {
     for node in &world.nodes {
         if let (Some(until), Some((_, ends))) = (node.lease.until, world.ends.get(&node.id)) {
             assert!(until <= *ends, "n{} spends {:?} too long", node.id, until - *ends);
@@ -327,63 +326,62 @@ fn invariant_a_node_stops_before_its_grant_ends(world: &World) {
     }
 }
 
-
 #[test]
 fn a_node_with_a_stale_replica_does_not_assume_that_it_is_alone() {
-    let mut world = World::new(2);
+    let mut world = SimulatedCluster::new(2);
     for late in (0..3).rev() {
-        world.step(&Event::Refresh { node: 1, late, wanted: [0; 2] });
+        world.apply_event(&Event::Refresh { node: 1, late, wanted: [0; 2] });
         assert!(world.nodes[1].usable_share("a", world.now) < WHOLE);
     }
 }
 
 #[test]
 fn the_last_member_waits_for_a_removed_nodes_lease_to_expire() {
-    let mut world = World::new(2);
-    let spends = |world: &World| world.nodes[1].usable_share("a", world.now);
+    let mut world = SimulatedCluster::new(2);
+    let spends = |world: &SimulatedCluster| world.nodes[1].usable_share("a", world.now);
     let refresh = Event::Refresh { node: 1, late: 0, wanted: [0; 2] };
     for event in [Event::Round { ms: 0, wants: 0, away: 2 }, Event::Remove { node: 0 }, refresh.clone()] {
-        world.step(&event);
+        world.apply_event(&event);
     }
     assert!(spends(&world) < WHOLE, "the first one may still spend its lease");
     for _ in 0..3 {
-        world.step(&Event::Wait { ms: 1000 });
-        world.step(&Event::Tick);
+        world.apply_event(&Event::Wait { ms: 1000 });
+        world.apply_event(&Event::Tick);
     }
-    world.step(&refresh);
+    world.apply_event(&refresh);
     assert_eq!(spends(&world), WHOLE);
-    invariant_nodes_spend_no_more_than_the_whole(&world);
+    assert_shares_stay_within_rate_limit(&world);
 }
 
 #[test]
 fn a_budget_has_named_leases_only_while_it_is_in_demand() {
-    let mut world = World::in_format(5, 3);
-    let rounds = |world: &mut World, wants| {
-        (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants, away: 9 }));
+    let mut world = SimulatedCluster::with_storage_format(5, 3);
+    let rounds = |world: &mut SimulatedCluster, wants| {
+        (0..4).for_each(|_| world.apply_event(&Event::Round { ms: 1000, wants, away: 9 }));
         let parts =
             world.nodes.iter().map(|node| node.usable_share("a", world.now) / (WHOLE / 100)).collect();
         (world.state.budgets().named().len(), parts)
     };
     assert_eq!(rounds(&mut world, 9), (2, vec![33; 3]));
-    world.step(&Event::Upgrade);
+    world.apply_event(&Event::Upgrade);
     for wants in [0, 1, 2, 0] {
         assert_eq!(rounds(&mut world, 9), (1, vec![33; 3]), "there is only the lease of any budget");
         let (names, parts): (usize, Vec<u32>) = rounds(&mut world, wants);
         assert!(names == 3 && parts[wants] >= 95, "{names} names, {parts:?}");
     }
-    world.step(&Event::Join);
+    world.apply_event(&Event::Join);
     rounds(&mut world, 9);
     assert_eq!(rounds(&mut world, 9), (1, vec![25; 4]));
 }
 
 #[test]
 fn a_node_joining_a_large_cluster_gets_its_share_of_idle_budgets() {
-    let mut world = World::new(70);
+    let mut world = SimulatedCluster::new(70);
     for _ in 0..2 {
-        (0..4).for_each(|_| world.step(&Event::Round { ms: 1000, wants: 99, away: 99 }));
+        (0..4).for_each(|_| world.apply_event(&Event::Round { ms: 1000, wants: 99, away: 99 }));
         let parts = world.nodes.iter().map(|node| node.lease.part("a"));
         assert!(parts.min() >= Some(LEASED / 72));
-        world.step(&Event::Join);
+        world.apply_event(&Event::Join);
     }
 }
 
@@ -394,18 +392,18 @@ proptest! {
     fn nodes_never_spend_more_than_the_whole_budget(
         members in 1..5u64,
         format in 5..=FORMAT,
-        events in vec(event(), 1..150),
+        events in vec(event_strategy(), 1..150),
         cut in 0..150usize,
     ) {
-        let mut world = World::in_format(format, members);
+        let mut world = SimulatedCluster::with_storage_format(format, members);
         let mut snapshot = None;
         for (at, event) in events.iter().enumerate() {
             if at == cut {
                 snapshot = Some((world.log.len(), encoded_state(&world.state)));
             }
-            world.step(event);
-            invariant_nodes_spend_no_more_than_the_whole(&world);
-            invariant_a_node_stops_before_its_grant_ends(&world);
+            world.apply_event(event);
+            assert_shares_stay_within_rate_limit(&world);
+            assert_no_lease_is_used_after_expiry(&world);
             invariant_replicas_with_one_log_hold_equal_bytes(&world);
         }
         if let Some((len, snapshot)) = snapshot {
@@ -428,7 +426,7 @@ proptest! {
         demand in vec([0..2 * WHOLE, 0..2 * WHOLE], 2..24),
         is_skewed in any::<bool>(),
     ) {
-        let mut world = World::new(demand.len() as u64);
+        let mut world = SimulatedCluster::new(demand.len() as u64);
         let weigh = |at: usize, wanted: u32| if is_skewed && at > 0 { wanted / 64 } else { wanted };
         let demand = |at: usize, phase: usize| weigh((at + phase) % demand.len(), demand[at][phase]);
         let nodes = world.nodes.len();
@@ -437,12 +435,12 @@ proptest! {
                 for _ in 0..5 {
                     world.now += Duration::from_millis(200);
                     for at in 0..nodes {
-                        world.refresh(at, 0, [demand(at, phase), 0]);
-                        world.deliver(0);
-                        world.divide(false);
+                        world.send_lease_request(at, 0, [demand(at, phase), 0]);
+                        world.deliver_lease_request(0);
+                        world.grant_leases(false);
                     }
                 }
-                world.tick();
+                world.advance_clock_and_renew_leases();
             }
         }
         let wanted: Vec<(u32, u32)> = (0..nodes).map(|at| (demand(at, 1), 1)).collect();

@@ -17,12 +17,13 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, shutdown_all, start_all,
+    NodeFixture, TIMEOUT, eventually, has_instance, node_fixtures, register, shutdown_all, start_all,
+    wait_for_leader,
 };
 
 /// The number of entries by which the diverged node's log is longer. An idle leader appends one entry per
 /// second, so the other logs cannot catch up before a test times out.
-const ENTRIES_AHEAD: usize = 2 * TIMEOUT.as_secs() as usize;
+const DIVERGED_LOG_EXTRA_ENTRIES: usize = 2 * TIMEOUT.as_secs() as usize;
 
 fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -41,7 +42,7 @@ fn copy_directory(from: &Path, to: &Path) {
 pub struct DiskCopy(tempfile::TempDir);
 
 impl DiskCopy {
-    pub fn of(fixture: &NodeFixture) -> Self {
+    pub fn from_fixture(fixture: &NodeFixture) -> Self {
         let directory = tempfile::tempdir().unwrap();
         copy_directory(&fixture.data_dir(), directory.path());
         Self(directory)
@@ -52,19 +53,19 @@ impl DiskCopy {
     }
 
     fn restore(&self, fixture: &NodeFixture) {
-        fixture.wipe();
+        fixture.wipe_data_dir();
         copy_directory(self.0.path(), &fixture.data_dir());
     }
 }
 
-async fn register_all(node: &Cluster, name: &str, count: usize) {
+async fn register_numbered_instances(node: &Cluster, name: &str, count: usize) {
     for number in 0..count {
         register(node, &format!("{name}-{number}")).await;
     }
 }
 
 /// Reads the diverged states that a node has saved to files.
-fn set_aside_states(fixture: &NodeFixture) -> Vec<Backup> {
+fn saved_diverged_states(fixture: &NodeFixture) -> Vec<Backup> {
     let files = fs::read_dir(fixture.data_dir()).unwrap().map(|entry| entry.unwrap().path());
     let files = files.filter(|path: &PathBuf| path.extension().is_some_and(|suffix| suffix == "backup"));
     files.map(|path| Backup::decode(&fs::read(path).unwrap()).unwrap()).collect()
@@ -82,7 +83,12 @@ async fn wait_for_convergence(nodes: &[Cluster]) {
 }
 
 /// Starts the first `count` nodes, and makes node `first` the likely leader.
-async fn start_led_by(fixtures: &[NodeFixture], count: usize, first: usize, format: u8) -> Vec<Cluster> {
+async fn start_with_preferred_leader(
+    fixtures: &[NodeFixture],
+    count: usize,
+    first: usize,
+    format: u8,
+) -> Vec<Cluster> {
     let started = futures_util::future::join_all(fixtures[..count].iter().map(|fixture| {
         let mut config = fixture.config(fixtures);
         config.format = format;
@@ -90,7 +96,7 @@ async fn start_led_by(fixtures: &[NodeFixture], count: usize, first: usize, form
     }));
     let nodes: Vec<_> = started.await.into_iter().map(|started| started.unwrap()).collect();
     nodes.iter().enumerate().filter(|(index, _)| *index != first).for_each(|(_, node)| node.hold_back());
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     nodes
 }
 
@@ -100,13 +106,13 @@ async fn start_led_by(fixtures: &[NodeFixture], count: usize, first: usize, form
 /// Node `old_leader` leads before the restore and node `new_leader` after it, in the same term. By log positions alone,
 /// the third log looks longer than the majority's, or even like an extension of it.
 async fn check_recovery_from_two_restored_disks(old_leader: usize, new_leader: usize, format: u8) {
-    let fixtures = fixtures(3);
-    let nodes = start_led_by(&fixtures, 3, 0, format).await;
+    let fixtures = node_fixtures(3);
+    let nodes = start_with_preferred_leader(&fixtures, 3, 0, format).await;
     register(&nodes[0], "always").await;
     shutdown_all(nodes).await;
-    let copies = [DiskCopy::of(&fixtures[0]), DiskCopy::of(&fixtures[1])];
-    let nodes = start_led_by(&fixtures, 3, old_leader, format).await;
-    register_all(&nodes[0], "old", ENTRIES_AHEAD).await;
+    let copies = [DiskCopy::from_fixture(&fixtures[0]), DiskCopy::from_fixture(&fixtures[1])];
+    let nodes = start_with_preferred_leader(&fixtures, 3, old_leader, format).await;
+    register_numbered_instances(&nodes[0], "old", DIVERGED_LOG_EXTRA_ENTRIES).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     // Persist the third node's applied index, so that the diverged state that it saves after the restart
     // includes all these writes.
@@ -114,7 +120,7 @@ async fn check_recovery_from_two_restored_disks(old_leader: usize, new_leader: u
     shutdown_all(nodes).await;
 
     copies.iter().zip(&fixtures).for_each(|(copy, fixture)| copy.restore(fixture));
-    let mut nodes = start_led_by(&fixtures, 2, new_leader, format).await;
+    let mut nodes = start_with_preferred_leader(&fixtures, 2, new_leader, format).await;
     register(&nodes[0], "new").await;
     // Prevent the third node's election on a busy machine, because without log hashes its diverged entries
     // would go undetected.
@@ -122,14 +128,14 @@ async fn check_recovery_from_two_restored_disks(old_leader: usize, new_leader: u
     (config.timers.campaign_min, config.timers.campaign_max) = (10 * TIMEOUT, 10 * TIMEOUT);
     nodes.push(Cluster::start(config).await.unwrap());
     eventually("the third node adopts the majority's state", || {
-        (has(&nodes[2], "new") && !has(&nodes[2], "old-0")).then_some(())
+        (has_instance(&nodes[2], "new") && !has_instance(&nodes[2], "old-0")).then_some(())
     })
     .await;
     assert_eq!([0, 1, 2].map(|node: usize| nodes[node].metrics().differences), [0, 0, 1]);
-    let saved = set_aside_states(&fixtures[2]);
+    let saved = saved_diverged_states(&fixtures[2]);
     assert_eq!(saved.len(), 1);
     let old = saved[0].instances.iter().filter(|instance| instance.id.starts_with("old-"));
-    assert_eq!(old.count(), ENTRIES_AHEAD, "the whole diverged state is saved");
+    assert_eq!(old.count(), DIVERGED_LOG_EXTRA_ENTRIES, "the whole diverged state is saved");
     let reports = nodes[0].member_reports(TIMEOUT).await;
     for (member, report) in reports {
         let reported = report.unwrap().difference;
@@ -142,7 +148,7 @@ async fn check_recovery_from_two_restored_disks(old_leader: usize, new_leader: u
     }
 
     // The third node votes again once its log covers every index that it may have acknowledged.
-    register_all(&nodes[0], "later", ENTRIES_AHEAD + 10).await;
+    register_numbered_instances(&nodes[0], "later", DIVERGED_LOG_EXTRA_ENTRIES + 10).await;
     wait_for_convergence(&nodes).await;
     shutdown_all(nodes).await;
     let nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
@@ -166,12 +172,12 @@ async fn a_node_ahead_of_its_leader_adopts_its_state_without_log_hashes() {
 }
 
 /// The number of entries between snapshots, and the number that the log retains after a snapshot.
-const SNAPSHOT_ENTRIES: usize = 20;
+const ENTRIES_PER_SNAPSHOT: usize = 20;
 
 async fn start_with_short_logs(started: &[NodeFixture], fixtures: &[NodeFixture]) -> Vec<Cluster> {
     let started = futures_util::future::join_all(started.iter().map(|fixture| {
         let mut config = fixture.config(fixtures);
-        config.timers.snapshot_entries = Some(SNAPSHOT_ENTRIES as u64);
+        config.timers.snapshot_entries = Some(ENTRIES_PER_SNAPSHOT as u64);
         Cluster::start(config)
     }));
     started.await.into_iter().map(|started| started.unwrap()).collect()
@@ -179,7 +185,7 @@ async fn start_with_short_logs(started: &[NodeFixture], fixtures: &[NodeFixture]
 
 /// Registers `count` instances, and waits until every node would still have them after a restart.
 async fn write_and_persist(nodes: &[Cluster], name: &str, count: usize) {
-    register_all(&nodes[0], name, count).await;
+    register_numbered_instances(&nodes[0], name, count).await;
     for node in nodes {
         node.linearizable(TIMEOUT).await.unwrap();
         node.keep_applied().await;
@@ -189,12 +195,12 @@ async fn write_and_persist(nodes: &[Cluster], name: &str, count: usize) {
 /// Prepares three stopped nodes, two of them with restored disks. The third is ahead by `terms` terms with
 /// `writes` writes each.
 async fn prepare_third_node_ahead(terms: usize, writes: usize) -> Vec<NodeFixture> {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_with_short_logs(&fixtures, &fixtures).await;
     eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(())).await;
     write_and_persist(&nodes, "always", 1).await;
     shutdown_all(nodes).await;
-    let copies = [DiskCopy::of(&fixtures[0]), DiskCopy::of(&fixtures[1])];
+    let copies = [DiskCopy::from_fixture(&fixtures[0]), DiskCopy::from_fixture(&fixtures[1])];
     for _ in 0..terms {
         let nodes = start_with_short_logs(&fixtures, &fixtures).await;
         write_and_persist(&nodes, "old", writes).await;
@@ -206,14 +212,14 @@ async fn prepare_third_node_ahead(terms: usize, writes: usize) -> Vec<NodeFixtur
 
 async fn assert_third_adopts_majority_state(nodes: &[Cluster], fixtures: &[NodeFixture]) {
     wait_for_convergence(nodes).await;
-    assert!(nodes.iter().all(|node| has(node, "new-0")), "an acknowledged write is lost");
+    assert!(nodes.iter().all(|node| has_instance(node, "new-0")), "an acknowledged write is lost");
     assert_eq!([0, 1, 2].map(|node: usize| nodes[node].metrics().differences), [0, 0, 1]);
-    assert!(set_aside_states(&fixtures[2])[0].instances.iter().any(|instance| &*instance.id == "old-0"));
+    assert!(saved_diverged_states(&fixtures[2])[0].instances.iter().any(|instance| &*instance.id == "old-0"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_ahead_by_more_than_its_retained_log_does_not_overwrite_the_majority() {
-    let fixtures = prepare_third_node_ahead(3, 2 * SNAPSHOT_ENTRIES).await;
+    let fixtures = prepare_third_node_ahead(3, 2 * ENTRIES_PER_SNAPSHOT).await;
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 1).await;
     // Delay the other nodes' campaigns, so that the third node is elected.
@@ -238,7 +244,7 @@ async fn a_node_ahead_by_more_than_its_retained_log_does_not_overwrite_the_major
 async fn a_diverged_node_that_needs_a_snapshot_saves_its_state_first() {
     let fixtures = prepare_third_node_ahead(1, 1).await;
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
-    write_and_persist(&nodes, "new", 4 * SNAPSHOT_ENTRIES).await;
+    write_and_persist(&nodes, "new", 4 * ENTRIES_PER_SNAPSHOT).await;
     nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
     assert_third_adopts_majority_state(&nodes, &fixtures).await;
     shutdown_all(nodes).await;
@@ -248,7 +254,7 @@ async fn a_diverged_node_that_needs_a_snapshot_saves_its_state_first() {
 async fn followers_do_not_adopt_the_state_of_a_diverged_leader() {
     let fixtures = prepare_third_node_ahead(4, 1).await;
     let nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
-    write_and_persist(&nodes, "new", 2 * SNAPSHOT_ENTRIES).await;
+    write_and_persist(&nodes, "new", 2 * ENTRIES_PER_SNAPSHOT).await;
     shutdown_all(nodes).await;
 
     // Start only the second and the diverged third node. The third wins the election with its higher term,
@@ -264,22 +270,22 @@ async fn followers_do_not_adopt_the_state_of_a_diverged_leader() {
     let reported: Vec<_> =
         reports.map(|(member, report)| (member.name, report.map(|report| report.difference))).collect();
     assert_eq!(
-        fixtures.iter().map(|fixture| set_aside_states(fixture).len()).collect::<Vec<_>>(),
+        fixtures.iter().map(|fixture| saved_diverged_states(fixture).len()).collect::<Vec<_>>(),
         [0, 0, 1],
         "{reported:?}"
     );
-    assert!(nodes.iter().all(|node| has(node, "new-0")), "an acknowledged write is lost");
+    assert!(nodes.iter().all(|node| has_instance(node, "new-0")), "an acknowledged write is lost");
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_restored_nodes_without_new_writes_install_the_third_nodes_snapshot() {
-    let fixtures = prepare_third_node_ahead(1, 4 * SNAPSHOT_ENTRIES).await;
+    let fixtures = prepare_third_node_ahead(1, 4 * ENTRIES_PER_SNAPSHOT).await;
     let mut nodes = start_with_short_logs(&fixtures[1..], &fixtures).await;
     write_and_persist(&nodes, "new", 1).await;
     nodes.extend(start_with_short_logs(&fixtures[..1], &fixtures).await);
     wait_for_convergence(&nodes).await;
-    assert!(nodes.iter().all(|node| has(node, "old-0") && node.metrics().differences == 0));
+    assert!(nodes.iter().all(|node| has_instance(node, "old-0") && node.metrics().differences == 0));
     shutdown_all(nodes).await;
 }
 
@@ -310,7 +316,7 @@ fn tamper_with_log(fixture: &NodeFixture) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_modified_log_entry_is_detected_on_any_node() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     for falsified in 0..3 {
         let nodes = start_all(&fixtures).await;
         eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(()))
@@ -330,10 +336,10 @@ async fn a_modified_log_entry_is_detected_on_any_node() {
         .await;
         wait_for_convergence(&nodes).await;
         // Wait for an election, because the diverged node may have been the leader.
-        leader(&nodes).await;
+        wait_for_leader(&nodes).await;
         register(&nodes[(falsified + 1) % 3], "after").await;
         wait_for_convergence(&nodes).await;
-        assert!(nodes.iter().all(|node| has(node, &right) && !has(node, "false")));
+        assert!(nodes.iter().all(|node| has_instance(node, &right) && !has_instance(node, "false")));
         let differences: u64 = nodes.iter().map(|node| node.metrics().differences).sum();
         assert_eq!(differences, 1);
         shutdown_all(nodes).await;
@@ -342,35 +348,35 @@ async fn a_modified_log_entry_is_detected_on_any_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_with_a_restored_disk_catches_up_with_the_running_leader() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "first").await;
-    let follower = (leader(&nodes).await + 1) % 3;
+    let follower = (wait_for_leader(&nodes).await + 1) % 3;
     nodes.remove(follower).shutdown().await;
-    let copy = DiskCopy::of(&fixtures[follower]);
+    let copy = DiskCopy::from_fixture(&fixtures[follower]);
     let back = fixtures[follower].start(&fixtures).await.unwrap();
-    register_all(&nodes[0], "later", 40).await;
-    eventually("the follower catches up", || has(&back, "later-39").then_some(())).await;
+    register_numbered_instances(&nodes[0], "later", 40).await;
+    eventually("the follower catches up", || has_instance(&back, "later-39").then_some(())).await;
     back.shutdown().await;
     copy.restore(&fixtures[follower]);
     nodes.insert(follower, fixtures[follower].start(&fixtures).await.unwrap());
     register(&nodes[0], "last").await;
     wait_for_convergence(&nodes).await;
-    assert!(nodes.iter().all(|node| has(node, "later-39") && node.metrics().differences == 0));
+    assert!(nodes.iter().all(|node| has_instance(node, "later-39") && node.metrics().differences == 0));
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_restored_to_before_their_first_vote_do_not_form_a_new_cluster() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     register(&nodes[0], "first").await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
     for fixture in &fixtures[..2] {
         let identity = fs::read(fixture.data_dir().join("identity")).unwrap();
-        fixture.wipe();
+        fixture.wipe_data_dir();
         // Recreate the directory as it was before the first vote, with the identity and an empty log.
         let owner = Owner {
             cluster_name: "demo",
@@ -384,7 +390,7 @@ async fn nodes_restored_to_before_their_first_vote_do_not_form_a_new_cluster() {
     }
     let nodes = start_all(&fixtures).await;
     eventually("all nodes have the surviving write", || {
-        nodes.iter().all(|node| has(node, "first")).then_some(())
+        nodes.iter().all(|node| has_instance(node, "first")).then_some(())
     })
     .await;
     wait_for_convergence(&nodes).await;
@@ -393,11 +399,11 @@ async fn nodes_restored_to_before_their_first_vote_do_not_form_a_new_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_majority_keeps_its_state_when_the_first_node_is_restored_to_when_it_was_alone() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let first = fixtures[0].start(&fixtures[..1]).await.unwrap();
     register(&first, "always").await;
     first.shutdown().await;
-    let copy = DiskCopy::of(&fixtures[0]);
+    let copy = DiskCopy::from_fixture(&fixtures[0]);
     let mut nodes = vec![fixtures[0].start(&fixtures[..1]).await.unwrap()];
     for fixture in &fixtures[1..] {
         nodes.push(fixture.start(&fixtures[..1]).await.unwrap());
@@ -413,17 +419,17 @@ async fn the_majority_keeps_its_state_when_the_first_node_is_restored_to_when_it
     copy.restore(&fixtures[0]);
     nodes.push(fixtures[0].start(&fixtures[..1]).await.unwrap());
     eventually("the restored node takes the majority's state", || {
-        has(&nodes[2], "acknowledged-19").then_some(())
+        has_instance(&nodes[2], "acknowledged-19").then_some(())
     })
     .await;
     wait_for_convergence(&nodes).await;
-    assert!(set_aside_states(&fixtures[1]).is_empty() && set_aside_states(&fixtures[2]).is_empty());
+    assert!(saved_diverged_states(&fixtures[1]).is_empty() && saved_diverged_states(&fixtures[2]).is_empty());
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
-    let fixtures = prepare_third_node_ahead(1, ENTRIES_AHEAD).await;
+    let fixtures = prepare_third_node_ahead(1, DIVERGED_LOG_EXTRA_ENTRIES).await;
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 1).await;
     nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
@@ -432,7 +438,7 @@ async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
         assert!(Instant::now() < deadline, "no read succeeds: {error}");
         tokio::task::yield_now().await;
     }
-    assert!(has(&nodes[2], "new-0"), "the read misses an acknowledged write");
+    assert!(has_instance(&nodes[2], "new-0"), "the read misses an acknowledged write");
     shutdown_all(nodes).await;
 }
 
@@ -440,12 +446,12 @@ async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
 /// committed. It must still save that write to a backup file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_write_of_a_log_is_saved_before_restored_nodes_replace_it() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(())).await;
     write_and_persist(&nodes, "always", 1).await;
     shutdown_all(nodes).await;
-    let copies = [DiskCopy::of(&fixtures[0]), DiskCopy::of(&fixtures[1])];
+    let copies = [DiskCopy::from_fixture(&fixtures[0]), DiskCopy::from_fixture(&fixtures[1])];
     let nodes = start_all(&fixtures).await;
     register(&nodes[2], "last").await;
     shutdown_all(nodes).await;
@@ -454,8 +460,8 @@ async fn the_last_write_of_a_log_is_saved_before_restored_nodes_replace_it() {
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 5).await;
     nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
-    eventually("the third node follows", || has(&nodes[2], "new-4").then_some(())).await;
-    let saved = set_aside_states(&fixtures[2]);
+    eventually("the third node follows", || has_instance(&nodes[2], "new-4").then_some(())).await;
+    let saved = saved_diverged_states(&fixtures[2]);
     assert!(saved.iter().flat_map(|backup| &backup.instances).any(|instance| &*instance.id == "last"));
     shutdown_all(nodes).await;
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use gogate_cluster::{Changes, Cluster, state::ChangeKind};
 use gogate_proto::v1::{IdentifyRequest, peer_client::PeerClient};
 
-use crate::harness::{TIMEOUT, eventually, fixtures, has, register};
+use crate::harness::{TIMEOUT, eventually, has_instance, node_fixtures, register};
 
 async fn wait_for_rejoin(node: &Cluster) {
     eventually("the node participates again", || node.absence().is_none().then_some(())).await;
@@ -15,7 +15,7 @@ async fn wait_for_rejoin(node: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_unreadable_storage_recovers_later_and_never_appears_pristine() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "a").await;
     node.shutdown().await;
@@ -27,21 +27,21 @@ async fn a_node_with_unreadable_storage_recovers_later_and_never_appears_pristin
     let mut config = fixtures[0].config(&fixtures);
     config.secret = None;
     let node = Cluster::start(config).await.unwrap();
-    assert!(node.absence().is_some() && !has(&node, "a"));
+    assert!(node.absence().is_some() && !has_instance(&node, "a"));
     let mut peer = PeerClient::connect(format!("http://{}", fixtures[0].address)).await.unwrap();
     let reply = peer.identify(IdentifyRequest::default()).await;
     assert!(!reply.is_ok_and(|reply| reply.into_inner().pristine), "the node must not appear pristine");
 
     fs::remove_dir(obstacle).unwrap();
     wait_for_rejoin(&node).await;
-    assert!(has(&node, "a"));
+    assert!(has_instance(&node, "a"));
     register(&node, "b").await;
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_subscriptions_survive_a_storage_reopen() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "a").await;
     let mut subscribers: Vec<_> = (0..20).map(|_| node.changes()).collect();
@@ -51,7 +51,7 @@ async fn change_subscriptions_survive_a_storage_reopen() {
     assert!(written.iter().all(|(_, index)| index.is_none()), "{written:?}");
     wait_for_change(&mut subscribers, |kind| *kind == ChangeKind::Reset).await;
     wait_for_rejoin(&node).await;
-    assert!(has(&node, "a"));
+    assert!(has_instance(&node, "a"));
     register(&node, "b").await;
     wait_for_change(&mut subscribers, |kind| matches!(kind, ChangeKind::Registered(now) if &*now.id == "b"))
         .await;

@@ -8,13 +8,14 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    TIMEOUT, eventually, fixtures, has, leader, register_as, registration, shutdown_all, start_all,
+    TIMEOUT, eventually, has_instance, node_fixtures, register_with_retries, registration, shutdown_all,
+    start_all, wait_for_leader,
 };
 
 const TTL: Duration = Duration::from_secs(4);
 
 /// Waits for the next expiry, and returns its change index and its time.
-async fn next_expiry(changes: &mut Changes) -> (u64, Instant) {
+async fn wait_for_expiry(changes: &mut Changes) -> (u64, Instant) {
     loop {
         let next = tokio::time::timeout(TIMEOUT, changes.next()).await.expect("the instance expires");
         for change in next.expect("the node runs").iter() {
@@ -32,7 +33,7 @@ async fn register_expiring(node: &Cluster) -> Heartbeat {
 async fn register_with_ttl(node: &Cluster, ttl: Duration) -> Heartbeat {
     let mut registration = registration("mortal");
     registration.ttl_ms = u64::try_from(ttl.as_millis()).unwrap();
-    let instance = register_as(node, registration).await;
+    let instance = register_with_retries(node, registration).await;
     Heartbeat { id: instance.id.clone(), epoch: instance.epoch, age_ms: 0 }
 }
 
@@ -50,11 +51,11 @@ async fn send_heartbeats(node: &Cluster, heartbeats: &[Heartbeat]) -> Vec<usize>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_instance_without_heartbeats_expires_at_one_index_and_never_early() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let leads = leader(&nodes).await;
+    let leads = wait_for_leader(&nodes).await;
     let silent = Registration { ttl_ms: 3_600_000, ..registration("silent") };
-    register_as(&nodes[leads], silent).await;
+    register_with_retries(&nodes[leads], silent).await;
     let log_clock = |node: &Cluster| node.read(|state| state.expires_in_ms("silent"));
     let heartbeat = register_expiring(&nodes[(leads + 1) % 3]).await;
     let (begun, mut last_heartbeat, mut leader_is_there) = (Instant::now(), Instant::now(), true);
@@ -74,22 +75,22 @@ async fn an_instance_without_heartbeats_expires_at_one_index_and_never_early() {
         );
         last_heartbeat = sent;
     }
-    assert!(has(&nodes[0], "mortal"), "the heartbeats renewed the instance");
+    assert!(has_instance(&nodes[0], "mortal"), "the heartbeats renewed the instance");
     let mut changes: Vec<_> = nodes.iter().map(Cluster::changes).collect();
     let mut seen = Vec::new();
     for changes in &mut changes {
-        seen.push(next_expiry(changes).await);
+        seen.push(wait_for_expiry(changes).await);
     }
     assert_eq!(seen[0].0, seen[1].0, "both nodes report the same index");
     let lived = seen.iter().map(|(_, at)| at.duration_since(last_heartbeat)).min().unwrap();
     assert!(lived >= TTL, "{lived:?}");
-    eventually("the instance is removed", || (!has(&nodes[0], "mortal")).then_some(())).await;
+    eventually("the instance is removed", || (!has_instance(&nodes[0], "mortal")).then_some(())).await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ticks_continue_with_more_heartbeats_than_fit_in_one_entry() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let ttl = TTL + Duration::from_secs(2);
     let mortal = register_with_ttl(&node, ttl).await;
@@ -105,16 +106,16 @@ async fn ticks_continue_with_more_heartbeats_than_fit_in_one_entry() {
     eventually("the registration ages", || remaining().filter(|left| *left <= TTL)).await;
     let sent_at = Instant::now();
     send_heartbeats(&node, &heartbeats).await;
-    let lived = next_expiry(&mut changes).await.1.duration_since(sent_at);
+    let lived = wait_for_expiry(&mut changes).await.1.duration_since(sent_at);
     assert!(lived >= ttl, "{lived:?}");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_heartbeat_is_accepted_only_for_the_current_registration() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
-    let leads = leader(&nodes).await;
+    let leads = wait_for_leader(&nodes).await;
     let mortal = register_with_ttl(&nodes[(leads + 1) % 3], Duration::from_secs(60)).await;
     let another = Heartbeat { id: "another".into(), ..mortal.clone() };
     let before = Heartbeat { epoch: mortal.epoch - 1, ..mortal.clone() };
@@ -131,9 +132,9 @@ async fn a_heartbeat_is_accepted_only_for_the_current_registration() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_quorum_accepts_no_heartbeat() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let alone = nodes.remove(leader(&nodes).await);
+    let alone = nodes.remove(wait_for_leader(&nodes).await);
     let mortal = register_with_ttl(&alone, Duration::from_secs(60)).await;
     shutdown_all(nodes).await;
     // Keep sending heartbeats. None may be accepted, even while the isolated node still believes that it is
@@ -161,17 +162,18 @@ fn expiry_difference_ms(node: &Cluster) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_accepted_heartbeat_survives_a_leader_failure() {
     const LONG_TTL: Duration = Duration::from_secs(60);
-    const SPENT_MS: u64 = 1_500;
+    const ELAPSED_TTL_MS: u64 = 1_500;
     for arrives in 0..2 {
-        let fixtures = fixtures(3);
+        let fixtures = node_fixtures(3);
         let mut nodes = start_all(&fixtures).await;
-        let leads = leader(&nodes).await;
+        let leads = wait_for_leader(&nodes).await;
         let heartbeat = register_with_ttl(&nodes[leads], LONG_TTL).await;
         let silent = Registration { ttl_ms: 60_000, ..registration("silent") };
-        register_as(&nodes[leads], silent).await;
+        register_with_retries(&nodes[leads], silent).await;
         eventually("part of the TTL has elapsed on every node", || {
             let over = |node: &Cluster| {
-                node.read(|state| state.expires_in_ms("silent")).is_some_and(|left| left <= 60_000 - SPENT_MS)
+                node.read(|state| state.expires_in_ms("silent"))
+                    .is_some_and(|left| left <= 60_000 - ELAPSED_TTL_MS)
             };
             nodes.iter().all(over).then_some(())
         })
@@ -181,7 +183,7 @@ async fn an_accepted_heartbeat_survives_a_leader_failure() {
         assert_eq!(send_heartbeats(&nodes[(leads + arrives) % 3], &[heartbeat]).await, [0; 0]);
         nodes.remove(leads).shutdown().await;
         eventually("the new leader applies the heartbeat", || {
-            nodes.iter().all(|node| expiry_difference_ms(node) > SPENT_MS / 2).then_some(())
+            nodes.iter().all(|node| expiry_difference_ms(node) > ELAPSED_TTL_MS / 2).then_some(())
         })
         .await;
         shutdown_all(nodes).await;

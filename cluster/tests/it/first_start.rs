@@ -7,7 +7,9 @@ use gogate_cluster::storage::{
     codec::{FORMAT, NodeRecord},
 };
 
-use crate::harness::{NodeFixture, fixtures, has, leader, register, shutdown_all, start_all};
+use crate::harness::{
+    NodeFixture, has_instance, node_fixtures, register, shutdown_all, start_all, wait_for_leader,
+};
 
 /// Writes the identities that an interrupted bootstrap leaves behind, for the nodes in `marked`.
 fn simulate_interrupted_bootstrap(fixtures: &[NodeFixture], uuid: &str, marked: &[usize]) {
@@ -50,7 +52,7 @@ fn simulate_interrupted_bootstrap(fixtures: &[NodeFixture], uuid: &str, marked: 
 }
 
 /// Returns the index of the node that coordinates the bootstrap, which has the lowest address.
-fn coordinator(fixtures: &[NodeFixture]) -> usize {
+fn bootstrap_coordinator_index(fixtures: &[NodeFixture]) -> usize {
     let lowest = fixtures.iter().map(|fixture| &fixture.address).min();
     fixtures.iter().position(|fixture| Some(&fixture.address) == lowest).unwrap()
 }
@@ -58,10 +60,10 @@ fn coordinator(fixtures: &[NodeFixture]) -> usize {
 /// Starts all nodes, checks that they form one working cluster, and returns its UUID.
 async fn assert_cluster_forms(fixtures: &[NodeFixture]) -> String {
     let nodes = start_all(fixtures).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     register(&nodes[0], "a").await;
     nodes[1].linearizable(crate::harness::TIMEOUT).await.unwrap();
-    assert!(has(&nodes[1], "a"));
+    assert!(has_instance(&nodes[1], "a"));
     let uuid = nodes[0].status().cluster_uuid;
     assert!(nodes.iter().all(|node| node.status().cluster_uuid == uuid));
     assert!(nodes.iter().all(|node| node.status().members.len() == 3));
@@ -71,38 +73,38 @@ async fn assert_cluster_forms(fixtures: &[NodeFixture]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_resumes_after_a_crash_before_contacting_peers() {
-    let fixtures = fixtures(3);
-    simulate_interrupted_bootstrap(&fixtures, "5eed", &[coordinator(&fixtures)]);
+    let fixtures = node_fixtures(3);
+    simulate_interrupted_bootstrap(&fixtures, "5eed", &[bootstrap_coordinator_index(&fixtures)]);
     assert_eq!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_resumes_after_a_crash_before_starting_raft() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     simulate_interrupted_bootstrap(&fixtures, "5eed", &[0, 1, 2]);
     assert_eq!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_starts_over_if_the_coordinator_lost_its_disk() {
-    let fixtures = fixtures(3);
-    let others: Vec<_> = (0..3).filter(|at| *at != coordinator(&fixtures)).collect();
+    let fixtures = node_fixtures(3);
+    let others: Vec<_> = (0..3).filter(|at| *at != bootstrap_coordinator_index(&fixtures)).collect();
     simulate_interrupted_bootstrap(&fixtures, "5eed", &others);
-    fixtures[coordinator(&fixtures)].wipe();
+    fixtures[bootstrap_coordinator_index(&fixtures)].wipe_data_dir();
     assert_ne!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_replaces_an_initial_member_that_lost_its_disk() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     simulate_interrupted_bootstrap(&fixtures, "5eed", &[0, 1, 2]);
-    fixtures[(coordinator(&fixtures) + 1) % 3].wipe();
+    fixtures[(bootstrap_coordinator_index(&fixtures) + 1) % 3].wipe_data_dir();
     assert_eq!(assert_cluster_forms(&fixtures).await, "5eed");
 }
 
 #[test]
 fn a_data_directory_is_accessible_only_to_its_owner() {
-    let fixture = fixtures(1).remove(0);
+    let fixture = node_fixtures(1).remove(0);
     let owner =
         Owner { cluster_name: "demo", name: &fixture.name, learner: false, temporary: false, format: FORMAT };
     let mode = || std::fs::metadata(fixture.data_dir()).unwrap().permissions().mode() & 0o777;
@@ -114,6 +116,6 @@ fn a_data_directory_is_accessible_only_to_its_owner() {
         }
         DataDir::open(&fixture.data_dir(), owner).unwrap();
         assert_eq!(mode(), 0o700, "documents have secrets in them");
-        fixture.wipe();
+        fixture.wipe_data_dir();
     }
 }

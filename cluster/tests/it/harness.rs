@@ -28,7 +28,7 @@ pub struct NodeFixture {
     directory: tempfile::TempDir,
 }
 
-pub fn fixtures(count: usize) -> Vec<NodeFixture> {
+pub fn node_fixtures(count: usize) -> Vec<NodeFixture> {
     let fixture = |number| NodeFixture {
         name: format!("n{number}"),
         address: free_address(),
@@ -55,12 +55,12 @@ impl NodeFixture {
         self.directory.path().join("data")
     }
 
-    pub fn wipe(&self) {
+    pub fn wipe_data_dir(&self) {
         std::fs::remove_dir_all(self.data_dir()).unwrap();
     }
 
     /// Binds the node's address, retrying while a previous listener is still closing.
-    pub fn listener(&self) -> TcpListener {
+    pub fn bind_listener(&self) -> TcpListener {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             match TcpListener::bind(&self.address) {
@@ -72,10 +72,10 @@ impl NodeFixture {
     }
 
     pub fn config(&self, peers: &[NodeFixture]) -> ClusterConfig {
-        self.config_on(self.listener(), peers)
+        self.config_with_listener(self.bind_listener(), peers)
     }
 
-    pub fn config_on(&self, listener: TcpListener, peers: &[NodeFixture]) -> ClusterConfig {
+    pub fn config_with_listener(&self, listener: TcpListener, peers: &[NodeFixture]) -> ClusterConfig {
         ClusterConfig {
             name: self.name.clone(),
             data_dir: self.data_dir(),
@@ -146,7 +146,7 @@ pub async fn eventually_within<T>(
 }
 
 /// Waits until all nodes agree on a leader, and returns its index in `nodes`.
-pub async fn leader(nodes: &[Cluster]) -> usize {
+pub async fn wait_for_leader(nodes: &[Cluster]) -> usize {
     eventually("all nodes agree on a leader", || {
         let leader = nodes[0].status().leader?;
         let agreed = nodes.iter().all(|node| node.status().leader == Some(leader));
@@ -179,12 +179,12 @@ pub fn registration(id: &str) -> Registration {
 }
 
 pub async fn register(node: &Cluster, id: &str) -> Arc<Instance> {
-    register_as(node, registration(id)).await
+    register_with_retries(node, registration(id)).await
 }
 
 /// Registers an instance, retrying if a leader change leaves the outcome unknown. Registering the same id
 /// again is harmless.
-pub async fn register_as(node: &Cluster, registration: Registration) -> Arc<Instance> {
+pub async fn register_with_retries(node: &Cluster, registration: Registration) -> Arc<Instance> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match node.propose(Command::Register(registration.clone()), TIMEOUT).await {
@@ -195,7 +195,7 @@ pub async fn register_as(node: &Cluster, registration: Registration) -> Arc<Inst
     }
 }
 
-pub fn has(node: &Cluster, id: &str) -> bool {
+pub fn has_instance(node: &Cluster, id: &str) -> bool {
     node.read(|state| state.registry().get(id).is_some())
 }
 
@@ -207,23 +207,23 @@ pub struct BlockableProxy {
 }
 
 impl BlockableProxy {
-    pub async fn before(target: String) -> Self {
+    pub async fn in_front_of(target: String) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (open, opened) = watch::channel(true);
         let task = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
-                tokio::spawn(forward(near, target.clone(), opened.clone()));
+                tokio::spawn(relay_unless_blocked(near, target.clone(), opened.clone()));
             }
         });
         Self { address, open, task }
     }
 
-    pub fn shut(&self) {
+    pub fn block_traffic(&self) {
         self.open.send_replace(false);
     }
 
-    pub fn open(&self) {
+    pub fn unblock_traffic(&self) {
         self.open.send_replace(true);
     }
 }
@@ -236,7 +236,11 @@ impl Drop for BlockableProxy {
 
 /// Relays a connection until the proxy starts to block traffic. The connection then stalls, and is closed
 /// when the proxy is unblocked.
-async fn forward(mut near: tokio::net::TcpStream, target: String, mut open: watch::Receiver<bool>) {
+async fn relay_unless_blocked(
+    mut near: tokio::net::TcpStream,
+    target: String,
+    mut open: watch::Receiver<bool>,
+) {
     if *open.borrow() {
         let Ok(mut far) = tokio::net::TcpStream::connect(target).await else { return };
         tokio::select! {

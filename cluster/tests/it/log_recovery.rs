@@ -36,12 +36,11 @@ fn records(range: Range<u64>) -> Vec<Bytes> {
 struct Rng(u64);
 
 impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
+    fn next_below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
     }
 }
-
 
 fn exercise_empty_log(log: &dyn LogStore) {
     assert_eq!(log.indexes(), 0..0);
@@ -141,7 +140,6 @@ fn a_locked_directory_is_refused() {
     SledLog::open(directory.path()).unwrap();
 }
 
-
 fn copy_directory(from: &Path) -> TempDir {
     let to = TempDir::new().unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
@@ -183,7 +181,7 @@ fn assert_damaged(directory: &TempDir, what: &str) {
     }
 }
 
-fn offsets(content: &[u8], pattern: &[u8]) -> Vec<usize> {
+fn find_all_offsets(content: &[u8], pattern: &[u8]) -> Vec<usize> {
     let windows = content.windows(pattern.len()).enumerate();
     windows.filter(|(_, window)| *window == pattern).map(|(at, _)| at).collect()
 }
@@ -197,7 +195,7 @@ fn a_flipped_byte_in_a_value_is_damage() {
     for pattern in patterns {
         // Corrupt every occurrence of the value, because sled's file also contains stale copies of it.
         let mut damaged = content.clone();
-        let offsets = offsets(&content, pattern.as_bytes());
+        let offsets = find_all_offsets(&content, pattern.as_bytes());
         assert!(!offsets.is_empty(), "{pattern} is in the file");
         offsets.into_iter().for_each(|at| damaged[at + 3] ^= 0x10);
         let directory = copy_directory(intact.path());
@@ -219,9 +217,9 @@ fn a_flipped_byte_anywhere_is_damage_or_harmless() {
         let content = fs::read(intact.path().join(name)).unwrap();
         let written = content.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
         for _ in 0..10 {
-            let at = rng.below(written) as usize;
+            let at = rng.next_below(written) as usize;
             let mut damaged = content.clone();
-            damaged[at] ^= 1 << rng.below(8);
+            damaged[at] ^= 1 << rng.next_below(8);
             let directory = copy_directory(intact.path());
             fs::write(directory.path().join(name), damaged).unwrap();
             match SledLog::open(directory.path()) {
@@ -255,7 +253,7 @@ fn a_truncated_or_missing_file_is_reported_as_damage() {
     }
 }
 
-fn eventually_open(open: impl Fn() -> sled::Result<sled::Db>) -> sled::Db {
+fn open_sled_with_retries(open: impl Fn() -> sled::Result<sled::Db>) -> sled::Db {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         match open() {
@@ -269,7 +267,7 @@ fn eventually_open(open: impl Fn() -> sled::Result<sled::Db>) -> sled::Db {
 /// Removes sled's last key, which holds the last chunk of the last record.
 fn remove_the_last_chunk(directory: &Path) {
     // Retry, because another test's child process shares sled's file lock until it calls exec.
-    let db = eventually_open(|| {
+    let db = open_sled_with_retries(|| {
         sled::Config::new().path(directory).segment_size(512 * 1024).flush_every_ms(None).open()
     });
     let (key, _) = db.iter().last().unwrap().unwrap();
@@ -320,27 +318,26 @@ fn files_left_by_a_kill_during_open_are_removed() {
     SledLog::open(unformed.path()).unwrap().append(1, &records(1..2)).unwrap();
 }
 
-
-const OWNER: Owner<'static> =
+const DATA_DIR_OWNER: Owner<'static> =
     Owner { cluster_name: "demo", name: "n1", learner: false, temporary: false, format: FORMAT };
 
-fn open_error(directory: &TempDir, owner: Owner<'_>) -> String {
+fn expect_open_error(directory: &TempDir, owner: Owner<'_>) -> String {
     DataDir::open(directory.path(), owner).err().expect("opening is refused").to_string()
 }
 
 #[test]
 fn a_data_directory_is_refused_to_another_node_or_cluster() {
     let directory = TempDir::new().unwrap();
-    let mut dir = DataDir::open(directory.path(), OWNER).unwrap();
+    let mut dir = DataDir::open(directory.path(), DATA_DIR_OWNER).unwrap();
     let mut identity = dir.identity.clone();
     identity.node = Some(3);
     dir.save_identity(identity.clone()).unwrap();
-    assert!(open_error(&directory, OWNER).contains("another gogate is using this folder"));
+    assert!(expect_open_error(&directory, DATA_DIR_OWNER).contains("another gogate is using this folder"));
     drop(dir);
-    assert_eq!(DataDir::open(directory.path(), OWNER).unwrap().identity, identity);
-    let other = open_error(&directory, Owner { cluster_name: "shop", ..OWNER });
+    assert_eq!(DataDir::open(directory.path(), DATA_DIR_OWNER).unwrap().identity, identity);
+    let other = expect_open_error(&directory, Owner { cluster_name: "shop", ..DATA_DIR_OWNER });
     assert!(other.contains("belongs to cluster `demo`") && other.contains("cluster `shop`"), "{other}");
-    let other = open_error(&directory, Owner { name: "n2", ..OWNER });
+    let other = expect_open_error(&directory, Owner { name: "n2", ..DATA_DIR_OWNER });
     assert!(other.contains("belongs to node `n1`"), "{other}");
 }
 
@@ -348,7 +345,7 @@ fn a_data_directory_is_refused_to_another_node_or_cluster() {
 fn an_incomplete_data_directory_is_reported_as_damage() {
     for missing in ["log", "identity", "snapshots"] {
         let directory = TempDir::new().unwrap();
-        let dir = DataDir::open(directory.path(), OWNER).unwrap();
+        let dir = DataDir::open(directory.path(), DATA_DIR_OWNER).unwrap();
         dir.log.append(1, &records(1..10)).unwrap();
         let snapshot = gogate_cluster::storage::Snapshot {
             index: 5,
@@ -359,18 +356,17 @@ fn an_incomplete_data_directory_is_reported_as_damage() {
         dir.log.purge(5).unwrap();
         dir.log.barrier().unwrap();
         drop(dir);
-        drop(DataDir::open(directory.path(), OWNER).unwrap());
+        drop(DataDir::open(directory.path(), DATA_DIR_OWNER).unwrap());
         let path = directory.path().join(missing);
         if path.is_dir() {
             fs::remove_dir_all(path).unwrap();
         } else {
             fs::remove_file(path).unwrap();
         }
-        let found = DataDir::open(directory.path(), OWNER);
+        let found = DataDir::open(directory.path(), DATA_DIR_OWNER);
         assert!(matches!(found, Err(StorageError::Damaged { .. })), "{missing} is missing");
     }
 }
-
 
 /// The child process of [`synced_writes_survive_kill_9`]. It reads its directory from standard
 /// input.
@@ -389,9 +385,9 @@ fn writes_until_it_is_killed() {
     let mut next = indexes.end.max(1);
     let mut rng = Rng(next);
     loop {
-        let end = next + 1 + rng.below(4);
+        let end = next + 1 + rng.next_below(4);
         log.append(next, &records(next..end)).unwrap();
-        let votes = rng.below(4) == 0;
+        let votes = rng.next_below(4) == 0;
         if votes {
             log.put(Meta::Vote, Some(&(end - 1).to_le_bytes())).unwrap();
         }
@@ -401,7 +397,7 @@ fn writes_until_it_is_killed() {
             report(format!("voted {}", end - 1));
         }
         next = end;
-        match rng.below(40) {
+        match rng.next_below(40) {
             0 => log.purge(next.saturating_sub(500)).unwrap(),
             1 => {
                 let back = next.saturating_sub(3).max(log.indexes().start);
@@ -459,7 +455,7 @@ fn synced_writes_survive_kill_9() {
         assert!(Instant::now() < deadline, "{working} of {rounds} rounds came to write anything");
         rounds += 1;
         // Allow more time after each round without a write, because a busy machine opens the store slowly.
-        let run_time = Duration::from_millis(rng.below(100 + 10 * (rounds - working)));
+        let run_time = Duration::from_millis(rng.next_below(100 + 10 * (rounds - working)));
         if let Some((last, vote)) = write_and_kill(path, run_time) {
             acknowledged = (last, vote.max(acknowledged.1));
             working += 1;

@@ -5,22 +5,22 @@ use std::{net::TcpListener, time::Duration};
 use gogate_cluster::{Cluster, ClusterConfig, state::Command};
 
 use crate::harness::{
-    NodeFixture, TIMEOUT, eventually, eventually_within, fixtures, has, leader, register, registration,
-    shutdown_all, start_all,
+    NodeFixture, TIMEOUT, eventually, eventually_within, has_instance, node_fixtures, register, registration,
+    shutdown_all, start_all, wait_for_leader,
 };
 
 /// A timeout long enough for nodes without a leader to rediscover each other.
 const REDISCOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the node's configuration with a new address and the given peers.
-fn at_new_address(fixture: &NodeFixture, peers: &[String]) -> ClusterConfig {
+fn config_at_new_address(fixture: &NodeFixture, peers: &[String]) -> ClusterConfig {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     config_with_listener(fixture, listener, peers)
 }
 
 fn config_with_listener(fixture: &NodeFixture, listener: TcpListener, peers: &[String]) -> ClusterConfig {
     let advertise = listener.local_addr().unwrap().to_string();
-    let config = fixture.config_on(listener, &[]);
+    let config = fixture.config_with_listener(listener, &[]);
     ClusterConfig { advertise, expect: peers.len(), peers: peers.to_vec(), ..config }
 }
 
@@ -29,40 +29,40 @@ fn addresses(fixtures: &[NodeFixture]) -> Vec<String> {
 }
 
 /// Returns the address and the voter flag of member `id`, as `node` sees them.
-fn address_and_vote(node: &Cluster, id: u64) -> Option<(String, bool)> {
+fn member_address_and_is_voter(node: &Cluster, id: u64) -> Option<(String, bool)> {
     let member = node.status().members.into_iter().find(|member| member.id == id)?;
     Some((member.peer, member.voter))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_at_a_new_address_rejoins_as_a_voter() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let moves = (leader(&nodes).await + 1) % 3;
+    let moves = (wait_for_leader(&nodes).await + 1) % 3;
     let id = nodes[moves].node_id();
     nodes.remove(moves).shutdown().await;
-    let leader = nodes.remove(leader(&nodes).await);
-    let config = at_new_address(&fixtures[moves], &addresses(&fixtures));
+    let leader = nodes.remove(wait_for_leader(&nodes).await);
+    let config = config_at_new_address(&fixtures[moves], &addresses(&fixtures));
     let expected = Some((config.advertise.clone(), true));
     let moved = Cluster::start(config).await.unwrap();
     register(&nodes[0], "meanwhile").await;
     // As soon as the moved node is listed as a voter, the cluster must survive the loss of the leader.
     let votes = async {
-        while address_and_vote(&leader, id) != expected {
+        while member_address_and_is_voter(&leader, id) != expected {
             tokio::task::yield_now().await;
         }
     };
     tokio::time::timeout(TIMEOUT, votes).await.expect("the node is a voter at its new address");
     leader.shutdown().await;
     register(&moved, "after").await;
-    eventually("the moved node has the write", || has(&moved, "meanwhile").then_some(())).await;
+    eventually("the moved node has the write", || has_instance(&moved, "meanwhile").then_some(())).await;
     nodes.push(moved);
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_all_moved_find_each_other_by_their_configuration() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
     shutdown_all(nodes).await;
@@ -85,23 +85,25 @@ async fn nodes_that_all_moved_find_each_other_by_their_configuration() {
         members.iter().all(|member| member.voter && peers.contains(&member.peer)).then_some(())
     })
     .await;
-    eventually("all have what was written", || nodes.iter().all(|node| has(node, "before")).then_some(()))
-        .await;
+    eventually("all have what was written", || {
+        nodes.iter().all(|node| has_instance(node, "before")).then_some(())
+    })
+    .await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_cluster_can_change_its_address() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "before").await;
     node.shutdown().await;
-    let config = at_new_address(&fixtures[0], &[]);
+    let config = config_at_new_address(&fixtures[0], &[]);
     let address = config.advertise.clone();
     let node = Cluster::start(ClusterConfig { expect: 1, ..config }).await.unwrap();
     register(&node, "after").await;
     eventually("the membership has the new address", || {
-        (address_and_vote(&node, node.node_id()) == Some((address.clone(), true))).then_some(())
+        (member_address_and_is_voter(&node, node.node_id()) == Some((address.clone(), true))).then_some(())
     })
     .await;
     node.shutdown().await;
@@ -109,45 +111,45 @@ async fn a_single_node_cluster_can_change_its_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adding_an_existing_member_updates_its_address() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let moves = (leader(&nodes).await + 1) % 3;
+    let moves = (wait_for_leader(&nodes).await + 1) % 3;
     let id = nodes[moves].node_id();
     nodes.remove(moves).shutdown().await;
-    let config = at_new_address(&fixtures[moves], &[]);
+    let config = config_at_new_address(&fixtures[moves], &[]);
     let address = config.advertise.clone();
     let moved = Cluster::start(config).await.unwrap();
     assert_eq!(nodes[0].add_member(&address, false, TIMEOUT).await, Ok(id));
     register(&nodes[0], "meanwhile").await;
-    eventually("the moved node has the write", || has(&moved, "meanwhile").then_some(())).await;
+    eventually("the moved node has the write", || has_instance(&moved, "meanwhile").then_some(())).await;
     nodes.push(moved);
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cloned_node_does_not_participate_while_the_original_runs() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
-    let original = (leader(&nodes).await + 1) % 3;
+    let original = (wait_for_leader(&nodes).await + 1) % 3;
     let (id, address) = (nodes[original].node_id(), fixtures[original].address.clone());
     nodes.remove(original).shutdown().await;
-    let copy = crate::differences::DiskCopy::of(&fixtures[original]);
+    let copy = crate::differences::DiskCopy::from_fixture(&fixtures[original]);
     nodes.insert(original, fixtures[original].start(&fixtures).await.unwrap());
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
 
-    let config = at_new_address(&fixtures[original], &addresses(&fixtures));
+    let config = config_at_new_address(&fixtures[original], &addresses(&fixtures));
     let clone = Cluster::start(ClusterConfig { data_dir: copy.path(), ..config }).await.unwrap();
     let warning = eventually("the clone is detected", || clone.copied()).await;
     assert!(warning.contains(&address), "{warning}");
     register(&nodes[0], "after").await;
-    assert_eq!(address_and_vote(&nodes[0], id), Some((address, true)));
-    assert!(!has(&clone, "after"));
+    assert_eq!(member_address_and_is_voter(&nodes[0], id), Some((address, true)));
+    assert!(!has_instance(&clone, "after"));
 
     // The clone may replace the original after the original has stopped.
     nodes.remove(original).shutdown().await;
     eventually_within(REDISCOVERY_TIMEOUT, "the clone replaces the original", || {
-        (clone.copied().is_none() && has(&clone, "after")).then_some(())
+        (clone.copied().is_none() && has_instance(&clone, "after")).then_some(())
     })
     .await;
     nodes.push(clone);
@@ -156,14 +158,15 @@ async fn a_cloned_node_does_not_participate_while_the_original_runs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_write_again_after_the_follower_has_moved() {
-    let fixtures = fixtures(2);
+    let fixtures = node_fixtures(2);
     let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
-    let moves = 1 - leader(&nodes).await;
+    let moves = 1 - wait_for_leader(&nodes).await;
     nodes.remove(moves).shutdown().await;
-    nodes.push(Cluster::start(at_new_address(&fixtures[moves], &addresses(&fixtures))).await.unwrap());
+    nodes.push(Cluster::start(config_at_new_address(&fixtures[moves], &addresses(&fixtures))).await.unwrap());
     register(&nodes[1], "after").await;
-    eventually("both have the write", || nodes.iter().all(|node| has(node, "after")).then_some(())).await;
+    eventually("both have the write", || nodes.iter().all(|node| has_instance(node, "after")).then_some(()))
+        .await;
     shutdown_all(nodes).await;
 }
 
@@ -172,7 +175,7 @@ async fn two_nodes_write_again_after_the_follower_has_moved() {
 /// partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_it() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
     for node in &nodes {
@@ -180,7 +183,7 @@ async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_i
     }
     let id = nodes[1].node_id();
     shutdown_all(nodes).await;
-    let config = at_new_address(&fixtures[1], &addresses(&fixtures));
+    let config = config_at_new_address(&fixtures[1], &addresses(&fixtures));
     let address = config.advertise.clone();
     let nodes = vec![fixtures[0].start(&fixtures).await.unwrap(), Cluster::start(config).await.unwrap()];
 
@@ -192,15 +195,15 @@ async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_i
     assert_eq!(nodes[0].add_member(&address, false, TIMEOUT).await, Ok(id));
     register(&nodes[1], "after").await;
     assert_eq!(nodes[1].vote_problem(), None);
-    assert!(has(&nodes[1], "before"));
+    assert!(has_instance(&nodes[1], "before"));
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_outlives_a_dead_and_a_moved_voter_writes_after_the_operator_confirms_the_move() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let leads = leader(&nodes).await;
+    let leads = wait_for_leader(&nodes).await;
     let moves = (leads + 1) % 3;
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
@@ -208,7 +211,7 @@ async fn a_leader_that_outlives_a_dead_and_a_moved_voter_writes_after_the_operat
     let id = nodes[moves].node_id();
     let survivor = nodes.remove(leads);
     shutdown_all(nodes).await;
-    let config = at_new_address(&fixtures[moves], &addresses(&fixtures));
+    let config = config_at_new_address(&fixtures[moves], &addresses(&fixtures));
     let address = config.advertise.clone();
     let moved = Cluster::start(config).await.unwrap();
     // Delay the moved node's election campaign, so that the old leader is re-elected before it notices that
@@ -218,25 +221,30 @@ async fn a_leader_that_outlives_a_dead_and_a_moved_voter_writes_after_the_operat
 
     assert_eq!(survivor.add_member(&address, false, TIMEOUT).await, Ok(id));
     register(&moved, "after").await;
-    assert_eq!(address_and_vote(&survivor, id), Some((address, true)));
+    assert_eq!(member_address_and_is_voter(&survivor, id), Some((address, true)));
     shutdown_all(vec![survivor, moved]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_learner_keeps_its_vote_when_it_moves() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures[..2]).await;
     let as_learner = |config| ClusterConfig { learner: true, ..config };
     let learner = Cluster::start(as_learner(fixtures[2].config(&fixtures[..2]))).await.unwrap();
     let id = learner.node_id();
     nodes[0].promote_member(id, TIMEOUT).await.unwrap();
-    eventually("the learner sees its promotion", || address_and_vote(&learner, id)?.1.then_some(())).await;
+    eventually("the learner sees its promotion", || {
+        member_address_and_is_voter(&learner, id)?.1.then_some(())
+    })
+    .await;
     learner.shutdown().await;
 
-    let config = as_learner(at_new_address(&fixtures[2], &addresses(&fixtures[..2])));
+    let config = as_learner(config_at_new_address(&fixtures[2], &addresses(&fixtures[..2])));
     let expected = Some((config.advertise.clone(), true));
     nodes.push(Cluster::start(config).await.unwrap());
-    eventually("it votes at its new address", || (address_and_vote(&nodes[0], id) == expected).then_some(()))
-        .await;
+    eventually("it votes at its new address", || {
+        (member_address_and_is_voter(&nodes[0], id) == expected).then_some(())
+    })
+    .await;
     shutdown_all(nodes).await;
 }

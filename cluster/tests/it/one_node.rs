@@ -8,11 +8,11 @@ use gogate_cluster::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{TIMEOUT, fixtures, has, register};
+use crate::harness::{TIMEOUT, has_instance, node_fixtures, register};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_commits_writes_and_retains_them_across_a_restart() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     assert_eq!(node.node_id(), 1);
     let mut changes = node.changes();
@@ -27,17 +27,17 @@ async fn a_single_node_commits_writes_and_retains_them_across_a_restart() {
     assert!(changes.next().await.is_none());
 
     let again = fixtures[0].start(&fixtures).await.unwrap();
-    assert!(has(&again, "a"), "its last known state is readable at once");
+    assert!(has_instance(&again, "a"), "its last known state is readable at once");
     register(&again, "b").await;
     again.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_in_use_or_of_another_cluster_is_refused() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let elsewhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let config = fixtures[0].config_on(elsewhere, &fixtures);
+    let config = fixtures[0].config_with_listener(elsewhere, &fixtures);
     match gogate_cluster::Cluster::start(config).await {
         Err(StartError::DataDir { problem, .. }) => assert!(problem.contains("another gogate"), "{problem}"),
         other => panic!("the folder is in use: {:?}", other.err()),
@@ -53,7 +53,7 @@ async fn a_directory_in_use_or_of_another_cluster_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_are_batched_into_shared_log_entries() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     register(&node, "first").await;
     let before = node.status().applied;
@@ -73,7 +73,7 @@ async fn concurrent_writes_are_batched_into_shared_log_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposal_with_a_zero_timeout_fails() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let reply = node.propose(Command::Deregister { id: "a".into() }, Duration::ZERO).await;
     assert!(reply.is_err(), "{reply:?}");
@@ -82,7 +82,7 @@ async fn a_proposal_with_a_zero_timeout_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_connection_of_an_unresponsive_peer_is_closed() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let mut vanished = tokio::net::TcpStream::connect(&fixtures[0].address).await.unwrap();
     // Send the HTTP/2 preface and an empty SETTINGS frame (RFC 9113, 3.4), and then ignore all pings.

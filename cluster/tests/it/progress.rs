@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use crate::harness::{
-    BlockableProxy, NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register, registration,
-    shutdown_all,
+    BlockableProxy, NodeFixture, TIMEOUT, eventually, has_instance, node_fixtures, register, registration,
+    shutdown_all, wait_for_leader,
 };
 
 /// Starts nodes that are reached only through `addresses`.
@@ -30,7 +30,7 @@ async fn start_with_advertised_addresses(fixtures: &[NodeFixture], addresses: &[
 async fn start_behind_proxies(fixtures: &[NodeFixture]) -> (Vec<Cluster>, Vec<BlockableProxy>) {
     let mut gates = Vec::new();
     for fixture in fixtures {
-        gates.push(BlockableProxy::before(fixture.address.clone()).await);
+        gates.push(BlockableProxy::in_front_of(fixture.address.clone()).await);
     }
     let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
     (start_with_advertised_addresses(fixtures, &addresses).await, gates)
@@ -72,7 +72,7 @@ async fn copy_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let (mut links, mut addresses) = (JoinSet::new(), Vec::new());
     for fixture in &fixtures {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -80,24 +80,24 @@ async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
         links.spawn(delaying_proxy(listener, fixture.address.clone(), Duration::from_millis(150)));
     }
     let mut nodes = start_with_advertised_addresses(&fixtures, &addresses).await;
-    nodes.remove(leader(&nodes).await).shutdown().await;
+    nodes.remove(wait_for_leader(&nodes).await).shutdown().await;
     register(&nodes[0], "after").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();
-    assert!(has(&nodes[1], "first") && has(&nodes[1], "after"));
+    assert!(has_instance(&nodes[1], "first") && has_instance(&nodes[1], "after"));
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impossible() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let (nodes, gates) = start_behind_proxies(&fixtures).await;
-    let old = &nodes[leader(&nodes).await];
-    gates.iter().for_each(BlockableProxy::shut);
+    let old = &nodes[wait_for_leader(&nodes).await];
+    gates.iter().for_each(BlockableProxy::block_traffic);
     eventually("no node leads, and all report it", || {
         nodes.iter().all(|node| !node.metrics().is_leader && node.write_problem().is_some()).then_some(())
     })
     .await;
-    gates.iter().for_each(BlockableProxy::open);
+    gates.iter().for_each(BlockableProxy::unblock_traffic);
     register(old, "after").await;
     eventually("writes are possible again", || old.write_problem().is_none().then_some(())).await;
     shutdown_all(nodes).await;
@@ -105,10 +105,10 @@ async fn a_leader_without_a_majority_steps_down_and_reports_that_writes_are_impo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_write_although_a_firewall_blocks_calls_to_the_leader() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let (nodes, gates) = start_behind_proxies(&fixtures).await;
-    let blocked = leader(&nodes).await;
-    gates[blocked].shut();
+    let blocked = wait_for_leader(&nodes).await;
+    gates[blocked].block_traffic();
     for follower in (0..3).filter(|node| *node != blocked) {
         // Retry with a short timeout, because a write that is forwarded to the blocked leader hangs until it
         // times out.
@@ -118,6 +118,6 @@ async fn followers_write_although_a_firewall_blocks_calls_to_the_leader() {
             assert!(Instant::now() < deadline, "no write succeeds: {error}");
         }
     }
-    gates[blocked].open();
+    gates[blocked].unblock_traffic();
     shutdown_all(nodes).await;
 }

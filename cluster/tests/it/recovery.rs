@@ -2,13 +2,15 @@
 
 use gogate_cluster::{Cluster, state::Command, storage::DataDir};
 
-use crate::harness::{TIMEOUT, eventually, fixtures, has, leader, register, shutdown_all, start_all};
+use crate::harness::{
+    TIMEOUT, eventually, has_instance, node_fixtures, register, shutdown_all, start_all, wait_for_leader,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovered_node_forms_a_cluster_with_a_new_uuid_and_admits_nodes() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     for at in 0..20 {
         register(&nodes[at % 3], &format!("i{at}")).await;
     }
@@ -37,18 +39,18 @@ async fn a_recovered_node_forms_a_cluster_with_a_new_uuid_and_admits_nodes() {
     let node = fixtures[0].start(&fixtures).await.unwrap();
     let next = register(&node, "after").await.epoch;
     assert!(next > 1_000_000_000, "the index must exceed any of the old cluster: {next}");
-    assert!((0..20).all(|at| has(&node, &format!("i{at}"))));
+    assert!((0..20).all(|at| has_instance(&node, &format!("i{at}"))));
     assert_eq!(node.status().members.len(), 1);
     assert_eq!(node.status().cluster_uuid, recovered.cluster_uuid);
-    assert!(!has(&old, "after"));
+    assert!(!has_instance(&old, "after"));
     let write =
         old.propose(Command::Deregister { id: "i1".into() }, std::time::Duration::from_millis(300)).await;
     assert!(write.is_err(), "{write:?}");
     old.shutdown().await;
 
     // With wiped disks, the other nodes rejoin under new ids.
-    fixtures[1].wipe();
-    fixtures[2].wipe();
+    fixtures[1].wipe_data_dir();
+    fixtures[2].wipe_data_dir();
     let (second, third) = tokio::join!(fixtures[1].start(&fixtures), fixtures[2].start(&fixtures));
     let nodes = vec![node, second.unwrap(), third.unwrap()];
     let mut ids: Vec<_> = nodes[1..].iter().map(Cluster::node_id).collect();
@@ -56,7 +58,7 @@ async fn a_recovered_node_forms_a_cluster_with_a_new_uuid_and_admits_nodes() {
     assert_eq!(ids, [4, 5]);
     eventually("all nodes vote and have all writes", || {
         let voters = nodes[0].status().members.iter().filter(|member| member.voter).count();
-        let all = nodes.iter().all(|node| has(node, "i0") && has(node, "after"));
+        let all = nodes.iter().all(|node| has_instance(node, "i0") && has_instance(node, "after"));
         (voters == 3 && all).then_some(())
     })
     .await;
@@ -73,9 +75,9 @@ async fn a_recovered_node_forms_a_cluster_with_a_new_uuid_and_admits_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_recovery_can_be_repeated() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     register(&nodes[0], "a").await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
@@ -88,7 +90,7 @@ async fn an_interrupted_recovery_can_be_repeated() {
     drop(dir);
     let old = fixtures[0].start(&fixtures).await.unwrap();
     let alone = fixtures[2].start(&fixtures).await.unwrap();
-    assert!(has(&alone, "a"), "the node serves its last known state");
+    assert!(has_instance(&alone, "a"), "the node serves its last known state");
     assert!(
         alone.linearizable(std::time::Duration::from_millis(800)).await.is_err(),
         "the node has no quorum"
@@ -101,6 +103,6 @@ async fn an_interrupted_recovery_can_be_repeated() {
     drop(dir);
     let node = fixtures[2].start(&fixtures).await.unwrap();
     register(&node, "b").await;
-    assert!(has(&node, "a"));
+    assert!(has_instance(&node, "a"));
     node.shutdown().await;
 }

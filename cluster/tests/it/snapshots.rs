@@ -5,41 +5,43 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 use gogate_cluster::{Cluster, ClusterConfig, state::State, storage::DataDir};
 
 use crate::harness::{
-    NodeFixture, TIMEOUT, eventually, fixtures, has, leader, register_as, registration, shutdown_all,
+    NodeFixture, TIMEOUT, eventually, has_instance, node_fixtures, register_with_retries, registration,
+    shutdown_all, wait_for_leader,
 };
 
-fn with_small_threshold(fixture: &NodeFixture, peers: &[NodeFixture]) -> ClusterConfig {
+fn config_with_frequent_snapshots(fixture: &NodeFixture, peers: &[NodeFixture]) -> ClusterConfig {
     let mut config = fixture.config(peers);
     config.timers.snapshot_entries = Some(40);
     config
 }
 
 /// Registers a large instance. Sequential calls create one log entry each.
-async fn register_large(node: &Cluster, id: &str) {
+async fn register_large_instance(node: &Cluster, id: &str) {
     let mut registration = registration(id);
     // The padding makes the snapshot large enough to need several chunks.
     registration.metadata = BTreeMap::from([("pad".to_owned(), id.repeat(32 << 10))]);
-    register_as(node, registration).await;
+    register_with_retries(node, registration).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_receives_a_snapshot_in_chunks() {
-    let fixtures = fixtures(3);
-    let started = fixtures.iter().map(|fixture| Cluster::start(with_small_threshold(fixture, &fixtures)));
+    let fixtures = node_fixtures(3);
+    let started =
+        fixtures.iter().map(|fixture| Cluster::start(config_with_frequent_snapshots(fixture, &fixtures)));
     let mut nodes: Vec<_> =
         futures_util::future::join_all(started).await.into_iter().map(Result::unwrap).collect();
-    let leads = leader(&nodes).await;
+    let leads = wait_for_leader(&nodes).await;
     let away = (leads + 1) % 3;
     let name = nodes[away].status().members.iter().find(|member| member.id == nodes[away].node_id()).cloned();
     let fixture = fixtures.iter().find(|fixture| fixture.name == name.as_ref().unwrap().name).unwrap();
     nodes.remove(away).shutdown().await;
     for at in 0..150 {
-        register_large(&nodes[0], &format!("{at:03}")).await;
+        register_large_instance(&nodes[0], &format!("{at:03}")).await;
     }
     let snapshots = fixture.data_dir().join("snapshots");
     assert_eq!(std::fs::read_dir(&snapshots).unwrap().count(), 0, "the stopped node has no snapshot");
-    let back = Cluster::start(with_small_threshold(fixture, &fixtures)).await.unwrap();
-    eventually("the restarted node catches up", || has(&back, "149").then_some(())).await;
+    let back = Cluster::start(config_with_frequent_snapshots(fixture, &fixtures)).await.unwrap();
+    eventually("the restarted node catches up", || has_instance(&back, "149").then_some(())).await;
     let installed = std::fs::read_dir(&snapshots).unwrap().next().unwrap().unwrap().metadata().unwrap();
     assert!(installed.len() > 2 << 20, "{} bytes fit in one chunk", installed.len());
 
@@ -52,8 +54,8 @@ async fn a_lagging_node_receives_a_snapshot_in_chunks() {
     .await;
     // Restart the node, to check that it loads both the received snapshot and the log entries after it.
     back.shutdown().await;
-    let back = Cluster::start(with_small_threshold(fixture, &fixtures)).await.unwrap();
-    assert!(has(&back, "000") && has(&back, "149"));
+    let back = Cluster::start(config_with_frequent_snapshots(fixture, &fixtures)).await.unwrap();
+    assert!(has_instance(&back, "000") && has_instance(&back, "149"));
     back.linearizable(Duration::from_secs(5)).await.unwrap();
     back.shutdown().await;
     shutdown_all(nodes).await;
@@ -75,14 +77,14 @@ fn directory_bytes(directory: &Path) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_usage_follows_the_state_size_and_not_the_number_of_writes() {
     const WRITES_PER_ROUND: usize = 600;
-    let fixtures = fixtures(1);
-    let node = Cluster::start(with_small_threshold(&fixtures[0], &fixtures)).await.unwrap();
+    let fixtures = node_fixtures(1);
+    let node = Cluster::start(config_with_frequent_snapshots(&fixtures[0], &fixtures)).await.unwrap();
     let mut sizes = Vec::new();
     for _ in 0..6 {
         for at in 0..WRITES_PER_ROUND {
             let mut registration = registration(&format!("i{}", at % 10));
             registration.metadata = BTreeMap::from([("pad".to_owned(), format!("{at:03}").repeat(300))]);
-            register_as(&node, registration).await;
+            register_with_retries(&node, registration).await;
         }
         sizes.push(directory_bytes(&fixtures[0].data_dir()));
     }
@@ -100,14 +102,14 @@ async fn disk_usage_follows_the_state_size_and_not_the_number_of_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_few_large_entries_trigger_log_compaction() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let mut config = fixtures[0].config(&fixtures);
     config.timers.snapshot_bytes = Some(1 << 20);
     let node = Cluster::start(config).await.unwrap();
     let begun = node.status().applied;
     for _ in 0..100 {
-        register_large(&node, "a").await;
-        register_large(&node, "b").await;
+        register_large_instance(&node, "a").await;
+        register_large_instance(&node, "b").await;
     }
     let written = node.status().applied - begun;
     node.shutdown().await;

@@ -124,7 +124,7 @@ enum RestorePayload {
     },
 }
 
-fn payload() -> impl Strategy<Value = RestorePayload> {
+fn restore_payload_strategy() -> impl Strategy<Value = RestorePayload> {
     let ttl_ms = prop_oneof![Just(0), 1..8000u64];
     prop_oneof![
         2 => any::<bool>().prop_map(|force| RestorePayload::Begin { force }),
@@ -134,7 +134,7 @@ fn payload() -> impl Strategy<Value = RestorePayload> {
     ]
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event_strategy() -> impl Strategy<Value = Event> {
     prop_oneof![
         6 => (0..3500u64).prop_map(|ms| Event::Wait { ms }),
         6 => Just(Event::Tick),
@@ -155,7 +155,7 @@ fn event() -> impl Strategy<Value = Event> {
         2 => (0..8u64, option::of(0..4u64)).prop_map(|(incarnation, id)| Event::Admit { incarnation, id }),
         1 => (0..6u64).prop_map(|node| Event::Retire { node }),
         1 => prop_oneof![9 => 1..40usize, 1 => Just(310)].prop_map(|ticks| Event::Idle { ticks }),
-        8 => (0..2u64, prop_oneof![8 => Just(0i64), 1 => Just(-1), 1 => Just(1)], payload())
+        8 => (0..2u64, prop_oneof![8 => Just(0i64), 1 => Just(-1), 1 => Just(1)], restore_payload_strategy())
             .prop_map(|(restore, off, payload)| Event::Restore { restore, off, payload }),
         1 => (OLDEST..=FORMAT).prop_map(|to| Event::Raise { to }),
         2 => Just(Event::Restart),
@@ -222,7 +222,7 @@ struct PendingRestore {
 }
 
 /// These limits mirror private constants in `state::{config, restore, uploads}`.
-const REFUSED_MAX: usize = 16;
+const REFUSED_VERSIONS_MAX: usize = 16;
 const RESTORE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 const UPLOAD_TTL_MS: u64 = 60_000;
 
@@ -234,16 +234,16 @@ fn next_multiple(number: u64, step: u64) -> u64 {
 const REGISTRAR_INSTANCES_MAX: u64 = 2;
 const REGISTRAR_BYTES_MAX: u64 = 60;
 
-const NOT_READY: &str = "n1: a test";
-const REPLACED: &str = "a backup was restored";
+const NOT_READY_REASON: &str = "n1: a test";
+const REPLACED_BY_RESTORE_REASON: &str = "a backup was restored";
 
-fn id(number: u8) -> Arc<str> {
+fn instance_id(number: u8) -> Arc<str> {
     format!("i{number}").into()
 }
 
 fn registration(number: u8, name: u8, ttl_ms: u64) -> Registration {
     Registration {
-        id: id(number),
+        id: instance_id(number),
         name: format!("s{name}").into(),
         address: "10.0.0.1:80".to_owned(),
         ttl_ms,
@@ -253,14 +253,14 @@ fn registration(number: u8, name: u8, ttl_ms: u64) -> Registration {
     }
 }
 
-fn text_bytes(ttl_ms: u64) -> u64 {
+fn expected_quota_bytes(ttl_ms: u64) -> u64 {
     ("i0".len() + "s0".len() + "10.0.0.1:80".len()) as u64 + ttl_ms % 40
 }
 
 impl Model {
     /// Returns the command that the leader proposes for `event`, and the time since the leader last advanced
     /// the replicated clock.
-    fn command(&mut self, event: &Event) -> Option<(Command, u64)> {
+    fn command_for_event(&mut self, event: &Event) -> Option<(Command, u64)> {
         let since_tick_ms = self.ticked_ms.map_or(0, |ticked_ms| self.now_ms - ticked_ms);
         let command = match *event {
             Event::Wait { ms } => {
@@ -288,7 +288,7 @@ impl Model {
             Event::Tick => {
                 self.ticked_ms = Some(self.now_ms);
                 let heartbeats = self.pending.iter().map(|(number, epoch, received_ms)| Heartbeat {
-                    id: id(*number),
+                    id: instance_id(*number),
                     epoch: *epoch,
                     age_ms: self.now_ms - received_ms,
                 });
@@ -296,7 +296,7 @@ impl Model {
             }
             Event::Register { id: number, name, ttl_ms } => {
                 let registration = registration(number, name, ttl_ms);
-                match self.registrar(name) {
+                match self.registrar_of_service(name) {
                     Some(registrar) => Command::RegisterLimited {
                         registration,
                         registrar: Registrar {
@@ -309,14 +309,17 @@ impl Model {
                     None => Command::Register(registration),
                 }
             }
-            Event::Deregister { id: number } => Command::Deregister { id: id(number) },
+            Event::Deregister { id: number } => Command::Deregister { id: instance_id(number) },
             // Skip disabling and enabling instances, because those commands require storage format 6.
             Event::Hold { .. } | Event::Release { .. } if self.format < 6 => return None,
-            Event::Hold { id: number, for_ms } => {
-                Command::HoldBack { id: id(number), reason: HoldReason::Disabled, for_ms, at_ms: self.now_ms }
-            }
+            Event::Hold { id: number, for_ms } => Command::HoldBack {
+                id: instance_id(number),
+                reason: HoldReason::Disabled,
+                for_ms,
+                at_ms: self.now_ms,
+            },
             Event::Release { id: number } => {
-                Command::Release { id: id(number), reason: HoldReason::Disabled }
+                Command::Release { id: instance_id(number), reason: HoldReason::Disabled }
             }
             Event::Put { expected, content } => Command::PutDocument(NewDocument {
                 expected,
@@ -344,7 +347,7 @@ impl Model {
                 let version = if late { self.version } else { self.staged.unwrap_or(0) };
                 match ready {
                     true => Command::ActivateDocument { version },
-                    false => Command::RefuseDocument { version, reason: NOT_READY.to_owned() },
+                    false => Command::RefuseDocument { version, reason: NOT_READY_REASON.to_owned() },
                 }
             }
             Event::Repeat { key, id: number } => Command::Once {
@@ -376,13 +379,13 @@ impl Model {
 
     /// Returns the client under whose quota the service `name` is registered. Only services 0 and 1 have a
     /// quota, and only from storage format 5 on.
-    fn registrar(&self, name: u8) -> Option<u8> {
+    fn registrar_of_service(&self, name: u8) -> Option<u8> {
         Some(name).filter(|name| *name < 2 && self.format >= 5)
     }
 
     /// Returns the quota error that a registration should get, if any. A client may always renew an unchanged
     /// instance, unless another client owns it.
-    fn quota_refusal(&self, number: u8, registrar: u8, bytes: u64) -> Option<Refusal> {
+    fn expected_quota_refusal(&self, number: u8, registrar: u8, bytes: u64) -> Option<Refusal> {
         let others =
             self.registrations.iter().filter(|(other, _)| **other != number).map(|(_, modelled)| modelled);
         let others: Vec<_> = others.filter(|modelled| modelled.registrar == Some(registrar)).collect();
@@ -411,7 +414,7 @@ impl Model {
             RestorePayload::Begin { force } => return (0, RestoreStep::Begin { force: *force }),
             RestorePayload::Instances(instances) => {
                 let instance = |(number, epoch, ttl_ms): &(u8, u64, u64)| Instance {
-                    id: id(*number),
+                    id: instance_id(*number),
                     name: "restored".into(),
                     address: "10.0.0.2:80".to_owned(),
                     ttl_ms: *ttl_ms,
@@ -424,7 +427,7 @@ impl Model {
                 RestoreStep::Instances(instances.iter().map(instance).collect())
             }
             RestorePayload::Document { gap } => RestoreStep::Document(Version {
-                version: next_version(gathered.as_deref(), *gap),
+                version: next_restored_version(gathered.as_deref(), *gap),
                 content: "restored".into(),
                 sha256: String::new(),
                 by: "a test".to_owned(),
@@ -447,7 +450,7 @@ impl Model {
             assert_eq!(change.index, self.index, "changes are numbered without gaps");
         }
         match (event, outcome) {
-            (Event::Tick, Outcome::Ticked) => self.check_tick(since_tick_ms, changes),
+            (Event::Tick, Outcome::Ticked) => self.advance_clock_and_check_expiries(since_tick_ms, changes),
             (Event::Restore { restore, off, payload }, outcome) => {
                 self.check_restore(*restore, *off, payload, now_ms, outcome, changes);
             }
@@ -468,13 +471,14 @@ impl Model {
                 assert_eq!(*format, self.format, "the format never decreases");
             }
             (Event::Register { id, name, ttl_ms }, Outcome::Refused(refusal)) => {
-                let registrar = self.registrar(*name).expect("only a registrar has a quota");
-                let expected = self.quota_refusal(*id, registrar, text_bytes(*ttl_ms));
+                let registrar = self.registrar_of_service(*name).expect("only a registrar has a quota");
+                let expected = self.expected_quota_refusal(*id, registrar, expected_quota_bytes(*ttl_ms));
                 assert_eq!(Some(refusal), expected.as_ref());
             }
             (Event::Register { id, name, ttl_ms }, Outcome::Registered { instance, created, .. }) => {
-                let (registrar, bytes) = (self.registrar(*name), text_bytes(*ttl_ms));
-                let refusal = registrar.and_then(|registrar| self.quota_refusal(*id, registrar, bytes));
+                let (registrar, bytes) = (self.registrar_of_service(*name), expected_quota_bytes(*ttl_ms));
+                let refusal =
+                    registrar.and_then(|registrar| self.expected_quota_refusal(*id, registrar, bytes));
                 assert_eq!(refusal, None);
                 assert_eq!(
                     instance.epoch, changes[0].index,
@@ -518,7 +522,7 @@ impl Model {
                     Outcome::Refused(Refusal::UploadGone) => assert!(!whole),
                     Outcome::Staged { version } => {
                         assert!(whole);
-                        self.stage(*version);
+                        self.record_staged_version(*version);
                     }
                     Outcome::Documented { changed: false, .. }
                     | Outcome::Refused(Refusal::Staging { .. }) => assert!(whole),
@@ -530,13 +534,13 @@ impl Model {
             }
             (Event::Put { expected, .. }, Outcome::Staged { version }) => {
                 assert!(expected.is_none_or(|expected| expected == self.version));
-                self.stage(*version);
+                self.record_staged_version(*version);
             }
             (Event::Put { .. } | Event::Rollback { .. }, Outcome::Documented { version, changed }) => {
                 assert_eq!((*version, *changed), (self.version, false));
             }
             (Event::Put { expected, .. }, Outcome::Refused(_)) => assert_ne!(*expected, Some(self.version)),
-            (Event::Rollback { .. }, Outcome::Staged { version }) => self.stage(*version),
+            (Event::Rollback { .. }, Outcome::Staged { version }) => self.record_staged_version(*version),
             (Event::Rollback { to }, Outcome::Refused(_)) => {
                 let kept = self.versions.iter().rev().take(HISTORY);
                 assert!(!kept.copied().any(|version| version == *to));
@@ -548,7 +552,7 @@ impl Model {
                         self.version = *version;
                         self.versions.push(*version);
                     }
-                    false => self.refuse(*version, NOT_READY),
+                    false => self.record_refused_version(*version, NOT_READY_REASON),
                 }
             }
             (Event::Decide { late, .. }, Outcome::Refused(_)) => assert!(*late || self.staged.is_none()),
@@ -576,14 +580,14 @@ impl Model {
         }
     }
 
-    fn stage(&mut self, version: u64) {
+    fn record_staged_version(&mut self, version: u64) {
         assert_eq!((self.staged, version), (None, self.last_version + 1), "numbers count up by one");
         (self.staged, self.last_version) = (Some(version), version);
     }
 
-    fn refuse(&mut self, version: u64, reason: &'static str) {
+    fn record_refused_version(&mut self, version: u64, reason: &'static str) {
         self.refused.push_back((version, reason));
-        if self.refused.len() > REFUSED_MAX {
+        if self.refused.len() > REFUSED_VERSIONS_MAX {
             self.refused.pop_front();
         }
     }
@@ -639,7 +643,7 @@ impl Model {
                             Outcome::Gathered
                         }
                         RestorePayload::Document { gap } => {
-                            let version = next_version(Some(gathered), *gap);
+                            let version = next_restored_version(Some(gathered), *gap);
                             if gathered.versions.last() != Some(&version) {
                                 gathered.versions.push(version);
                             }
@@ -650,7 +654,7 @@ impl Model {
                             match refusal_if_not_empty.filter(|_| !gathered.force) {
                                 _ if !whole => lost,
                                 Some(refused) => refused,
-                                None => self.replace(gathered, *index, changes),
+                                None => self.apply_finished_restore(gathered, *index, changes),
                             }
                         }
                     }
@@ -661,7 +665,12 @@ impl Model {
     }
 
     /// Replaces the model's instances and documents with those of the backup.
-    fn replace(&mut self, gathered: PendingRestore, index: u64, changes: &[Change]) -> Outcome {
+    fn apply_finished_restore(
+        &mut self,
+        gathered: PendingRestore,
+        index: u64,
+        changes: &[Change],
+    ) -> Outcome {
         let newest = gathered.instances.iter().map(|(_, epoch, _)| *epoch).max().unwrap_or(0);
         let leaves_old = self.format >= 6;
         self.index = self.index.max(newest).max(index);
@@ -684,7 +693,7 @@ impl Model {
             self.epochs.entry(number).or_default().push(epoch);
         }
         if let Some(staged) = self.staged.take() {
-            self.refuse(staged, REPLACED);
+            self.record_refused_version(staged, REPLACED_BY_RESTORE_REASON);
         }
         self.versions = gathered.versions;
         let current = self.versions.last().copied();
@@ -706,7 +715,7 @@ impl Model {
         Outcome::Restored { index: self.index }
     }
 
-    fn check_tick(&mut self, elapsed_ms: u64, changes: &[Change]) {
+    fn advance_clock_and_check_expiries(&mut self, elapsed_ms: u64, changes: &[Change]) {
         self.clock_ms += elapsed_ms.min(ELAPSED_MS_MAX);
         let clock_ms = self.clock_ms;
         self.stored.retain(|_, (_, at_ms)| *at_ms + UPLOAD_TTL_MS > clock_ms);
@@ -737,23 +746,22 @@ impl Model {
     }
 }
 
-fn next_version(gathered: Option<&PendingRestore>, gap: u64) -> u64 {
+fn next_restored_version(gathered: Option<&PendingRestore>, gap: u64) -> u64 {
     match gathered.and_then(|gathered| gathered.versions.last()) {
         Some(last) => last + gap,
         None => 1 + gap,
     }
 }
 
-
 fn invariant_instances_match_the_model(state: &State, model: &Model) {
     let living = state.registry().iter().filter(|instance| &*instance.name != "kept");
     let registrations: Vec<_> = living.map(|instance| (instance.id.clone(), instance.epoch)).collect();
     let expected: Vec<_> =
-        model.registrations.iter().map(|(number, modelled)| (id(*number), modelled.epoch)).collect();
+        model.registrations.iter().map(|(number, modelled)| (instance_id(*number), modelled.epoch)).collect();
     assert_eq!(registrations, expected);
     // A disabled instance stays disabled when it registers again or a backup is restored.
     for number in model.registrations.keys() {
-        let instance = state.registry().get(&id(*number)).unwrap();
+        let instance = state.registry().get(&instance_id(*number)).unwrap();
         let is_disabled = instance.held.is_some_and(|held| held.reason == HoldReason::Disabled);
         assert_eq!(is_disabled, model.held.contains_key(number), "{instance:?}");
     }
@@ -779,7 +787,7 @@ fn invariant_indexes_match_the_instances(state: &State) {
 
 fn invariant_the_clock_never_goes_back(state: &State, model: &mut Model) {
     for (number, modelled) in &mut model.registrations {
-        let left = state.expires_in_ms(&id(*number));
+        let left = state.expires_in_ms(&instance_id(*number));
         if let (Some(before), Some(now)) = (modelled.expires_in_ms, left) {
             assert!(now <= before, "i{number} had {before} ms left, and has {now}");
         }
@@ -826,31 +834,30 @@ fn encoded_state(state: &State) -> bytes::Bytes {
     encode_state(&state.freeze())
 }
 
-
 #[derive(Default)]
-struct Run {
+struct ReplicasUnderTest {
     model: Model,
     log: Vec<(Command, u64)>,
     state: State,
     twin: State,
 }
 
-impl Run {
-    fn step(&mut self, event: &Event) {
+impl ReplicasUnderTest {
+    fn apply_event(&mut self, event: &Event) {
         match event {
             Event::Idle { ticks } => {
                 for _ in 0..*ticks {
-                    self.step(&Event::Wait { ms: ELAPSED_MS_MAX });
-                    self.step(&Event::Tick);
+                    self.apply_event(&Event::Wait { ms: ELAPSED_MS_MAX });
+                    self.apply_event(&Event::Tick);
                 }
             }
             Event::Restart => self.twin = decode_state(&encoded_state(&self.twin)).unwrap(),
-            event => self.command(event),
+            event => self.apply_and_check_invariants(event),
         }
     }
 
-    fn command(&mut self, event: &Event) {
-        let Some((command, since_tick_ms)) = self.model.command(event) else { return };
+    fn apply_and_check_invariants(&mut self, event: &Event) {
+        let Some((command, since_tick_ms)) = self.model.command_for_event(event) else { return };
         let (mut changes, mut twins) = (Vec::new(), Vec::new());
         let outcome = self.state.apply(command.clone(), since_tick_ms, &mut changes);
         assert_eq!(self.twin.apply(command.clone(), since_tick_ms, &mut twins), outcome);
@@ -876,14 +883,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn invariants_hold_for_any_event_sequence(events in vec(event(), 1..150), cut in 0..150usize) {
-        let mut run = Run::default();
+    fn invariants_hold_for_any_event_sequence(events in vec(event_strategy(), 1..150), cut in 0..150usize) {
+        let mut run = ReplicasUnderTest::default();
         let mut snapshot = None;
         for (at, event) in events.iter().enumerate() {
             if at == cut {
                 snapshot = Some((run.log.len(), encoded_state(&run.state)));
             }
-            run.step(event);
+            run.apply_event(event);
         }
         if let Some((len, snapshot)) = snapshot {
             let mut restored = decode_state(&snapshot).unwrap();

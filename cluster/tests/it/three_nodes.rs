@@ -19,19 +19,20 @@ use tokio::{
 };
 
 use crate::harness::{
-    BlockableProxy, NodeFixture, TIMEOUT, UNAUTHENTICATED_CONNECTIONS_MAX, eventually, fixtures, has, leader,
-    register, register_as, registration, shutdown_all, start_all, start_with_stable_leader,
+    BlockableProxy, NodeFixture, TIMEOUT, UNAUTHENTICATED_CONNECTIONS_MAX, eventually, has_instance,
+    node_fixtures, register, register_with_retries, registration, shutdown_all, start_all,
+    start_with_stable_leader, wait_for_leader,
 };
 
-fn voters(node: &Cluster) -> Vec<u64> {
+fn voter_ids(node: &Cluster) -> Vec<u64> {
     node.status().members.iter().filter(|member| member.voter).map(|member| member.id).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_started_together_form_one_cluster() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     let mut ids: Vec<_> = nodes.iter().map(Cluster::node_id).collect();
     ids.sort_unstable();
     assert_eq!(ids, [1, 2, 3]);
@@ -42,8 +43,8 @@ async fn nodes_started_together_form_one_cluster() {
     }
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
-        assert!((0..3).all(|at| has(node, &format!("i{at}"))));
-        assert_eq!(voters(node), [1, 2, 3]);
+        assert!((0..3).all(|at| has_instance(node, &format!("i{at}"))));
+        assert_eq!(voter_ids(node), [1, 2, 3]);
     }
     shutdown_all(nodes).await;
 }
@@ -51,7 +52,7 @@ async fn nodes_started_together_form_one_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_waits_for_the_last_node_in_any_start_order() {
     for late in 0..3 {
-        let fixtures = fixtures(3);
+        let fixtures = node_fixtures(3);
         let early = fixtures.iter().enumerate().filter(|(at, _)| *at != late);
         let mut early: Vec<_> = early.map(|(_, fixture)| Box::pin(fixture.start(&fixtures))).collect();
         let waiting = futures_util::future::select_all(&mut early);
@@ -70,10 +71,10 @@ async fn bootstrap_waits_for_the_last_node_in_any_start_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_when_the_leader_stops() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     for round in 0..5 {
-        let stopped = leader(&nodes).await;
+        let stopped = wait_for_leader(&nodes).await;
         let name = fixtures.iter().position(|fixture| {
             nodes[stopped]
                 .status()
@@ -85,8 +86,10 @@ async fn writes_continue_when_the_leader_stops() {
         old.shutdown().await;
         register(&nodes[0], &format!("i{round}")).await;
         let back = fixtures[name.unwrap()].start(&fixtures).await.unwrap();
-        eventually("the stopped node has what it missed", || has(&back, &format!("i{round}")).then_some(()))
-            .await;
+        eventually("the stopped node has what it missed", || {
+            has_instance(&back, &format!("i{round}")).then_some(())
+        })
+        .await;
         nodes.push(back);
     }
     shutdown_all(nodes).await;
@@ -94,9 +97,9 @@ async fn writes_continue_when_the_leader_stops() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idempotent_write_succeeds_across_a_leader_shutdown() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let stopped = leader(&nodes).await;
+    let stopped = wait_for_leader(&nodes).await;
     let old = nodes.remove(stopped);
     let done = AtomicBool::new(false);
     let writers = (0..32).map(|writer| {
@@ -111,7 +114,7 @@ async fn an_idempotent_write_succeeds_across_a_leader_shutdown() {
         }
     });
     let stop = async {
-        eventually("writes are under way", || has(&nodes[0], "31-9").then_some(())).await;
+        eventually("writes are under way", || has_instance(&nodes[0], "31-9").then_some(())).await;
         old.shutdown().await;
         register(&nodes[0], "after").await;
         done.store(true, Ordering::SeqCst);
@@ -122,7 +125,7 @@ async fn an_idempotent_write_succeeds_across_a_leader_shutdown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_a_full_restart() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     for at in 0..20 {
         register(&nodes[at % 3], &format!("i{at}")).await;
@@ -130,20 +133,20 @@ async fn acknowledged_writes_survive_a_full_restart() {
     shutdown_all(nodes).await;
     let nodes = start_all(&fixtures).await;
     nodes[2].linearizable(TIMEOUT).await.unwrap();
-    assert!((0..20).all(|at| has(&nodes[2], &format!("i{at}"))));
+    assert!((0..20).all(|at| has_instance(&nodes[2], &format!("i{at}"))));
     register(&nodes[1], "after").await;
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_starts_and_serves_its_last_known_state() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     register(&nodes[0], "a").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();
     shutdown_all(nodes).await;
     let alone = fixtures[1].start(&fixtures).await.unwrap();
-    assert!(has(&alone, "a"));
+    assert!(has_instance(&alone, "a"));
     let read = alone.linearizable(Duration::from_millis(200)).await;
     assert!(read.is_err(), "a linearizable read needs a quorum");
     let write = alone.propose(Command::Deregister { id: "a".into() }, Duration::from_millis(200)).await;
@@ -153,9 +156,9 @@ async fn a_node_without_a_quorum_starts_and_serves_its_last_known_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_without_heartbeats_reports_no_leader() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
-    let leader = leader(&nodes).await;
+    let leader = wait_for_leader(&nodes).await;
     let last = nodes.remove((leader + 1) % 3);
     shutdown_all(nodes).await;
     eventually("the dead leader is named no more", || last.status().leader.is_none().then_some(())).await;
@@ -164,22 +167,22 @@ async fn a_follower_without_heartbeats_reports_no_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_node_rejoins_under_a_new_id() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "a").await;
     let wiped = nodes.remove(1);
     let old_id = wiped.node_id();
     wiped.shutdown().await;
-    fixtures[1].wipe();
+    fixtures[1].wipe_data_dir();
     let back = fixtures[1].start(&fixtures).await.unwrap();
     assert_eq!(back.node_id(), 4);
     eventually("the new node replaces the old voter", || {
-        let voters = voters(&nodes[0]);
+        let voters = voter_ids(&nodes[0]);
         (voters.len() == 3 && voters.contains(&4) && !voters.contains(&old_id)).then_some(())
     })
     .await;
     assert!(nodes[0].status().members.iter().all(|member| member.id != old_id));
-    eventually("the new node has the state", || has(&back, "a").then_some(())).await;
+    eventually("the new node has the state", || has_instance(&back, "a").then_some(())).await;
     register(&back, "b").await;
     // Stop another node, so that the next write succeeds only if the rejoined node counts towards the
     // majority.
@@ -191,16 +194,16 @@ async fn a_wiped_node_rejoins_under_a_new_id() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fourth_node_joins_but_a_duplicate_name_is_refused() {
-    let all = fixtures(5);
+    let all = node_fixtures(5);
     let (founders, others) = all.split_at(3);
     let nodes = start_all(founders).await;
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     let mut learner = others[0].config(founders);
     learner.learner = true;
     let learner = Cluster::start(learner).await.unwrap();
     register(&learner, "a").await;
-    eventually("the learner has the write", || has(&learner, "a").then_some(())).await;
-    assert_eq!(voters(&nodes[0]), [1, 2, 3]);
+    eventually("the learner has the write", || has_instance(&learner, "a").then_some(())).await;
+    assert_eq!(voter_ids(&nodes[0]), [1, 2, 3]);
     let mut namesake = others[1].config(founders);
     namesake.name = "n2".to_owned();
     match Cluster::start(namesake).await {
@@ -213,7 +216,7 @@ async fn a_fourth_node_joins_but_a_duplicate_name_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_the_wrong_secret_or_cluster_name_is_refused_with_a_reason() {
-    let all = fixtures(5);
+    let all = node_fixtures(5);
     let (founders, others) = all.split_at(3);
     let nodes = start_all(founders).await;
     let mut config = others[0].config(founders);
@@ -233,7 +236,7 @@ async fn a_node_with_the_wrong_secret_or_cluster_name_is_refused_with_a_reason()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unauthenticated_call_is_refused_before_its_body_and_disconnected() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let nodes = start_all(&fixtures).await;
     let mut stream = TcpStream::connect(&fixtures[0].address).await.unwrap();
     // Send raw HTTP/2 settings and the headers of a gRPC call, but never its body.
@@ -271,7 +274,7 @@ async fn an_unauthenticated_call_is_refused_before_its_body_and_disconnected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_oldest_unauthenticated_connection_is_evicted_at_the_limit() {
-    let fixtures = fixtures(1);
+    let fixtures = node_fixtures(1);
     let nodes = start_all(&fixtures).await;
     let mut silent = Vec::new();
     for _ in 0..=UNAUTHENTICATED_CONNECTIONS_MAX {
@@ -291,11 +294,11 @@ async fn the_oldest_unauthenticated_connection_is_evicted_at_the_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_on_an_isolated_leader_times_out_with_an_unknown_outcome() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_with_stable_leader(&fixtures).await;
-    let alone = leader(&nodes).await;
+    let alone = wait_for_leader(&nodes).await;
     let registration = Registration { ttl_ms: 60_000, ..registration("a") };
-    register_as(&nodes[0], registration).await;
+    register_with_retries(&nodes[0], registration).await;
     let alone = nodes.remove(alone);
     // Wait until the leader has just committed its periodic clock update, so that none is in flight when the
     // followers stop.
@@ -334,10 +337,10 @@ async fn a_write_on_an_isolated_leader_times_out_with_an_unknown_outcome() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partitioned_follower_does_not_depose_the_leader() {
     const ROUNDS: u64 = 6;
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut gates = Vec::new();
     for fixture in &fixtures {
-        gates.push(BlockableProxy::before(fixture.address.clone()).await);
+        gates.push(BlockableProxy::in_front_of(fixture.address.clone()).await);
     }
     let addresses: Vec<_> = gates.iter().map(|gate| gate.address.clone()).collect();
     let started = fixtures.iter().zip(&addresses).map(|(fixture, address)| {
@@ -352,20 +355,23 @@ async fn a_partitioned_follower_does_not_depose_the_leader() {
     });
     let nodes: Vec<_> =
         futures_util::future::join_all(started).await.into_iter().map(Result::unwrap).collect();
-    let leads = leader(&nodes).await;
+    let leads = wait_for_leader(&nodes).await;
     register(&nodes[leads], "a").await;
     let term = nodes[leads].status().term;
     for round in 0..ROUNDS {
         let cut = (leads + 1 + usize::try_from(round % 2).unwrap()) % 3;
-        gates[cut].shut();
+        gates[cut].block_traffic();
         // Wait until the partitioned follower reports no leader, by which time it has tried to start an
         // election.
         eventually("the follower reports no leader", || nodes[cut].status().leader.is_none().then_some(()))
             .await;
         register(&nodes[leads], &format!("i{round}")).await;
-        gates[cut].open();
-        eventually("the follower catches up", || has(&nodes[cut], &format!("i{round}")).then_some(())).await;
-        assert_eq!(leader(&nodes).await, leads, "round {round}");
+        gates[cut].unblock_traffic();
+        eventually("the follower catches up", || {
+            has_instance(&nodes[cut], &format!("i{round}")).then_some(())
+        })
+        .await;
+        assert_eq!(wait_for_leader(&nodes).await, leads, "round {round}");
         assert!(nodes.iter().all(|node| node.status().term == term), "round {round}");
     }
     shutdown_all(nodes).await;
@@ -373,7 +379,7 @@ async fn a_partitioned_follower_does_not_depose_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_is_not_promoted_by_changing_its_configuration() {
-    let fixtures = fixtures(2);
+    let fixtures = node_fixtures(2);
     let (first, second) = (&fixtures[..1], &fixtures[1]);
     let voter = fixtures[0].start(first).await.unwrap();
     let config = |learner| {
@@ -391,7 +397,7 @@ async fn a_learner_is_not_promoted_by_changing_its_configuration() {
     // requests it every 200 ms.
     let until = Instant::now() + Duration::from_secs(1);
     while Instant::now() < until {
-        assert_eq!(voters(&voter), [1]);
+        assert_eq!(voter_ids(&voter), [1]);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     shutdown_all(vec![learner, voter]).await;
@@ -424,7 +430,7 @@ async fn throttling_proxy(listener: tokio::net::TcpListener, target: String) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
-    let (fixtures, mut proxies) = (fixtures(3), tokio::task::JoinSet::new());
+    let (fixtures, mut proxies) = (node_fixtures(3), tokio::task::JoinSet::new());
     let mut addresses = Vec::new();
     for fixture in &fixtures {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -444,12 +450,15 @@ async fn an_entry_that_takes_longer_than_a_heartbeat_to_send_is_committed() {
         let mut is_written = false;
         // Try the write up to three times, because the leader may change on a busy machine.
         for _ in 0..3 {
-            let leader = &nodes[leader(&nodes).await];
+            let leader = &nodes[wait_for_leader(&nodes).await];
             is_written =
                 is_written || leader.propose(Command::Register(large.clone()), TIMEOUT).await.is_ok();
         }
         assert!(is_written, "{id}");
-        eventually("all nodes have the write", || nodes.iter().all(|node| has(node, id)).then_some(())).await;
+        eventually("all nodes have the write", || {
+            nodes.iter().all(|node| has_instance(node, id)).then_some(())
+        })
+        .await;
     }
     shutdown_all(nodes).await;
 }

@@ -14,19 +14,20 @@ use gogate_cluster::{
 };
 
 use crate::harness::{
-    NodeFixture, TIMEOUT, eventually, fixtures, has, leader, make_leader, register, shutdown_all, start_all,
+    NodeFixture, TIMEOUT, eventually, has_instance, make_leader, node_fixtures, register, shutdown_all,
+    start_all, wait_for_leader,
 };
 
 /// Long enough for the leader to poll the members' supported formats again.
 const FORMAT_POLL_WAIT: Duration = Duration::from_millis(2500);
 
-fn format(node: &Cluster) -> u8 {
+fn storage_format(node: &Cluster) -> u8 {
     node.read(State::format)
 }
 
 async fn wait_for_format(nodes: &[Cluster], format_wanted: u8) {
     eventually("all nodes have the format", || {
-        nodes.iter().all(|node| format(node) == format_wanted).then_some(())
+        nodes.iter().all(|node| storage_format(node) == format_wanted).then_some(())
     })
     .await;
 }
@@ -69,13 +70,13 @@ async fn start_with_one_old_build(fixtures: &[NodeFixture]) -> Vec<Cluster> {
         start_with_format(third, fixtures, OLDEST, false)
     );
     let nodes = vec![started.0.unwrap(), started.1.unwrap(), started.2.unwrap()];
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     nodes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_upgrades_to_the_newest_format_automatically() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     wait_for_format(&nodes, FORMAT).await;
     assert_eq!(nodes[0].status().format, FORMAT);
@@ -84,14 +85,14 @@ async fn a_new_cluster_upgrades_to_the_newest_format_automatically() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_format_rises_only_after_the_last_node_is_upgraded() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_with_one_old_build(&fixtures).await;
     register(&nodes[2], "before").await;
     // Under any leader, the cluster keeps the format that all nodes support.
     for to in [3, 1] {
         make_leader(&nodes[0], to).await;
         tokio::time::sleep(FORMAT_POLL_WAIT).await;
-        assert!(nodes.iter().all(|node| format(node) == OLDEST));
+        assert!(nodes.iter().all(|node| storage_format(node) == OLDEST));
     }
     let reports = nodes[0].member_reports(TIMEOUT).await;
     let understood = reports.into_iter().map(|(member, report)| (member.name, report.unwrap().format));
@@ -104,7 +105,7 @@ async fn the_format_rises_only_after_the_last_node_is_upgraded() {
     register(&nodes[0], "back").await;
     // Upgrade the remaining nodes one at a time.
     for at in [0, 2] {
-        assert_eq!(format(&nodes[at]), OLDEST);
+        assert_eq!(storage_format(&nodes[at]), OLDEST);
         nodes.remove(at).shutdown().await;
         nodes.insert(at, fixtures[at].start(&fixtures).await.unwrap());
     }
@@ -112,14 +113,14 @@ async fn the_format_rises_only_after_the_last_node_is_upgraded() {
     register(&nodes[1], "after").await;
     for node in &nodes {
         node.linearizable(TIMEOUT).await.unwrap();
-        assert!(["before", "back", "after"].iter().all(|id| has(node, id)));
+        assert!(["before", "back", "after"].iter().all(|id| has_instance(node, id)));
     }
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_format_hold_survives_restarts_and_allows_rollback_until_released() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_with_one_old_build(&fixtures).await;
     let held = nodes[0].hold_format(true, TIMEOUT).await;
     assert!(held.iter().all(|(_, held)| *held), "{held:?}");
@@ -127,15 +128,15 @@ async fn a_format_hold_survives_restarts_and_allows_rollback_until_released() {
         nodes.remove(at).shutdown().await;
         nodes.insert(at, fixtures[at].start(&fixtures).await.unwrap());
     }
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     tokio::time::sleep(FORMAT_POLL_WAIT).await;
-    assert!(nodes.iter().all(|node| format(node) == OLDEST));
+    assert!(nodes.iter().all(|node| storage_format(node) == OLDEST));
     nodes.remove(1).shutdown().await;
     nodes.insert(1, start_with_format(&fixtures[1], &fixtures, OLDEST, false).await.unwrap());
     register(&nodes[1], "back").await;
     nodes.remove(1).shutdown().await;
     nodes.insert(1, fixtures[1].start(&fixtures).await.unwrap());
-    leader(&nodes).await;
+    wait_for_leader(&nodes).await;
     nodes[2].hold_format(false, TIMEOUT).await;
     wait_for_format(&nodes, FORMAT).await;
     shutdown_all(nodes).await;
@@ -148,7 +149,7 @@ async fn a_new_command_is_proposed_once_the_clusters_format_allows_it() {
         ProposeError,
         state::{Command, Outcome},
     };
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_with_one_old_build(&fixtures).await;
     register(&nodes[0], "a").await;
     let new = Command::DeregisterCounted { id: "a".into() };
@@ -161,7 +162,7 @@ async fn a_new_command_is_proposed_once_the_clusters_format_allows_it() {
         assert!(reason.contains(&needed) && reason.contains("update all nodes"), "{reason}");
     }
     nodes[0].linearizable(TIMEOUT).await.unwrap();
-    assert!(has(&nodes[0], "a"));
+    assert!(has_instance(&nodes[0], "a"));
     nodes.remove(2).shutdown().await;
     nodes.push(fixtures[2].start(&fixtures).await.unwrap());
     wait_for_format(&nodes, FORMAT).await;
@@ -172,7 +173,7 @@ async fn a_new_command_is_proposed_once_the_clusters_format_allows_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_build_neither_starts_on_newer_data_nor_changes_it() {
-    let fixtures = fixtures(3);
+    let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     wait_for_format(&nodes, FORMAT).await;
     register(&nodes[0], "a").await;
@@ -190,14 +191,14 @@ async fn an_older_build_neither_starts_on_newer_data_nor_changes_it() {
     // The current build still starts normally on the same directory.
     let back = fixtures[0].start(&fixtures).await.unwrap();
     back.linearizable(TIMEOUT).await.unwrap();
-    assert!(has(&back, "a"));
+    assert!(has_instance(&back, "a"));
     nodes.push(back);
     shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_does_not_support_the_clusters_format_cannot_join() {
-    let all = fixtures(4);
+    let all = node_fixtures(4);
     let (founders, other) = all.split_at(3);
     let nodes = start_all(founders).await;
     wait_for_format(&nodes, FORMAT).await;
@@ -206,7 +207,7 @@ async fn a_node_that_does_not_support_the_clusters_format_cannot_join() {
             start_with_format(&other[0], founders, OLDEST, learner).await.err().unwrap().to_string();
         assert!(refused.contains(&format!("the cluster writes format {FORMAT}")), "{refused}");
         assert!(refused.contains("install the gogate that the other nodes run"), "{refused}");
-        other[0].wipe();
+        other[0].wipe_data_dir();
     }
     assert_eq!(nodes[0].status().members.len(), 3);
     shutdown_all(nodes).await;
@@ -214,7 +215,7 @@ async fn a_node_that_does_not_support_the_clusters_format_cannot_join() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_learner_blocks_the_format_upgrade_even_while_it_is_down() {
-    let all = fixtures(4);
+    let all = node_fixtures(4);
     let (founders, others) = all.split_at(3);
     // Include an older build from the start, so that the format stays low enough for the old learner to join.
     let mut nodes = start_with_one_old_build(founders).await;
@@ -224,7 +225,7 @@ async fn an_old_learner_blocks_the_format_upgrade_even_while_it_is_down() {
     let stays = async |nodes: &[Cluster]| {
         let until = Instant::now() + FORMAT_POLL_WAIT;
         while Instant::now() < until {
-            assert!(nodes.iter().all(|node| format(node) == OLDEST));
+            assert!(nodes.iter().all(|node| storage_format(node) == OLDEST));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

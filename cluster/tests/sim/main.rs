@@ -21,7 +21,7 @@ mod world;
 use std::{str::FromStr, thread, time::Duration};
 
 use crate::{
-    plan::Plan,
+    plan::SimulationPlan,
     run::{simulate, simulate_until},
     sweep::sweep,
 };
@@ -29,8 +29,8 @@ use crate::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// When at least this many seeds are simulated, every code path in `RARE_PATHS` must be reached by some run.
-const SEEDS_FOR_COVERAGE: u64 = 500;
+/// When at least this many seeds are simulated, every code path in `RARE_CODE_PATHS` must be reached by some run.
+const COVERAGE_CHECK_SEEDS_MIN: u64 = 500;
 
 #[expect(clippy::disallowed_methods, reason = "a test has no other way to receive arguments")]
 fn parse_env_var<T: FromStr>(name: &str) -> T {
@@ -40,7 +40,7 @@ fn parse_env_var<T: FromStr>(name: &str) -> T {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let run = || simulate_until(Plan::from_seed(1), Duration::from_secs(15)).timeline;
+    let run = || simulate_until(SimulationPlan::from_seed(1), Duration::from_secs(15)).timeline;
     // Run both simulations concurrently, to expose any dependence on real time or on other threads.
     let (first, second) = thread::scope(|scope| {
         let first = scope.spawn(run);
@@ -70,7 +70,7 @@ fn a_range_of_seeds_keeps_the_invariants() {
     println!("{summary}");
     assert!(summary.failures.is_empty());
     assert!(
-        count < SEEDS_FOR_COVERAGE || summary.unreached_paths().is_empty(),
+        count < COVERAGE_CHECK_SEEDS_MIN || summary.unreached_paths().is_empty(),
         "no run has reached {:?}",
         summary.unreached_paths()
     );
@@ -79,9 +79,9 @@ fn a_range_of_seeds_keeps_the_invariants() {
 #[test]
 #[ignore = "`.ci/simulate replay` runs this to print the timeline of a seed"]
 fn one_seed_keeps_the_invariants() {
-    let report = simulate(Plan {
+    let report = simulate(SimulationPlan {
         shows_entries: parse_env_var("SIM_ENTRIES"),
-        ..Plan::from_seed(parse_env_var("SIM_SEED"))
+        ..SimulationPlan::from_seed(parse_env_var("SIM_SEED"))
     });
     println!("{report}");
     assert_eq!(report.timeline.violation, None);

@@ -23,8 +23,8 @@ pub const MACHINES_MAX: usize = 16;
 const PEER_PORT: u16 = 7170;
 
 /// Linux's minimum TCP retransmission timeout.
-const RETRANSMISSION_MIN: Duration = Duration::from_millis(200);
-const RETRANSMISSION_MAX: Duration = Duration::from_millis(3200);
+const RETRANSMISSION_TIMEOUT_MIN: Duration = Duration::from_millis(200);
+const RETRANSMISSION_TIMEOUT_MAX: Duration = Duration::from_millis(3200);
 
 /// A fault of the link from one machine to another.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -88,20 +88,25 @@ fn machine_at(ip: IpAddr) -> usize {
     usize::from(ip.octets()[3] - 100)
 }
 
-fn segment(packet: &Packet) -> &TcpSegment {
+fn tcp_segment(packet: &Packet) -> &TcpSegment {
     let Transport::Tcp(segment) = &packet.payload else { unreachable!("the cluster uses only TCP") };
     segment
 }
 
 fn flow_id(packet: &Packet) -> FlowId {
-    (machine_at(packet.src), machine_at(packet.dst), segment(packet).src_port, segment(packet).dst_port)
+    (
+        machine_at(packet.src),
+        machine_at(packet.dst),
+        tcp_segment(packet).src_port,
+        tcp_segment(packet).dst_port,
+    )
 }
 
 /// Returns whether `packet` is a TCP reset for a connection that is still in its handshake. Such packets must
 /// be dropped, because turmoil-net would leak the socket and its port could not be bound again.
 fn resets_handshake(packet: &Packet) -> bool {
-    let source = SocketAddr::new(packet.src, segment(packet).src_port);
-    segment(packet).flags.rst
+    let source = SocketAddr::new(packet.src, tcp_segment(packet).src_port);
+    tcp_segment(packet).flags.rst
         && turmoil_net::netstat(packet.dst)
             .entries
             .iter()
@@ -109,7 +114,7 @@ fn resets_handshake(packet: &Packet) -> bool {
 }
 
 impl Impairment {
-    fn disconnects(self) -> bool {
+    fn blocks_traffic(self) -> bool {
         matches!(self, Self::Cut | Self::Firewall)
     }
 }
@@ -156,21 +161,21 @@ impl Network {
         let link = &mut self.links[from][to];
         let position = link.impairments.iter().position(|other| *other == impairment).unwrap();
         link.impairments.remove(position);
-        *(if impairment.disconnects() { &mut link.last_cut } else { &mut link.last_slow }) = now();
+        *(if impairment.blocks_traffic() { &mut link.last_cut } else { &mut link.last_slow }) = now();
     }
 
     /// Returns whether two machines could call each other at all times since `since`.
     pub fn was_connected(&self, one: usize, other: usize, since: Duration) -> bool {
-        [&self.links[one][other], &self.links[other][one]]
-            .iter()
-            .all(|link| link.last_cut <= since && !link.impairments.iter().any(|fault| fault.disconnects()))
+        [&self.links[one][other], &self.links[other][one]].iter().all(|link| {
+            link.last_cut <= since && !link.impairments.iter().any(|fault| fault.blocks_traffic())
+        })
     }
 
     /// Returns whether the links between two machines had no delay, loss or bandwidth limit since `since`.
-    pub fn was_fast(&self, one: usize, other: usize, since: Duration) -> bool {
-        [&self.links[one][other], &self.links[other][one]]
-            .iter()
-            .all(|link| link.last_slow <= since && link.impairments.iter().all(|fault| fault.disconnects()))
+    pub fn had_no_slowdown_since(&self, one: usize, other: usize, since: Duration) -> bool {
+        [&self.links[one][other], &self.links[other][one]].iter().all(|link| {
+            link.last_slow <= since && link.impairments.iter().all(|fault| fault.blocks_traffic())
+        })
     }
 
     /// Drops all TCP connections of a machine without notifying the peers, as a power cut does.
@@ -197,19 +202,19 @@ impl Network {
         }
         // Collect the outgoing packets now, because the simulated TCP stack frees closed sockets only in that
         // step.
-        self.collect();
+        self.collect_outgoing_packets();
     }
 
     /// Collects the packets that the machines have sent, and delivers those that have arrived.
     pub fn step(&mut self) {
-        self.collect();
+        self.collect_outgoing_packets();
         while let Some((_, id)) = self.arrivals.first().copied().filter(|(arrival, _)| *arrival <= now()) {
             self.arrivals.pop_first();
-            self.deliver_first(id);
+            self.deliver_next_packet(id);
         }
     }
 
-    fn collect(&mut self) {
+    fn collect_outgoing_packets(&mut self) {
         let mut outgoing = std::mem::take(&mut self.outgoing);
         self.stack.egress_all(&mut outgoing);
         // Sort the packets for determinism, because a dropped runtime closes its sockets in an order that
@@ -238,34 +243,34 @@ impl Network {
         let mut arrival = link.busy_until + delay + self.rng.random_range(Duration::ZERO..=self.jitter);
         // Simulate packet loss as a retransmission delay. Bare ACKs are exempt, because the next ACK makes up
         // for a lost one.
-        while !segment(&packet).payload.is_empty() && self.rng.random_bool(loss) {
-            arrival += RETRANSMISSION_MIN + 2 * delay;
+        while !tcp_segment(&packet).payload.is_empty() && self.rng.random_bool(loss) {
+            arrival += RETRANSMISSION_TIMEOUT_MIN + 2 * delay;
         }
         let flow = self.flows.entry(id).or_insert_with(|| {
             self.arrivals.insert((arrival, id));
-            Flow { packets: VecDeque::new(), backoff: RETRANSMISSION_MIN }
+            Flow { packets: VecDeque::new(), backoff: RETRANSMISSION_TIMEOUT_MIN }
         });
         flow.packets.push_back((arrival, packet));
     }
 
-    fn deliver_first(&mut self, id: FlowId) {
+    fn deliver_next_packet(&mut self, id: FlowId) {
         let is_blocked = self.is_blocked(id);
         let flow = self.flows.get_mut(&id).unwrap();
         // Schedule a retransmission if the link is blocked. A SYN is dropped instead, because a node's
         // connect timeout ends before the first retransmission.
-        if is_blocked && !segment(&flow.packets[0].1).flags.syn {
+        if is_blocked && !tcp_segment(&flow.packets[0].1).flags.syn {
             self.arrivals.insert((now() + flow.backoff, id));
-            flow.backoff = RETRANSMISSION_MAX.min(2 * flow.backoff);
+            flow.backoff = RETRANSMISSION_TIMEOUT_MAX.min(2 * flow.backoff);
             return;
         }
         let (_, packet) = flow.packets.pop_front().unwrap();
-        flow.backoff = RETRANSMISSION_MIN;
+        flow.backoff = RETRANSMISSION_TIMEOUT_MIN;
         match flow.packets.front() {
             Some((arrival, _)) => _ = self.arrivals.insert((*arrival, id)),
             None => _ = self.flows.remove(&id),
         }
         if !is_blocked && !resets_handshake(&packet) {
-            timeline::record_packet(&segment(&packet).payload);
+            timeline::record_packet(&tcp_segment(&packet).payload);
             self.stack.deliver(packet);
         }
     }

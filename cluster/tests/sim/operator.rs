@@ -12,13 +12,13 @@ use gogate_cluster::{
 };
 
 use crate::{
-    faults::{partition, restart, stop, without},
-    machine::{Settings, SimDisk},
+    faults::{kill_during, machines_except, partition, shut_down_during},
+    machine::{NodeSettings, SimDisk},
     network::{self, MACHINES_MAX},
     plan::Operation,
-    settling::{ADMIN_TIMEOUT, RETRY_PAUSE, settle},
-    timeline::{note, now},
-    workloads::writes_in,
+    settling::{ADMIN_TIMEOUT, RETRY_PAUSE, wait_until_converged},
+    timeline::{log_event, now},
+    workloads::write_numbers_in,
     world::{RestoredNode, World},
 };
 
@@ -41,10 +41,10 @@ impl<'a> Operator<'a> {
         let operator = Self { world, first_node: OnceCell::new() };
         let founders = if world.plan.grows { 1 } else { world.plan.voters };
         for _ in 0..founders {
-            operator.add_machine(Settings {
+            operator.add_machine(NodeSettings {
                 expect: founders,
                 peers: (0..founders).collect(),
-                ..operator.settings(false)
+                ..operator.joining_node_settings(false)
             });
         }
         operator
@@ -55,49 +55,49 @@ impl<'a> Operator<'a> {
     pub async fn run(&self) {
         let (world, plan) = (self.world, &self.world.plan);
         if plan.grows {
-            settle(world).await;
+            wait_until_converged(world).await;
             let first = world.machine(0);
-            self.first_node.get_or_init(|| (first.settings.name.clone(), first.disk.image()));
+            self.first_node.get_or_init(|| (first.settings.name.clone(), first.disk.crash_consistent_copy()));
         }
-        for index in world.in_service().len()..plan.voters + plan.learners {
-            self.add_machine(self.settings(index >= plan.voters));
+        for index in world.machines_in_service().len()..plan.voters + plan.learners {
+            self.add_machine(self.joining_node_settings(index >= plan.voters));
         }
         loop {
-            settle(world).await;
-            world.sleep(world.millis(0..=5000)).await;
+            wait_until_converged(world).await;
+            world.sleep(world.random_duration_ms(0..=5000)).await;
             let Some(operation) = world.choose(&plan.operations).filter(|_| now() < plan.duration) else {
                 return;
             };
-            self.perform(operation).await;
+            self.perform_operation(operation).await;
         }
     }
 
     /// Performs an administrative operation. Returns `None` if the cluster's current state does not allow it.
-    async fn perform(&self, operation: Operation) -> Option<()> {
+    async fn perform_operation(&self, operation: Operation) -> Option<()> {
         let world = self.world;
-        let (victim, voters) = (world.victim(), world.voters());
+        let (victim, voters) = (world.pick_fault_target(), world.voters());
         let has_spare_machine = world.machines.borrow().len() < MACHINES_MAX;
         let has_hashes =
             world.machines_where(|machine| machine.settings.format < LOG_HASHES_SINCE_FORMAT).is_empty();
         match operation {
-            Operation::Add if has_spare_machine && world.in_service().len() < NODES_MAX => {
-                self.add(voters.len() >= VOTERS_MAX || world.chance(0.4)).await;
+            Operation::Add if has_spare_machine && world.machines_in_service().len() < NODES_MAX => {
+                self.add_node(voters.len() >= VOTERS_MAX || world.random_bool(0.4)).await;
             }
             Operation::Promote if voters.len() < VOTERS_MAX => {
-                self.promote(world.choose(&without(&world.in_service(), &voters))?).await;
+                self.promote(world.choose(&machines_except(&world.machines_in_service(), &voters))?).await;
             }
-            Operation::Remove if voters != [victim] => self.remove(victim).await,
+            Operation::Remove if voters != [victim] => self.remove_node(victim).await,
             // Replace a voter's disk only if the other voters still form a majority.
             Operation::ReplaceDisk if voters.len() >= 3 || !voters.contains(&victim) => {
                 self.replace_disk(victim).await;
             }
-            Operation::Move if has_spare_machine => self.relocate(victim).await,
+            Operation::Move if has_spare_machine => self.move_to_new_address(victim).await,
             Operation::Clone if has_spare_machine && has_hashes && voters.len() >= 3 => {
                 self.clone_node(victim).await;
             }
             Operation::RestoreDisk if has_hashes => {
-                let image = self.take_image(victim);
-                world.sleep(world.millis(0..=8000)).await;
+                let image = self.copy_disk(victim);
+                world.sleep(world.random_duration_ms(0..=8000)).await;
                 self.restore_disk(victim, &image).await;
             }
             Operation::RestoreDiskBesideLaggingNodes
@@ -118,14 +118,19 @@ impl<'a> Operator<'a> {
                 }
             }
             Operation::TransferLeadership => {
-                let target =
-                    world.choose(&voters).filter(|_| world.chance(0.5)).map(|machine| self.node_id(machine));
-                let result = world
-                    .call(victim, async move |cluster| cluster.transfer_leader(target, ADMIN_TIMEOUT).await);
-                note(format_args!("a transfer of the leadership returns {:?}", result.await?));
+                let target = world
+                    .choose(&voters)
+                    .filter(|_| world.random_bool(0.5))
+                    .map(|machine| self.node_id(machine));
+                let result = world.call_on_machine(victim, async move |cluster| {
+                    cluster.transfer_leader(target, ADMIN_TIMEOUT).await
+                });
+                log_event(format_args!("a transfer of the leadership returns {:?}", result.await?));
             }
             Operation::Snapshot => {
-                _ = world.call(victim, async |cluster| cluster.snapshot_all(ADMIN_TIMEOUT).await).await;
+                _ = world
+                    .call_on_machine(victim, async |cluster| cluster.snapshot_all(ADMIN_TIMEOUT).await)
+                    .await;
             }
             Operation::RestoreBackup => self.restore_backup(victim).await?,
             Operation::Upgrade => self.upgrade().await,
@@ -134,41 +139,45 @@ impl<'a> Operator<'a> {
         Some(())
     }
 
-    fn settings(&self, learner: bool) -> Settings {
+    fn joining_node_settings(&self, learner: bool) -> NodeSettings {
         let world = self.world;
         let name = format!("n{}", world.machines.borrow().len());
-        let format = world.in_service().iter().map(|machine| world.machine(*machine).settings.format).min();
-        Settings {
+        let format =
+            world.machines_in_service().iter().map(|machine| world.machine(*machine).settings.format).min();
+        NodeSettings {
             name,
             expect: 0,
-            peers: world.in_service(),
+            peers: world.machines_in_service(),
             learner,
             format: format.unwrap_or(world.plan.format),
         }
     }
 
-    fn add_machine(&self, settings: Settings) -> usize {
+    fn add_machine(&self, settings: NodeSettings) -> usize {
         let machine = self.world.add_machine(settings, self.world.new_disk());
         self.world.machine(machine).is_changing = true;
         machine
     }
 
     /// Starts a copy of `original`'s disk at another address.
-    fn add_copy(&self, original: usize) -> usize {
+    fn add_machine_with_copied_disk(&self, original: usize) -> usize {
         let world = self.world;
-        let settings =
-            Settings { expect: 0, peers: world.in_service(), ..world.machine(original).settings.clone() };
-        let (disk, is_voter) = { (self.take_image(original), world.machine(original).is_voter) };
+        let settings = NodeSettings {
+            expect: 0,
+            peers: world.machines_in_service(),
+            ..world.machine(original).settings.clone()
+        };
+        let (disk, is_voter) = { (self.copy_disk(original), world.machine(original).is_voter) };
         let copy = world.add_machine(settings, disk);
         let mut machine = world.machine(copy);
         (machine.is_voter, machine.is_changing) = (is_voter, true);
         copy
     }
 
-    fn take_image(&self, machine: usize) -> SimDisk {
-        note(format_args!("the disk of m{machine} is copied"));
+    fn copy_disk(&self, machine: usize) -> SimDisk {
+        log_event(format_args!("the disk of m{machine} is copied"));
         let disk = self.world.machine(machine).disk.clone();
-        disk.image()
+        disk.crash_consistent_copy()
     }
 
     fn node_id(&self, machine: usize) -> NodeId {
@@ -176,12 +185,12 @@ impl<'a> Operator<'a> {
     }
 
     /// Switches a machine off permanently, and removes its address from the other nodes' peer lists.
-    fn retire(&self, machine: usize) {
-        note(format_args!("m{machine} is taken out of service"));
+    fn decommission_machine(&self, machine: usize) {
+        log_event(format_args!("m{machine} is taken out of service"));
         let world = self.world;
         world.machine(machine).kill(false);
         world.machine(machine).is_retired = true;
-        let peers = world.in_service();
+        let peers = world.machines_in_service();
         for other in &peers {
             let settings = &mut world.machine(*other).settings;
             (settings.expect, settings.peers) = (0, peers.clone());
@@ -192,8 +201,8 @@ impl<'a> Operator<'a> {
     async fn retry_until_success(&self, call: impl AsyncFn(Cluster) -> bool + Clone + 'static) {
         let world = self.world;
         loop {
-            let (machine, call) = (world.choose(&world.in_service()).unwrap(), call.clone());
-            if world.call(machine, async move |cluster| call(cluster).await).await == Some(true) {
+            let (machine, call) = (world.choose(&world.machines_in_service()).unwrap(), call.clone());
+            if world.call_on_machine(machine, async move |cluster| call(cluster).await).await == Some(true) {
                 return;
             }
             world.sleep(RETRY_PAUSE).await;
@@ -201,22 +210,23 @@ impl<'a> Operator<'a> {
     }
 
     /// Adds a node that either knows its peers, or waits for `gogate cluster add`.
-    async fn add(&self, learner: bool) {
-        if self.world.chance(0.5) {
-            self.add_machine(self.settings(learner));
+    async fn add_node(&self, learner: bool) {
+        if self.world.random_bool(0.5) {
+            self.add_machine(self.joining_node_settings(learner));
             return;
         }
-        let machine = self.add_machine(Settings { peers: Vec::new(), ..self.settings(learner) });
+        let machine =
+            self.add_machine(NodeSettings { peers: Vec::new(), ..self.joining_node_settings(learner) });
         self.retry_until_success(async move |cluster: Cluster| {
             cluster.add_member(&network::address(machine), learner, ADMIN_TIMEOUT).await.is_ok()
         })
         .await;
-        let peers = self.world.in_service();
+        let peers = self.world.machines_in_service();
         self.world.machine(machine).settings.peers = peers;
     }
 
     async fn promote(&self, machine: usize) {
-        note(format_args!("m{machine} is promoted"));
+        log_event(format_args!("m{machine} is promoted"));
         let id = self.node_id(machine);
         self.retry_until_success(async move |cluster: Cluster| {
             cluster.promote_member(id, ADMIN_TIMEOUT).await.is_ok()
@@ -225,57 +235,57 @@ impl<'a> Operator<'a> {
         self.world.machine(machine).is_voter = true;
     }
 
-    async fn remove(&self, machine: usize) {
-        note(format_args!("m{machine} is removed"));
+    async fn remove_node(&self, machine: usize) {
+        log_event(format_args!("m{machine} is removed"));
         let id = self.node_id(machine);
         self.world.machine(machine).is_changing = true;
         self.retry_until_success(async move |cluster: Cluster| {
             matches!(cluster.remove_member(id, ADMIN_TIMEOUT).await, Ok(_) | Err(ManageError::UnknownNode(_)))
         })
         .await;
-        self.world.sleep(self.world.millis(0..=5000)).await;
-        self.retire(machine);
+        self.world.sleep(self.world.random_duration_ms(0..=5000)).await;
+        self.decommission_machine(machine);
     }
 
     async fn replace_disk(&self, machine: usize) {
         let world = self.world;
         let replace = async {
-            note(format_args!("m{machine} gets an empty disk"));
-            let (empty, peers) = (world.new_disk(), world.in_service());
+            log_event(format_args!("m{machine} gets an empty disk"));
+            let (empty, peers) = (world.new_disk(), world.machines_in_service());
             let mut machine = world.machine(machine);
             machine.disk.overwrite_with(&empty);
             machine.is_changing = true;
             machine.settings =
-                Settings { expect: 0, peers, learner: !machine.is_voter, ..machine.settings.clone() };
+                NodeSettings { expect: 0, peers, learner: !machine.is_voter, ..machine.settings.clone() };
         };
-        stop(world, machine, true, replace).await;
+        kill_during(world, machine, true, replace).await;
     }
 
-    async fn relocate(&self, machine: usize) {
+    async fn move_to_new_address(&self, machine: usize) {
         let world = self.world;
         let relocate = async {
-            world.sleep(world.millis(0..=3000)).await;
-            note(format_args!("m{machine} moves"));
-            self.add_copy(machine);
-            self.retire(machine);
+            world.sleep(world.random_duration_ms(0..=3000)).await;
+            log_event(format_args!("m{machine} moves"));
+            self.add_machine_with_copied_disk(machine);
+            self.decommission_machine(machine);
         };
-        stop(world, machine, world.chance(0.5), relocate).await;
+        kill_during(world, machine, world.random_bool(0.5), relocate).await;
     }
 
     /// Runs a copy of a node for a while, often on the minority's side of a partition.
     async fn clone_node(&self, original: usize) {
         let world = self.world;
         let (voters, leader, id) = (world.voters(), world.leader(), self.node_id(original));
-        note(format_args!("m{original} is cloned"));
-        let clone = self.add_copy(original);
+        log_event(format_args!("m{original} is cloned"));
+        let clone = self.add_machine_with_copied_disk(original);
         world.machine(original).is_changing = true;
-        let mut side = world.choose_several(&without(&voters, &[original, leader]), voters.len() / 2);
+        let mut side = world.choose_several(&machines_except(&voters, &[original, leader]), voters.len() / 2);
         side.push(clone);
-        let duration = world.millis(2000..=10_000);
+        let duration = world.random_duration_ms(2000..=10_000);
         let has_taken_over = || {
             let is_confirmed =
                 world.machine(clone).identity().is_some_and(|identity| identity.moves.contains_key(&id));
-            is_confirmed && world.amnesiac.get().is_none() && !world.is_forked.get()
+            is_confirmed && world.restored_node.get().is_none() && !world.is_forked.get()
         };
         let end = now() + duration;
         let run = async {
@@ -283,11 +293,11 @@ impl<'a> Operator<'a> {
             // If the other voters have accepted the clone in place of the original, track it like a node with
             // a restored disk, because it lacks the original's latest votes and entries.
             if has_taken_over() {
-                world.amnesiac.set(Some(RestoredNode::new(clone, &world.machine(original).disk)));
+                world.restored_node.set(Some(RestoredNode::new(clone, &world.machine(original).disk)));
             }
             world.wait_until(|| now() >= end).await;
         };
-        if world.chance(0.6) {
+        if world.random_bool(0.6) {
             partition(world, &side, run).await;
         } else {
             run.await;
@@ -297,22 +307,22 @@ impl<'a> Operator<'a> {
             position(one) > position(other)
         };
         let (kept, stopped) = if is_ahead(clone, original) { (clone, original) } else { (original, clone) };
-        self.retire(stopped);
-        if world.amnesiac.get().is_some_and(|amnesiac| amnesiac.machine != kept) {
-            world.amnesiac.set(Some(RestoredNode::new(kept, &world.machine(stopped).disk)));
+        self.decommission_machine(stopped);
+        if world.restored_node.get().is_some_and(|restored_node| restored_node.machine != kept) {
+            world.restored_node.set(Some(RestoredNode::new(kept, &world.machine(stopped).disk)));
         }
     }
 
     async fn restore_disk(&self, machine: usize, image: &SimDisk) {
         let world = self.world;
         let restore = async {
-            note(format_args!("the disk of m{machine} is restored"));
-            world.amnesiac.set(Some(RestoredNode::new(machine, &world.machine(machine).disk)));
+            log_event(format_args!("the disk of m{machine} is restored"));
+            world.restored_node.set(Some(RestoredNode::new(machine, &world.machine(machine).disk)));
             world.machine(machine).disk.overwrite_with(image);
             world.machine(machine).is_changing = true;
-            world.sleep(world.millis(0..=1000)).await;
+            world.sleep(world.random_duration_ms(0..=1000)).await;
         };
-        stop(world, machine, true, restore).await;
+        kill_during(world, machine, true, restore).await;
     }
 
     /// Creates the situation that Raft cannot survive: a restored node and nodes that lag behind form a majority, while the
@@ -320,26 +330,33 @@ impl<'a> Operator<'a> {
     async fn restore_disk_beside_lagging_nodes(&self, restored: usize) {
         let world = self.world;
         let voters = world.voters();
-        let lagging = world.choose_several(&without(&voters, &[restored, world.leader()]), voters.len() / 2);
-        let current = without(&without(&voters, &lagging), &[restored]);
-        let image = self.take_image(restored);
+        let lagging =
+            world.choose_several(&machines_except(&voters, &[restored, world.leader()]), voters.len() / 2);
+        let current = machines_except(&machines_except(&voters, &lagging), &[restored]);
+        let image = self.copy_disk(restored);
         let is_lagging = Cell::new(true);
         let stop_lagging = join_all(
             lagging
                 .iter()
-                .map(|machine| stop(world, *machine, false, world.wait_until(|| !is_lagging.get()))),
+                .map(|machine| kill_during(world, *machine, false, world.wait_until(|| !is_lagging.get()))),
         );
-        let outage =
-            |machine: &usize| stop(world, *machine, world.chance(0.5), world.sleep(world.millis(500..=5000)));
+        let outage = |machine: &usize| {
+            kill_during(
+                world,
+                *machine,
+                world.random_bool(0.5),
+                world.sleep(world.random_duration_ms(500..=5000)),
+            )
+        };
         let restore = async {
-            if world.chance(0.6) {
-                world.sleep(world.millis(0..=3000)).await;
+            if world.random_bool(0.6) {
+                world.sleep(world.random_duration_ms(0..=3000)).await;
             }
             // Wait for a write to be acknowledged, so that the nodes are stopped before their disks record
             // that write as committed.
             let (writes, end) = (&world.workloads.writes, now() + Duration::from_secs(2));
-            let acknowledged = writes.acknowledged();
-            world.wait_until(|| writes.acknowledged() > acknowledged || now() >= end).await;
+            let acknowledged = writes.acknowledged_count();
+            world.wait_until(|| writes.acknowledged_count() > acknowledged || now() >= end).await;
             is_lagging.set(false);
             join(join_all(current.iter().map(outage)), self.restore_disk(restored, &image)).await;
         };
@@ -351,10 +368,10 @@ impl<'a> Operator<'a> {
         let take_backup = async |cluster: Cluster| {
             cluster.linearizable(ADMIN_TIMEOUT).await.ok().map(|()| cluster.backup(0))
         };
-        let backup = world.call(machine, take_backup).await??;
-        world.sleep(world.millis(0..=3000)).await;
-        note(format_args!("a backup of index {} is restored", backup.index));
-        let replaced = world.workloads.writes.begin_backup_restore(&writes_in(&backup.instances));
+        let backup = world.call_on_machine(machine, take_backup).await??;
+        world.sleep(world.random_duration_ms(0..=3000)).await;
+        log_event(format_args!("a backup of index {} is restored", backup.index));
+        let replaced = world.workloads.writes.begin_backup_restore(&write_numbers_in(&backup.instances));
         world.is_restoring_backup.set(true);
         let timeout = Duration::from_secs(20);
         self.retry_until_success(async move |cluster: Cluster| {
@@ -370,10 +387,10 @@ impl<'a> Operator<'a> {
     async fn upgrade(&self) {
         let world = self.world;
         for machine in world.machines_where(|machine| machine.settings.format < FORMAT) {
-            note(format_args!("m{machine} is upgraded"));
+            log_event(format_args!("m{machine} is upgraded"));
             world.machine(machine).settings.format = FORMAT;
-            restart(world, machine, world.sleep(world.millis(0..=500))).await;
-            world.sleep(world.millis(0..=2000)).await;
+            shut_down_during(world, machine, world.sleep(world.random_duration_ms(0..=500))).await;
+            world.sleep(world.random_duration_ms(0..=2000)).await;
         }
     }
 }

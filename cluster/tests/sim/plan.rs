@@ -69,7 +69,7 @@ const OPERATIONS: &[Operation] = {
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
+pub struct SimulationPlan {
     pub seed: u64,
     /// How long new faults are injected. The simulation then continues until the cluster has recovered.
     pub duration: Duration,
@@ -98,24 +98,24 @@ pub struct Plan {
 /// Returns the name of the deliberately injected bug that `GOGATE_BUG` enables (see `cluster/src/bugs.rs`).
 #[expect(clippy::disallowed_methods, reason = "the cluster reads the same variable")]
 pub fn enabled_bug() -> Option<&'static str> {
-    static BUG: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("GOGATE_BUG").ok());
-    BUG.as_deref().filter(|bug| cfg!(feature = "bugs") && !bug.is_empty())
+    static ENABLED_BUG: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("GOGATE_BUG").ok());
+    ENABLED_BUG.as_deref().filter(|bug| cfg!(feature = "bugs") && !bug.is_empty())
 }
 
 fn choose<T: Copy>(rng: &mut impl Rng, options: &[T]) -> T {
     *options.choose(rng).unwrap()
 }
 
-fn subset<T: Copy>(rng: &mut impl Rng, all: &[T], sizes: &[usize]) -> Vec<T> {
+fn random_subset<T: Copy>(rng: &mut impl Rng, all: &[T], sizes: &[usize]) -> Vec<T> {
     let size = choose(rng, sizes);
     all.choose_multiple(rng, size).copied().collect()
 }
 
-impl Plan {
+impl SimulationPlan {
     pub fn from_seed(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let millis = Duration::from_millis;
-        let operations = subset(rng, OPERATIONS, &[0, 1, 2, 2, 3, 5]);
+        let operations = random_subset(rng, OPERATIONS, &[0, 1, 2, 2, 3, 5]);
         Self {
             seed,
             duration: Duration::from_secs(60),
@@ -134,7 +134,7 @@ impl Plan {
             snapshot_entries: choose(rng, &[None, Some(10), Some(60)]),
             client_pause: millis(choose(rng, &[500, 1000, 2000])),
             document_bytes: choose(rng, &[100, 100, 100, 100, 60_000, 300_000]),
-            faults: subset(rng, FAULTS, &[1, 2, 3, 5, 8, FAULTS.len()]),
+            faults: random_subset(rng, FAULTS, &[1, 2, 3, 5, 8, FAULTS.len()]),
             concurrent_faults: choose(rng, &[1, 1, 2, 2, 3]),
             operations,
             shows_entries: false,

@@ -8,17 +8,17 @@ use std::{cell::Cell, ffi::c_int, mem::MaybeUninit};
 use rustix::time::{ClockId, Timespec};
 
 /// The time that a stopped clock shows. It is large enough that code can subtract hours from it.
-const STOPPED_AT: Timespec = Timespec { tv_sec: 1_000_000, tv_nsec: 0 };
+const FROZEN_TIME: Timespec = Timespec { tv_sec: 1_000_000, tv_nsec: 0 };
 
 thread_local! {
-    static IS_STOPPED: Cell<bool> = const { Cell::new(false) };
+    static IS_CLOCK_FROZEN: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `code` with the clocks of this thread stopped.
-pub fn while_stopped<T>(code: impl FnOnce() -> T) -> T {
-    IS_STOPPED.set(true);
+pub fn with_frozen_clock<T>(code: impl FnOnce() -> T) -> T {
+    IS_CLOCK_FROZEN.set(true);
     let result = code();
-    IS_STOPPED.set(false);
+    IS_CLOCK_FROZEN.set(false);
     result
 }
 
@@ -31,7 +31,7 @@ pub fn while_stopped<T>(code: impl FnOnce() -> T) -> T {
 #[unsafe(no_mangle)]
 extern "C" fn clock_gettime(clock: c_int, time: &mut MaybeUninit<Timespec>) -> c_int {
     let Ok(clock) = ClockId::try_from(clock) else { return -1 };
-    time.write(if IS_STOPPED.get() { STOPPED_AT } else { rustix::time::clock_gettime(clock) });
+    time.write(if IS_CLOCK_FROZEN.get() { FROZEN_TIME } else { rustix::time::clock_gettime(clock) });
     0
 }
 
@@ -39,7 +39,7 @@ extern "C" fn clock_gettime(clock: c_int, time: &mut MaybeUninit<Timespec>) -> c
 #[expect(clippy::disallowed_methods, reason = "the test is about the real clock")]
 fn the_standard_clock_stands_still_only_during_a_simulation() {
     use std::time::Instant;
-    let (first, second) = while_stopped(|| (Instant::now(), Instant::now()));
+    let (first, second) = with_frozen_clock(|| (Instant::now(), Instant::now()));
     assert_eq!(first, second);
     assert_ne!(Instant::now(), first);
 }

@@ -6,18 +6,18 @@
 use std::time::Duration;
 
 use crate::{
-    plan::{Fault, Operation, Plan},
+    plan::{Fault, Operation, SimulationPlan},
     run::simulate,
 };
 
-fn assert_no_violation(plan: Plan) {
+fn assert_no_violation(plan: SimulationPlan) {
     let report = simulate(plan);
     assert!(report.timeline.violation.is_none(), "{report}");
 }
 
 /// Returns a short plan for three voters with the given faults and operations.
-fn short_plan(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
-    Plan {
+fn short_plan(seed: u64, faults: &[Fault], operations: &[Operation]) -> SimulationPlan {
+    SimulationPlan {
         duration: Duration::from_secs(12),
         step: Duration::from_millis(10),
         voters: 3,
@@ -27,12 +27,12 @@ fn short_plan(seed: u64, faults: &[Fault], operations: &[Operation]) -> Plan {
         document_bytes: 100,
         faults: faults.to_vec(),
         operations: operations.to_vec(),
-        ..Plan::from_seed(seed)
+        ..SimulationPlan::from_seed(seed)
     }
 }
 
 #[test]
-fn a_tick_behind_a_retried_write_does_not_advance_the_clock_by_two_seconds() {
+fn a_retried_write_does_not_make_the_replicated_clock_jump_ahead() {
     assert_no_violation(short_plan(73, &[Fault::Kill], &[]));
 }
 
@@ -42,33 +42,33 @@ fn a_clone_that_takes_over_waits_for_the_lease_of_the_original() {
 }
 
 #[test]
-fn a_former_leader_passes_on_the_heartbeats_in_its_inbox() {
-    assert_no_violation(Plan {
+fn a_former_leader_forwards_its_pending_instance_heartbeats() {
+    assert_no_violation(SimulationPlan {
         concurrent_faults: 1,
         ..short_plan(19, &[Fault::Kill], &[Operation::TransferLeadership])
     });
 }
 
 #[test]
-fn a_learner_is_asked_about_a_document_after_the_disk_of_the_only_voter_hung() {
+fn config_activation_waits_for_learners_after_the_only_voters_disk_hangs() {
     let plan = short_plan(9, &[Fault::HangingDisk], &[]);
-    assert_no_violation(Plan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
+    assert_no_violation(SimulationPlan { voters: 1, learners: 2, duration: Duration::from_secs(30), ..plan });
 }
 
 /// A node with a restored disk checks each leader message for a diverged log before handling it. The node
 /// must not elect itself between those two steps, nor skip the check during shutdown.
 #[test]
-fn a_restored_first_node_handles_only_checked_messages_of_the_leader() {
+fn a_restored_node_checks_every_leader_message_for_log_divergence() {
     assert_no_violation(short_plan(34, &[Fault::SlowDisks], &[Operation::RestoreFirstNode]));
 }
 
 #[test]
-fn writes_are_saved_before_the_snapshot_of_a_leader_that_leads_its_term_twice() {
+fn diverged_writes_are_backed_up_before_installing_a_snapshot_from_a_reused_term() {
     let plan = short_plan(362, &[Fault::Kill], &[Operation::RestoreDiskBesideLaggingNodes]);
-    assert_no_violation(Plan { snapshot_entries: Some(10), ..plan });
+    assert_no_violation(SimulationPlan { snapshot_entries: Some(10), ..plan });
 }
 
 #[test]
 fn a_leader_behind_a_firewall_hands_over_although_one_voter_is_partitioned_from_it() {
-    assert_no_violation(Plan::from_seed(1462));
+    assert_no_violation(SimulationPlan::from_seed(1462));
 }

@@ -8,7 +8,7 @@ use gogate_cluster::{Cluster, Status};
 use crate::{
     machine::Machine,
     network,
-    timeline::{note, now, violation},
+    timeline::{log_event, now, violation},
     world::World,
 };
 
@@ -17,31 +17,31 @@ pub const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// How long the simulated operator waits for the cluster to accept a node's new address, before confirming it
 /// manually.
-const AUTO_CONFIRM_WAIT: Duration = Duration::from_secs(5);
+const MANUAL_ADDRESS_CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
 
 /// Waits until every machine in service is a member in its intended role, and has made a linearizable read in
 /// the same term.
 ///
 /// Meanwhile, it confirms the new address of any node that warns that it needs `gogate cluster add`.
-pub async fn settle(world: &World) {
-    let mut next_help = now() + AUTO_CONFIRM_WAIT;
-    while !is_settled(world).await {
+pub async fn wait_until_converged(world: &World) {
+    let mut next_help = now() + MANUAL_ADDRESS_CONFIRMATION_DELAY;
+    while !has_converged(world).await {
         if now() >= next_help {
-            confirm_moves(world).await;
-            next_help = now() + AUTO_CONFIRM_WAIT;
+            confirm_address_changes(world).await;
+            next_help = now() + MANUAL_ADDRESS_CONFIRMATION_DELAY;
         }
         world.sleep(RETRY_PAUSE).await;
     }
-    note("the cluster has settled");
-    world.in_service().into_iter().for_each(|machine| world.machine(machine).is_changing = false);
-    world.amnesiac.set(None);
+    log_event("the cluster has settled");
+    world.machines_in_service().into_iter().for_each(|machine| world.machine(machine).is_changing = false);
+    world.restored_node.set(None);
     world.is_forked.set(false);
-    world.workloads.writes.end_fork();
+    world.workloads.writes.end_log_divergence();
 }
 
 /// Reports that the cluster does not settle although all faults have ended, with the status of each node.
-pub fn report_unsettled(world: &World) {
-    for machine in world.in_service() {
+pub fn report_convergence_failure(world: &World) {
+    for machine in world.machines_in_service() {
         let describe = |cluster: &Cluster| {
             let Status { node, leader, term, applied, format, members, .. } = cluster.status();
             let members: Vec<_> =
@@ -52,13 +52,13 @@ pub fn report_unsettled(world: &World) {
             )
         };
         let status = world.machine(machine).inspect(describe);
-        note(format_args!("m{machine}: {}", status.as_deref().unwrap_or("has not started")));
+        log_event(format_args!("m{machine}: {}", status.as_deref().unwrap_or("has not started")));
     }
     violation("P10, the cluster recovers", "it has not settled, long after the last fault");
 }
 
-async fn is_settled(world: &World) -> bool {
-    let machines = world.in_service();
+async fn has_converged(world: &World) -> bool {
+    let machines = world.machines_in_service();
     let mut intended: Vec<_> = machines
         .iter()
         .map(|machine| (network::address(*machine), world.machine(*machine).is_voter))
@@ -79,7 +79,7 @@ async fn is_settled(world: &World) -> bool {
     }
     let read =
         async |cluster: Cluster| cluster.linearizable(ADMIN_TIMEOUT).await.ok().map(|()| cluster.status());
-    let statuses = join_all(machines.iter().map(|machine| world.call(*machine, read))).await;
+    let statuses = join_all(machines.iter().map(|machine| world.call_on_machine(*machine, read))).await;
     let Some(statuses) = statuses.into_iter().map(Option::flatten).collect::<Option<Vec<_>>>() else {
         return false;
     };
@@ -95,7 +95,7 @@ fn may_vote(machine: &Machine) -> bool {
     machine.identity().is_some_and(|identity| identity.votes_from <= last_index)
 }
 
-async fn confirm_moves(world: &World) {
+async fn confirm_address_changes(world: &World) {
     let asks_for_confirmation =
         |cluster: &Cluster| cluster.vote_problem().is_some_and(|problem| problem.contains("cluster add"));
     for moved in world.machines_where(|machine| machine.inspect(asks_for_confirmation) == Some(true)) {
@@ -103,7 +103,7 @@ async fn confirm_moves(world: &World) {
         let add = async move |cluster: Cluster| {
             cluster.add_member(&network::address(moved), learner, ADMIN_TIMEOUT).await
         };
-        let result = world.call(world.choose(&world.in_service()).unwrap(), add).await;
-        note(format_args!("the operator confirms the move of m{moved}: {result:?}"));
+        let result = world.call_on_machine(world.choose(&world.machines_in_service()).unwrap(), add).await;
+        log_event(format_args!("the operator confirms the move of m{moved}: {result:?}"));
     }
 }

@@ -9,13 +9,13 @@ use std::{
 };
 
 use crate::{
-    plan::Plan,
-    run::{Report, simulate},
+    plan::SimulationPlan,
+    run::{SimulationReport, simulate},
 };
 
 /// Code paths that few simulation runs reach, each with a name and the log text that shows that it was
 /// reached.
-const RARE_PATHS: [(&str, &str); 10] = [
+const RARE_CODE_PATHS: [(&str, &str); 10] = [
     ("a state set aside", "replica diverged from the majority"),
     ("uncommitted writes saved", "the leader replaces uncommitted writes"),
     ("a snapshot installed", "snapshot installed"),
@@ -29,28 +29,28 @@ const RARE_PATHS: [(&str, &str); 10] = [
 ];
 
 #[derive(Default)]
-pub struct Summary {
+pub struct SweepSummary {
     runs: u64,
     simulated: Duration,
     elapsed: Duration,
     acknowledged_writes: usize,
-    /// For each of [`RARE_PATHS`], the number of runs that reached it.
-    rare_paths: [u64; RARE_PATHS.len()],
+    /// For each of [`RARE_CODE_PATHS`], the number of runs that reached it.
+    rare_paths: [u64; RARE_CODE_PATHS.len()],
     /// The runs with a violation, ordered by seed.
-    pub failures: Vec<Report>,
+    pub failures: Vec<SimulationReport>,
 }
 
 /// Simulates `seeds`, but starts no further run after `failures_max` runs have failed.
 #[expect(clippy::disallowed_methods, reason = "the summary reports the real time that the runs took")]
-pub fn sweep(seeds: Range<u64>, failures_max: usize) -> Summary {
-    let (started, seeds, summary) = (Instant::now(), Mutex::new(seeds), Mutex::new(Summary::default()));
+pub fn sweep(seeds: Range<u64>, failures_max: usize) -> SweepSummary {
+    let (started, seeds, summary) = (Instant::now(), Mutex::new(seeds), Mutex::new(SweepSummary::default()));
     let next_seed =
         || seeds.lock().unwrap().next().filter(|_| summary.lock().unwrap().failures.len() < failures_max);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
-                    let report = simulate(Plan::from_seed(seed));
+                    let report = simulate(SimulationPlan::from_seed(seed));
                     summary.lock().unwrap().add(report);
                 }
             });
@@ -58,15 +58,15 @@ pub fn sweep(seeds: Range<u64>, failures_max: usize) -> Summary {
     });
     let mut summary = summary.into_inner().unwrap();
     summary.failures.sort_by_key(|report| report.plan.seed);
-    Summary { elapsed: started.elapsed(), ..summary }
+    SweepSummary { elapsed: started.elapsed(), ..summary }
 }
 
-impl Summary {
-    fn add(&mut self, report: Report) {
+impl SweepSummary {
+    fn add(&mut self, report: SimulationReport) {
         self.runs += 1;
         self.simulated += report.simulated;
         self.acknowledged_writes += report.acknowledged_writes;
-        for (count, (_, text)) in self.rare_paths.iter_mut().zip(RARE_PATHS) {
+        for (count, (_, text)) in self.rare_paths.iter_mut().zip(RARE_CODE_PATHS) {
             *count += u64::from(report.timeline.lines.iter().any(|line| line.contains(text)));
         }
         if let Some(violation) = &report.timeline.violation {
@@ -76,7 +76,7 @@ impl Summary {
     }
 
     pub fn unreached_paths(&self) -> Vec<&'static str> {
-        RARE_PATHS
+        RARE_CODE_PATHS
             .iter()
             .zip(self.rare_paths)
             .filter(|(_, runs)| *runs == 0)
@@ -85,7 +85,7 @@ impl Summary {
     }
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for SweepSummary {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, hours) = (self.elapsed.as_secs_f64(), self.simulated.as_secs_f64() / 3600.0);
         let (runs, failed, per_hour) = (self.runs, self.failures.len(), self.runs as f64 * 3600.0 / seconds);
@@ -95,7 +95,7 @@ impl fmt::Display for Summary {
         )?;
         writeln!(formatter, "{hours:.1} simulated hours, {} acknowledged writes", self.acknowledged_writes)?;
         writeln!(formatter, "Runs that reached:")?;
-        RARE_PATHS
+        RARE_CODE_PATHS
             .iter()
             .zip(self.rare_paths)
             .try_for_each(|((path, _), runs)| writeln!(formatter, "{runs:8}  {path}"))

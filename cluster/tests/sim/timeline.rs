@@ -34,9 +34,9 @@ pub struct Timeline {
 }
 
 /// Starts recording a new simulation run at time zero.
-pub fn begin() {
-    static HOOKS: Once = Once::new();
-    HOOKS.call_once(|| {
+pub fn start_recording() {
+    static INSTALL_HOOKS: Once = Once::new();
+    INSTALL_HOOKS.call_once(|| {
         let targets = Targets::new().with_target("gogate_cluster", Level::INFO);
         let subscriber = tracing_subscriber::registry().with(targets).with(LogCapture);
         tracing::subscriber::set_global_default(subscriber).unwrap();
@@ -53,7 +53,7 @@ pub fn begin() {
 }
 
 /// Stops recording the simulation run and returns its timeline.
-pub fn finish() -> Timeline {
+pub fn finish_recording() -> Timeline {
     TIMELINE.take().unwrap()
 }
 
@@ -62,24 +62,24 @@ pub fn now() -> Duration {
     NOW.get()
 }
 
-pub fn advance(step: Duration) {
+pub fn advance_time(step: Duration) {
     NOW.set(now() + step);
 }
 
 /// Labels subsequent log lines with `machine`, or with the simulator itself if it is `None`.
-pub fn set_source(machine: Option<usize>) {
-    update(|timeline| timeline.source = machine);
+pub fn set_log_source(machine: Option<usize>) {
+    update_timeline(|timeline| timeline.source = machine);
 }
 
-pub fn note(text: impl Display) {
-    update(|timeline| {
+pub fn log_event(text: impl Display) {
+    update_timeline(|timeline| {
         let source = timeline.source.map_or("sim".to_owned(), |machine| format!("m{machine}"));
         timeline.lines.push(format!("{:8.3}  {source:<3}  {text}", now().as_secs_f64()));
     });
 }
 
 pub fn record_packet(payload: &[u8]) {
-    update(|timeline| {
+    update_timeline(|timeline| {
         let timed = crc32c::crc32c_append(timeline.traffic_checksum, &now().as_millis().to_le_bytes());
         timeline.traffic_checksum = crc32c::crc32c_append(timed, payload);
     });
@@ -88,8 +88,8 @@ pub fn record_packet(payload: &[u8]) {
 /// Records that `rule` was broken, which ends the run after the current step.
 pub fn violation(rule: &str, details: impl Display) {
     if !has_violation() {
-        note(format_args!("VIOLATION of {rule}: {details}"));
-        update(|timeline| timeline.violation = Some(format!("{rule}: {details}")));
+        log_event(format_args!("VIOLATION of {rule}: {details}"));
+        update_timeline(|timeline| timeline.violation = Some(format!("{rule}: {details}")));
     }
 }
 
@@ -97,7 +97,7 @@ pub fn has_violation() -> bool {
     TIMELINE.with_borrow(|timeline| timeline.as_ref().is_some_and(|timeline| timeline.violation.is_some()))
 }
 
-fn update(change: impl FnOnce(&mut Timeline)) {
+fn update_timeline(change: impl FnOnce(&mut Timeline)) {
     TIMELINE.with_borrow_mut(|timeline| timeline.as_mut().map(change));
 }
 
@@ -108,7 +108,7 @@ impl<S: Subscriber> Layer<S> for LogCapture {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut line = LogLine(String::new());
         event.record(&mut line);
-        note(line.0);
+        log_event(line.0);
     }
 }
 

@@ -16,24 +16,24 @@ use gogate_cluster::{Cluster, ClusterConfig, PeerSecret, Timers, storage::codec:
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use crate::{
-    machine::{DATA_DIR, DiskEvent, Machine, Settings, SimDisk},
+    machine::{DATA_DIR, DiskEvent, Machine, NodeSettings, SimDisk},
     network::{self, Network},
-    plan::Plan,
+    plan::SimulationPlan,
     timeline::{self, now},
-    workloads::{Client, Exemptions, View, Workloads},
+    workloads::{Client, InvariantExemptions, SimulationView, Workloads},
 };
 
 pub struct World {
-    pub plan: Plan,
+    pub plan: SimulationPlan,
     pub workloads: Workloads,
     /// Declared before the network, because a process closes its sockets when it is dropped.
     pub machines: RefCell<Vec<Machine>>,
     pub network: RefCell<Network>,
     /// The node that has lost votes or acknowledged entries through a disk restore and has not caught up yet.
-    pub amnesiac: Cell<Option<RestoredNode>>,
+    pub restored_node: Cell<Option<RestoredNode>>,
     pub is_forked: Cell<bool>,
     pub is_restoring_backup: Cell<bool>,
-    exemptions: Cell<Exemptions>,
+    exemptions: Cell<InvariantExemptions>,
     rng: RefCell<SmallRng>,
 }
 
@@ -64,13 +64,13 @@ impl RestoredNode {
 }
 
 impl World {
-    pub fn new(plan: Plan) -> Self {
+    pub fn new(plan: SimulationPlan) -> Self {
         let mut rng = SmallRng::seed_from_u64(plan.seed);
         Self {
             workloads: Workloads::new(&plan),
             machines: RefCell::default(),
             network: RefCell::new(Network::new(plan.jitter, SmallRng::from_rng(&mut rng))),
-            amnesiac: Cell::default(),
+            restored_node: Cell::default(),
             is_forked: Cell::default(),
             is_restoring_backup: Cell::default(),
             exemptions: Cell::default(),
@@ -87,54 +87,62 @@ impl World {
             }
             machine.step(self.plan.step);
         }
-        timeline::advance(self.plan.step);
+        timeline::advance_time(self.plan.step);
         self.network.borrow_mut().step();
         let machines = self.machines.borrow();
-        machines.iter().for_each(|machine| self.observe_disk(machine, &machines));
-        let Exemptions { forked, restored_backup } = self.exemptions.get();
-        self.exemptions.set(Exemptions {
+        machines.iter().for_each(|machine| self.observe_disk_writes(machine, &machines));
+        let InvariantExemptions { forked, restored_backup } = self.exemptions.get();
+        self.exemptions.set(InvariantExemptions {
             forked: self.is_forked.get().then(now).or(forked),
             restored_backup: self.is_restoring_backup.get().then(now).or(restored_backup),
         });
-        let view =
-            View { machines: &machines, network: &self.network.borrow(), exemptions: self.exemptions.get() };
-        self.workloads.all.iter().for_each(|workload| workload.check(&view));
+        let view = SimulationView {
+            machines: &machines,
+            network: &self.network.borrow(),
+            exemptions: self.exemptions.get(),
+        };
+        self.workloads.all.iter().for_each(|workload| workload.check_invariants(&view));
     }
 
-    fn observe_disk(&self, machine: &Machine, machines: &[Machine]) {
+    fn observe_disk_writes(&self, machine: &Machine, machines: &[Machine]) {
         let events = machine.disk.take_events();
         for event in &events {
             if self.plan.shows_entries {
-                timeline::note(format_args!("m{} {event}", machine.index));
+                timeline::log_event(format_args!("m{} {event}", machine.index));
             }
-            self.workloads.all.iter().for_each(|workload| workload.observe_disk(machine.index, event));
+            self.workloads.all.iter().for_each(|workload| workload.observe_disk_writes(machine.index, event));
         }
-        let Some(amnesiac) = self.amnesiac.get().filter(|amnesiac| amnesiac.machine == machine.index) else {
+        let Some(restored_node) =
+            self.restored_node.get().filter(|restored_node| restored_node.machine == machine.index)
+        else {
             return;
         };
         if events.iter().any(|event| matches!(event, DiskEvent::Voted(vote) if !vote.committed)) {
-            timeline::note(format_args!(
+            timeline::log_event(format_args!(
                 "m{} votes before it has caught up, so the history may fork",
                 machine.index
             ));
             let in_service = machines.iter().filter(|machine| !machine.is_retired);
             let position = |other: &Machine| match other.index == machine.index {
-                true => amnesiac.recovered,
+                true => restored_node.recovered,
                 false => other.durable_position(),
             };
             let voters = in_service.clone().filter(|machine| machine.is_voter).map(position);
-            self.workloads.writes.begin_fork(voters.collect(), in_service.filter_map(position).max());
+            self.workloads
+                .writes
+                .begin_log_divergence(voters.collect(), in_service.filter_map(position).max());
             self.is_forked.set(true);
-            self.amnesiac.set(None);
-        } else if amnesiac.has_caught_up(machine) {
-            self.amnesiac.set(None);
+            self.restored_node.set(None);
+        } else if restored_node.has_caught_up(machine) {
+            self.restored_node.set(None);
         } else {
-            self.amnesiac.set(Some(RestoredNode { recovered: machine.durable_position(), ..amnesiac }));
+            self.restored_node
+                .set(Some(RestoredNode { recovered: machine.durable_position(), ..restored_node }));
         }
     }
 
     fn start(&self, machine: &mut Machine) {
-        let Settings { name, expect, peers, learner, format } = machine.settings.clone();
+        let NodeSettings { name, expect, peers, learner, format } = machine.settings.clone();
         let config = ClusterConfig {
             name,
             data_dir: DATA_DIR.into(),
@@ -161,17 +169,20 @@ impl World {
         let (workloads, index, rng) = (self.workloads.all.clone(), machine.index, self.new_rng());
         let start_workloads = move |cluster: &Cluster| {
             let mut client = Client { cluster: cluster.clone(), machine: index, rng };
-            workloads.into_iter().for_each(|workload| workload.start(client.fork()));
+            workloads.into_iter().for_each(|workload| workload.start(client.clone_with_new_rng()));
         };
         self.network.borrow_mut().forget_connections(index);
         machine.start(config, self.network.borrow().host(index), self.new_rng(), start_workloads);
     }
 
     /// Adds a machine, whose process starts with the next step. Returns its index.
-    pub fn add_machine(&self, settings: Settings, disk: SimDisk) -> usize {
+    pub fn add_machine(&self, settings: NodeSettings, disk: SimDisk) -> usize {
         let mut machines = self.machines.borrow_mut();
         let index = machines.len();
-        timeline::note(format_args!("m{index} is set up at {} with {settings:?}", network::address(index)));
+        timeline::log_event(format_args!(
+            "m{index} is set up at {} with {settings:?}",
+            network::address(index)
+        ));
         machines.push(Machine::new(index, settings, disk));
         index
     }
@@ -194,7 +205,7 @@ impl World {
             .collect()
     }
 
-    pub fn in_service(&self) -> Vec<usize> {
+    pub fn machines_in_service(&self) -> Vec<usize> {
         self.machines_where(|_| true)
     }
 
@@ -209,13 +220,13 @@ impl World {
     }
 
     /// Returns the leader half of the time, and otherwise any machine.
-    pub fn victim(&self) -> usize {
-        if self.chance(0.5) { self.leader() } else { self.choose(&self.in_service()).unwrap() }
+    pub fn pick_fault_target(&self) -> usize {
+        if self.random_bool(0.5) { self.leader() } else { self.choose(&self.machines_in_service()).unwrap() }
     }
 
     /// Runs `call` on a machine's node. Returns `None` if the node is not running, or stops before the call
     /// returns.
-    pub async fn call<T: 'static>(
+    pub async fn call_on_machine<T: 'static>(
         &self,
         machine: usize,
         call: impl AsyncFnOnce(Cluster) -> T + 'static,
@@ -242,16 +253,16 @@ impl World {
         options.choose_multiple(&mut *self.rng.borrow_mut(), count).copied().collect()
     }
 
-    pub fn chance(&self, probability: f64) -> bool {
+    pub fn random_bool(&self, probability: f64) -> bool {
         self.rng.borrow_mut().random_bool(probability)
     }
 
-    pub fn number(&self, range: RangeInclusive<u64>) -> u64 {
+    pub fn random_number(&self, range: RangeInclusive<u64>) -> u64 {
         self.rng.borrow_mut().random_range(range)
     }
 
-    pub fn millis(&self, range: RangeInclusive<u64>) -> Duration {
-        Duration::from_millis(self.number(range))
+    pub fn random_duration_ms(&self, range: RangeInclusive<u64>) -> Duration {
+        Duration::from_millis(self.random_number(range))
     }
 
     fn new_rng(&self) -> SmallRng {

@@ -5,31 +5,35 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::state::types::Instance;
 
 /// Address, service name and instance id.
-type Key = (Arc<str>, Arc<str>, Arc<str>);
+type AddressIndexKey = (Arc<str>, Arc<str>, Arc<str>);
 
 /// An index of instances, sorted by address and then by service. A search for address conflicts can therefore
 /// skip one service, which may have thousands of instances at the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Addresses(BTreeSet<Key>);
+pub(super) struct AddressIndex(BTreeSet<AddressIndexKey>);
 
-fn key(instance: &Instance) -> Key {
+fn index_key(instance: &Instance) -> AddressIndexKey {
     (instance.address.as_str().into(), instance.name.clone(), instance.id.clone())
 }
 
-impl Addresses {
+impl AddressIndex {
     pub(super) fn insert(&mut self, instance: &Instance) {
-        self.0.insert(key(instance));
+        self.0.insert(index_key(instance));
     }
 
     pub(super) fn remove(&mut self, instance: &Instance) {
-        self.0.remove(&key(instance));
+        self.0.remove(&index_key(instance));
     }
 
     /// Returns the ids of the instances at `address`, except those of the service `name`, which are not
     /// scanned.
-    pub(super) fn of_other_services(&self, address: &str, name: &str) -> impl Iterator<Item = &Arc<str>> {
+    pub(super) fn instance_ids_of_other_services(
+        &self,
+        address: &str,
+        name: &str,
+    ) -> impl Iterator<Item = &Arc<str>> {
         let address: Arc<str> = address.into();
-        let start_of = |name: &str| -> Key { (address.clone(), name.into(), Arc::default()) };
+        let start_of = |name: &str| -> AddressIndexKey { (address.clone(), name.into(), Arc::default()) };
         let before = self.0.range(start_of("")..start_of(name));
         // Continue after the entries of the service `name`. Appending NUL gives the smallest string that
         // sorts after `name`.

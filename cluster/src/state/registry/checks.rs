@@ -19,7 +19,7 @@ use super::{
 };
 
 /// The output of a check that was not renewed within its TTL.
-const TTL_EXPIRED: &str = "TTL expired";
+const TTL_EXPIRED_OUTPUT: &str = "TTL expired";
 
 /// A live or expired instance together with its health checks.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ pub(crate) struct ChecksSnapshot {
 }
 
 /// Returns the first TTL check, which shares its deadline with the instance.
-fn first_with_ttl(checks: &mut [Check]) -> Option<&mut Check> {
+fn first_ttl_check(checks: &mut [Check]) -> Option<&mut Check> {
     checks.iter_mut().find(|check| check.definition.ttl_ms().is_some())
 }
 
@@ -98,7 +98,7 @@ impl PlannedRegistration {
     /// Combines a registration with its checks, taking the instance's TTL from the first TTL check.
     pub(in crate::state) fn new(registration: Registration, mut checks: Vec<Check>) -> Self {
         let mut ttl_ms = 0;
-        if let Some(first) = first_with_ttl(&mut checks) {
+        if let Some(first) = first_ttl_check(&mut checks) {
             first.deadline_ms = None;
             ttl_ms = first.definition.ttl_ms().unwrap_or_default();
         }
@@ -114,7 +114,7 @@ impl RegistryEntry {
 
     /// Returns whether a health check has failed. A new check that is critical only because it has no result
     /// yet does not count.
-    pub(super) fn has_failed(&self, now_ms: u64) -> bool {
+    pub(super) fn has_failed_check(&self, now_ms: u64) -> bool {
         self.checks().iter().any(|check| check.status == CheckStatus::Critical && check.since_ms <= now_ms)
     }
 
@@ -123,8 +123,8 @@ impl RegistryEntry {
     }
 
     /// Returns when one of the checks next expires or deregisters the instance.
-    fn checks_due_ms(&self) -> Option<u64> {
-        let due = self.checks().iter().filter_map(|check| check.removes_at_ms().or(check.fails_at_ms()));
+    fn next_check_deadline_ms(&self) -> Option<u64> {
+        let due = self.checks().iter().filter_map(|check| check.deregisters_at_ms().or(check.fails_at_ms()));
         due.min().map(|due_ms| due_ms.saturating_add(EXPIRY_GRACE_MS))
     }
 }
@@ -144,7 +144,7 @@ impl Registry {
     /// for those checks.
     #[must_use]
     pub fn listed(&self, id: &str) -> Option<InstanceHealth> {
-        self.alive_or_lapsed(id).map(|entry| self.health_of(entry))
+        self.live_or_expired_entry(id).map(|entry| self.health_of(entry))
     }
 
     /// Iterates over a service's instances with their health checks. Live instances come before expired ones,
@@ -152,7 +152,7 @@ impl Registry {
     pub fn listed_of(&self, name: &str) -> impl Iterator<Item = InstanceHealth> {
         let lapsed =
             self.lapsed_services.get(name).into_iter().flatten().filter_map(|id| self.lapsed.get(id));
-        self.entries_of(name).chain(lapsed).map(|entry| self.health_of(entry))
+        self.entries_of_service(name).chain(lapsed).map(|entry| self.health_of(entry))
     }
 
     /// Returns the registered service name that matches `name` case-insensitively. Returns `name` itself if
@@ -194,18 +194,18 @@ impl Registry {
         InstanceHealth {
             instance: entry.instance.clone(),
             is_lapsed: self.lapsed.contains_key(id),
-            hold: self.held.of(id).map(|hold| hold.reason),
-            note: self.held.note(id),
+            hold: self.held.active_hold(id).map(|hold| hold.reason),
+            note: self.held.maintenance_note(id),
             is_checked: entry.is_checked(),
             checks: entry.checks.clone(),
         }
     }
 
-    pub(in crate::state) fn lapsed(&self, id: &str) -> Option<&Arc<Instance>> {
+    pub(in crate::state) fn expired_instance(&self, id: &str) -> Option<&Arc<Instance>> {
         self.lapsed.get(id).map(|entry| &entry.instance)
     }
 
-    pub(super) fn alive_or_lapsed(&self, id: &str) -> Option<&RegistryEntry> {
+    pub(super) fn live_or_expired_entry(&self, id: &str) -> Option<&RegistryEntry> {
         self.instances.get(id).or_else(|| self.lapsed.get(id))
     }
 }
@@ -223,7 +223,7 @@ impl Registry {
         let Registration { id, name, address, .. } = &registration;
         let is_same =
             |entry: &&RegistryEntry| (&entry.instance.name, &entry.instance.address) == (name, address);
-        let before = self.alive_or_lapsed(id).filter(is_same).map_or(&[][..], RegistryEntry::checks);
+        let before = self.live_or_expired_entry(id).filter(is_same).map_or(&[][..], RegistryEntry::checks);
         let is_new = |check: &Check| new.iter().any(|new| new.definition.id == check.definition.id);
         let mut checks: Vec<Check> =
             before.iter().filter(|check| keeps_others && !is_new(check)).cloned().collect();
@@ -253,7 +253,7 @@ impl Registry {
     /// Returns the client that registered the instance, with unlimited quotas. This lets an unrestricted
     /// caller update the instance without changing its owner.
     pub(in crate::state) fn current_registrar_without_quota(&self, id: &str) -> Option<Registrar> {
-        let RegisteredBy { name, is_checked } = self.alive_or_lapsed(id)?.registered_by.clone()?;
+        let RegisteredBy { name, is_checked } = self.live_or_expired_entry(id)?.registered_by.clone()?;
         Some(Registrar { name, instances_max: u64::MAX, bytes_max: u64::MAX, is_checked })
     }
 
@@ -265,10 +265,10 @@ impl Registry {
         now_ms: u64,
     ) -> Option<CheckEffect> {
         self.set_checks(id, checks);
-        let instance = self.alive_or_lapsed(id)?.instance.clone();
+        let instance = self.live_or_expired_entry(id)?.instance.clone();
         if let Some(entry) = self.instances.get(id) {
             let checks = entry.checks.clone();
-            self.hold_if_critical(&instance.id, checks.as_ref(), now_ms);
+            self.exclude_if_check_critical(&instance.id, checks.as_ref(), now_ms);
         }
         Some(self.refresh_hold(id).map_or(CheckEffect::Checked(instance), CheckEffect::Replaced))
     }
@@ -280,8 +280,8 @@ impl Registry {
         note: Option<Arc<str>>,
         now_ms: u64,
     ) -> Option<CheckEffect> {
-        let instance = self.alive_or_lapsed(id)?.instance.clone();
-        let disabled = self.held.of(id).filter(|hold| hold.reason == HoldReason::Disabled);
+        let instance = self.live_or_expired_entry(id)?.instance.clone();
+        let disabled = self.held.active_hold(id).filter(|hold| hold.reason == HoldReason::Disabled);
         match (note, disabled.map(|hold| hold.until_ms)) {
             // Maintenance mode replaces a temporary disabling of the instance, which could otherwise expire
             // before the maintenance ends.
@@ -298,7 +298,7 @@ impl Registry {
 
     /// Removes an instance, whether it is live or has expired and is retained for its health checks.
     pub(in crate::state) fn remove_live_or_expired(&mut self, id: &str) -> Option<CheckEffect> {
-        if let Some(instance) = self.take_lapsed(id) {
+        if let Some(instance) = self.remove_expired_entry(id) {
             self.held.mark_unregistered(&instance.id, instance.epoch);
             return Some(CheckEffect::Checked(instance));
         }
@@ -309,16 +309,17 @@ impl Registry {
     pub(in crate::state) fn expire_checks(&mut self, now_ms: u64) -> Vec<CheckEffect> {
         let is_over = |due_ms: u64| due_ms.saturating_add(EXPIRY_GRACE_MS) <= now_ms;
         let due = self.checks_due.iter().take_while(|(due_ms, _)| *due_ms <= now_ms);
-        let due: Vec<RegistryEntry> = due.filter_map(|(_, id)| self.alive_or_lapsed(id).cloned()).collect();
+        let due: Vec<RegistryEntry> =
+            due.filter_map(|(_, id)| self.live_or_expired_entry(id).cloned()).collect();
         let mut effects = Vec::new();
         for entry in due {
             let mut checks = entry.checks().to_vec();
-            if checks.iter().filter_map(Check::removes_at_ms).any(is_over) {
+            if checks.iter().filter_map(Check::deregisters_at_ms).any(is_over) {
                 effects.extend(self.remove_live_or_expired(&entry.instance.id));
                 continue;
             }
             for check in checks.iter_mut().filter(|check| check.fails_at_ms().is_some_and(is_over)) {
-                check.set(CheckStatus::Critical, TTL_EXPIRED, now_ms);
+                check.record_result(CheckStatus::Critical, TTL_EXPIRED_OUTPUT, now_ms);
             }
             effects.extend(self.change_checks(&entry.instance.id, checks.into(), now_ms));
         }
@@ -344,12 +345,12 @@ impl Registry {
             return self.remove(id);
         }
         let (mut checks, registered_by) = (entry.checks().to_vec(), entry.registered_by.clone());
-        if let Some(first) = first_with_ttl(&mut checks) {
-            first.set(CheckStatus::Critical, TTL_EXPIRED, now_ms);
+        if let Some(first) = first_ttl_check(&mut checks) {
+            first.record_result(CheckStatus::Critical, TTL_EXPIRED_OUTPUT, now_ms);
         }
         let expired = self.remove_keeping_holds(id)?;
         let instance = Arc::new(Instance { held: None, ..Instance::clone(&expired) });
-        self.insert_lapsed(RegistryEntry {
+        self.insert_expired_entry(RegistryEntry {
             instance,
             deadline_ms: None,
             registered_by,
@@ -358,21 +359,21 @@ impl Registry {
         Some(expired)
     }
 
-    fn insert_lapsed(&mut self, entry: RegistryEntry) {
+    fn insert_expired_entry(&mut self, entry: RegistryEntry) {
         let Instance { id, name, .. } = &*entry.instance;
         self.lapsed_services.entry(name.clone()).or_default().insert(id.clone());
         self.index_entry(&entry);
         self.lapsed.insert(id.clone(), entry);
     }
 
-    pub(super) fn take_lapsed(&mut self, id: &str) -> Option<Arc<Instance>> {
+    pub(super) fn remove_expired_entry(&mut self, id: &str) -> Option<Arc<Instance>> {
         let entry = self.lapsed.remove(id)?;
-        super::remove_from(&mut self.lapsed_services, &entry.instance.name, id);
+        super::remove_from_index(&mut self.lapsed_services, &entry.instance.name, id);
         self.unindex_entry(&entry);
         Some(entry.instance)
     }
 
-    pub(super) fn hold_if_critical(&mut self, id: &Arc<str>, checks: Option<&Checks>, now_ms: u64) {
+    pub(super) fn exclude_if_check_critical(&mut self, id: &Arc<str>, checks: Option<&Checks>, now_ms: u64) {
         if checks.is_some_and(|checks| checks.iter().any(|check| check.status == CheckStatus::Critical)) {
             self.held.add(id.clone(), HoldReason::CheckFailed, now_ms, None);
         } else {
@@ -381,7 +382,7 @@ impl Registry {
     }
 
     fn set_checks(&mut self, id: &str, checks: Checks) {
-        let Some(before) = self.alive_or_lapsed(id).cloned() else { return };
+        let Some(before) = self.live_or_expired_entry(id).cloned() else { return };
         self.unindex_entry(&before);
         let entry = RegistryEntry { checks: Some(checks), ..before };
         self.index_entry(&entry);
@@ -402,7 +403,7 @@ impl Registry {
         if entry.has_only_probes() {
             self.addresses.insert(&entry.instance);
         }
-        self.checks_due.extend(entry.checks_due_ms().map(|due_ms| (due_ms, id.clone())));
+        self.checks_due.extend(entry.next_check_deadline_ms().map(|due_ms| (due_ms, id.clone())));
     }
 
     /// Removes an instance from its client's quota usage and from the health-check indexes.
@@ -417,12 +418,12 @@ impl Registry {
             }
         }
         for check in entry.checks() {
-            super::remove_from(&mut self.check_ids, &check.definition.id, id);
+            super::remove_from_index(&mut self.check_ids, &check.definition.id, id);
         }
         if entry.has_only_probes() {
             self.addresses.remove(&entry.instance);
         }
-        if let Some(due_ms) = entry.checks_due_ms() {
+        if let Some(due_ms) = entry.next_check_deadline_ms() {
             self.checks_due.remove(&(due_ms, id.clone()));
         }
     }
@@ -433,7 +434,7 @@ impl Registry {
             self.set_checks(&id, checks);
         }
         for (instance, registered_by, checks) in snapshot.lapsed {
-            self.insert_lapsed(RegistryEntry { instance, deadline_ms: None, registered_by, checks });
+            self.insert_expired_entry(RegistryEntry { instance, deadline_ms: None, registered_by, checks });
         }
     }
 
@@ -445,7 +446,7 @@ impl Registry {
                 Check::new(new, Some(check), now_ms)
             };
             let mut checks: Vec<Check> = checks.iter().map(restart).collect();
-            if let Some(first) = first_with_ttl(&mut checks) {
+            if let Some(first) = first_ttl_check(&mut checks) {
                 first.deadline_ms = None;
             }
             self.change_checks(&id, checks.into(), now_ms);

@@ -12,13 +12,13 @@ pub(super) const CHUNK_BYTES: usize = 6 * 1024;
 
 /// Calls `visit` with the index, the frame and the content of each record in `range`, in order. A missing
 /// record is reported as damage.
-pub(super) fn each_record(
+pub(super) fn for_each_record(
     db: &sled::Db,
     path: &Path,
     range: Range<u64>,
     mut visit: impl FnMut(u64, &[u8], Bytes) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut records = Records::new(db, path, range.clone());
+    let mut records = RecordReader::new(db, path, range.clone());
     for index in range {
         let Some(sealed) = records.next(index)? else {
             let problem = format!("record {index} is missing");
@@ -32,7 +32,7 @@ pub(super) fn each_record(
 
 /// Verifies the frame of record `index` and returns the record's content.
 pub(super) fn verify_record(path: &Path, index: u64, sealed: &Bytes) -> Result<Bytes, StorageError> {
-    let payload = frame::unseal(&record_key(index, 0), sealed).and_then(|payload| {
+    let payload = frame::decode_frame(&record_key(index, 0), sealed).and_then(|payload| {
         payload.get(frame::PREVIOUS_CHECKSUM_BYTES..).ok_or_else(|| "the record is too short".to_owned())
     });
     match payload {
@@ -45,12 +45,12 @@ pub(super) fn verify_record(path: &Path, index: u64, sealed: &Bytes) -> Result<B
 }
 
 /// Reads framed records in index order, reassembling them from their chunks.
-pub(super) struct Records<'a> {
+pub(super) struct RecordReader<'a> {
     path: &'a Path,
     chunks: Peekable<sled::Iter>,
 }
 
-impl<'a> Records<'a> {
+impl<'a> RecordReader<'a> {
     pub(super) fn new(db: &sled::Db, path: &'a Path, range: Range<u64>) -> Self {
         let chunks = db.range(record_key(range.start, 0)..record_key(range.end, 0)).peekable();
         Self { path, chunks }
@@ -78,7 +78,7 @@ impl<'a> Records<'a> {
 }
 
 /// Splits a framed record into the key-value pairs to store.
-pub(super) fn chunks(index: u64, sealed: &[u8]) -> impl Iterator<Item = ([u8; 13], &[u8])> {
+pub(super) fn split_into_keyed_chunks(index: u64, sealed: &[u8]) -> impl Iterator<Item = ([u8; 13], &[u8])> {
     (0..).zip(sealed.chunks(CHUNK_BYTES)).map(move |(chunk, part)| (record_key(index, chunk), part))
 }
 

@@ -34,13 +34,13 @@ enum Entry {
     Log(Arc<Mutex<LogFile>>),
 }
 
-type Tree = BTreeMap<PathBuf, Entry>;
+type FileTree = BTreeMap<PathBuf, Entry>;
 
 pub struct SimDisk {
     device: Arc<Mutex<Device>>,
     /// The states of the file tree to which a power cut may revert, each with the path that changed. Reads
     /// see the newest state.
-    versions: Mutex<Vec<(PathBuf, Tree)>>,
+    versions: Mutex<Vec<(PathBuf, FileTree)>>,
     locks: Mutex<BTreeMap<PathBuf, Weak<()>>>,
     events: Arc<Mutex<Vec<DiskEvent>>>,
 }
@@ -73,7 +73,7 @@ impl SimDisk {
     }
 
     /// Returns a crash-consistent copy of the disk, with the contents that a power cut would leave now.
-    pub fn image(&self) -> Self {
+    pub fn crash_consistent_copy(&self) -> Self {
         let image = Self::new(Duration::from_millis(5), SmallRng::from_rng(&mut self.device().rng));
         let copy = |(path, entry): (&PathBuf, &Entry)| (path.clone(), entry.deep_copy());
         *image.versions.lock().unwrap() =
@@ -84,7 +84,7 @@ impl SimDisk {
 
     /// Replaces the disk's contents with those of `other`. Injected disk faults stay active.
     pub fn overwrite_with(&self, other: &Self) {
-        self.versions.lock().unwrap().clone_from(&other.image().versions.lock().unwrap());
+        self.versions.lock().unwrap().clone_from(&other.crash_consistent_copy().versions.lock().unwrap());
     }
 
     /// Discards the data that a process crash or a power cut would lose. Returns the number of lost log
@@ -116,7 +116,7 @@ impl SimDisk {
         inspect(&log.lock().unwrap())
     }
 
-    fn with_tree<T>(&self, inspect: impl FnOnce(&Tree) -> T) -> T {
+    fn with_tree<T>(&self, inspect: impl FnOnce(&FileTree) -> T) -> T {
         inspect(&self.versions.lock().unwrap().last().unwrap().1)
     }
 
@@ -128,14 +128,14 @@ impl SimDisk {
         if path.starts_with(IN_MEMORY_DIR) { Ok(()) } else { self.device().begin_operation(needs_space) }
     }
 
-    fn change(&self, path: &Path, change: impl FnOnce(&mut Tree)) {
-        let mut tree = self.with_tree(Tree::clone);
+    fn modify_file_tree(&self, path: &Path, change: impl FnOnce(&mut FileTree)) {
+        let mut tree = self.with_tree(FileTree::clone);
         change(&mut tree);
         self.versions.lock().unwrap().push((path.to_owned(), tree));
     }
 
     fn insert(&self, path: &Path, entry: Entry) {
-        self.change(path, |tree| _ = tree.insert(path.to_owned(), entry));
+        self.modify_file_tree(path, |tree| _ = tree.insert(path.to_owned(), entry));
     }
 }
 
@@ -185,7 +185,7 @@ impl Files for SimDisk {
         {
             self.events.lock().unwrap().push(DiskEvent::SetAside(backup.clone()));
         }
-        self.change(to, |tree| {
+        self.modify_file_tree(to, |tree| {
             tree.remove(from);
             tree.insert(to.to_owned(), entry);
         });
@@ -212,17 +212,17 @@ impl Files for SimDisk {
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
         if self.exists(path) {
             self.begin_operation(path, false)?;
-            self.change(path, |tree| tree.retain(|other, _| !other.starts_with(path)));
+            self.modify_file_tree(path, |tree| tree.retain(|other, _| !other.starts_with(path)));
         }
         Ok(())
     }
 
     fn copy_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.change(to, |tree| {
+        self.modify_file_tree(to, |tree| {
             let copy = |(path, entry): (&PathBuf, &Entry)| {
                 Some((to.join(path.strip_prefix(from).ok()?), entry.deep_copy()))
             };
-            let copies: Tree = tree.iter().filter_map(copy).collect();
+            let copies: FileTree = tree.iter().filter_map(copy).collect();
             tree.extend(copies);
         });
         Ok(())

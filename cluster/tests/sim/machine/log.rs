@@ -30,7 +30,7 @@ pub enum DiskEvent {
 }
 
 #[derive(Clone)]
-enum Write {
+enum LogWrite {
     Append(u64, Bytes),
     Truncate(u64),
     Purge(u64),
@@ -50,7 +50,7 @@ pub struct LogContents {
 pub struct LogFile {
     pub durable: LogContents,
     pub visible: LogContents,
-    unsynced: Vec<Write>,
+    unsynced: Vec<LogWrite>,
     /// The number of unsynced writes that are in the simulated page cache, and so survive a process crash but
     /// not a power cut.
     in_kernel: usize,
@@ -89,16 +89,16 @@ impl fmt::Display for DiskEvent {
 }
 
 impl LogContents {
-    fn apply(&mut self, write: Write) {
+    fn apply(&mut self, write: LogWrite) {
         match write {
-            Write::Append(index, record) => _ = self.records.insert(index, record),
-            Write::Truncate(index) => _ = self.records.split_off(&index),
-            Write::Purge(index) => {
+            LogWrite::Append(index, record) => _ = self.records.insert(index, record),
+            LogWrite::Truncate(index) => _ = self.records.split_off(&index),
+            LogWrite::Purge(index) => {
                 self.purged_end = self.purged_end.max(self.indexes().end.min(index + 1));
                 self.records = self.records.split_off(&(index + 1));
             }
-            Write::Put(meta, Some(value)) => _ = self.meta.insert(meta, value),
-            Write::Put(meta, None) => _ = self.meta.remove(&meta),
+            LogWrite::Put(meta, Some(value)) => _ = self.meta.insert(meta, value),
+            LogWrite::Put(meta, None) => _ = self.meta.remove(&meta),
         }
     }
 
@@ -157,7 +157,7 @@ impl SimLog {
         result.map_err(|source| StorageError::Io { path: "log".into(), source })
     }
 
-    fn write(&self, write: Write) -> Result<(), StorageError> {
+    fn write(&self, write: LogWrite) -> Result<(), StorageError> {
         self.begin_operation(true)?;
         let mut file = self.file.lock().unwrap();
         file.visible.apply(write.clone());
@@ -182,7 +182,7 @@ impl LogStore for SimLog {
             timeline::violation("a log has no gaps", format_args!("{first} is appended to {indexes:?}"));
         }
         for (index, record) in (first..).zip(records) {
-            self.write(Write::Append(index, record.clone()))?;
+            self.write(LogWrite::Append(index, record.clone()))?;
             self.events.lock().unwrap().push(DiskEvent::Appended(decode_entry(record)));
         }
         Ok(())
@@ -190,13 +190,13 @@ impl LogStore for SimLog {
 
     fn truncate(&self, index: u64) -> Result<(), StorageError> {
         if index < self.indexes().end {
-            timeline::note(format_args!("the log is truncated: {index}..{}", self.indexes().end));
+            timeline::log_event(format_args!("the log is truncated: {index}..{}", self.indexes().end));
         }
-        self.write(Write::Truncate(index))
+        self.write(LogWrite::Truncate(index))
     }
 
     fn purge(&self, index: u64) -> Result<(), StorageError> {
-        self.write(Write::Purge(index))
+        self.write(LogWrite::Purge(index))
     }
 
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
@@ -207,7 +207,7 @@ impl LogStore for SimLog {
         // Do not report a vote that is written to an empty log. It is the old vote being copied during a log
         // rewrite, and not a new vote.
         let is_copy = self.get(Meta::Vote)?.is_none() && self.indexes().is_empty();
-        self.write(Write::Put(meta, value.map(Bytes::copy_from_slice)))?;
+        self.write(LogWrite::Put(meta, value.map(Bytes::copy_from_slice)))?;
         if let Some(vote) = value.filter(|_| meta == Meta::Vote && !is_copy) {
             self.events.lock().unwrap().push(DiskEvent::Voted(decode_vote(vote)));
         }

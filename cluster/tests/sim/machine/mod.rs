@@ -26,20 +26,20 @@ pub use self::{
     device::DiskFault,
     disk::{DATA_DIR, SimDisk},
     log::DiskEvent,
-    process::START_OF_RUN,
+    process::INITIAL_UNIX_TIME,
 };
 use self::{process::Process, socket::SimListener};
 use crate::timeline::{self, now};
 
 /// The maximum drift of a simulated machine's clock, as a fraction of the elapsed time.
-pub const DRIFT_MAX: f64 = 0.01;
+pub const CLOCK_DRIFT_MAX: f64 = 0.01;
 
 /// A supervisor starts a process again this long after it has exited.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The startup configuration of a simulated node.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct NodeSettings {
     pub name: String,
     pub expect: usize,
     pub peers: Vec<usize>,
@@ -50,7 +50,7 @@ pub struct Settings {
 
 pub struct Machine {
     pub index: usize,
-    pub settings: Settings,
+    pub settings: NodeSettings,
     pub disk: Arc<SimDisk>,
     /// Whether the operator wants this machine's node to vote.
     pub is_voter: bool,
@@ -82,7 +82,7 @@ struct RunningNode {
 }
 
 impl Machine {
-    pub fn new(index: usize, settings: Settings, disk: SimDisk) -> Self {
+    pub fn new(index: usize, settings: NodeSettings, disk: SimDisk) -> Self {
         Self {
             index,
             is_voter: !settings.learner,
@@ -93,7 +93,7 @@ impl Machine {
             stops: 0,
             pauses: 0,
             clock_rate: 1.0,
-            wall_clock_origin: Arc::new(Mutex::new(START_OF_RUN)),
+            wall_clock_origin: Arc::new(Mutex::new(INITIAL_UNIX_TIME)),
             last_down: now(),
             last_change: now(),
             last_slow: Duration::ZERO,
@@ -118,14 +118,14 @@ impl Machine {
         let cluster = Rc::new(OnceCell::new());
         let started = cluster.clone();
         let start = process.spawn(async move {
-            timeline::note("the process starts");
+            timeline::log_event("the process starts");
             let listener = SimListener(TcpListener::bind(config.advertise.as_str()).await.unwrap());
             match Cluster::start_with_listener(config, Some(Box::new(listener))).await {
                 Ok(cluster) => on_start(started.get_or_init(|| cluster)),
                 Err(error @ StartError::Damaged { .. }) => {
                     timeline::violation("a crash damages nothing", error);
                 }
-                Err(error) => timeline::note(format_args!("the process exits: {error}")),
+                Err(error) => timeline::log_event(format_args!("the process exits: {error}")),
             }
         });
         self.node = Some(RunningNode { cluster, start, process });
@@ -137,7 +137,7 @@ impl Machine {
         self.last_down = now();
         let lost = self.disk.crash(loses_power);
         if lost > 0 {
-            timeline::note(format_args!("unsynced writes are lost on m{}: {lost}", self.index));
+            timeline::log_event(format_args!("unsynced writes are lost on m{}: {lost}", self.index));
         }
     }
 
@@ -160,14 +160,14 @@ impl Machine {
         let Some(node) = &mut self.node else { return };
         let step = step.mul_f64(self.clock_rate);
         if self.pauses > 0 {
-            node.process.skip(step);
+            node.process.advance_while_paused(step);
         } else {
             node.process.run_for(step);
         }
         let has_exited = node.start.is_finished() && node.cluster.get().is_none();
         let has_lost_power = self.disk.device().has_lost_power();
         if has_lost_power {
-            timeline::note(format_args!("m{} loses power during a write", self.index));
+            timeline::log_event(format_args!("m{} loses power during a write", self.index));
         }
         if has_exited || has_lost_power {
             self.kill(has_lost_power);

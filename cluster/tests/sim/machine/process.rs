@@ -26,7 +26,7 @@ use super::{disk::SimDisk, socket::SimSocket};
 use crate::timeline::{self, now};
 
 /// The time of day at which every run starts.
-pub const START_OF_RUN: Duration = Duration::from_secs(1_800_000_000);
+pub const INITIAL_UNIX_TIME: Duration = Duration::from_secs(1_800_000_000);
 
 pub struct Process {
     /// `None` only while the process is being dropped.
@@ -67,7 +67,7 @@ impl Process {
     /// Runs `code` as a part of this process, with its clock, sockets and disk.
     pub fn enter<T>(&self, code: impl FnOnce() -> T) -> T {
         let _runtime = self.runtime.as_ref().unwrap().enter();
-        self.as_machine(code)
+        self.with_machine_context(code)
     }
 
     pub fn spawn<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> tokio::task::JoinHandle<T> {
@@ -89,21 +89,21 @@ impl Process {
             let whole_millis = self.clock.duration_since(Instant::now()).as_millis();
             sleep_until(Instant::now() + Duration::from_millis(whole_millis as u64)).await;
         };
-        self.as_machine(|| self.runtime.as_ref().unwrap().block_on(run));
+        self.with_machine_context(|| self.runtime.as_ref().unwrap().block_on(run));
     }
 
     /// Lets `step` pass without running the process.
-    pub fn skip(&mut self, step: Duration) {
+    pub fn advance_while_paused(&mut self, step: Duration) {
         self.missed += step;
     }
 
-    fn as_machine<T>(&self, code: impl FnOnce() -> T) -> T {
+    fn with_machine_context<T>(&self, code: impl FnOnce() -> T) -> T {
         turmoil_net::set_current(self.host);
         platform::install(self.platform.clone());
         storage::install_disk(self.platform.disk.clone());
-        timeline::set_source(Some(self.machine));
+        timeline::set_log_source(Some(self.machine));
         let result = code();
-        timeline::set_source(None);
+        timeline::set_log_source(None);
         result
     }
 }
@@ -111,7 +111,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         let runtime = self.runtime.take();
-        self.as_machine(|| drop(runtime));
+        self.with_machine_context(|| drop(runtime));
     }
 }
 

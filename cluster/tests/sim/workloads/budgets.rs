@@ -11,32 +11,32 @@ use gogate_cluster::state::{LEASE, WHOLE};
 use rand::Rng;
 use tokio::{task::spawn_local, time::Instant};
 
-use super::workload::{Client, View, Workload};
+use super::workload::{Client, SimulationView, Workload};
 use crate::{
-    machine::{DRIFT_MAX, Machine},
+    machine::{CLOCK_DRIFT_MAX, Machine},
     timeline::{now, violation},
 };
 
-const BUDGET: &str = "requests";
+const BUDGET_NAME: &str = "requests";
 
 const LEASE_REQUEST_PERIOD: Duration = Duration::from_millis(500);
 
 /// How long a formerly single node may still use the whole rate limit after a second node joins. If it
 /// restarts in that time, it may not know yet that the join is committed.
-const JOIN_GRACE: Duration = Duration::from_secs(2);
+const OVERSHOOT_GRACE_AFTER_JOIN: Duration = Duration::from_secs(2);
 
 /// A node's guaranteed minimum share of a rate limit in a cluster of two to four nodes. The limit may be
 /// exceeded by this much for each node that was removed or has just joined (docs/limits.md).
 const GUARANTEED_SHARE_MAX: u32 = WHOLE / 128;
 
 #[derive(Default)]
-pub struct Budgets {
+pub struct RateLimitWorkload {
     /// Each running machine's current share of the rate limit.
-    shares: RefCell<BTreeMap<usize, Weak<RefCell<Share>>>>,
+    shares: RefCell<BTreeMap<usize, Weak<RefCell<RateLimitShare>>>>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Share {
+struct RateLimitShare {
     leased: u32,
     /// When the lease expires, in global simulation time.
     until: Duration,
@@ -46,8 +46,8 @@ struct Share {
     places: u32,
 }
 
-impl Budgets {
-    async fn lease(self: Rc<Self>, mut client: Client) {
+impl RateLimitWorkload {
+    async fn request_leases_forever(self: Rc<Self>, mut client: Client) {
         let share = Rc::new(RefCell::default());
         self.shares.borrow_mut().insert(client.machine, Rc::downgrade(&share));
         let mut leases = client.cluster.leases();
@@ -57,9 +57,9 @@ impl Budgets {
             let left = lease.until.map_or(Duration::ZERO, |until| Instant::from_std(until) - Instant::now());
             // Shorten the lease by the maximum clock drift, because leases may overlap by that much if the
             // leader's clock is fast and this node's is slow.
-            let until = (now() + left).saturating_sub(LEASE.mul_f64(2.0 * DRIFT_MAX));
-            share.replace(Share {
-                leased: lease.part(BUDGET),
+            let until = (now() + left).saturating_sub(LEASE.mul_f64(2.0 * CLOCK_DRIFT_MAX));
+            share.replace(RateLimitShare {
+                leased: lease.part(BUDGET_NAME),
                 until,
                 floor: lease.floor,
                 places: lease.places,
@@ -69,35 +69,36 @@ impl Budgets {
                 if client.rng.random_bool(0.1) {
                     wanted = if client.rng.random() { 0 } else { client.rng.random_range(0..2 * WHOLE) };
                 }
-                leases.ask([(BUDGET.into(), wanted)].into(), BTreeMap::new(), 1).await;
+                leases.ask([(BUDGET_NAME.into(), wanted)].into(), BTreeMap::new(), 1).await;
             }
             let _ = tokio::time::timeout_at(next_request, leases.changed()).await;
         }
     }
 }
 
-impl Workload for Budgets {
+impl Workload for RateLimitWorkload {
     fn start(self: Rc<Self>, client: Client) {
-        spawn_local(self.lease(client));
+        spawn_local(self.request_leases_forever(client));
     }
 
-    fn check(&self, view: &View<'_>) {
+    fn check_invariants(&self, view: &SimulationView<'_>) {
         let shares = self.shares.borrow();
         let shares =
             shares.iter().filter_map(|(machine, share)| Some((*machine, *share.upgrade()?.borrow())));
         let places = shares.clone().map(|(_, share)| share.places).min().unwrap_or(0);
         // Skip the check while a second node joins, because the first node uses the whole rate limit until it
         // learns of the join.
-        let is_joining = |machine: &Machine| machine.last_change + JOIN_GRACE >= now();
+        let is_joining = |machine: &Machine| machine.last_change + OVERSHOOT_GRACE_AFTER_JOIN >= now();
         if (places == 1 && view.machines.iter().any(is_joining))
-            || view.was_forked(now().saturating_sub(LEASE))
+            || view.may_have_diverged_since(now().saturating_sub(LEASE))
         {
             return;
         }
         // Cap each node's share at the whole rate limit, as the real limiter does. A single node's guaranteed
         // minimum is already the whole limit.
-        let spendable =
-            |share: Share| WHOLE.min(share.floor + if now() < share.until { share.leased } else { 0 });
+        let spendable = |share: RateLimitShare| {
+            WHOLE.min(share.floor + if now() < share.until { share.leased } else { 0 })
+        };
         let uncounted = (shares.clone().count() as u32).saturating_sub(places);
         if shares.clone().map(|(_, share)| spendable(share)).sum::<u32>()
             > WHOLE + uncounted * GUARANTEED_SHARE_MAX

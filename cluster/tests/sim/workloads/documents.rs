@@ -7,15 +7,15 @@ use gogate_cluster::state::{ChangeKind, Command, NewDocument, Version};
 use rand::Rng;
 use tokio::task::spawn_local;
 
-use super::workload::{CALL_TIMEOUT, Client, View, Workload};
+use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload};
 use crate::timeline::{now, violation};
 
 const PROPOSAL_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// A node counts as live if it has had no fault for this long, because the leader needs some time to notice its return.
-const LIVE_AFTER: Duration = Duration::from_secs(8);
+const HEALTHY_TIME_TO_COUNT_AS_LIVE: Duration = Duration::from_secs(8);
 
-pub struct Documents {
+pub struct DocumentWorkload {
     bytes: usize,
     /// The configuration versions that the nodes saw decided in this simulation step, each with its content
     /// if activated, or `None` if rejected.
@@ -26,18 +26,18 @@ pub struct Documents {
 
 /// Returns the machine that is meant to reject a test configuration. The test stores that machine's index in
 /// the author field.
-fn rejected_by(document: &Version) -> Option<usize> {
+fn rejecting_machine(document: &Version) -> Option<usize> {
     document.by.parse().ok()
 }
 
-impl Documents {
+impl DocumentWorkload {
     pub fn new(bytes: usize) -> Self {
         Self { bytes, reports: RefCell::default(), decisions: RefCell::default() }
     }
 
     async fn propose(self: Rc<Self>, mut client: Client) {
         loop {
-            client.pause(PROPOSAL_PAUSE_MAX).await;
+            client.sleep_up_to(PROPOSAL_PAUSE_MAX).await;
             let content = format!(
                 "{:x}{}",
                 client.rng.random::<u64>(),
@@ -59,7 +59,7 @@ impl Documents {
         let mut changes = client.cluster.changes();
         loop {
             if let Some(staged) = client.cluster.read(|state| state.documents().staged().cloned()) {
-                let can_run = rejected_by(&staged) != Some(client.machine);
+                let can_run = rejecting_machine(&staged) != Some(client.machine);
                 client
                     .cluster
                     .ready(staged.version, if can_run { Ok(()) } else { Err("no such file".to_owned()) });
@@ -79,32 +79,34 @@ impl Documents {
     }
 }
 
-fn check_activation(document: &Version, view: &View<'_>) {
-    let since = Duration::from_millis(document.at_ms).saturating_sub(LIVE_AFTER);
-    let Some(machine) = rejected_by(document).and_then(|machine| view.machines.get(machine)) else { return };
+fn check_activation(document: &Version, view: &SimulationView<'_>) {
+    let since = Duration::from_millis(document.at_ms).saturating_sub(HEALTHY_TIME_TO_COUNT_AS_LIVE);
+    let Some(machine) = rejecting_machine(document).and_then(|machine| view.machines.get(machine)) else {
+        return;
+    };
     let has_good_link = |other: usize| {
         view.network.was_connected(machine.index, other, since)
-            && view.network.was_fast(machine.index, other, since)
+            && view.network.had_no_slowdown_since(machine.index, other, since)
     };
     let is_live = !machine.is_retired
         && machine.last_down < since
-        && view.machines_since(since).all(|other| has_good_link(other.index));
-    if is_live && !view.was_forked(since) {
+        && view.machines_in_service_since(since).all(|other| has_good_link(other.index));
+    if is_live && !view.may_have_diverged_since(since) {
         let details =
             format_args!("version {} is active, although m{} cannot run it", document.version, machine.index);
         violation("P7, a document is active everywhere or nowhere", details);
     }
 }
 
-impl Workload for Documents {
+impl Workload for DocumentWorkload {
     fn start(self: Rc<Self>, mut client: Client) {
-        spawn_local(self.clone().report_readiness(client.fork()));
+        spawn_local(self.clone().report_readiness(client.clone_with_new_rng()));
         spawn_local(self.propose(client));
     }
 
-    fn check(&self, view: &View<'_>) {
+    fn check_invariants(&self, view: &SimulationView<'_>) {
         let (reports, mut decisions) = (self.reports.take(), self.decisions.borrow_mut());
-        if view.was_forked(now()) {
+        if view.may_have_diverged_since(now()) {
             return decisions.clear();
         }
         for (version, document) in reports {

@@ -9,23 +9,23 @@ use gogate_cluster::state::{ChangeKind, Command, Heartbeat, Outcome};
 use rand::Rng;
 use tokio::task::spawn_local;
 
-use super::workload::{CALL_TIMEOUT, Client, View, Workload, registration};
+use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload, registration};
 use crate::{
-    machine::DRIFT_MAX,
+    machine::CLOCK_DRIFT_MAX,
     timeline::{now, violation},
 };
 
 const TTL: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
-pub struct Instances {
-    lifetimes: RefCell<Vec<Lifetime>>,
+pub struct InstanceExpiryWorkload {
+    lifetimes: RefCell<Vec<InstanceLifetime>>,
     /// The instances that were renewed or have expired in this step.
     changed: RefCell<BTreeSet<usize>>,
 }
 
 #[derive(Default)]
-struct Lifetime {
+struct InstanceLifetime {
     /// When the registration request was sent.
     registered: Duration,
     /// When the last acknowledged heartbeat was sent.
@@ -36,8 +36,8 @@ struct Lifetime {
 
 /// Returns whether a heartbeat that was sent at `since` must have survived the later faults. A heartbeat survives faults of one
 /// machine if the cluster has several voters. With a single voter, any fault may lose the heartbeat.
-fn were_faults_tolerable(view: &View<'_>, since: Duration) -> bool {
-    let machines = view.machines_since(since);
+fn must_heartbeat_have_survived(view: &SimulationView<'_>, since: Duration) -> bool {
+    let machines = view.machines_in_service_since(since);
     let has_second_voter =
         machines.clone().filter(|machine| machine.is_voter && !machine.is_changing).count() > 1;
     machines.clone().any(|blamed| {
@@ -49,18 +49,20 @@ fn were_faults_tolerable(view: &View<'_>, since: Duration) -> bool {
     })
 }
 
-impl Instances {
-    fn update(&self, number: usize, change: impl FnOnce(&mut Lifetime)) {
+impl InstanceExpiryWorkload {
+    fn update(&self, number: usize, change: impl FnOnce(&mut InstanceLifetime)) {
         change(&mut self.lifetimes.borrow_mut()[number]);
         self.changed.borrow_mut().insert(number);
     }
 
     /// Registers one instance after the other, and sends heartbeats for each one for a while.
-    async fn keep_alive(self: Rc<Self>, mut client: Client) {
+    async fn register_and_send_heartbeats(self: Rc<Self>, mut client: Client) {
         loop {
-            client.pause(TTL).await;
+            client.sleep_up_to(TTL).await;
             let number = self.lifetimes.borrow().len();
-            self.lifetimes.borrow_mut().push(Lifetime { registered: now(), ..Lifetime::default() });
+            self.lifetimes
+                .borrow_mut()
+                .push(InstanceLifetime { registered: now(), ..InstanceLifetime::default() });
             let command = Command::Register(registration(&format!("i{number}"), TTL));
             let Ok(Outcome::Registered { instance, .. }) =
                 client.cluster.propose(command, CALL_TIMEOUT).await
@@ -68,7 +70,7 @@ impl Instances {
                 continue;
             };
             for _ in 0..client.rng.random_range(0..8) {
-                client.pause(TTL).await;
+                client.sleep_up_to(TTL).await;
                 let (began, heartbeat) =
                     (now(), Heartbeat { id: instance.id.clone(), epoch: instance.epoch, age_ms: 0 });
                 match client.cluster.forward_heartbeats(vec![heartbeat]).await {
@@ -96,22 +98,22 @@ impl Instances {
     }
 }
 
-impl Workload for Instances {
+impl Workload for InstanceExpiryWorkload {
     fn start(self: Rc<Self>, mut client: Client) {
-        spawn_local(self.clone().record_expiries(client.fork()));
-        spawn_local(self.keep_alive(client));
+        spawn_local(self.clone().record_expiries(client.clone_with_new_rng()));
+        spawn_local(self.register_and_send_heartbeats(client));
     }
 
-    fn check(&self, view: &View<'_>) {
+    fn check_invariants(&self, view: &SimulationView<'_>) {
         for number in self.changed.take() {
-            let Lifetime { registered, renewed, expired } = self.lifetimes.borrow()[number];
+            let InstanceLifetime { registered, renewed, expired } = self.lifetimes.borrow()[number];
             let Some(expired) = expired else { continue };
-            if view.was_forked(registered) || view.was_backup_restored(registered) {
+            if view.may_have_diverged_since(registered) || view.was_backup_restored(registered) {
                 continue;
             }
             let promised =
-                renewed.filter(|renewed| were_faults_tolerable(view, *renewed)).unwrap_or(registered);
-            if expired < promised + TTL.mul_f64(1.0 - DRIFT_MAX) {
+                renewed.filter(|renewed| must_heartbeat_have_survived(view, *renewed)).unwrap_or(registered);
+            if expired < promised + TTL.mul_f64(1.0 - CLOCK_DRIFT_MAX) {
                 let details = format_args!(
                     "i{number} was alive at {promised:?} and expired at {expired:?}, with a TTL of {TTL:?}"
                 );

@@ -14,31 +14,32 @@ mod writes;
 use std::rc::Rc;
 
 use self::{
-    budgets::Budgets, documents::Documents, instances::Instances, participation::Participation,
-    progress::Progress, replicas::Replicas,
+    budgets::RateLimitWorkload, documents::DocumentWorkload, instances::InstanceExpiryWorkload,
+    participation::RaftParticipationChecker, progress::WriteProgressChecker,
+    replicas::ReplicaEqualityChecker,
 };
 pub use self::{
-    workload::{Client, Exemptions, View, Workload},
-    writes::{Writes, writes_in},
+    workload::{Client, InvariantExemptions, SimulationView, Workload},
+    writes::{ReadWriteWorkload, write_numbers_in},
 };
-use crate::plan::Plan;
+use crate::plan::SimulationPlan;
 
 pub struct Workloads {
-    pub writes: Rc<Writes>,
+    pub writes: Rc<ReadWriteWorkload>,
     pub all: Vec<Rc<dyn Workload>>,
 }
 
 impl Workloads {
-    pub fn new(plan: &Plan) -> Self {
-        let writes = Rc::new(Writes::new(plan.client_pause));
+    pub fn new(plan: &SimulationPlan) -> Self {
+        let writes = Rc::new(ReadWriteWorkload::new(plan.client_pause));
         let all: Vec<Rc<dyn Workload>> = vec![
             writes.clone(),
-            Rc::new(Progress::new(writes.clone())),
-            Rc::new(Participation::default()),
-            Rc::new(Replicas::default()),
-            Rc::new(Instances::default()),
-            Rc::new(Documents::new(plan.document_bytes)),
-            Rc::new(Budgets::default()),
+            Rc::new(WriteProgressChecker::new(writes.clone())),
+            Rc::new(RaftParticipationChecker::default()),
+            Rc::new(ReplicaEqualityChecker::default()),
+            Rc::new(InstanceExpiryWorkload::default()),
+            Rc::new(DocumentWorkload::new(plan.document_bytes)),
+            Rc::new(RateLimitWorkload::default()),
         ];
         Self { writes, all }
     }

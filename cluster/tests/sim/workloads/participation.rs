@@ -6,7 +6,7 @@ use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
 use gogate_cluster::Cluster;
 
-use super::workload::{View, Workload};
+use super::workload::{SimulationView, Workload};
 use crate::timeline::{now, violation};
 
 /// Maximum time between a disk error and the node leaving Raft because of it. It allows for a hanging disk or
@@ -14,13 +14,13 @@ use crate::timeline::{now, violation};
 const DISK_ERROR_REACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub struct Participation {
+pub struct RaftParticipationChecker {
     /// The machines whose nodes were not taking part in Raft at the previous check.
     absent: RefCell<BTreeSet<usize>>,
 }
 
-impl Workload for Participation {
-    fn check(&self, view: &View<'_>) {
+impl Workload for RaftParticipationChecker {
+    fn check_invariants(&self, view: &SimulationView<'_>) {
         let (mut absent, since) =
             (self.absent.borrow_mut(), now().saturating_sub(DISK_ERROR_REACTION_TIMEOUT));
         for machine in view.machines {
@@ -28,7 +28,8 @@ impl Workload for Participation {
                 absent.remove(&machine.index);
                 continue;
             };
-            let has_cause = machine.disk.device().last_error >= Some(since) || view.was_forked(since);
+            let has_cause =
+                machine.disk.device().last_error >= Some(since) || view.may_have_diverged_since(since);
             if absent.insert(machine.index) && !has_cause {
                 violation(
                     "a healthy node stays in the consensus",

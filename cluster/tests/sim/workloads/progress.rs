@@ -10,8 +10,8 @@ use std::{
 use gogate_cluster::storage::codec::{LogPosition, MembershipRecord, PayloadRecord};
 
 use super::{
-    workload::{View, Workload},
-    writes::Writes,
+    workload::{SimulationView, Workload},
+    writes::ReadWriteWorkload,
 };
 use crate::{
     machine::{DiskEvent, Machine},
@@ -28,8 +28,8 @@ const SLOW_WRITE_DEADLINE: Duration = Duration::from_secs(20);
 
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
 
-pub struct Progress {
-    writes: Rc<Writes>,
+pub struct WriteProgressChecker {
+    writes: Rc<ReadWriteWorkload>,
     /// For each machine, the last membership that it appended to its log.
     memberships: RefCell<BTreeMap<usize, MembershipRecord>>,
     /// The newest Raft membership in any node's log. It is tracked separately, because a node that installs a
@@ -47,12 +47,12 @@ fn is_majority(machines: &[&Machine], membership: &MembershipRecord) -> bool {
     })
 }
 
-fn all_pairs(machines: &[&Machine], holds: impl Fn(usize, usize) -> bool) -> bool {
+fn holds_for_all_pairs(machines: &[&Machine], holds: impl Fn(usize, usize) -> bool) -> bool {
     machines.iter().all(|one| machines.iter().all(|other| holds(one.index, other.index)))
 }
 
-impl Progress {
-    pub fn new(writes: Rc<Writes>) -> Self {
+impl WriteProgressChecker {
+    pub fn new(writes: Rc<ReadWriteWorkload>) -> Self {
         Self {
             writes,
             memberships: RefCell::default(),
@@ -63,10 +63,12 @@ impl Progress {
     }
 
     /// Returns whether `machines` were a healthy, connected majority for so long that one of them should have written.
-    fn is_overdue(&self, machines: &[&Machine], view: &View<'_>) -> bool {
+    fn is_healthy_majority_stalled(&self, machines: &[&Machine], view: &SimulationView<'_>) -> bool {
         let since = now() - WRITE_DEADLINE;
         let is_fast = machines.iter().all(|machine| machine.last_slow <= since)
-            && all_pairs(machines, |one, other| view.network.was_fast(one, other, since));
+            && holds_for_all_pairs(machines, |one, other| {
+                view.network.had_no_slowdown_since(one, other, since)
+            });
         let since = if is_fast { since } else { now().saturating_sub(SLOW_WRITE_DEADLINE) };
         let memberships = self.memberships.borrow();
         // Require a majority under every machine's latest membership, because nodes disagree about the voters
@@ -75,16 +77,16 @@ impl Progress {
         machines
             .iter()
             .all(|machine| machine.last_down.max(self.writes.last_acknowledged(machine.index)) < since)
-            && !view.was_forked(since)
+            && !view.may_have_diverged_since(since)
             && self.last_membership_change.get() < since
-            && all_pairs(machines, |one, other| view.network.was_connected(one, other, since))
+            && holds_for_all_pairs(machines, |one, other| view.network.was_connected(one, other, since))
             && self.newest.borrow().as_ref().is_some_and(|(_, newest)| is_majority(machines, newest))
             && views.all(|membership| is_majority(machines, membership))
     }
 }
 
-impl Workload for Progress {
-    fn observe_disk(&self, machine: usize, event: &DiskEvent) {
+impl Workload for WriteProgressChecker {
+    fn observe_disk_writes(&self, machine: usize, event: &DiskEvent) {
         if let DiskEvent::Appended(entry) = event
             && let PayloadRecord::Membership(membership) = &entry.payload
         {
@@ -97,7 +99,7 @@ impl Workload for Progress {
         }
     }
 
-    fn check(&self, view: &View<'_>) {
+    fn check_invariants(&self, view: &SimulationView<'_>) {
         if now() < self.next_check.get() {
             return;
         }
@@ -111,7 +113,7 @@ impl Workload for Progress {
         for subset in 1..1_u32 << idle.len() {
             let machines: Vec<_> =
                 (0..idle.len()).filter(|bit| subset & 1 << bit != 0).map(|bit| idle[bit]).collect();
-            if self.is_overdue(&machines, view) {
+            if self.is_healthy_majority_stalled(&machines, view) {
                 let indexes: Vec<_> = machines.iter().map(|machine| machine.index).collect();
                 violation(
                     "P10, a healthy majority makes progress",

@@ -22,13 +22,13 @@ pub trait Workload {
     fn start(self: Rc<Self>, _client: Client) {}
 
     /// Receives each entry, vote and backup file that a machine has written in the last step.
-    fn observe_disk(&self, _machine: usize, _event: &DiskEvent) {}
+    fn observe_disk_writes(&self, _machine: usize, _event: &DiskEvent) {}
 
     /// Checks the invariants after each step.
-    fn check(&self, _view: &View<'_>) {}
+    fn check_invariants(&self, _view: &SimulationView<'_>) {}
 
     /// Checks the final state. It must contain every write that was acknowledged before `read_at`.
-    fn check_final(&self, _state: &State, _read_at: Duration) {}
+    fn check_final_state(&self, _state: &State, _read_at: Duration) {}
 }
 
 /// A simulated client that runs inside a node's process and calls the cluster API, as the gateway's control
@@ -40,15 +40,15 @@ pub struct Client {
 }
 
 /// The global state of the simulation, which the invariant checks can see but the nodes cannot.
-pub struct View<'a> {
+pub struct SimulationView<'a> {
     pub machines: &'a [Machine],
     pub network: &'a Network,
-    pub exemptions: Exemptions,
+    pub exemptions: InvariantExemptions,
 }
 
 /// The times of the latest operator actions that suspend the cluster's guarantees.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Exemptions {
+pub struct InvariantExemptions {
     /// The last time at which the logs may have diverged, because a node with a restored disk had voted.
     pub forked: Option<Duration>,
     /// The last time at which the restore of a backup was in progress.
@@ -57,20 +57,20 @@ pub struct Exemptions {
 
 impl Client {
     /// Returns another client of the same node, with its own random numbers.
-    pub fn fork(&mut self) -> Self {
+    pub fn clone_with_new_rng(&mut self) -> Self {
         Self { cluster: self.cluster.clone(), machine: self.machine, rng: SmallRng::from_rng(&mut self.rng) }
     }
 
     /// Sleeps for a random time up to `max`.
-    pub async fn pause(&mut self, max: Duration) {
+    pub async fn sleep_up_to(&mut self, max: Duration) {
         tokio::time::sleep(self.rng.random_range(Duration::from_millis(1)..=max)).await;
     }
 }
 
-impl View<'_> {
+impl SimulationView<'_> {
     /// Returns whether a restored disk may have made the nodes' logs diverge at any time since `since`. Most
     /// invariants do not hold then.
-    pub fn was_forked(&self, since: Duration) -> bool {
+    pub fn may_have_diverged_since(&self, since: Duration) -> bool {
         self.exemptions.forked >= Some(since)
     }
 
@@ -80,7 +80,7 @@ impl View<'_> {
     }
 
     /// Returns the machines that are in service, or were at some time since `since`.
-    pub fn machines_since(&self, since: Duration) -> impl Iterator<Item = &Machine> + Clone {
+    pub fn machines_in_service_since(&self, since: Duration) -> impl Iterator<Item = &Machine> + Clone {
         self.machines.iter().filter(move |machine| !machine.is_retired || machine.last_down >= since)
     }
 }

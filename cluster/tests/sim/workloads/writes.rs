@@ -19,20 +19,20 @@ use gogate_cluster::{
 };
 use tokio::task::spawn_local;
 
-use super::workload::{CALL_TIMEOUT, Client, View, Workload, registration};
+use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload, registration};
 use crate::{
     machine::DiskEvent,
     timeline::{now, violation},
 };
 
-pub struct Writes {
+pub struct ReadWriteWorkload {
     pause: Duration,
-    history: RefCell<History>,
+    history: RefCell<OperationHistory>,
 }
 
 #[derive(Default)]
-struct History {
-    writes: Vec<Write>,
+struct OperationHistory {
+    writes: Vec<RecordedWrite>,
     /// A counter that gives each start and end of a call a sequence number, to order them within a simulation
     /// step.
     events: u64,
@@ -42,7 +42,7 @@ struct History {
     completed: Vec<usize>,
     /// The reads that ended in this simulation step. They are checked after the step, when it is known
     /// whether the nodes' logs may have diverged.
-    reads: Vec<Read>,
+    reads: Vec<RecordedRead>,
     leaders: BTreeMap<u64, NodeId>,
     /// The event sequence number from which the logs may have diverged, or `None` if they cannot differ now.
     forked_at: Option<u64>,
@@ -52,7 +52,7 @@ struct History {
 }
 
 #[derive(Default)]
-struct Write {
+struct RecordedWrite {
     /// The position of the Raft log entry that contains the write.
     position: Option<LogPosition>,
     /// The event sequence number at which the write was acknowledged.
@@ -61,11 +61,11 @@ struct Write {
     /// The event sequence number at which the write was acknowledged or first read.
     visible_at: Option<u64>,
     was_refused: bool,
-    guarantee: Guarantee,
+    guarantee: DurabilityGuarantee,
     is_in_file: bool,
 }
 
-struct Read {
+struct RecordedRead {
     machine: usize,
     /// The event sequence number at which the read began.
     began: u64,
@@ -77,7 +77,7 @@ struct Read {
 
 /// The guarantee that applies to a write once it is acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Guarantee {
+enum DurabilityGuarantee {
     #[default]
     Survives,
     /// The write survives or is saved to a backup file. This applies if a node with a restored disk voted
@@ -100,27 +100,27 @@ fn describe_position(position: Option<LogPosition>) -> String {
 }
 
 /// Returns the sequence numbers of the test writes that registered `instances`.
-pub fn writes_in<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeSet<usize> {
+pub fn write_numbers_in<'a>(instances: impl IntoIterator<Item = &'a Arc<Instance>>) -> BTreeSet<usize> {
     instances.into_iter().filter_map(|instance| parse_write_number(&instance.id)).collect()
 }
 
-impl History {
-    fn next_event(&mut self) -> u64 {
+impl OperationHistory {
+    fn next_event_number(&mut self) -> u64 {
         self.events += 1;
         self.events
     }
 
     fn begin_write(&mut self) -> usize {
         let guarantee = match self.forked_at {
-            _ if self.is_restoring_backup => Guarantee::None,
-            Some(_) => Guarantee::SurvivesOrIsSaved,
-            None => Guarantee::Survives,
+            _ if self.is_restoring_backup => DurabilityGuarantee::None,
+            Some(_) => DurabilityGuarantee::SurvivesOrIsSaved,
+            None => DurabilityGuarantee::Survives,
         };
-        self.writes.push(Write { guarantee, ..Write::default() });
+        self.writes.push(RecordedWrite { guarantee, ..RecordedWrite::default() });
         self.writes.len() - 1
     }
 
-    fn check_read(&mut self, Read { machine, began, ended, seen, status }: Read) {
+    fn check_read(&mut self, RecordedRead { machine, began, ended, seen, status }: RecordedRead) {
         let forked_at = self.forked_at;
         // Skip the linearizability check for a node whose restored disk lists it as the only voter, because
         // it serves reads without consulting other nodes.
@@ -139,9 +139,9 @@ impl History {
                 .is_some_and(|at| Some(at.node) == status.leader && at.term >= status.term)
                 && forked_at.zip(write.acknowledged_at).is_some_and(|(forked, at)| forked < at && at < began);
             let is_required = match write.guarantee {
-                Guarantee::Survives => write.visible_at.is_some_and(|at| at < began),
-                Guarantee::SurvivesOrIsSaved => is_from_leader,
-                Guarantee::None | Guarantee::Disappears => false,
+                DurabilityGuarantee::Survives => write.visible_at.is_some_and(|at| at < began),
+                DurabilityGuarantee::SurvivesOrIsSaved => is_from_leader,
+                DurabilityGuarantee::None | DurabilityGuarantee::Disappears => false,
             };
             if is_required {
                 violation(
@@ -169,7 +169,7 @@ impl History {
                 format_args!("w{number} is in a log, but was reported as not written"),
             );
         }
-        if write.acknowledged_at.is_some() && write.guarantee == Guarantee::Survives {
+        if write.acknowledged_at.is_some() && write.guarantee == DurabilityGuarantee::Survives {
             let first = *self.leaders.entry(term).or_insert(node);
             if first != node {
                 violation(
@@ -181,7 +181,7 @@ impl History {
     }
 }
 
-impl Writes {
+impl ReadWriteWorkload {
     pub fn new(pause: Duration) -> Self {
         Self { pause, history: RefCell::default() }
     }
@@ -191,31 +191,33 @@ impl Writes {
         self.history.borrow().last_acknowledged.get(&machine).copied().unwrap_or_default()
     }
 
-    pub fn acknowledged(&self) -> usize {
+    pub fn acknowledged_count(&self) -> usize {
         self.history.borrow().writes.iter().filter(|write| write.acknowledged_at.is_some()).count()
     }
 
     /// Relaxes the durability expected of earlier writes, because a node with a restored disk has voted and
     /// the logs may diverge. `voters` has each voter's last log position, and `longest` is the highest on any
     /// disk.
-    pub fn begin_fork(&self, mut voters: Vec<Option<LogPosition>>, longest: Option<LogPosition>) {
+    pub fn begin_log_divergence(&self, mut voters: Vec<Option<LogPosition>>, longest: Option<LogPosition>) {
         voters.sort_unstable();
         let on_majority = voters[(voters.len() - 1) / 2];
         let history = &mut *self.history.borrow_mut();
-        history.forked_at = Some(history.next_event());
+        history.forked_at = Some(history.next_event_number());
         history.leaders.clear();
         for write in &mut history.writes {
             let is_safe = write.visible_at.is_some_and(|at| at <= history.step_began_at)
                 && write.position <= on_majority;
             write.guarantee = write.guarantee.max(match write.position {
-                _ if is_safe => Guarantee::Survives,
-                position if position > longest && write.acknowledged_at.is_some() => Guarantee::None,
-                _ => Guarantee::SurvivesOrIsSaved,
+                _ if is_safe => DurabilityGuarantee::Survives,
+                position if position > longest && write.acknowledged_at.is_some() => {
+                    DurabilityGuarantee::None
+                }
+                _ => DurabilityGuarantee::SurvivesOrIsSaved,
             });
         }
     }
 
-    pub fn end_fork(&self) {
+    pub fn end_log_divergence(&self) {
         self.history.borrow_mut().forked_at = None;
     }
 
@@ -228,7 +230,7 @@ impl Writes {
         for (number, write) in
             history.writes.iter_mut().enumerate().filter(|(number, _)| !backup.contains(number))
         {
-            write.guarantee = write.guarantee.max(Guarantee::None);
+            write.guarantee = write.guarantee.max(DurabilityGuarantee::None);
             replaced.extend(write.visible_at.map(|_| number));
         }
         replaced
@@ -239,17 +241,19 @@ impl Writes {
     pub fn end_backup_restore(&self, replaced: &[usize]) {
         let history = &mut *self.history.borrow_mut();
         history.is_restoring_backup = false;
-        replaced.iter().for_each(|number| history.writes[*number].guarantee = Guarantee::Disappears);
+        replaced
+            .iter()
+            .for_each(|number| history.writes[*number].guarantee = DurabilityGuarantee::Disappears);
     }
 
-    async fn write(self: Rc<Self>, mut client: Client) {
+    async fn write_forever(self: Rc<Self>, mut client: Client) {
         loop {
-            client.pause(self.pause).await;
+            client.sleep_up_to(self.pause).await;
             let number = self.history.borrow_mut().begin_write();
             let command = Command::Register(registration(&format!("w{number}"), Duration::ZERO));
             let result = client.cluster.propose(command, CALL_TIMEOUT).await;
             let history = &mut *self.history.borrow_mut();
-            let event = history.next_event();
+            let event = history.next_event_number();
             let write = &mut history.writes[number];
             match result {
                 Ok(_) => {
@@ -265,28 +269,28 @@ impl Writes {
     }
 
     /// Makes linearizable reads. The first one begins as soon as the node has started, when its state is least likely to be current.
-    async fn read(self: Rc<Self>, mut client: Client) {
+    async fn read_forever(self: Rc<Self>, mut client: Client) {
         loop {
-            let began = self.history.borrow_mut().next_event();
+            let began = self.history.borrow_mut().next_event_number();
             if client.cluster.linearizable(CALL_TIMEOUT).await.is_ok() {
                 let status = client.cluster.status();
-                let seen = client.cluster.read(|state| writes_in(state.registry().iter()));
+                let seen = client.cluster.read(|state| write_numbers_in(state.registry().iter()));
                 let mut history = self.history.borrow_mut();
-                let ended = history.next_event();
-                history.reads.push(Read { machine: client.machine, began, ended, seen, status });
+                let ended = history.next_event_number();
+                history.reads.push(RecordedRead { machine: client.machine, began, ended, seen, status });
             }
-            client.pause(2 * self.pause).await;
+            client.sleep_up_to(2 * self.pause).await;
         }
     }
 }
 
-impl Workload for Writes {
+impl Workload for ReadWriteWorkload {
     fn start(self: Rc<Self>, mut client: Client) {
-        spawn_local(self.clone().write(client.fork()));
-        spawn_local(self.read(client));
+        spawn_local(self.clone().write_forever(client.clone_with_new_rng()));
+        spawn_local(self.read_forever(client));
     }
 
-    fn observe_disk(&self, _: usize, event: &DiskEvent) {
+    fn observe_disk_writes(&self, _: usize, event: &DiskEvent) {
         let history = &mut *self.history.borrow_mut();
         match event {
             DiskEvent::Appended(entry) => {
@@ -309,7 +313,7 @@ impl Workload for Writes {
                 }
             }
             DiskEvent::SetAside(file) => {
-                for number in writes_in(&Backup::decode(file).unwrap().instances) {
+                for number in write_numbers_in(&Backup::decode(file).unwrap().instances) {
                     history.writes[number].is_in_file = true;
                 }
             }
@@ -317,7 +321,7 @@ impl Workload for Writes {
         }
     }
 
-    fn check(&self, _: &View<'_>) {
+    fn check_invariants(&self, _: &SimulationView<'_>) {
         let history = &mut *self.history.borrow_mut();
         while let Some(number) = history.completed.pop() {
             history.check_outcome(number);
@@ -326,17 +330,17 @@ impl Workload for Writes {
         history.step_began_at = history.events;
     }
 
-    fn check_final(&self, state: &State, read_at: Duration) {
-        let present = writes_in(state.registry().iter());
+    fn check_final_state(&self, state: &State, read_at: Duration) {
+        let present = write_numbers_in(state.registry().iter());
         for (number, write) in self.history.borrow().writes.iter().enumerate() {
             let is_lost =
                 write.acknowledged_time.is_some_and(|time| time < read_at) && !present.contains(&number);
             let problem = match write.guarantee {
-                Guarantee::Survives if is_lost => "is lost",
-                Guarantee::SurvivesOrIsSaved if is_lost && !write.is_in_file => {
+                DurabilityGuarantee::Survives if is_lost => "is lost",
+                DurabilityGuarantee::SurvivesOrIsSaved if is_lost && !write.is_in_file => {
                     "is lost, and in no saved file"
                 }
-                Guarantee::Disappears if present.contains(&number) => {
+                DurabilityGuarantee::Disappears if present.contains(&number) => {
                     "has survived the restore of an older backup"
                 }
                 _ => continue,
