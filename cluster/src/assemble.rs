@@ -191,8 +191,8 @@ impl AssembledNode {
     ) -> Arc<Node> {
         let Self { node, batcher, read_batcher, duties, leadership, log_bytes: (appended_bytes, step) } =
             self;
-        // Make the node visible to peer calls before it can vote or append. Until then, the `Identify` call
-        // reports the disk's state at startup, and could wrongly claim that the node has never voted.
+        // Register the node with the peer service before starting its tasks. Otherwise peers would still see
+        // the disk's state at startup, and could conclude that this node has never voted after it has.
         node_identity.open(node.clone());
         tasks.spawn(batcher.run(stop.clone()));
         tasks.spawn(until_stopped(stop.clone(), read_batcher.run()));

@@ -38,8 +38,8 @@ mod injection {
         named == bug
     }
 
-    /// Returns the time with which the leader stamps ticks. The `wall-clock` bug makes it follow the wall
-    /// clock.
+    /// Returns the time by which the leader advances the replicated clock. It is monotonic, unless the
+    /// injected `wall-clock` bug makes it follow the system time.
     pub(crate) fn now() -> Instant {
         static ORIGIN: OnceLock<Instant> = OnceLock::new();
         if !is_enabled("wall-clock") {

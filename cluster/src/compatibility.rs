@@ -23,10 +23,11 @@ pub(crate) fn check_joining_build(format: u8, oldest: u8, current: u8) -> Result
     ))
 }
 
-/// Checks that `command` may be proposed in a cluster that uses `format`.
+/// Returns an error if `command` needs a newer data format version than `format`, which the cluster uses.
 pub(crate) fn check_command_format(format: u8, command: &Command) -> Result<(), String> {
     let needed = command.format();
-    // Only `Upgrade` proposes `RaiseFormat`, after it has checked that all members support the new format.
+    // Always allow `RaiseFormat`, the command that upgrades the data format. It is proposed only after all
+    // members were found to support the new format.
     if needed <= format || matches!(command, Command::RaiseFormat { .. }) {
         return Ok(());
     }

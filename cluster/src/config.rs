@@ -46,7 +46,8 @@ pub struct ClusterConfig {
     pub format: u8,
     /// Timeouts and snapshot thresholds.
     pub timers: Timers,
-    /// Publishes the reason why the first start is still waiting, such as unreachable peers.
+    /// A channel on which a new node reports why it has not formed or joined a cluster yet, such as
+    /// unreachable peers.
     pub waits_for: watch::Sender<String>,
 }
 

@@ -99,7 +99,7 @@ impl From<StorageError> for StartError {
 }
 
 impl ManageError {
-    /// Returns the cause, without the note on the outcome that `Display` appends.
+    /// Returns the error's cause without the suffix that `Display` adds, such as "nothing was changed".
     pub(crate) fn reason(&self) -> &str {
         let (Self::UnknownNode(reason)
         | Self::Refused(reason)

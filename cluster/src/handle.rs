@@ -128,8 +128,8 @@ impl Cluster {
         let configured =
             NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
         let node_identity = Arc::new(NodeIdentity::new(configured, links, dir));
-        // A node that runs on a temporary copy of its data directory refuses peers, because anything that it
-        // stored for them would be lost with the copy.
+        // If the data directory is unwritable, the node has opened a temporary copy. Stop serving peer calls
+        // then, because votes and entries that are stored in the copy would be lost.
         let copy = if absence.is_some() { node_identity.close() } else { None };
 
         let (stop, stopping) = watch::channel(false);
@@ -173,7 +173,7 @@ impl Cluster {
         Ok(Self { inner: Arc::new(Inner { id, published, node_identity, stop, running }) })
     }
 
-    /// Returns an error if this node has left the consensus.
+    /// Returns an error while Raft is unavailable on this node, for example after a disk failure.
     fn check_participating(&self) -> Result<(), String> {
         self.absence().map_or(Ok(()), |reason| Err(format!("this node has left the consensus: {reason}")))
     }
@@ -292,11 +292,12 @@ impl Cluster {
         SealedChanges { inner, node }
     }
 
-    /// Forwards instance heartbeats to the leader, which commits them with its next tick.
+    /// Forwards the heartbeats of service instances to the leader, which commits them in a batch about once a
+    /// second.
     ///
-    /// Returns the indexes of the heartbeats whose instance is not registered or has another epoch. The other
-    /// instances stay registered for one TTL from their heartbeat, even if the leader changes. The call is
-    /// not retried. A caller that retries must increase each `age_ms`.
+    /// Returns the indexes of the heartbeats whose instance is not registered, or was registered again with
+    /// another epoch. The other instances stay registered for one TTL from their heartbeat, even if the
+    /// leader changes. The call is not retried. A caller that retries must increase each `age_ms`.
     pub async fn forward_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
         match self.absence() {
             None => heartbeats::deliver(&self.node(), heartbeats).await,
@@ -310,29 +311,33 @@ impl Cluster {
         Leases::new(self.inner.published.node.subscribe())
     }
 
-    /// Reports this node's usage of a per-key budget to the nodes that own the keys. Returns the cluster-wide
-    /// usage of each key whose owner responded. Keys that this node owns are left out.
+    /// Reports this node's usage of the per-key rate limit `budget`. Each key is counted by one node, its
+    /// owner.
+    ///
+    /// Returns the cluster-wide usage of each key whose owner responded. Keys that this node owns are left
+    /// out.
     pub async fn tell_spent(&self, budget: &str, spent: Vec<Spent>) -> Vec<(u64, u64)> {
         let node = self.node();
         node.owners.report_usage(&node.group, budget, spent).await
     }
 
-    /// Sets the callback that counts other nodes' usage of the keys that this node owns. It receives a budget
-    /// name and the usage, and returns each key's total. It is called from several threads and must return
-    /// quickly.
+    /// Sets the callback that adds other nodes' usage to the per-key rate-limit counters on this node. It
+    /// receives the rate limit's name and the usage, and returns each key's total. It is called from several
+    /// threads and must return quickly.
     pub fn count_with(&self, count: impl Fn(&str, &[Spent]) -> Vec<u64> + Send + Sync + 'static) {
         self.node().owners.count_with(Box::new(count));
     }
 
-    /// Requests admission of `requests` requests from the node that owns `budget`. Returns the number
-    /// admitted, or `None` if the owner does not respond.
+    /// Checks a number of client requests against the cluster-wide rate limit `budget`, by calling the node
+    /// that holds its counter. Returns how many are allowed, or `None` if that node does not respond.
     pub async fn ask_owner(&self, budget: &str, requests: u32) -> Option<u32> {
         let node = self.node();
         node.owners.request_admission(&node.group, budget, requests).await
     }
 
-    /// Sets the callback that admits requests against the budgets that this node owns. It returns the number
-    /// admitted, or `None` if it cannot decide. It is called from several threads and must return quickly.
+    /// Sets the callback that checks requests against the cluster-wide rate limits whose counters this node
+    /// holds. It returns how many requests are allowed, or `None` if it cannot decide. It is called from
+    /// several threads and must return quickly.
     pub fn admit_with(&self, admit: impl Fn(&str, u32) -> Option<u32> + Send + Sync + 'static) {
         self.node().owners.admit_with(Box::new(admit));
     }
@@ -392,8 +397,8 @@ impl Cluster {
         status::snapshot_members(&self.node(), timeout).await
     }
 
-    /// Sets or clears the format hold on every member. While any member has the hold, the cluster does not
-    /// upgrade its data format, so a rollback to an older build stays possible.
+    /// Blocks (`hold` is true) or allows upgrades of the cluster's data format on every member. While any
+    /// member blocks the upgrade, a rollback to an older build stays possible.
     ///
     /// Returns for each member whether it stored the setting. Unreachable members and old builds do not.
     pub async fn hold_format(&self, hold: bool, timeout: Duration) -> Vec<(Member, bool)> {
@@ -429,7 +434,8 @@ impl Cluster {
         self.node().election.suspension() == Some(Suspension::Outdated)
     }
 
-    /// Returns why this node does not vote and what the operator can do, if the node may not resolve it by itself.
+    /// Returns a message with the cause and the remedy if this node cannot vote and may need an operator's
+    /// help.
     pub fn vote_problem(&self) -> Option<String> {
         status::vote_problem(&self.node())
     }
@@ -441,7 +447,6 @@ impl Cluster {
 
     /// Waits until this node is removed from the cluster.
     pub async fn removed(&self) {
-        // The wait cannot fail, because the node holds the sender.
         let _ = self.node().removed.subscribe().wait_for(|removed| *removed).await;
     }
 
@@ -478,13 +483,14 @@ impl Cluster {
         (report.config_version, report.config_error) = (config_version, config_error);
     }
 
-    /// Sets the gateway file error that this node reports in its status. An empty string clears the error.
+    /// Sets the error that this node's status reports for its local gateway configuration file. An empty
+    /// string clears the error.
     pub fn report_file(&self, file_error: String) {
         self.node().report.lock().file_error = file_error;
     }
 
-    /// Sets the callback that reports this node's usage of cluster-wide budgets. Only the first call has an
-    /// effect.
+    /// Sets the callback that reports this node's usage of cluster-wide rate limits. Only the first call has
+    /// an effect.
     pub fn report_budgets_with(&self, report: impl Fn() -> Vec<BudgetReport> + Send + Sync + 'static) {
         let message = |budget| {
             let BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
@@ -493,14 +499,14 @@ impl Cluster {
         let _ = self.node().budgets.set(Box::new(move || report().into_iter().map(message).collect()));
     }
 
-    /// Reports whether this node can run the staged document `version`. The leader waits for this result
-    /// before it activates the document.
+    /// Reports whether this node can run the pending configuration `version`. The leader waits for this
+    /// result before it activates the configuration.
     pub fn ready(&self, version: u64, result: Result<(), String>) {
         self.node().readiness.set_verdict(version, result);
     }
 
-    /// Checks on every member, including this node, whether a document could run, without changing anything.
-    /// The result is `None` for a member that did not respond in time.
+    /// Validates a gateway configuration on every member, including this node, without applying it. The
+    /// result is `None` for a member that did not respond in time.
     pub async fn dry_run(
         &self,
         content: &Arc<str>,
@@ -514,21 +520,22 @@ impl Cluster {
         self.node().readiness.dry_runs()
     }
 
-    /// Waits until the staged document `version` is activated or refused on this node, or until `timeout`,
-    /// and returns its status.
+    /// Waits until the pending configuration `version` is activated or refused on this node, or until
+    /// `timeout`, and returns its status.
     pub async fn activation_status(&self, version: u64, timeout: Duration) -> ActivationStatus {
         let inspect = || self.read(|state| state.documents().activation_status(version));
         let mut applied = self.node().replica.applied();
         let decided = async {
             loop {
-                // Keep waiting for an unknown version too, because this replica may not have applied the
-                // entry that staged it.
+                // Keep waiting while the configuration version is pending or unknown. It is unknown until
+                // this replica has applied the entry that created it.
                 match inspect() {
                     ActivationStatus::Staged | ActivationStatus::Unknown => {}
                     decided => return decided,
                 }
                 if applied.changed().await.is_err() {
-                    // The store was reopened, so subscribe to the new replica.
+                    // The channel closed because Raft was restarted with a new replica. Subscribe to that
+                    // replica's applied index.
                     applied = self.node().replica.applied();
                 }
             }
@@ -548,7 +555,7 @@ impl Cluster {
         status::member_reports(&self.node(), status::WITHOUT_BUDGETS, timeout).await
     }
 
-    /// Like [`Self::member_reports`], but the reports include budget usage.
+    /// Like [`Self::member_reports`], but the reports include the usage of cluster-wide rate limits.
     pub async fn budget_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
         status::member_reports(&self.node(), v1::StatusRequest { without_budgets: false }, timeout).await
     }
@@ -572,14 +579,14 @@ impl Cluster {
         let _ = self.node().certificates.set(Box::new(report));
     }
 
-    /// Queries every member for the JSON of the diagnostic view `view`. The result is `None` for a member
-    /// that does not respond in time or does not support the view.
+    /// Requests the JSON diagnostic report named `view` from every member. The result is `None` for a member
+    /// that does not respond in time or does not support the report.
     pub async fn member_observations(&self, view: &str, timeout: Duration) -> Vec<(Member, Option<Bytes>)> {
         status::observations_of_members(&self.node(), view, timeout).await
     }
 
-    /// Sets the callback that renders a named diagnostic view as JSON, or returns no bytes for an unknown
-    /// view. Only the first call has an effect.
+    /// Sets the callback that renders a named diagnostic report as JSON, or returns no bytes for an unknown
+    /// name. Only the first call has an effect.
     pub fn observe_with(
         &self,
         observe: impl Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
@@ -612,7 +619,8 @@ impl Changes {
             Ok(()) = self.node.changed() => None,
             _ = self.stop.wait_for(|stop| *stop) => return None,
         };
-        // Changes were missed because the subscriber lagged or the store was reopened, so send a reset.
+        // If the subscriber lagged or Raft was restarted, changes were missed. Subscribe again and return a
+        // `Reset` change in that case.
         Some(received.unwrap_or_else(|| self.resubscribe()))
     }
 
@@ -631,7 +639,7 @@ impl SealedChanges {
     pub async fn next(&mut self) {
         tokio::select! {
             Ok(()) = self.inner.changed() => {}
-            // The store was reopened, so subscribe to the new replica.
+            // Raft was restarted with a new replica, so subscribe to the changes of that replica's secrets.
             Ok(()) = self.node.changed() => self.inner = self.node.borrow_and_update().replica.sealed_changes(),
             else => std::future::pending().await,
         }

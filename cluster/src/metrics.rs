@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-/// The upper bounds of the buckets, in seconds; the last one is open.
+/// The upper bounds of the latency histogram buckets, in seconds. The last bound is infinity.
 pub const BUCKETS: [f64; 14] =
     [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, f64::INFINITY];
 

@@ -46,7 +46,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 pub(crate) struct Session {
     node: Arc<Node>,
     stop: watch::Sender<bool>,
-    /// The [`supervise_tasks`] task, which ends after the stop signal once all of the node's tasks have ended.
+    /// The task that supervises the node's background tasks. It ends once they have all stopped.
     tasks: JoinHandle<()>,
     writer: ThreadEnd,
 }
@@ -60,11 +60,14 @@ struct DivergedState {
     last_log: u64,
 }
 
-/// The node that the public handle currently uses, and whether that node participates in Raft.
+/// The `Node` that serves calls on the public `Cluster` handle, and its Raft availability. The `Node` is
+/// replaced when Raft restarts.
 pub(crate) struct PublishedNode {
-    /// The node of the current session, or of the previous session until a new one has caught up.
+    /// The `Node` that serves reads. After a restart of Raft, the old `Node` stays here until the new one has
+    /// caught up.
     pub(crate) node: watch::Sender<Arc<Node>>,
-    /// Holds the reason while this node is out of the consensus.
+    /// The reason why Raft is unavailable on this node, such as a disk failure, or `None` in normal
+    /// operation.
     pub(crate) absence: watch::Sender<Option<String>>,
 }
 
@@ -79,7 +82,8 @@ impl DivergedState {
     /// Writes the diverged state to a backup file, and clears the log and the snapshots.
     async fn set_aside(&self, settings: &Settings, node: &Node) -> Result<(), StartError> {
         let (path, backup) = (settings.data_dir.clone(), self.backup.clone());
-        // The node may have acknowledged every entry of its old log, so it must not vote with a shorter log.
+        // Compute the log index that the node must reach before it may vote again. It is at least the end of
+        // the discarded log, because the node may have acknowledged all of those entries.
         let votes_from = self.last_log.max(self.divergence.majority_index);
         let file = blocking(settings, move || DataDir::set_aside(&path, &backup, votes_from)).await?;
         let (index, file) = (self.divergence.index, file.display());
@@ -93,8 +97,8 @@ impl DivergedState {
 }
 
 impl Session {
-    /// Builds a node and starts its tasks. The node inherits the callbacks and metrics of `before`, the
-    /// previous session's node.
+    /// Starts Raft and the node's background tasks. On a restart, the new node inherits the callbacks and
+    /// metrics of the old node, `before`.
     pub(crate) async fn begin(
         node_identity: &Arc<NodeIdentity>,
         settings: &Settings,
@@ -129,7 +133,8 @@ impl Session {
 
 /// Waits for the log writer to exit, and closes the data directory. Raft must already be stopped.
 pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
-    // The writer exits when openraft's last task drops the log, which takes at most one peer call.
+    // Wait for the log writer thread, which exits when openraft's last task drops the log. That task may
+    // first have to finish a call to a peer.
     if writer.await.is_err() {
         tracing::error!("the Raft log writer thread panicked");
     }
@@ -143,8 +148,8 @@ pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
     }
 }
 
-/// Runs one session after another until `stop` turns true. `session` is `None` if the node started from a
-/// temporary copy of an unwritable data directory.
+/// Restarts Raft after every disk failure or divergence, until `stop` turns true. `session` is the running
+/// Raft instance, or `None` if the data directory was unwritable at startup.
 pub(crate) async fn supervise(
     settings: Settings,
     node_identity: Arc<NodeIdentity>,
@@ -164,8 +169,8 @@ pub(crate) async fn supervise(
                         diverged_state = Some(found);
                         DIVERGED_REASON.to_owned()
                     }
-                    // Keep the diverged state if no backup of it can be made. The divergence is detected
-                    // again after Raft restarts.
+                    // The diverged state could not be backed up, so restart Raft without discarding it. The
+                    // divergence will be detected again.
                     Err(error) => format!("its state differs from the majority's and cannot be saved: {error}"),
                 },
                 reason = core.stopped() => reason,
@@ -188,14 +193,13 @@ pub(crate) async fn supervise(
         published.absence.send_replace(Some(why.to_owned()));
         let has_caught_up = tokio::select! {
             () = wait_for_stop(&mut stop) => return next.end(&node_identity).await,
-            // Raft has stopped again after the restart, so readers keep seeing the state from before the
-            // first failure.
             _ = next.node.group.core.stopped() => false,
             _ = wait_for_divergence(&next.node) => false,
             () = next.node.replica.reaches(target_index) => true,
         };
         if has_caught_up {
-            // Pass on the draining flag, which may have been set while the new node was catching up.
+            // Copy the draining flag from the old node to its replacement, because a shutdown may have begun
+            // while the replacement was catching up.
             if published.node.borrow().election.is_draining() {
                 next.node.election.mark_draining();
             }
@@ -213,7 +217,6 @@ async fn wait_for_divergence(node: &Node) -> Divergence {
         if let Some(divergence) = *diverged.borrow_and_update() {
             return divergence;
         }
-        // The node holds the sender, so the channel stays open.
         let _ = diverged.changed().await;
     }
 }
@@ -223,7 +226,7 @@ async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Retries opening the data directory until a new session starts.
+/// Retries opening the data directory and starting Raft until both succeed.
 async fn reopen_with_retries(
     settings: &Settings,
     node_identity: &Arc<NodeIdentity>,
@@ -231,7 +234,8 @@ async fn reopen_with_retries(
     mut diverged_state: Option<&DivergedState>,
 ) -> Session {
     let mut reminded = Instant::now();
-    // A failed disk needs time to recover, but a diverged state can be replaced immediately.
+    // Pause before the first attempt after a disk failure, so that the disk can recover. After a divergence,
+    // reopen the data directory immediately.
     let mut pause = if diverged_state.is_some() { Duration::ZERO } else { REOPEN_PAUSE };
     loop {
         tokio::time::sleep(pause).await;
@@ -291,8 +295,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Supervises the node's tasks until `stop` turns true. If a task panics, Raft is stopped and the session
-/// restarts. Otherwise a leader that can no longer process writes would keep its leadership.
+/// Supervises the node's tasks until `stop` turns true. If a task panics, Raft is stopped so that it
+/// restarts, because a leader with a missing task would keep its leadership without processing writes.
 async fn supervise_tasks(
     mut tasks: Tasks,
     mut stop: watch::Receiver<bool>,
@@ -339,7 +343,8 @@ mod tests {
         supervise_tasks(defective, stopping.clone(), end_core("ended")).await;
         assert_eq!(*core.borrow(), "ended");
         let mut supervisor = std::pin::pin!(supervise_tasks(sound, stopping, end_core("ended twice")));
-        // The paused clock advances only when the runtime is idle, so the task finishes before the timeout.
+        // The supervisor must keep running after a task finishes normally. tokio's paused clock guarantees
+        // that the task has finished before this timeout.
         assert!(tokio::time::timeout(SHUTDOWN_GRACE, &mut supervisor).await.is_err());
         stop.send_replace(true);
         supervisor.await;

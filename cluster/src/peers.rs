@@ -65,7 +65,8 @@ const ACCEPT_QUEUE_CAPACITY: usize = 16;
 /// Maximum timeout that a forwarded proposal may specify.
 const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
-/// The gRPC service of a node, from before it has an identity until it stops.
+/// The gRPC service that other nodes call. It starts before this node has joined a cluster, because bootstrap
+/// needs it.
 #[derive(Clone)]
 pub(crate) struct Service {
     node_identity: Arc<NodeIdentity>,
@@ -159,8 +160,8 @@ impl Service {
         ))))
     }
 
-    /// Returns the running node, after checking that the call is addressed to its cluster, id and
-    /// incarnation.
+    /// Returns the running node, after checking that the call names this node's cluster UUID, node id and
+    /// data directory id.
     fn check_target<T>(&self, request: &Request<T>) -> Result<Arc<Node>, Status> {
         let metadata = request.metadata();
         let identity = self.node_identity.profile.identity();
@@ -195,8 +196,8 @@ impl Service {
         Ok(node)
     }
 
-    /// Like [`Self::check_target`], for a call from the leader or candidate that holds `vote`. Also refuses a caller
-    /// at the old address of a member whose move is confirmed.
+    /// Checks that a Raft call from a leader or candidate is addressed to this node, and returns the running
+    /// node. Refuses the call if it comes from the former address of a member that has moved.
     fn check_voter<T>(&self, request: &Request<T>, vote: Option<v1::Vote>) -> Result<Arc<Node>, Status> {
         let node = self.check_target(request)?;
         let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok());
@@ -223,7 +224,8 @@ impl Service {
     }
 }
 
-/// Answers the leader's heartbeat. A node with a stalled disk does not count for the leader's majority.
+/// Handles a Raft heartbeat. Returns an error while this node's disk is stalled, so that the leader does not
+/// count this node towards its quorum.
 fn answer_heartbeat(node: &Node, vote: Option<v1::Vote>) -> Result<v1::AppendReply, Status> {
     let mut reply = node.group.core.answer_heartbeat(vote.as_ref())?;
     if node.group.core.is_current(vote.as_ref()) {
@@ -408,7 +410,8 @@ impl Peer for Service {
         };
         let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let message = request.into_inner();
-        // The address in a forwarded request was already verified by the member that forwarded it.
+        // With TLS, a node may join only under the address that its certificate was verified for. A forwarded
+        // request is exempt, because the forwarding member has checked it.
         if self.has_tls && !message.passed_on && from.as_deref() != Some(message.peer.as_str()) {
             return Err(self.log_refusal(Status::permission_denied(format!(
                 "node `{}` refuses a peer that wants to join as `{}` and advertises another address",

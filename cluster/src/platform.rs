@@ -3,7 +3,7 @@
 //! The cluster reaches the operating system only through this module, through [`storage::Disk`](crate::storage::Disk), and
 //! through tokio's monotonic clock, which a runtime can pause. `cluster/.clippy.toml` forbids the direct calls.
 //!
-//! Like tokio's clock, the platform belongs to the current thread. Every thread starts with the operating system.
+//! Like tokio's clock, the platform belongs to the current thread. The default is the real operating system.
 
 mod interface;
 mod os;
@@ -51,7 +51,6 @@ pub(crate) fn wall_clock() -> SystemTime {
     current().wall_clock()
 }
 
-/// Returns a random value.
 pub(crate) fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,

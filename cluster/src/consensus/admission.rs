@@ -44,8 +44,7 @@ const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for forwarding a join request to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// When a voter is demoted, only voters that responded to the leader within this time count towards the
-/// remaining majority.
+/// Before the leader demotes a voter, a majority without that voter must have responded within this time.
 const RESPONSIVE_WITHIN: Duration = Duration::from_millis(300);
 
 const NO_MAJORITY: &str = "no majority of the other voters agreed in time";
@@ -119,7 +118,8 @@ impl Admission {
         &self.profile.configured.cluster_name
     }
 
-    /// Advances a join by one step on the leader. A follower forwards the request, at most once.
+    /// Handles a node's request to join the cluster, to become a voter, or to update its address. A follower
+    /// forwards the request to the leader, unless it was already forwarded.
     pub(crate) async fn join(&self, request: v1::JoinRequest) -> v1::JoinReply {
         let reply = match self.group.leader() {
             Leader::Here { .. } => self.join_on_leader(&request).await,
@@ -157,18 +157,18 @@ impl Admission {
         let known = membership.nodes.iter().find(|(_, node)| node.incarnation == request.incarnation);
         if let Some((id, known)) = known.filter(|(id, _)| !self.is_retired(**id)) {
             let record = joining_node_record(request);
-            // Older builds send no process id, without which a moved node cannot be distinguished from a
-            // clone.
+            // Update the member's address if it has changed. Skip older builds, which send no process id,
+            // because the id is needed to detect a second process that runs on a copy of the member's disk.
             if request.process != 0 && *known != record {
                 self.relocate(*id, record, request.process).await?;
                 return Ok(*id);
             }
-            // Promote only a node that already replicates the log, which it cannot do before it knows its id.
-            // It may not know the id yet if another node's request added it or a reply was lost.
+            // Check that the learner already replicates the log before promoting it. If it does not, it may
+            // still be waiting to learn its node id from this reply.
             let follows = || self.group.core.progress().matched.get(id).is_some_and(|matched| *matched > 0);
             if request.role == "voter" && !membership.is_voter(*id) && follows() {
-                // Check the name again, because the member to be replaced may have restarted since the first
-                // request.
+                // Repeat the check for a name conflict, because a stopped member with the same name may have
+                // restarted since this learner joined.
                 self.check_name_available(request, &membership).await?;
                 self.promote(*id, &request.name, &membership).await.map_err(JoinError::Retry)?;
             }
@@ -185,8 +185,8 @@ impl Admission {
         });
         let requests: Vec<_> = std::iter::once(request).chain(&others).collect();
         let ids = self.assign_node_ids(&requests, &membership).await?;
-        // Check the format again, because a previous leader's format upgrade may have committed just before
-        // the new ids.
+        // Check again that the joining nodes support the cluster's data format, because a previous leader's
+        // format upgrade may have been committed while their ids were assigned.
         requests
             .iter()
             .try_for_each(|request| self.check_format(request).map_err(JoinError::reason))
@@ -202,8 +202,9 @@ impl Admission {
 
     /// Writes a member's new address into the membership. The caller holds [`Self::try_lock_membership`].
     ///
-    /// Unless the move was confirmed (`membership::moves`), a voter is demoted first and requests its vote again, so that a process
-    /// which may still run at the old address counts for nothing.
+    /// Unless the other voters have confirmed the new address, a voter is first demoted to learner and must
+    /// request promotion again. A process that still runs at the old address then cannot count towards a
+    /// majority.
     pub(crate) async fn relocate(&self, id: NodeId, to: NodeRecord, process: u64) -> Result<(), JoinError> {
         let membership = self.group.core.roles().membership();
         let Some(known) = membership.nodes.get(&id) else { return Ok(()) };
@@ -231,10 +232,12 @@ impl Admission {
         self.within_timeout(self.group.core.set_node(id, to)).await
     }
 
-    /// Returns this node and the voters other than `moved` that respond to a new call.
+    /// Probes the voters other than `moved`, which is about to be demoted, and returns this node and those
+    /// that respond.
     ///
-    /// A demotion that the remaining voters cannot commit blocks all writes and elections. Recent heartbeats do not rule that out,
-    /// because a voter may just have stopped, and a new leader assumes that all voters respond.
+    /// A demotion that the remaining voters cannot commit blocks all writes and elections. Recent heartbeats
+    /// do not rule that out, because a voter may just have stopped, and a new leader assumes that all voters
+    /// respond.
     async fn voters_responding_now(&self, membership: &Membership, moved: NodeId) -> BTreeSet<NodeId> {
         let recent =
             self.group.responsive_voters(membership, RESPONSIVE_WITHIN + self.group.latency().round_trip());
@@ -262,7 +265,8 @@ impl Admission {
         self.group.latency().extend(ADMIT_TIMEOUT)
     }
 
-    /// Refuses `process` at `address` as member `id` if another process of that member responds at the known address.
+    /// Returns an error if member `id` is still running as a different process than `process`. The node at
+    /// `address` then runs on a copy of that member's data directory.
     pub(crate) async fn check_not_cloned(
         &self,
         id: NodeId,
@@ -476,7 +480,6 @@ fn is_new_node(request: &v1::JoinRequest, membership: &Membership) -> bool {
     membership.nodes.values().all(|node| node.name != request.name && node.incarnation != request.incarnation)
 }
 
-/// Builds the membership record of the joining node.
 fn joining_node_record(request: &v1::JoinRequest) -> NodeRecord {
     NodeRecord {
         name: request.name.clone(),

@@ -4,8 +4,8 @@
 //! follower forwards it to the leader in one call. There is no batching timer, so a single command is sent
 //! immediately.
 //!
-//! - Entries reach the log in the order in which they were stamped, so that an entry's time since the last
-//!   tick is consistent with the ticks before it.
+//! - Each entry has a timestamp relative to the last `Tick`, the command that advances the replicated clock.
+//!   Entries therefore reach the log in the order in which they were timestamped.
 //! - A command fails with `NotDone` only if it is certainly in no log, and with `Unknown` otherwise. Only the
 //!   first kind is retried, until its deadline, so a failover looks like a slow write.
 //! - A forwarded command is never forwarded again.
@@ -112,7 +112,8 @@ type Reply = Result<Vec<Outcome>, ProposeError>;
 enum SubmissionOrigin {
     /// The submission comes from a local caller and may be forwarded to the leader.
     Here,
-    /// The submission must not be forwarded, because it already was or is valid only on the leader.
+    /// The submission fails unless this node is the leader. This applies to commands that a follower has
+    /// forwarded, and to those that only a leader may propose.
     LeaderOnly,
 }
 
@@ -131,7 +132,8 @@ pub(crate) struct Batcher {
     swept: Instant,
 }
 
-/// Measures the time since the leader's last `Tick` command. It restarts in each term.
+/// Measures the time since the leader last advanced the replicated clock with a `Tick` command. The
+/// measurement restarts in each term.
 #[derive(Debug, Default)]
 struct TickClock {
     term: u64,
@@ -188,7 +190,8 @@ impl Proposer {
         })?;
         match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
-            // The batcher has stopped or did not reply in time, and it may already have sent the commands.
+            // Report an unknown outcome if the batcher stopped or timed out, because it may already have sent
+            // the commands.
             Ok(Err(_)) | Err(_) => Err(unknown_outcome_error(now.elapsed())),
         }
     }
@@ -287,14 +290,13 @@ fn labels_size(metadata: &BTreeMap<String, String>, tags: &[String]) -> usize {
     metadata.chain(tags.iter().map(|tag| tag.len() + 2)).sum()
 }
 
-/// Estimates the size of a node's lease grant in the log, in bytes.
 fn grant_size(grant: &Grant) -> usize {
     const OVERHEAD_BYTES: usize = 16;
     let parts = grant.parts.iter().chain(&grant.held);
     OVERHEAD_BYTES + parts.map(|(budget, _)| budget.len() + 5).sum::<usize>()
 }
 
-/// Estimates the size of one heartbeat in a `Tick` command, in bytes.
+/// Estimates the size of one service instance's heartbeat in the log, in bytes.
 pub(crate) fn heartbeat_size(id: &str) -> usize {
     id.len() + 16
 }
@@ -310,7 +312,6 @@ fn unknown_outcome_error(waited: Duration) -> ProposeError {
 impl PauseGuard {
     /// Waits until every batch in flight has been answered.
     pub(crate) async fn drained(&self) {
-        // The wait cannot fail, because `self` keeps the sender alive.
         let _ = self.pause.drained.subscribe().wait_for(|drained| *drained).await;
     }
 }
@@ -327,7 +328,6 @@ impl Submission {
     }
 
     fn reply(self, reply: Reply) {
-        // The caller may have stopped waiting for the reply.
         let _ = self.reply.send(reply);
     }
 }
@@ -382,7 +382,6 @@ impl Batcher {
                     }
                 }
                 changed = self.roles.changed(), if is_running => is_running = changed,
-                // The channel cannot close, because this task holds its sender.
                 _ = pause.changed() => {}
                 () = tokio::time::sleep(DEADLINE_CHECK_PERIOD), if !self.pending.is_empty() => {}
             }
@@ -397,8 +396,8 @@ impl Batcher {
         }
     }
 
-    /// Queues a submission. A clock tick goes to the front, because the timestamps of the other commands in
-    /// its batch are relative to that tick.
+    /// Queues a submission. A `Tick` command, which advances the replicated clock, goes to the front because
+    /// the other commands' timestamps are relative to it.
     fn enqueue(&mut self, submission: Submission) {
         match submission.is_tick() {
             true => self.pending.push_front(submission),
@@ -458,20 +457,19 @@ impl Batcher {
         }
     }
 
-    /// Builds the next batch from the pending submissions.
     fn next_batch(&mut self, to_log: bool) -> InFlightBatch {
         let mut flight = InFlightBatch { commands: Vec::new(), waiting: Vec::new() };
         let mut bytes = 0;
         while let Some(mut next) = self.pending.pop_front() {
             if next.reply.is_closed() {
-                // Drop a cancelled submission, because an abandoned tick must not be committed after the tick
-                // that replaces it.
+                // Skip a submission whose caller has stopped waiting. Otherwise a timed-out clock update
+                // (`Tick`) could be committed after its retry.
                 continue;
             }
             let fits = flight.commands.len() + next.commands.len() <= BATCH_COMMANDS_MAX
                 && bytes + next.bytes <= BATCH_BYTES_MAX;
-            // End the batch when it is full or the next command is a clock tick. A tick must be first in its
-            // batch, because the elapsed time is filled in only there.
+            // End the batch when it is full or the next command is a clock update (`Tick`). A `Tick` must
+            // start a new batch, because only the first command of a batch gets the elapsed time.
             if (!fits || next.is_tick()) && !flight.commands.is_empty() {
                 self.pending.push_front(next);
                 break;
@@ -494,8 +492,8 @@ impl Batcher {
         let current = self.replica.read(State::format);
         let commands = std::mem::take(&mut flight.commands).into_iter();
         let commands: Vec<_> = commands.map(|command| command.written_in(current)).collect();
-        // `RaiseFormat` is encoded in the new format, so that a build without that format stops at this
-        // entry.
+        // Encode the entry in the newest data format that any of its commands needs. The entry that upgrades
+        // the format thus stops an older build, which cannot read it.
         let format = commands.iter().map(Command::format).fold(current, u8::max);
         let batch = Batch { since_tick_ms, commands };
         let encoded = codec::encode_in(format, &batch);
@@ -598,8 +596,11 @@ impl InFlightBatch {
 }
 
 impl TickClock {
-    /// Returns the milliseconds since the last tick of `term`. If the batch starts with a tick whose
-    /// `elapsed_ms` is not 0, stores the time in that tick instead, restarts the clock and returns 0.
+    /// Returns a batch's timestamp, in milliseconds since the leader last advanced the replicated clock in
+    /// `term`.
+    ///
+    /// If the batch itself advances the clock (it starts with a `Tick` whose `elapsed_ms` is not 0), the
+    /// elapsed time is written into that command instead, and the timestamp is 0.
     fn stamp_elapsed_time(&mut self, term: u64, commands: &mut [Command], now: Instant) -> u64 {
         if self.term != term {
             *self = Self { term, ticked: None };
@@ -609,7 +610,8 @@ impl TickClock {
         match commands.first_mut() {
             Some(Command::Tick { elapsed_ms, .. }) if *elapsed_ms > 0 => {
                 *elapsed_ms = since_ms;
-                // Advance by whole milliseconds only, so that the remainder counts towards the next tick.
+                // Move the reference time forward by whole milliseconds only, so that rounding does not make
+                // the replicated clock drift.
                 self.ticked =
                     Some(self.ticked.map_or(now, |ticked| ticked + Duration::from_millis(since_ms)));
                 0

@@ -49,8 +49,8 @@ pub(crate) enum Suspension {
     /// The node runs on an old copy of its disk, made before other voters joined, and has since applied
     /// entries that the cluster does not have.
     Outdated,
-    /// The node has discarded a diverged state, and its log is still shorter than what it may have
-    /// acknowledged.
+    /// The node has discarded a diverged log and is replicating the leader's. It may still lack entries that
+    /// it acknowledged earlier.
     CatchingUp,
 }
 
@@ -61,12 +61,14 @@ pub(crate) struct Election {
     timers: Timers,
     /// This node's peer address.
     advertise: String,
-    /// The time of the last message from a leader. A node that starts gives the leader one timeout to reach it.
+    /// The time of the last message from a leader. It is initialized to the start time, so that a restarted
+    /// node waits one election timeout before it campaigns.
     leader_contact: Mutex<Instant>,
     /// This node does not campaign before this time, because it has supported another candidate.
     yields_until: Mutex<Instant>,
-    /// The voters from which this node has requested a pre-vote. Until the stored time, this node refuses
-    /// such a voter's own pre-vote if that voter ranks lower, which avoids a split vote.
+    /// The voters from which this node has requested a pre-vote, each with a deadline. To avoid a split vote,
+    /// this node refuses their pre-votes until then, unless their last log id and node id are higher than its
+    /// own.
     precedence: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node is about to stop, so other voters campaign first.
     is_draining: AtomicBool,
@@ -132,13 +134,14 @@ impl Election {
         (last_log < self.votes_from.load(Ordering::Acquire)).then_some(Suspension::CatchingUp)
     }
 
-    /// Suspends this node as [`Suspension::Outdated`]. Returns false if it already was.
+    /// Stops this node from voting and campaigning, because it runs on an outdated copy of its disk. Returns
+    /// false if it was already marked.
     pub(crate) fn mark_outdated(&self) -> bool {
         !self.is_outdated.swap(true, Ordering::AcqRel)
     }
 
-    /// Lowers to `index` the log index that this node must reach before it may vote. Returns false if the
-    /// threshold was already that low.
+    /// Allows this node to vote as soon as its log reaches `index`. Returns false, and changes nothing, if
+    /// the required index was not higher than that.
     pub(crate) fn lower_voting_threshold(&self, index: u64) -> bool {
         self.votes_from.fetch_min(index, Ordering::AcqRel) > index
     }
@@ -163,7 +166,7 @@ impl Election {
         *self.leader_contact.lock() = Instant::now();
     }
 
-    /// Returns whether a leader was heard within the longest timeout before a campaign.
+    /// Returns whether a message from a leader arrived within the maximum election timeout.
     pub(crate) fn has_leader_contact(&self) -> bool {
         self.leader_overdue_by() <= self.timers.campaign_max
     }
@@ -196,7 +199,8 @@ impl Election {
         }
     }
 
-    /// Delays this node's own campaign by `needed`, plus a random time so that two nodes that yield do not collide again.
+    /// Postpones this node's next campaign by `needed`, so that another candidate can finish its election.
+    /// Random jitter is added to avoid split votes.
     fn delay_campaign(&self, needed: Duration) {
         let until =
             Instant::now() + needed + random_duration(self.timers.campaign_min, self.timers.campaign_max) / 2;
@@ -204,11 +208,11 @@ impl Election {
         *yields_until = until.max(*yields_until);
     }
 
-    /// Answers a candidate's pre-vote.
     pub(crate) fn pre_vote(&self, request: &v1::VoteRequest) -> v1::PreVoteReply {
         let refusal = self.pre_vote_refusal(request);
         if refusal.is_none() {
-            // Leave the candidate time to persist its vote and send its vote request.
+            // After granting a pre-vote, postpone this node's own campaign, so that the candidate has time to
+            // persist its vote and request votes.
             self.delay_campaign(2 * self.group.latency().round_trip() + self.group.latency().disk());
         }
         let fingerprint = self.replica.fingerprint();
@@ -237,7 +241,6 @@ impl Election {
         Some(reason.to_owned())
     }
 
-    /// Answers a candidate's request for a vote.
     pub(crate) async fn vote(&self, request: &v1::VoteRequest) -> Result<v1::VoteReply, tonic::Status> {
         if let Some(suspension) = self.suspension() {
             return Err(tonic::Status::unavailable(format!("this node does not vote: {suspension}")));
@@ -266,8 +269,8 @@ impl Election {
         if let Some(suspension) = self.suspension() {
             return Err(suspension.to_string());
         }
-        // Wait briefly, because openraft's metrics show an append only after it was acknowledged to the
-        // leader.
+        // Wait briefly until this node's log has the leader's last entry. openraft's metrics may not show
+        // that entry yet, although this node has acknowledged it.
         if timeout(CATCH_UP_TIMEOUT, self.group.core.log_reaches(leaders_log)).await.is_err() {
             return Err("its log is shorter".to_owned());
         }
@@ -306,7 +309,7 @@ impl Election {
                 }
                 continue;
             }
-            // The timeout is sampled for every campaign, or the same two nodes would collide again and again.
+            // Choose a new random election timeout for every campaign, to avoid repeated split votes.
             let mut limit = random_duration(self.timers.campaign_min, self.timers.campaign_max);
             if self.is_draining() {
                 limit += self.timers.campaign_max;
@@ -370,8 +373,9 @@ impl Election {
     /// [`PROBE_TIMEOUT`].
     async fn win_pre_vote(&self) -> bool {
         let membership = self.group.core.roles().membership();
-        // While this node requests pre-votes, it refuses those of lower-ranked candidates. Do that for only
-        // half of the attempt, so that a node which cannot win does not block the others forever.
+        // Set the deadline until which this node refuses pre-votes from competing candidates that lose the
+        // tie-break. It is only half the pre-vote timeout, so that a node which cannot win does not block the
+        // others forever.
         let precedence = Instant::now() + PROBE_TIMEOUT / 2;
         let voters = membership.other_voters(self.group.id());
         let mut polls: FuturesUnordered<_> = voters

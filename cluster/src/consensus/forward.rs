@@ -95,7 +95,8 @@ pub(crate) fn classify_failure(status: &Status) -> ForwardOutcome {
 pub(crate) async fn wait_for_new_leader(mut roles: Roles, leader: NodeId) {
     while roles.leader().is_none_or(|now| now == leader) {
         if !roles.changed().await {
-            // Raft has stopped, so the caller's deadline ends the wait.
+            // Raft has stopped, so no new leader will be reported. Wait until the caller's timeout cancels
+            // this future.
             std::future::pending::<()>().await;
         }
     }

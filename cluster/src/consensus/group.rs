@@ -29,7 +29,6 @@ impl Group {
         self.core.id()
     }
 
-    /// Returns the measured latencies, by which timeouts are extended.
     pub(crate) fn latency(&self) -> &Latency {
         self.links.latency()
     }

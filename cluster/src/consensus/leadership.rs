@@ -27,8 +27,8 @@ use crate::{
 /// A leader refuses writes when no majority has responded for this long, because another node may lead already.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The first data format in which learners get no Raft heartbeats, because the leader's periodic tick entries
-/// replace them.
+/// From this data format version on, the leader sends no Raft heartbeats to learners, because they receive a
+/// log entry every second anyway.
 const TICKS_AS_HEARTBEATS_SINCE_FORMAT: u8 = 6;
 
 /// The task that sends the leader's Raft heartbeats, and steps down when no majority responds. It is idle on
@@ -38,7 +38,8 @@ pub(crate) struct LeaderHeartbeatTask {
     pub(crate) replica: Arc<Replica>,
     pub(crate) election: Arc<Election>,
     pub(crate) timers: Timers,
-    /// Notified while a majority of the voters cannot call this leader.
+    /// Signals that a majority of the voters cannot connect to this leader, which triggers a leadership
+    /// transfer.
     pub(crate) unreachable: Arc<Notify>,
 }
 
@@ -106,11 +107,12 @@ impl LeaderHeartbeatTask {
         }
     }
 
-    /// Returns, for each other member, how much to add to its unresponsive time in this heartbeat period.
+    /// Returns, for each other member, the duration to add to its time without a response after one heartbeat
+    /// interval.
     ///
-    /// Learners receive only committed entries, so they have nothing to respond to while the leader's disk is
-    /// stalled. That time is not counted, because the next document would otherwise be activated without the
-    /// learners.
+    /// The duration is zero for learners while the leader's disk is stalled, because they receive no entries
+    /// to respond to. They would otherwise count as down, and a new configuration would be activated without
+    /// them.
     fn silence_per_period(&self, membership: &Membership) -> impl Iterator<Item = (NodeId, Duration)> {
         let is_stalled = self.group.latency().is_disk_stalled();
         let others = membership.nodes.keys().copied().filter(|id| *id != self.group.id());

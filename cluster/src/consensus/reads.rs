@@ -56,8 +56,8 @@ impl Reader {
                 _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => return Ok(()),
                 Some(own) if own.hash == leader.entries => return Ok(()),
                 Some(_) => return Err("this node's state differs from the leader's".to_owned()),
-                // An installed snapshot has skipped the read index, so its hash is unknown. Retry to get a
-                // later index.
+                // The log hash at the read index is unknown, because a snapshot replaced that entry. Retry
+                // the read with a later index.
                 None => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
@@ -97,7 +97,6 @@ impl ReadBatcher {
                 match self.fetch_read_index().await {
                     Some(index) => {
                         for reply in self.waiting.drain(..) {
-                            // The reader may have given up.
                             let _ = reply.send(index);
                         }
                     }
@@ -117,8 +116,8 @@ impl ReadBatcher {
         let leader = self.roles.leader()?;
         let round = async {
             match self.group.leader() {
-                // The leader returns no log hash to itself, because only followers have to check that their
-                // log matches the leader's.
+                // On the leader, get the read index locally. The log hash is left at 0, because only
+                // followers compare their log with the leader's.
                 Leader::Here { .. } => {
                     Some(v1::ReadIndexReply { index: self.group.core.read_index().await.ok()?, entries: 0 })
                 }

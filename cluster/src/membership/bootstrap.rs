@@ -65,13 +65,13 @@ use crate::{
 /// The pause between two rounds of bootstrap requests to the peers.
 const DISCOVERY_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Timeout of `Adopt`, which includes a write to the peer's disk.
+/// Timeout for sending the new cluster's identity to an initial member, which writes it to disk.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout of `Join`, which includes committing a new node id and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interval at which a waiting node repeats the reason in its log.
+/// The interval at which a new node logs again why it cannot form or join a cluster yet.
 const WAIT_LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Bootstraps or joins a cluster, and returns once this node has an id. Until then, `waits_for` publishes the
@@ -133,11 +133,11 @@ pub(crate) async fn first_start(
     }
 }
 
-/// Publishes the reason why the first start is waiting, and logs it at a limited rate.
+/// Reports why a new node cannot form or join a cluster yet, on a channel and in rate-limited log lines.
 struct WaitReporter {
     published: watch::Sender<String>,
-    /// The time at which each recent reason was logged. Several are tracked, because different members return
-    /// different reasons.
+    /// The time at which each recent reason for a delayed startup was logged. Several are tracked, because
+    /// different members return different reasons.
     logged: BTreeMap<String, Instant>,
 }
 
@@ -175,7 +175,8 @@ impl WaitReporter {
 struct DiscoveredPeers {
     /// The addresses of peers that are part of a running cluster, or were.
     members: Vec<String>,
-    /// The voters that have no vote or log yet and can bootstrap the cluster, keyed by incarnation.
+    /// The voters that have no vote or log yet and can bootstrap the cluster, keyed by the id of their data
+    /// directory.
     founders: BTreeMap<u64, NodeRecord>,
     /// The addresses of the peers that did not respond, each with its error.
     missing: Vec<String>,
@@ -198,7 +199,7 @@ impl DiscoveredPeers {
             }
         };
         if reply.incarnation == node_identity.profile.identity().incarnation {
-            // One of the configured addresses is this node's own.
+            // Ignore this node's own reply, because the peer list may include its address.
             return Ok(());
         }
         if reply.cluster_name != node_identity.profile.configured.cluster_name {
@@ -238,7 +239,6 @@ impl DiscoveredPeers {
     }
 }
 
-/// Returns a short description of why a call failed.
 fn describe_call_error(status: &Status) -> String {
     match never_sent(status) {
         true => "cannot be reached".to_owned(),
@@ -298,7 +298,8 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
         Ok(reply) if reply.node == 0 => Ok(Some(reply.retry)),
         Ok(reply) => {
             node_identity.update(|identity| {
-                // An `Adopt` request may have assigned an id during the call, and that id must not change.
+                // Store the assigned node id only if there is none yet. A concurrent cluster bootstrap may
+                // have assigned one, and an id must never change.
                 if identity.node.is_none() {
                     tracing::info!(node = reply.node, uuid = %reply.cluster_uuid, "this node joins the cluster");
                     identity.node = Some(reply.node);
@@ -403,7 +404,7 @@ async fn send_cluster_identity(
     }
 }
 
-/// Records the new incarnation of an initial member that lost its disk during bootstrap.
+/// Records the new data directory id of an initial member that lost its disk during bootstrap.
 fn replace_founder(node_identity: &NodeIdentity, id: NodeId, reply: &v1::IdentifyReply) {
     let saved = node_identity.update(|identity| {
         for (founder, record) in &mut identity.founders {

@@ -71,9 +71,9 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
         if !has_moved {
             node.set_clone_reason(None);
         } else if let Some(reply) = reply.filter(|reply| reply.retry.is_empty()) {
-            // Record whether the leader considers this node a copy of a running member. Temporary errors
-            // leave that status unchanged, so that a copy does not report itself ready while there is no
-            // leader.
+            // Record whether the leader found this node to run on a copy of a running member's disk. Only a
+            // definite reply changes that status, so that such a node does not report itself ready while
+            // there is no leader.
             node.set_clone_reason(Some(reply.refused).filter(|_| reply.copied));
         }
         if !roles.is_running() {

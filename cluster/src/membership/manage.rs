@@ -63,7 +63,7 @@ enum AttemptOutcome {
 /// Timeout for a member's status reply.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum lag, in entries, of a leadership transfer's target at the time when proposals are paused.
+/// A leadership transfer pauses writes only once its target is within this many entries of the leader's log.
 const TRANSFER_LAG_MAX: u64 = 2_000;
 
 /// How long a leadership transfer may pause proposals while its target catches up.
@@ -78,7 +78,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How long the leader waits for a running node to apply its own removal.
 const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Timeout of a transfer away from a leader that the voters cannot call, and the pause before the next attempt.
+/// Timeout and retry interval of the automatic leadership transfer that starts when a majority cannot connect
+/// to the leader.
 const UNREACHABLE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NOT_LEADER: &str = "this node is not the leader";
@@ -105,7 +106,8 @@ pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> R
         match outcome {
             AttemptOutcome::Done(id) => {
                 let left = deadline.saturating_duration_since(Instant::now());
-                // The change has succeeded even if this node does not see it before the deadline.
+                // Wait for this node to apply the change. A timeout is ignored, because the leader has
+                // already completed the change.
                 let _ = tokio::time::timeout(left, wait_until_visible(node, &change, id)).await;
                 return Ok(id);
             }
@@ -122,7 +124,8 @@ pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> R
     }
 }
 
-/// Passes the operator's confirmation to the node at `address`, if it is a voter that has moved there. Returns whether it is.
+/// If the node at `address` is a voter whose address has changed, notifies it that the operator approves the
+/// new address. Returns whether the node was notified.
 async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
     let (link, cluster_name) = (node.group.links.for_address(address), &node.profile.configured.cluster_name);
     let message = v1::IdentifyRequest { cluster_name: cluster_name.clone() };
@@ -153,7 +156,6 @@ async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
 async fn wait_until_visible(node: &Node, change: &Change, id: NodeId) {
     let mut roles = node.group.core.roles();
     if matches!(change, Change::Promote(_)) {
-        // The wait cannot fail, because the replica holds the sender.
         let _ = node.replica.applied().wait_for(|_| !node.replica.is_learner(id)).await;
     }
     loop {
@@ -202,7 +204,7 @@ async fn forward_to_leader(link: &Link, change: &Change, deadline: Instant) -> A
     }
 }
 
-/// Handles a change that another node has forwarded.
+/// Executes a membership or leadership change that a follower has forwarded to this node.
 pub(crate) async fn handle_forwarded_change(node: &Node, request: v1::ManageRequest) -> v1::ManageReply {
     let change = match request.change {
         Some(manage_request::Change::Transfer(to)) => Change::Transfer((to > 0).then_some(to)),
@@ -321,7 +323,8 @@ pub(crate) async fn transfer_when_unreachable(node: Arc<Node>, unreachable: Arc<
         unreachable.notified().await;
         tracing::warn!("a majority cannot connect to this leader's peer port; transferring the leadership");
         let deadline = Instant::now() + UNREACHABLE_TRANSFER_TIMEOUT;
-        // The outcome is ignored, because the new leader cannot reach this node to announce itself.
+        // Ignore the result. Even a successful transfer looks like a failure here, because the new leader
+        // cannot connect to this node.
         let _ = transfer_leadership(&node, None, deadline).await;
         tokio::time::sleep_until(deadline).await;
     }
@@ -424,8 +427,8 @@ async fn transfer_to(
         while roles.leader() != Some(to) && roles.changed().await {}
         roles.leader() == Some(to)
     };
-    // If the target reports that it won, wait for its first append, from which this node learns of the new
-    // leader.
+    // If the transfer's target won the election, wait until this node sees it as the leader. If it refused,
+    // do not wait.
     let wait = if refused.is_empty() { campaign_timeout } else { Duration::ZERO };
     if tokio::time::timeout(wait, taken_over).await == Ok(true) {
         let took_ms = begun.elapsed().as_millis();
@@ -610,8 +613,8 @@ async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<Nod
         }
     }
     let mut commands = vec![Command::RetireNode { node: id }];
-    // In a cluster's first second, an initial member's id may not be in the replicated state yet, so record
-    // it first.
+    // If the replicated state does not list the node yet, add it before marking it as removed. This can
+    // happen to an initial member right after bootstrap.
     if let Some(record) =
         membership.nodes.get(&id).filter(|_| !node.replica.read(|state| state.members().knows(id)))
     {

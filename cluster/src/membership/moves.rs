@@ -35,8 +35,8 @@ const ATTEMPTS_BEFORE_WARNING: u32 = 6;
 /// Maps each data directory (incarnation) to the ids and addresses of the responding processes that use it.
 type ProcessesByDataDir = BTreeMap<u64, BTreeMap<u64, String>>;
 
-/// Requests confirmation whenever this voter is at a new address and has no leader. Runs until the node is
-/// removed or Raft stops.
+/// After this voter's address has changed, requests the other voters' approval of the new address while there
+/// is no leader. Runs until the node is removed or Raft stops.
 pub(crate) async fn run(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let roles = node.group.core.roles();
     let mut attempts = 0;
@@ -166,7 +166,8 @@ fn persist_new_address(
     })
 }
 
-/// Identifies the nodes of this cluster at the voters' known addresses and at the configured ones.
+/// Probes the voters' addresses and the configured peer addresses, and returns the responding processes of
+/// this cluster, grouped by data directory.
 async fn find_processes(
     node_identity: &NodeIdentity,
     node: &Node,
@@ -196,7 +197,8 @@ async fn find_processes(
     processes
 }
 
-/// Returns the other voters of which exactly one process responds, each with the address of that process.
+/// Returns the other voters with the addresses at which they responded. A voter is left out if it did not
+/// respond, or if several processes run on copies of its data directory.
 fn locate_voters(
     membership: &Membership,
     processes: &ProcessesByDataDir,

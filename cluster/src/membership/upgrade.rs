@@ -63,8 +63,8 @@ impl Upgrade {
         }
     }
 
-    /// Allows members to skip the shared-secret handshake while the cluster's format still admits builds that
-    /// lack it.
+    /// Lets members skip the shared-secret handshake as long as the cluster's data format is old enough for
+    /// builds that do not implement the handshake.
     fn update_legacy_peers(&self) {
         let members = match self.node.replica.read(State::format) {
             ..HANDSHAKE_SINCE_FORMAT => self.node.group.core.roles().membership().nodes.clone(),
@@ -74,8 +74,8 @@ impl Upgrade {
     }
 
     async fn try_raise_format(&mut self) {
-        // Check without the membership lock first, because waiting for an unreachable member would keep
-        // blocking other changes.
+        // Query the members' supported formats before taking the membership lock. Otherwise an unreachable
+        // member would make every attempt block membership changes until its timeout.
         if let Err(reason) = self.newest_common_format().await {
             if reason != self.logged_reason {
                 tracing::info!("storage format upgrade is blocked: {reason}");

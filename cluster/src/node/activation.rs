@@ -22,26 +22,26 @@ use crate::{
     storage::codec::NodeRecord,
 };
 
-/// How long a responsive node may take to determine whether it can run a document.
+/// How long a responsive node may take to validate a new gateway configuration.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a node holds a readiness request before it replies that it has no result yet.
+/// How long a node waits for its validation of a configuration to finish before it replies to the leader's
+/// poll without a result.
 const LONG_POLL_WAIT: Duration = Duration::from_millis(500);
 
-/// Timeout of one readiness request. A node that exceeds it counts as down, and activation proceeds without
-/// it.
+/// Timeout of one poll for a node's validation result. A node that exceeds it counts as down, and the
+/// configuration is activated without it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The pause before retrying an activation or refusal that was not committed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Timeout for committing an activation or refusal.
+/// Timeout for committing the decision to activate or refuse a configuration.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum length of the reason for refusing a document, in characters.
 const REASON_CHARS_MAX: usize = 4096;
 
-/// The task that activates or refuses staged documents. It is idle unless this node is the leader.
+/// The task that activates or refuses pending gateway configurations. It is idle unless this node is the
+/// leader.
 pub(crate) struct Activation {
     node: Arc<Node>,
 }
@@ -51,7 +51,7 @@ impl Activation {
         Self { node }
     }
 
-    /// Activates or refuses each staged document while this node is the leader. Runs until Raft stops.
+    /// Activates or refuses each pending configuration while this node is the leader. Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.node.group.core.roles();
         let mut applied = self.node.replica.applied();
@@ -80,14 +80,14 @@ impl Activation {
         let timeout = self.node.group.latency().extend(PROPOSE_TIMEOUT);
         match self.node.proposer.propose_as_leader(vec![command], timeout).await.as_deref() {
             Ok([Outcome::Documented { .. }]) => {}
-            // The leader may have changed, or this replica may be behind. Pause before checking the staged
-            // document again.
+            // The decision on the configuration did not take effect, because the leader changed or this
+            // replica is behind. Pause before retrying.
             _ => tokio::time::sleep(RETRY_PAUSE).await,
         }
     }
 
-    /// Checks that all responsive members can run `version`. The error names a member that cannot, and its
-    /// reason.
+    /// Checks that all responsive members can run the configuration `version`. The error names a member that
+    /// cannot, and its reason.
     async fn check_all_members(&self, version: u64) -> Result<(), String> {
         let members = self.node.group.core.roles().membership();
         let calls = members.nodes.iter().map(|(id, record)| (*id, self.poll_member(*id, record, version)));
@@ -99,8 +99,8 @@ impl Activation {
         Ok(())
     }
 
-    /// Polls one member until it reports whether it can run `version`. An unresponsive member counts as
-    /// ready.
+    /// Polls one member until it reports whether it can run the configuration `version`. An unresponsive
+    /// member counts as ready.
     async fn poll_member<'a>(
         &self,
         id: NodeId,
@@ -149,7 +149,7 @@ impl Activation {
     }
 }
 
-/// Checks whether each member could run a document, without staging it. The result is `None` for a member
+/// Validates a gateway configuration on every member without applying it. The result is `None` for a member
 /// that does not respond within `timeout` or does not support dry runs.
 pub(crate) async fn dry_run(
     node: &Node,
@@ -165,7 +165,6 @@ pub(crate) async fn dry_run(
     .await
 }
 
-/// Converts this node's readiness result into the reply for a peer.
 pub(crate) fn readiness_reply(result: Option<Result<(), String>>) -> v1::ReadinessReply {
     let ready = matches!(result, Some(Ok(())));
     v1::ReadinessReply { ready, refused: result.and_then(Result::err).unwrap_or_default() }
@@ -179,7 +178,6 @@ fn parse_readiness_reply(reply: v1::ReadinessReply) -> Option<Result<(), String>
     }
 }
 
-/// Returns how long to hold a peer's readiness request, which is the requested time up to a limit.
 pub(crate) fn long_poll_duration(wait_ms: u64) -> Duration {
     Duration::from_millis(wait_ms).min(LONG_POLL_WAIT)
 }

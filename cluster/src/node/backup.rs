@@ -25,8 +25,8 @@ use crate::{
 
 const MAGIC: &[u8; 8] = b"gogatebk";
 const VERSION: u8 = 1;
-/// The file version of a backup with secrets at its end. Other backups keep version 1, so that older builds
-/// can read them.
+/// The format version of a backup file that contains secrets. A backup without secrets or health checks uses
+/// version 1, so that older builds can read it.
 const VERSION_WITH_SECRETS: u8 = 2;
 /// The file version of a backup with health checks, which are stored after the optional secrets.
 const VERSION_WITH_CHECKS: u8 = 3;
@@ -39,10 +39,8 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum number of secrets in one restore chunk. Each secret has up to 64 KiB.
 const SECRETS_PER_CHUNK: usize = 8;
 
-/// Timeout of one attempt to commit a restore chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before retrying a restore chunk.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A backup of the cluster's instances, documents and secrets.

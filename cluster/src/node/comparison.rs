@@ -31,7 +31,7 @@ const HASH_COMPARISON_PERIOD: Duration = Duration::from_secs(1);
 /// load on the leader.
 const LEARNER_COMPARISONS_MAX: usize = 30;
 
-/// The leader counts as unreachable after this many failed calls in a row. They follow each other after [`RETRY_PAUSE`].
+/// The leader counts as unreachable after this many consecutive failed calls.
 const LEADER_CALL_FAILURES_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -39,7 +39,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// checks. The delay lets a slow voter complete a majority.
 const INCONCLUSIVE_COMPARISONS_MAX: u32 = 5;
 
-/// Maximum number of voters that are accepted from a peer's report.
+/// Maximum number of voters that are read from the voter list in a peer's `Compare` request.
 const REPORTED_VOTERS_MAX: usize = 64;
 
 type CompareReplies = BTreeMap<NodeId, v1::CompareReply>;
@@ -55,11 +55,11 @@ const HASH_ACCESSORS: [fn(&v1::CompareReply) -> HashAt; 3] = [
 /// The result of comparing this node's log hashes with those of all voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DivergenceVerdict {
-    /// No node differs, or a majority agrees with this node.
+    /// No voter's hashes differ from this node's, or a majority has the same hashes as this node.
     Confirmed,
-    /// A majority without this node agrees on another history.
+    /// A majority of the voters have equal hashes that differ from this node's.
     Diverged(Divergence),
-    /// Histories differ at this index, and none has a majority.
+    /// The replicas' hashes differ at this log index, and no hash is shared by a majority.
     Undecided(u64),
 }
 
@@ -161,19 +161,22 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
         ))
     }
 
-    /// Tracks whether this node's calls reach the leader. The leader learns of it from the replies to its heartbeats.
+    /// Counts consecutive failed calls to the leader, and flags the leader as unreachable after several. The
+    /// flag is sent in heartbeat replies, and can trigger a leadership transfer.
     ///
-    /// A node that reaches no majority reports nothing, because the fault is probably on its own side. It could not win an
-    /// election either, so a leadership transfer would only interrupt a working leader.
+    /// The flag is set only if this node can reach a majority. Otherwise the fault is probably local, and a
+    /// transfer would only interrupt a working leader.
     async fn record_leader_call(&mut self, leader: Option<NodeId>, succeeded: bool) {
         self.failures = if succeeded || leader.is_none() { 0 } else { self.failures.saturating_add(1) };
         let is_unreachable = self.failures >= LEADER_CALL_FAILURES_MAX && reaches_majority(&self.node).await;
         self.node.unreachable_leader.store(leader.filter(|_| is_unreachable).unwrap_or(0), Ordering::Release);
     }
 
-    /// Lowers the log index that this node must reach before it votes to the end of the leader's log. This is
-    /// safe because the leader has every committed entry that this node acknowledged before it discarded its
-    /// state. The discarded log may have been longer by days of entries.
+    /// Allows a node that discarded a diverged log to vote again once it reaches `leaders_log`, the leader's
+    /// last index.
+    ///
+    /// Waiting for the length of the discarded log could take days. The lower index is safe, because the
+    /// leader has every committed entry that this node acknowledged.
     fn lower_voting_threshold(&self, leaders_log: u64) {
         if self.node.election.lower_voting_threshold(leaders_log)
             && let Err(error) = (self.save_votes_from)(leaders_log)
@@ -212,7 +215,8 @@ async fn reaches_majority(node: &Node) -> bool {
     true
 }
 
-/// Handles a peer's `Compare` request.
+/// Returns this node's log and state hashes to a peer that checks for divergence. Also records if the peer
+/// knows of additional voters.
 pub(crate) fn handle_compare(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
     let record = |voter: v1::Founder| {
         (
@@ -233,8 +237,8 @@ pub(crate) fn handle_compare(node: &Node, request: v1::CompareRequest) -> v1::Co
     describe_history(node, request.index)
 }
 
-/// Returns whether `reported` is a later stage of this node's cluster: it has all voters that this node knows, more voters, and
-/// none that this node knows to be removed.
+/// Returns whether the membership that a peer has `reported` is a strict superset of the voters that this
+/// node knows, and contains no removed node.
 fn has_cluster_grown(node: &Node, reported: &Membership) -> bool {
     let membership = node.group.core.roles().membership();
     let [voters] = membership.voters.as_slice() else { return false };
@@ -290,8 +294,10 @@ fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &CompareReplies) ->
     Divergence { index, majority_index: reached.max().unwrap_or(index) }
 }
 
-/// Finds a majority that follows a leader which contradicts this node: either this node has `refused` the leader's entries, or
-/// the logs of the leader and of that majority all end before the `applied` index, which Raft rules out.
+/// Returns a divergence if a majority follows a leader whose log conflicts with this node's.
+///
+/// The logs conflict if this node has `refused` that leader's entries, or has `applied` more entries than the
+/// leader and its followers have.
 fn follows_contradicting_leader(
     electorate: &Membership,
     replies: &CompareReplies,
@@ -308,8 +314,8 @@ fn follows_contradicting_leader(
     })
 }
 
-/// Decides whether this node has diverged, by looking for a majority of voters with equal hashes. Only voters
-/// that have applied the compared index count, so a node with an empty disk never does.
+/// Decides whether this node has diverged, by looking for a majority of voters with equal hashes. Voters that
+/// have not applied the compared index, such as those with an empty disk, are ignored.
 fn compare_hashes(
     electorate: &Membership,
     id: NodeId,

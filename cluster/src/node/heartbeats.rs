@@ -1,14 +1,15 @@
 //! Delivers the heartbeats of service instances to the leader.
 //!
-//! A heartbeat needs no log entry of its own. The leader buffers it in its inbox until the next tick, and a
-//! second node retains a copy in case the leader fails first. For every heartbeat that [`deliver`] reports as
-//! accepted:
+//! A heartbeat needs no log entry of its own. The leader buffers heartbeats in memory (its *inbox*), and
+//! commits them once a second in a *tick*, the command that also advances the replicated clock and expires
+//! instances. A second node retains a copy in case the leader fails first. For every heartbeat that
+//! [`deliver`] reports as accepted:
 //!
 //! - **The instance was registered.** The leader checks the registry after a linearizable read that began
 //!   after the heartbeat arrived. A deposed leader cannot complete that read, so it accepts nothing.
 //! - **No earlier tick expires the instance.** The leader checks the registry only after all ticks that it
-//!   began before the heartbeat are applied (`Inbox::wait_for_tick`). Ticks of previous leaders precede the read
-//!   index or never commit, and any later tick carries the heartbeat.
+//!   began before the heartbeat are applied (`Inbox::wait_for_tick`). Ticks of previous leaders precede the
+//!   read index or never commit, and any later tick carries the heartbeat.
 //! - **The heartbeat survives the failure of one node.** Until it is committed, it is held by the leader and
 //!   by the receiving node, or by another voter if the leader received it directly. The holder resends it to
 //!   a new leader, which first advances the clock a second after its first tick.
@@ -38,16 +39,19 @@ use crate::{
     storage::codec::NodeRecord,
 };
 
-/// How long the leader may take to confirm heartbeats. The wait ends earlier if it loses its leadership.
+/// Timeout for the leader to verify its leadership and copy instance heartbeats to a second node, before it
+/// acknowledges them.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout of a call to the leader. The call ends earlier if another node becomes the leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Timeout of a call from a node that has left the consensus, and therefore does not notice a change of leader.
+/// Timeout for forwarding instance heartbeats while Raft is stopped on this node. It is short, because the
+/// node cannot notice a leader change.
 const CALL_TIMEOUT_WITHOUT_RAFT: Duration = Duration::from_millis(700);
 
-/// If a voter has not confirmed its copy of the heartbeats within this time, the next voter gets a copy too.
+/// Instance heartbeats are copied to one voter in case the leader fails. If that voter does not respond
+/// within this time, another voter is tried in parallel.
 const COPY_HEDGE_DELAY: Duration = Duration::from_millis(50);
 
 /// The pause between two attempts to resend heartbeats to a new leader.
@@ -58,15 +62,15 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct HeartbeatAck {
     /// The id of the leader's in-memory inbox that holds the heartbeats.
     inbox: u64,
-    /// The number of periodic `Tick` commands that the leader had started, all of which are applied. The next
-    /// `Tick` commits these heartbeats.
+    /// The sequence number of the last heartbeat batch (`Tick`) that the leader had started when these
+    /// heartbeats arrived. That batch is applied, and the next one commits these heartbeats.
     ticks: u64,
-    /// The indexes of the heartbeats whose instance is not registered or has another epoch.
+    /// The indexes of the heartbeats that match no current registration of an instance.
     unknown: Vec<usize>,
 }
 
-/// Identifies the leader's heartbeat buffer, and how many `Tick` commands the leader has started (`ticks`)
-/// and applied (`ticked`).
+/// The id of the leader's heartbeat buffer, with the sequence numbers of the last heartbeat batch that the
+/// leader has started (`ticks`) and applied (`ticked`).
 struct InboxPosition {
     inbox: u64,
     ticks: u64,
@@ -81,14 +85,14 @@ fn unknown_outcome_error(since: Instant) -> ProposeError {
     ProposeError::Unknown { waited_ms: u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX) }
 }
 
-/// Sends heartbeats to the leader, and retains them for resending after a leader change. Returns the indexes
-/// of those whose instance is not registered or has another epoch.
+/// Sends instance heartbeats to the leader, and retains them for resending after a leader change. Returns the
+/// indexes of the heartbeats that match no current registration.
 pub(crate) async fn deliver(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
     send_to_leader(node, heartbeats).await.map(|ack| ack.unknown)
 }
 
-/// Sends heartbeats from a node that has left the consensus, so that a full disk does not make instances
-/// expire. Such a node does not know the leader, so it tries each voter.
+/// Forwards instance heartbeats while Raft is stopped on this node, so that a full disk does not make
+/// instances expire. The leader is unknown then, so each voter is tried.
 pub(crate) async fn deliver_without_raft(
     node: &Node,
     heartbeats: Vec<Heartbeat>,
@@ -99,8 +103,8 @@ pub(crate) async fn deliver_without_raft(
         let timeout = node.group.latency().extend(CALL_TIMEOUT_WITHOUT_RAFT);
         match call_heartbeats_rpc(&node.group.links.member(id, &record), &heartbeats, timeout).await {
             Ok(HeartbeatAck { inbox, ticks, unknown: unregistered }) => {
-                // Another voter must hold a copy, because this node would not notice a new leader and resend
-                // the heartbeats.
+                // Copy the heartbeats to another voter, which resends them if the leader fails. This node
+                // cannot do that, because it notices no leader change while Raft is stopped.
                 let copied =
                     copy_to_voter(node, id, InboxPosition { inbox, ticks, ticked: ticks }, &heartbeats).await;
                 return copied.map(|()| unregistered).map_err(|()| unknown_outcome_error(begun));
@@ -174,7 +178,7 @@ async fn send_to_leader(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Heart
     Ok(ack)
 }
 
-/// Makes one `Heartbeats` call, and classifies a failure as not done or unknown.
+/// Sends instance heartbeats to one peer. The error distinguishes a definite failure from an unknown outcome.
 async fn call_heartbeats_rpc(
     link: &Link,
     heartbeats: &[Heartbeat],
@@ -213,7 +217,8 @@ fn to_messages(heartbeats: &[Heartbeat]) -> Vec<v1::Heartbeat> {
         .collect()
 }
 
-/// Accepts heartbeats that a peer has forwarded. No further copy is needed, because the peer retains one.
+/// Buffers instance heartbeats that a peer has forwarded to this leader. They are not copied to another
+/// voter, because the peer retains them for resending.
 pub(crate) async fn accept_forwarded(
     node: &Node,
     heartbeats: Vec<v1::Heartbeat>,
@@ -235,9 +240,11 @@ fn from_messages(heartbeats: Vec<v1::Heartbeat>) -> Vec<Heartbeat> {
         .collect()
 }
 
-/// On the leader, puts heartbeats into the inbox, confirms the leadership, and copies them to a second node
-/// by calling `copy_to_voter` with the inbox id and the number of begun ticks. Only a `NotDone` error guarantees that
-/// they are not in the inbox.
+/// Buffers instance heartbeats on the leader, and acknowledges them once the leadership is verified and
+/// `copy_to_voter` has stored them on a second node.
+///
+/// The callback receives the buffer's id and its current batch number. Only a `NotDone` error guarantees that
+/// the heartbeats were not buffered.
 async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     node: &Node,
     heartbeats: &[Heartbeat],
@@ -251,8 +258,8 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     if heartbeats.is_empty() {
         return Ok(ack);
     }
-    // Retain a copy, because this node may be the only one that can resend the heartbeats if it is deposed
-    // before its next tick.
+    // Retain the heartbeats for resending to the next leader, in case this node is deposed before it commits
+    // them.
     let ticked = *node.inbox.ticked.borrow();
     node.unlogged.record(ack.inbox, ticks, ticked, heartbeats.to_vec(), begun);
     let leads = async {
@@ -268,8 +275,8 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
         () = async { while changes.leading() == Some(term) && changes.changed().await {} } => false,
         () = tokio::time::sleep(CONFIRM_TIMEOUT) => false,
     };
-    // The read also succeeds on a follower, so check the term again. Terms only increase, so an unchanged
-    // term means that this node was the leader throughout.
+    // Check that this node still leads the same term, and so was the leader throughout. The linearizable read
+    // above does not prove that, because it also succeeds on a follower.
     if !confirmed || roles.leading() != Some(term) {
         return Err(unknown_outcome_error(begun));
     }
@@ -332,7 +339,8 @@ async fn copy_to_voter(
     }
 }
 
-/// Stores a copy of heartbeats that so far exist only in the leader's inbox.
+/// Stores a copy of instance heartbeats that the leader has not committed yet, so that this node can resend
+/// them if the leader fails.
 pub(crate) fn store_copy(node: &Node, request: v1::KeepHeartbeatsRequest) {
     let v1::KeepHeartbeatsRequest { inbox, ticks, ticked, heartbeats } = request;
     node.unlogged.record(inbox, ticks, ticked, from_messages(heartbeats), Instant::now());

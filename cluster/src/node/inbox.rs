@@ -1,7 +1,8 @@
-//! Buffers for instance heartbeats that are not in the log yet.
+//! Buffers for the heartbeats of service instances that are not in the Raft log yet.
 //!
-//! The leader collects heartbeats for its next tick in the [`Inbox`]. Every node retains the heartbeats that
-//! it has sent in [`UnloggedHeartbeats`], in case the leader fails before that tick.
+//! The leader collects heartbeats in the [`Inbox`], and commits them once a second in a `Tick` command. Every
+//! node retains the heartbeats that it has sent in [`UnloggedHeartbeats`], in case the leader fails before
+//! committing them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,12 +19,12 @@ use tokio::{
 
 use crate::{consensus::batch::heartbeat_size, platform, raft::Roles, state::Heartbeat};
 
-/// Maximum number of instances whose heartbeat waits for the next tick. Further heartbeats are refused and
-/// must be retried.
+/// Maximum number of instance heartbeats that the leader buffers before committing them. Further heartbeats
+/// are refused and must be retried.
 const PENDING_HEARTBEATS_MAX: usize = 500_000;
 
-/// Minimum interval between two leadership confirmations for heartbeats. All heartbeats that arrive in
-/// between share one confirmation.
+/// Minimum interval between the quorum checks that the leader makes before it acknowledges instance
+/// heartbeats. All heartbeats that arrive in between share one check.
 const LEADERSHIP_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// Maximum number of heartbeats that are retained for resending. At the limit, the oldest are dropped.
@@ -32,16 +33,18 @@ const RETAINED_HEARTBEATS_MAX: usize = 500_000;
 /// Maximum number of heartbeats that are resent to a new leader in one call.
 const RESEND_BATCH_MAX: usize = 10_000;
 
-/// The heartbeats that wait for the leader's next tick.
+/// The leader's buffer of instance heartbeats, which it commits to the log about once a second.
 pub(crate) struct Inbox {
-    /// A random id, by which peers detect that the leader has restarted and lost its inbox, even within one
-    /// term.
+    /// The random id of this heartbeat buffer. A changed id shows peers that the leader has restarted and
+    /// lost the buffered heartbeats, even within one term.
     pub(crate) id: u64,
     roles: Roles,
     waiting: Mutex<PendingHeartbeats>,
-    /// The sequence number of this node's latest applied tick.
+    /// The sequence number of the last heartbeat batch (`Tick`) that this node has committed and applied as
+    /// the leader.
     pub(crate) ticked: watch::Sender<u64>,
-    /// The start time of the latest leadership confirmation for heartbeats, which may be in the future.
+    /// The scheduled start of the latest quorum check, which must succeed before instance heartbeats are
+    /// acknowledged. It may be in the future.
     round: Mutex<Instant>,
     /// The id of the voter that last stored a copy of this node's heartbeats.
     pub(crate) last_copy_holder: AtomicU64,
@@ -50,7 +53,7 @@ pub(crate) struct Inbox {
 #[derive(Default)]
 struct PendingHeartbeats {
     heartbeats: BTreeMap<Arc<str>, LastHeartbeat>,
-    /// The number of `Tick` commands that this node has started to propose.
+    /// The number of heartbeat batches (`Tick`) that this node has started to commit.
     begun: u64,
 }
 
@@ -60,7 +63,7 @@ struct LastHeartbeat {
     received_at: Instant,
 }
 
-/// The heartbeats that go into one `Tick` command.
+/// The instance heartbeats that are committed together in one command.
 #[derive(Default)]
 pub(crate) struct HeartbeatBatch(BTreeMap<Arc<str>, LastHeartbeat>);
 
@@ -68,8 +71,8 @@ pub(crate) struct HeartbeatBatch(BTreeMap<Arc<str>, LastHeartbeat>);
 #[derive(Debug, Default)]
 pub(crate) struct UnloggedHeartbeats {
     retained: Mutex<RetainedHeartbeats>,
-    /// Notified when heartbeats are recorded for another inbox than the current leader's, so they may need
-    /// resending.
+    /// Wakes the resend task when heartbeats were accepted by a different leader process than the last known
+    /// one.
     pub(crate) other_inbox: Notify,
 }
 
@@ -120,8 +123,8 @@ impl Inbox {
         }
     }
 
-    /// Buffers heartbeats, keeping only the newest of each instance. Returns the number of ticks begun so
-    /// far.
+    /// Buffers heartbeats, keeping only the newest of each instance. Returns the sequence number of the last
+    /// batch that the leader has started to commit.
     pub(crate) fn put(&self, heartbeats: &[Heartbeat], now: Instant) -> Result<u64, String> {
         if self.roles.leading().is_none() {
             return Err("this node is not the leader".to_owned());
@@ -137,7 +140,8 @@ impl Inbox {
         Ok(waiting.begun)
     }
 
-    /// Begins a tick and returns its sequence number. Heartbeats that arrive from now on may miss this tick.
+    /// Records that the leader starts to commit a batch of heartbeats, and returns the batch's sequence
+    /// number. Later heartbeats may have to wait for the next batch.
     pub(crate) fn begin_tick(&self) -> u64 {
         let mut waiting = self.waiting.lock();
         waiting.begun += 1;
@@ -161,19 +165,19 @@ impl Inbox {
         }
     }
 
-    /// Records that tick `number` is fully applied. Every earlier tick is then applied too, or never will be.
+    /// Records that the heartbeat batch `number` is fully applied. Every earlier batch is then applied too,
+    /// or never will be.
     pub(crate) fn mark_tick_applied(&self, number: u64) {
         self.ticked.send_replace(number);
     }
 
-    /// Waits until tick `number` or a later tick is applied.
+    /// Waits until the heartbeat batch with sequence number `number`, or a later batch, is applied.
     pub(crate) async fn wait_for_tick(&self, number: u64) {
-        // The wait cannot fail, because `self` holds the sender.
         let _ = self.ticked.subscribe().wait_for(|ticked| *ticked >= number).await;
     }
 
-    /// Schedules the next leadership confirmation and returns its start time, which is now unless one began
-    /// within [`LEADERSHIP_CHECK_PERIOD`].
+    /// Returns when the leader should next verify its quorum before acknowledging heartbeats. The checks are
+    /// at least [`LEADERSHIP_CHECK_PERIOD`] apart, so that concurrent callers share one.
     pub(crate) fn schedule_leadership_check(&self) -> Instant {
         let mut round = self.round.lock();
         let now = Instant::now();
@@ -255,7 +259,8 @@ impl UnloggedHeartbeats {
         self.retained.lock().inbox = inbox;
     }
 
-    /// Removes and returns the oldest heartbeats that were sent to any inbox other than `inbox`.
+    /// Removes and returns the oldest heartbeats that were sent to a previous leader. `inbox` is the id of
+    /// the current leader's heartbeat buffer.
     pub(crate) fn take_for_resend(&self, inbox: u64) -> Vec<UnloggedHeartbeat> {
         let mut retained = self.retained.lock();
         let (mut lost, mut kept) = (Vec::new(), VecDeque::with_capacity(retained.heartbeats.len()));
@@ -297,7 +302,8 @@ mod tests {
         let start = Instant::now();
         record(&unlogged, 7, 0, &["a"], start);
         record(&unlogged, 8, 0, &["b"], start);
-        // Ticks of the new leader must not drop the heartbeats that were sent to the old leader.
+        // Commits by the new leader (id 8) must not drop the heartbeats that were sent to the old leader (id
+        // 7).
         record(&unlogged, 8, 50, &["c"], start);
         let lost = unlogged.take_for_resend(8);
         assert_eq!(ids(&lost), ["a"]);

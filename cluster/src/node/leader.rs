@@ -1,9 +1,10 @@
 //! The leader's periodic work: advancing the replicated clock and maintaining the membership.
 //!
-//! About once a second, the leader proposes a tick with the buffered heartbeats and the requested budget
-//! leases. It also records the ids of the initial members, completes membership changes that a previous
-//! leader began, and removes unresponsive temporary nodes. Everything goes through the log, so a deposed
-//! leader changes nothing. `state::clock` explains why a late tick is harmless.
+//! About once a second, the leader proposes a `Tick` command, which advances the clock and carries the
+//! buffered instance heartbeats, and grants the requested shares of cluster-wide rate limits. It also records
+//! the ids of the initial members, completes membership changes that a previous leader began, and removes
+//! unresponsive temporary nodes. Everything goes through the log, so a deposed leader changes nothing.
+//! `state::clock` explains why a late `Tick` is harmless.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -22,19 +23,22 @@ use crate::{
 /// The interval at which a leader without a quorum checks whether it has regained one.
 const QUORUM_POLL_PERIOD: Duration = Duration::from_millis(50);
 
-/// Timeout for committing a tick. After a timeout, the next tick carries the elapsed time and the heartbeats.
+/// Timeout for committing the leader's periodic commands. After a timeout, the next attempt includes the
+/// elapsed time and the uncommitted instance heartbeats.
 const TICK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum size of the heartbeats in one `Tick` command, well below the size limit of a command.
+/// Maximum size of the instance heartbeats in one command, well below the size limit of a command.
 const TICK_BYTES_MAX: usize = 768 << 10;
 
-/// Maximum number of expired instances that are logged individually per tick. The rest are logged as a count.
+/// Maximum number of expired instances that are logged individually each second. The rest are logged as a
+/// count.
 const EXPIRY_LOG_LINES_MAX: usize = 20;
 
-/// A term, and a subscription to the state changes since that term's first tick.
+/// The term that this node leads, and the subscription to state changes from which it logs expired instances.
 type TermChanges = Option<(u64, Receiver<Arc<[Change]>>)>;
 
-/// The task that commits ticks and maintains the membership. It is idle unless this node is the leader.
+/// The leader's task that advances the replicated clock, commits instance heartbeats and maintains the
+/// membership. It is idle on other nodes.
 pub(crate) struct LeaderDuties {
     group: Group,
     replica: Arc<Replica>,
@@ -42,7 +46,7 @@ pub(crate) struct LeaderDuties {
     inbox: Arc<Inbox>,
     asks: Arc<LeaseDemands>,
     admission: Arc<Admission>,
-    /// The services for which a gradual mass expiry is in progress and has been logged.
+    /// The services for which a warning was logged that most of their instances are expiring.
     spread: Mutex<BTreeSet<Arc<str>>>,
     /// How long a temporary node may be unresponsive before it is removed.
     silence_max: Duration,
@@ -72,13 +76,13 @@ impl LeaderDuties {
         loop {
             if let Some(term) = roles.leading() {
                 tracing::info!(term, "this node is the leader");
-                // Buffered instance heartbeats are retained when the leadership ends, because this node may
-                // lead again and an old heartbeat is harmless.
+                // Do the leader's work until the leadership ends. The buffer of instance heartbeats is not
+                // cleared afterwards, because this node may lead again and an old heartbeat is harmless.
                 self.run_term(term, &mut roles, &mut changes).await;
             }
             if !roles.is_leader() {
-                // Drop the subscription, because the channel retains changes as long as a receiver has not
-                // read them.
+                // Unsubscribe from state changes while not leading, because the channel would retain the
+                // unread changes in memory.
                 changes = None;
             }
             if roles.leading().is_none() {
@@ -101,8 +105,9 @@ impl LeaderDuties {
                 _ = ticks.tick() => {
                     if self.commit_tick().await {
                         if std::mem::take(&mut is_first) {
-                            // Delay the next tick, which can expire instances, so that other nodes have time
-                            // to resend the heartbeats that the old leader did not commit.
+                            // After an election, delay the next clock update, which can expire instances.
+                            // Other nodes need time to resend the instance heartbeats that the old leader did
+                            // not commit.
                             ticks.reset_after(TICK_PERIOD + 4 * self.group.latency().round_trip());
                         }
                         self.report_expired(term, changes);
@@ -118,18 +123,22 @@ impl LeaderDuties {
         }
     }
 
-    /// Grants urgent budget leases without waiting for the next tick.
+    /// Commits urgently requested shares of cluster-wide rate limits, without waiting for the periodic
+    /// commit.
     async fn grant_leases(&self) {
         let grants = self.asks.grants(&self.replica, false);
         if !grants.is_empty() {
-            // Ignore a failure or a timeout, because a node that gets no lease repeats its request.
+            // Ignore a failure or a timeout, because a node that gets no rate-limit lease repeats its
+            // request.
             let _ = self.proposer.propose_as_leader(vec![Command::Lease(grants)], self.timeout()).await;
         }
     }
 
-    /// Commits all buffered heartbeats in as many `Tick` commands as needed, and returns whether that
-    /// succeeded. Only the last command advances the clock, because otherwise instances whose heartbeats are
-    /// in a later command could expire.
+    /// Commits all buffered instance heartbeats, advances the replicated clock, and returns whether that
+    /// succeeded.
+    ///
+    /// If the heartbeats need several commands, only the last one advances the clock. Otherwise instances
+    /// whose heartbeats are in a later command could expire.
     async fn commit_tick(&self) -> bool {
         let number = self.inbox.begin_tick();
         loop {
@@ -141,8 +150,8 @@ impl LeaderDuties {
                 commands.push(Command::Lease(grants));
             }
             if let Err(error) = self.proposer.propose_as_leader(commands, self.timeout()).await {
-                // A deposed leader need not warn, because the nodes with copies resend the heartbeats to the
-                // next leader.
+                // Warn about the failed commit only if this node still leads. After a leader change, the
+                // instance heartbeats are resent to the new leader.
                 if self.group.core.roles().leading().is_some() {
                     tracing::warn!(%error, "instance heartbeats could not be committed: retrying");
                 }
@@ -157,8 +166,8 @@ impl LeaderDuties {
         }
     }
 
-    /// Logs the instances that expired since the last tick. The first call in a term only subscribes, because
-    /// the previous leader has logged earlier expiries and the first tick does not advance the clock.
+    /// Logs the service instances that expired since the previous call. The first call in a term only
+    /// subscribes to state changes, because no instance has expired under this leader yet.
     fn report_expired(&self, term: u64, changes: &mut TermChanges) {
         let Some((_, changes)) = changes.as_mut().filter(|(of, _)| *of == term) else {
             *changes = Some((term, self.replica.changes()));
@@ -220,7 +229,7 @@ impl LeaderDuties {
                 Command::AdmitNode(NewNode { name: node.name, incarnation: node.incarnation, id: Some(id) })
             })
             .collect();
-        // A failed proposal is retried at the next tick.
+        // Ignore a failure, because the leader calls this function again every second.
         let _ = self.proposer.propose_as_leader(commands, self.timeout()).await;
     }
 
@@ -231,7 +240,7 @@ impl LeaderDuties {
             let is_temporary = Identity::is_temporary(node.incarnation) && !membership.is_voter(*id);
             if is_temporary && self.group.core.liveness().time_since_response(*id) >= self.silence_max {
                 tracing::info!(node = id, silent_for = ?self.silence_max, "removing an unresponsive temporary node");
-                // A failed proposal is retried at the next tick.
+                // Mark the node as removed. A failure is ignored, because this check repeats every second.
                 let retire = vec![Command::RetireNode { node: *id }];
                 let _ = self.proposer.propose_as_leader(retire, self.timeout()).await;
             }
@@ -244,7 +253,8 @@ impl LeaderDuties {
         let membership = roles.membership();
         let retired: BTreeSet<_> = self.replica.read(|state| state.members().retired().collect());
         let left: BTreeSet<_> = membership.nodes.keys().copied().filter(|id| retired.contains(id)).collect();
-        // The leader cannot remove itself. An operator's removal transfers the leadership first.
+        // Complete the pending removals unless they include this leader, which must transfer its leadership
+        // before it can be removed.
         if !left.is_empty()
             && !left.contains(&self.group.core.id())
             && let Some(_one_at_a_time) = self.admission.try_lock_membership()
@@ -257,12 +267,13 @@ impl LeaderDuties {
     /// Completes a joint-consensus change of voters that a failed leader left unfinished.
     async fn finish_voter_change(&self, roles: &Roles) {
         let membership = roles.membership();
-        // Leave a change alone while it holds the membership lock, because it completes itself and may keep
-        // former voters as learners.
+        // Leave joint consensus only if the membership lock is free. Otherwise the lock's holder is still
+        // making the change, and may intend to keep former voters as learners.
         if let [_, wanted] = membership.voters.as_slice()
             && let Some(_one_at_a_time) = self.admission.try_lock_membership()
         {
-            // Without a majority the change would never end, and would block the ticks.
+            // Use a timeout, because without a majority the membership change would block the leader's
+            // periodic work forever.
             let _ = tokio::time::timeout(self.timeout(), self.group.core.change_voters(wanted.clone())).await;
         }
     }

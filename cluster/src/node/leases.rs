@@ -27,39 +27,41 @@ use crate::{
     state::{ANY_BUDGET, LEASE, NodeId, State, WILDCARD_LEASE_SINCE_FORMAT, floor, places},
 };
 
-/// Maximum number of outstanding lease requests that are tracked. A lease for an older request would already
-/// have expired.
+/// Maximum number of outstanding rate-limit lease requests that are tracked. A lease for an older request
+/// would already have expired.
 const TRACKED_REQUESTS_MAX: usize = 256;
 
-/// Timeout for sending a lease request. It is short, because the next request follows soon.
+/// Timeout for sending a rate-limit lease request. It is short, because the next request follows soon.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// A node's current shares of all cluster-wide budgets.
+/// A node's current shares of all cluster-wide rate limits, which the leader grants for a limited time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// The node's share of each named budget. `any` is its share of every other budget.
+    /// The node's share of each rate limit, by name. The field `any` holds its share of every unlisted rate
+    /// limit.
     parts: BTreeMap<Arc<str>, u32>,
     any: u32,
-    /// Whether lease requests must also list idle budgets, because the cluster's format has no wildcard
-    /// lease.
+    /// Whether requests to the leader must also list unused rate limits. This is true for old data formats,
+    /// which grant no default share of unlisted rate limits.
     pub needs_all_names: bool,
-    /// The time at which the lease expires, or `None` if this process has no lease.
+    /// The time at which the granted rate-limit shares expire, or `None` if this process was granted none.
     pub until: Option<Instant>,
-    /// The share of each budget that the node may use even without a lease.
+    /// The guaranteed share of each rate limit, which the node may use even without a grant from the leader.
     pub floor: u32,
-    /// The number of nodes for which a guaranteed share (`floor`) is reserved.
+    /// The number of nodes for which a guaranteed minimum share of each rate limit is reserved.
     pub places: u32,
 }
 
-/// A handle for requesting and reading this node's budget leases.
+/// A handle for requesting and reading this node's shares of cluster-wide rate limits.
 pub struct Leases {
     node: watch::Receiver<Arc<Node>>,
     tracker: LeaseTracker,
-    /// No lease is requested before this time.
+    /// The earliest time at which this node may request rate-limit shares from the leader.
     requests_from: Instant,
 }
 
-/// Tracks a node's lease requests, and matches them with the grants in the replicated state.
+/// Tracks a node's requests for rate-limit shares, and matches them with the leader's grants in the
+/// replicated state.
 #[derive(Debug, Clone)]
 pub struct LeaseTracker {
     node: NodeId,
@@ -73,8 +75,8 @@ pub struct LeaseTracker {
 }
 
 impl Lease {
-    /// Returns the leased share of `budget` as a fraction of [`WHOLE`](crate::state::WHOLE), not including
-    /// the guaranteed `floor`.
+    /// Returns the granted share of the rate limit `budget`, where [`WHOLE`](crate::state::WHOLE) is 100 %.
+    /// The node's guaranteed minimum (`floor`) is not included.
     #[must_use]
     pub fn part(&self, budget: &str) -> u32 {
         self.parts.get(budget).copied().unwrap_or(self.any)
@@ -88,19 +90,23 @@ impl Leases {
         Self { node, tracker, requests_from: now() }
     }
 
-    /// Returns this node's current lease. The caller must enforce it before sending the next request.
+    /// Returns this node's current rate-limit shares. The caller must apply them to its limiters before
+    /// requesting new shares.
     pub fn held(&mut self) -> Lease {
         let node = self.node.borrow().clone();
         node.replica.read(|state| self.tracker.held(state))
     }
 
-    /// Sends a lease request to the leader, with a short timeout. `wanted` is this node's demand for each
-    /// budget, and `held` is the share that it still occupies beyond its lease. The grant arrives through the
-    /// replicated state.
+    /// Requests shares of the cluster-wide rate limits from the leader, with a short timeout. The grant
+    /// arrives through the replicated state.
+    ///
+    /// `wanted` is this node's demand for each rate limit, and `held` is the share that it still uses beyond
+    /// its current grant.
     pub async fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, held: BTreeMap<Arc<str>, u32>, weight: u32) {
         let node = self.node.borrow().clone();
-        // A node at an unconfirmed address may be a copy of a running member. It waits for that member's
-        // rate-limit lease to expire, because a new request would release a share that is still in use.
+        // Postpone rate-limit requests for one lease duration while this node's address change is
+        // unconfirmed. The node may be a clone of a running member, and its request would release the share
+        // that the original still uses.
         if node.election.suspension() == Some(Suspension::UnconfirmedMove) {
             self.requests_from = now() + LEASE;
         }
@@ -124,8 +130,8 @@ impl Leases {
         }
     }
 
-    /// Waits until the state has a newer grant than the last call of [`Self::held`] returned. Dropping the
-    /// future cancels the wait.
+    /// Waits until the leader has granted new rate-limit shares since the last call of [`Self::held`].
+    /// Dropping the future cancels the wait.
     pub async fn changed(&self) {
         let mut next = self.node.clone();
         let node = next.borrow_and_update().clone();
@@ -135,7 +141,7 @@ impl Leases {
             waited = applied.wait_for(|_| turn() != self.tracker.turn) => if waited.is_ok() { return },
             Ok(()) = next.changed() => return,
         }
-        // The node is stopping, so no further grant will arrive.
+        // Wait forever, because the node is stopping and its rate-limit shares will not change again.
         std::future::pending::<()>().await;
     }
 }
@@ -157,12 +163,13 @@ impl LeaseTracker {
         Self { node, turn: 0, supports_wildcard: false, last: first, sent: VecDeque::new() }
     }
 
-    /// Returns the node's current lease according to `state`. The caller must enforce it before creating the
-    /// next request.
+    /// Returns the node's current rate-limit shares according to `state`. The caller must apply them to its
+    /// limiters before creating the next request.
     pub fn held(&mut self, state: &State) -> Lease {
         let (mut holding, spenders) = (state.budgets().holding(self.node), state.spenders(self.node));
         (self.turn, self.supports_wildcard) = (holding.turn, state.format() >= WILDCARD_LEASE_SINCE_FORMAT);
-        // A grant from before a restart matches no tracked request, and so yields no lease.
+        // Find the request that the leader's grant answers, because the rate-limit lease is measured from its
+        // send time. A grant from before a restart matches no request, and is not valid.
         let answered = self.sent.iter().position(|(number, _)| *number == holding.ask);
         let until = answered.map(|index| {
             self.sent.drain(..index);
@@ -180,7 +187,7 @@ impl LeaseTracker {
         }
     }
 
-    /// Creates the next lease request, and records `now` as its send time.
+    /// Creates the next request for rate-limit shares, and records `now` as its send time.
     pub fn ask(&mut self, mut wanted: BTreeMap<Arc<str>, u32>, weight: u32, now: Instant) -> LeaseDemand {
         if self.supports_wildcard {
             wanted.insert(ANY_BUDGET.into(), 0);

@@ -19,7 +19,8 @@ use crate::{
     state::NodeId,
 };
 
-/// A member that has not responded to the leader for this long is not waited for. A learner responds once a second.
+/// Cluster-wide queries do not wait for a member that has not responded to the leader for this long. The
+/// value is well above one second, the interval at which a healthy learner responds.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
 /// The delay before the leader is first queried for unresponsive members. Usually all replies arrive earlier,
@@ -29,9 +30,11 @@ const FIRST_LIVENESS_QUERY_DELAY: Duration = Duration::from_millis(20);
 /// The interval at which the leader is queried for unresponsive members while replies are still missing.
 const LIVENESS_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs one call for each member, and returns the results when all live members have theirs, or when `is_final` accepts one.
+/// Runs one call per member concurrently, and returns the results once all responsive members have replied.
+/// Returns early if `is_final` is true for a result.
 ///
-/// Unresponsive members are called too, because they may have just returned. Each call must have a timeout of its own.
+/// Unresponsive members are called too, because they may have just recovered. Each call must have a timeout
+/// of its own.
 pub(crate) async fn wait_for_live<T>(
     group: &Group,
     calls: impl IntoIterator<Item = (NodeId, impl Future<Output = T>)>,

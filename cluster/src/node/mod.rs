@@ -58,11 +58,8 @@ pub(crate) struct Node {
     pub(crate) commit: Arc<DurationHistogram>,
     pub(crate) fsync: Arc<DurationHistogram>,
     pub(crate) report: Arc<Mutex<ConfigReport>>,
-    /// The callback that reports the status of a certificate.
     pub(crate) certificates: Arc<OnceLock<ReportCertificate>>,
-    /// The callback that renders diagnostic views.
     pub(crate) observe: Arc<OnceLock<ObserveCallback>>,
-    /// The callback that reports budget usage.
     pub(crate) budgets: Arc<OnceLock<ReportBudgets>>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) committed: CommitIndexWriter,
@@ -84,12 +81,12 @@ pub(crate) struct Node {
     pub(crate) saving: tokio::sync::Mutex<()>,
 }
 
-/// The finding that a majority of the voters has another history than this node.
+/// Describes where this node's log was found to differ from the log of a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Divergence {
-    /// The log index at which the histories were compared.
+    /// The log index at which this node's log was compared with the majority's.
     pub(crate) index: u64,
-    /// The index that the majority had reached.
+    /// The highest log index that a node of the majority reported.
     pub(crate) majority_index: u64,
 }
 
@@ -103,10 +100,10 @@ pub(crate) struct DivergenceStats {
 /// A callback that returns the status of this node's certificate for a name.
 pub(crate) type ReportCertificate = Box<dyn Fn(&str) -> v1::CertificateReport + Send + Sync>;
 
-/// A callback that returns this node's share and usage of each cluster-wide budget.
+/// A callback that returns this node's share and usage of each cluster-wide rate limit.
 pub(crate) type ReportBudgets = Box<dyn Fn() -> Vec<v1::BudgetReport> + Send + Sync>;
 
-/// A callback that renders a named diagnostic view as JSON, or returns no bytes for an unknown view.
+/// A callback that renders a named diagnostic report as JSON, or returns no bytes for an unknown name.
 pub(crate) type ObserveCallback = Box<dyn Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// The configuration version and errors that this node reports in its status.
@@ -137,7 +134,6 @@ impl DivergenceStats {
 }
 
 impl Node {
-    /// Builds this node's reply to a status request.
     pub(crate) fn status_reply(&self, request: v1::StatusRequest) -> v1::StatusReply {
         let budgets = self.budgets.get().filter(|_| !request.without_budgets);
         let report = self.report.lock().clone();
@@ -166,7 +162,7 @@ impl Node {
             .map_or_else(Vec::new, |report| names.iter().map(|name| report(name)).collect())
     }
 
-    /// Renders the diagnostic view `view` as JSON. The result is empty if the view is unknown.
+    /// Renders the diagnostic report named `view` as JSON. The result is empty if the name is unknown.
     pub(crate) async fn observe(&self, view: &str) -> Bytes {
         match self.observe.get() {
             Some(observe) => observe(view.to_owned()).await,

@@ -1,5 +1,5 @@
-//! Connects the leader's readiness queries with the control plane, which compiles a document to find out
-//! whether this node can run it.
+//! Reports to the leader whether this node can run a new gateway configuration. The control plane determines
+//! that by compiling the configuration.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Capacity of the dry-run queue. Further callers wait until there is space.
 const DRY_RUNS_MAX: usize = 1;
 
-/// A request to check whether this node could run a document, without staging it.
+/// A request to validate a gateway configuration on this node without applying it.
 #[derive(Debug)]
 pub struct DryRun {
     /// The text of the gateway document.
@@ -18,7 +18,7 @@ pub struct DryRun {
     pub reply: oneshot::Sender<Result<(), String>>,
 }
 
-/// This node's latest verdict on a staged document, and its queue of dry runs.
+/// This node's validation result for the latest pending configuration, and its queue of dry runs.
 #[derive(Debug)]
 pub(crate) struct Readiness {
     verdict: watch::Sender<ReadinessVerdict>,
@@ -26,7 +26,7 @@ pub(crate) struct Readiness {
     dry_runs: Mutex<Option<mpsc::Sender<DryRun>>>,
 }
 
-/// The result of checking whether this node can run one document version.
+/// The result of checking whether this node can run one version of the gateway configuration.
 #[derive(Debug, Clone, Default)]
 struct ReadinessVerdict {
     version: u64,
@@ -38,13 +38,13 @@ impl Readiness {
         Self { verdict: watch::Sender::new(ReadinessVerdict::default()), dry_runs: Mutex::default() }
     }
 
-    /// Records whether this node can run the document `version`.
+    /// Records whether this node can run the gateway configuration `version`.
     pub(crate) fn set_verdict(&self, version: u64, result: Result<(), String>) {
         self.verdict.send_replace(ReadinessVerdict { version, result: Some(result) });
     }
 
-    /// Waits for this node's verdict on the document `version`. Returns `None` if there is none within
-    /// `wait`.
+    /// Waits until this node has validated the configuration `version`, and returns the result. Returns
+    /// `None` if that takes longer than `wait`.
     pub(crate) async fn wait_for_verdict(&self, version: u64, wait: Duration) -> Option<Result<(), String>> {
         let mut verdict = self.verdict.subscribe();
         let matching = verdict.wait_for(|verdict| verdict.version == version && verdict.result.is_some());
@@ -59,7 +59,8 @@ impl Readiness {
         dry_runs
     }
 
-    /// Checks whether this node could run a document. Returns `None` if the control plane does not answer.
+    /// Validates a gateway configuration without applying it. Returns `None` if the control plane does not
+    /// respond.
     pub(crate) async fn dry_run(&self, content: Arc<str>) -> Option<Result<(), String>> {
         let sender = self.dry_runs.lock().clone()?;
         let (reply, replied) = oneshot::channel();

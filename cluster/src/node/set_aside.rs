@@ -13,7 +13,6 @@ use crate::{
     storage::DataDir,
 };
 
-/// Returns the contents of a backup file for `state`.
 pub(crate) fn backup_file(node: &Node, state: &State) -> Bytes {
     let made_at = platform::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
     Backup::of(&node.profile, state, u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX)).encode()

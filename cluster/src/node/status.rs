@@ -15,10 +15,11 @@ use crate::{
     state::{NodeId, State},
 };
 
-/// A status request that omits the budgets, of which a node may have thousands.
+/// A status request that omits rate-limit usage, because a node may have thousands of rate limits.
 pub(crate) const WITHOUT_BUDGETS: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
 
-/// The leader commits a tick every second. A node that applies nothing for this long reports that it cannot write.
+/// A node that applies no entry for this long reports that it cannot write, because a healthy leader commits
+/// an entry every second.
 const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// One node's view of the cluster.
@@ -76,28 +77,29 @@ pub struct MemberReport {
     pub draining: bool,
     /// The newest data format that the member supports.
     pub format: u8,
-    /// The member's share and usage of each cluster-wide budget, sorted by name. Empty unless budgets were
-    /// requested.
+    /// The member's share and usage of each cluster-wide rate limit, sorted by name. The list is empty unless
+    /// it was requested.
     pub budgets: Vec<BudgetReport>,
     /// Describes the member's latest divergence from the majority, with the path of the backup file. Empty if
     /// there was none since the member started.
     pub difference: String,
 }
 
-/// A member's share and usage of one cluster-wide budget.
+/// A member's share and usage of one cluster-wide rate limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BudgetReport {
-    /// The budget's name. A per-route budget has `@` and the route's name appended.
+    /// The rate limit's name. A per-route limit has `@` and the route's name appended.
     pub name: String,
-    /// The member's share, as a fraction of [`WHOLE`](crate::state::WHOLE).
+    /// The member's share of the rate limit, where [`WHOLE`](crate::state::WHOLE) is 100 %.
     pub part: u32,
-    /// The member's demand, as a fraction of [`WHOLE`](crate::state::WHOLE).
+    /// The share of the rate limit that the member requests, where [`WHOLE`](crate::state::WHOLE) is 100 %.
     pub wanted: u32,
     /// The number of requests that the member admitted.
     pub admitted: u64,
     /// The number of requests that the member refused.
     pub refused: u64,
-    /// How long the member has been without a lease, in milliseconds, or `None` if it has a lease.
+    /// How long the member has been without a rate-limit lease from the leader, in milliseconds, or `None` if
+    /// it has a lease.
     pub floor_ms: Option<u64>,
 }
 
@@ -158,7 +160,7 @@ pub(crate) fn write_problem(node: &Node) -> Option<String> {
         .then(|| format!("no write was committed for {} s", idle.as_secs()))
 }
 
-/// Returns why this node does not vote and what the operator can do, if the node may not resolve it by itself.
+/// Returns a message with the cause and the remedy if this node cannot vote and may need an operator's help.
 pub(crate) fn vote_problem(node: &Node) -> Option<String> {
     let address = &node.profile.configured.advertise;
     match node.election.suspension()? {
@@ -225,8 +227,8 @@ pub(crate) async fn certificates_of_members(
     .await
 }
 
-/// Queries every member for the JSON of the diagnostic view `view`. The result is `None` for a member that
-/// does not respond within `timeout` or does not support the view.
+/// Requests the JSON diagnostic report named `view` from every member. The result is `None` for a member that
+/// does not respond within `timeout` or does not support the report.
 pub(crate) async fn observations_of_members(
     node: &Node,
     view: &str,
@@ -298,7 +300,8 @@ fn to_member_report(reply: v1::StatusReply) -> MemberReport {
     });
     let mut budgets: Vec<_> = budgets.collect();
     budgets.sort_by(|a, b| a.name.cmp(&b.name));
-    // If an active and a staged budget have the same name, keep the active budget, which is listed first.
+    // If a rate limit appears in both the active and the pending configuration, keep the active one, which is
+    // listed first.
     budgets.dedup_by(|a, b| a.name == b.name);
     MemberReport {
         build,

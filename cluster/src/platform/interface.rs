@@ -27,7 +27,7 @@ pub trait Platform: Send + Sync {
     /// Starts work that may block. The returned future completes when the work has ended, and dropping it cancels nothing.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// Starts a future that may block while it is polled.
+    /// Runs `work` on a dedicated thread named `name`, so that the future may block.
     fn spawn_thread(&self, name: &str, work: BoxFuture<'static, ()>) -> io::Result<()>;
 }
 
@@ -36,10 +36,10 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {
     /// Reads received bytes without consuming them, and returns their number.
     fn poll_peek(&self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<usize>>;
 
-    /// Returns the address of this end.
+    /// Returns the local address of the connection.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// Returns the address of the other end.
+    /// Returns the remote address of the connection.
     fn peer_addr(&self) -> io::Result<SocketAddr>;
 }
 

@@ -1,4 +1,4 @@
-//! The platform of a real node.
+//! Implements [`Platform`] with the operating system's clock, sockets and threads.
 
 #![expect(
     clippy::disallowed_methods,
@@ -24,7 +24,6 @@ use tonic::codegen::{Service, http::Uri};
 
 use super::interface::{Listener, Platform, Socket};
 
-/// The operating system.
 pub(super) struct Os;
 
 /// Registers a bound socket with the current runtime.
@@ -45,7 +44,8 @@ impl Platform for Os {
     fn connect(&self, address: &str, timeout: Duration) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
         let uri = Uri::try_from(format!("http://{address}"));
         Box::pin(async move {
-            // This connector tries all addresses of a name, each for a share of the timeout.
+            // Use hyper's connector, because it tries every IP address that the host name resolves to and
+            // divides the timeout among them.
             let mut connector = HttpConnector::new();
             connector.set_nodelay(true);
             connector.set_connect_timeout(Some(timeout));
@@ -87,7 +87,8 @@ impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>> {
         Box::pin(async {
             let (stream, peer) = Self::accept(self).await?;
-            // This fails only if the connection is already closed, which the first read reports.
+            // Ignore an error, because `set_nodelay` fails only on a closed connection, which the first read
+            // reports.
             let _ = stream.set_nodelay(true);
             Ok((Box::new(stream) as Box<dyn Socket>, peer))
         })

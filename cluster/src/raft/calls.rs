@@ -22,14 +22,15 @@ use crate::{
 pub(crate) struct CheckedAppend {
     /// The request for openraft, or `None` if this node's log lacks the entry that precedes the new entries.
     request: Option<AppendEntriesRequest<TypeConfig>>,
-    /// Whether the entries replace writes that may have been acknowledged.
+    /// Whether the append overwrites local uncommitted writes that may have been acknowledged to a client.
     pub(crate) replaces_writes: bool,
     /// Prevents this node from electing itself and committing entries between validating the request and
     /// appending it.
     guard: OwnedRwLockReadGuard<()>,
 }
 
-/// A chunk of a leader's snapshot that does not contradict this node's history.
+/// A chunk of a leader's snapshot that was verified not to conflict with the entries that this node has
+/// applied.
 pub(crate) struct CheckedSnapshot {
     chunk: v1::SnapshotChunk,
     /// Whether installing the snapshot replaces writes that may have been acknowledged.
@@ -71,8 +72,9 @@ impl Core {
         vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::message_vote(vote) >= saved)
     }
 
-    /// Returns whether this node has saved a higher vote than `vote`, so that openraft rejects that leader's messages. The
-    /// result is an error while this node is stopping, because openraft would still accept them.
+    /// Returns whether the leader that sent `vote` is outdated, because this node has saved a vote from a
+    /// later election. Returns an error while this node is stopping, because the saved vote is unavailable
+    /// although openraft still accepts messages.
     fn is_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
         Ok(*vote < self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?)
     }
@@ -110,8 +112,9 @@ impl Core {
         let replaces_writes = match log_match {
             LogMatch::Continues => false,
             LogMatch::Mismatch | LogMatch::Replaces(_) if bugs::is_enabled("probe-truncates") => false,
-            // Keep a mismatching request from openraft, which would truncate the log before the leader is
-            // known to have this node's committed entries.
+            // The log lacks the leader's preceding entry, so reply with a conflict without calling openraft.
+            // openraft would truncate the log before the leader is known to have this node's committed
+            // entries.
             LogMatch::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
             LogMatch::Replaces(from) => self.has_writes_from(from).await?,
             LogMatch::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
@@ -119,7 +122,8 @@ impl Core {
         Ok(CheckedAppend { request: Some(request), replaces_writes, guard })
     }
 
-    /// Appends a leader's entries. `permit` is held until openraft has handled them, even if the leader gives up.
+    /// Appends a leader's entries. The concurrency `permit` is held until openraft has handled them, even if
+    /// the leader cancels the call.
     pub(crate) async fn append(
         &self,
         checked: CheckedAppend,
@@ -165,8 +169,8 @@ impl Core {
         let entries = self.log.entries(from..u64::MAX).await.map_err(raft_stopped_status)?;
         Ok(entries.iter().any(|entry| {
             let leader = entry.log_id.leader_id;
-            // An uncommitted entry that this process created as the leader cannot have been acknowledged,
-            // because only this process could have done so.
+            // Skip the uncommitted entries that this process created as the leader, because it knows that it
+            // never acknowledged them to a client.
             let is_own = leader.node_id == self.id && leader.term > self.term_at_start;
             let EntryPayload::Normal(proposal) = &entry.payload else { return false };
             let batch = || codec::decode::<Batch>("a batch of commands", &proposal.batch);
@@ -174,14 +178,16 @@ impl Core {
         }))
     }
 
-    /// Refuses a snapshot that does not descend from the state that is applied here.
+    /// Validates a leader's snapshot chunk, and refuses it if its log hashes conflict with the entries that
+    /// this node has applied.
     pub(crate) async fn check_snapshot(&self, chunk: v1::SnapshotChunk) -> Result<CheckedSnapshot, Status> {
         let guard = self.checked_messages.clone().read_owned().await;
         let replaces_writes = self.compare_snapshot(&chunk).await?;
         Ok(CheckedSnapshot { chunk, replaces_writes, guard })
     }
 
-    /// Returns whether installing the snapshot replaces writes, or an error if the snapshot is of another history.
+    /// Returns whether installing the snapshot may overwrite local uncommitted writes, or an error if the
+    /// leader's log has diverged from this node's.
     async fn compare_snapshot(&self, message: &v1::SnapshotChunk) -> Result<bool, Status> {
         if self.is_deposed(&vote_of(message.vote.as_ref())?)? {
             return Ok(false);
@@ -202,8 +208,8 @@ impl Core {
         if !message.done || Some(last) <= committed || !self.has_writes_from(uncommitted_from).await? {
             return Ok(false);
         }
-        // Local entries can be matched against the snapshot only if both end with entries of the same leader.
-        // The snapshot does not record which entries of earlier leaders it contains.
+        // If the local log and the snapshot end with entries of different leaders, assume that local writes
+        // are overwritten. The snapshot does not record which entries of earlier leaders it contains.
         let Some(own) = self.log.last().filter(|own| own.leader_id == last.leader_id) else {
             return Ok(true);
         };
@@ -232,10 +238,11 @@ impl Core {
         Ok(v1::SnapshotReply { vote: Some(convert::vote_message(&response.vote)) })
     }
 
-    /// Removes the entries that have a lower index than `snapshot`, the last entry of a leader's snapshot, but a higher term.
+    /// Truncates a deposed leader's uncommitted entries before a snapshot is installed, if they have a higher
+    /// term but a lower index than the snapshot's last entry.
     ///
-    /// A deposed leader left them, and they cannot be part of the committed history. openraft assumes that there are none, and
-    /// the log would afterwards end before its own beginning.
+    /// openraft assumes that no such entries exist, and would leave a log whose last index is below its
+    /// first.
     async fn remove_entries_above(&self, snapshot: LogId<NodeId>, vote: Vote<NodeId>) -> Result<(), Status> {
         let committed = self.log.committed();
         if self.log.last().is_none_or(|last| last < snapshot || last.index >= snapshot.index)
@@ -256,8 +263,8 @@ impl Core {
         self.raft.append_entries(request).await.map(drop).map_err(raft_stopped_status)
     }
 
-    /// Handles a candidate's request for a vote. While this node has a leader, openraft refuses the request unless
-    /// `leaves_leader` is set.
+    /// Handles a candidate's vote request. openraft refuses the request while it follows a leader, so the
+    /// caller sets `leaves_leader` if that leader has timed out or is transferring its leadership.
     pub(crate) async fn vote(
         &self,
         message: &v1::VoteRequest,
@@ -286,16 +293,18 @@ impl Core {
         self.adopt_vote(Vote::new(term, self.id + 1)).await;
     }
 
-    /// Makes openraft save an uncommitted `vote` if that is higher than its own, which ends its lease or its leadership.
+    /// Makes openraft stop leading, or stop following its leader, by saving `vote` if that is higher than its
+    /// current vote.
     ///
-    /// openraft has no call for this, but it saves the vote of every append. This append refers to an index that no log
-    /// reaches, so it has no other effect. Saving a vote does not grant it: a candidate counts only the reply to its request.
+    /// openraft has no API for this, but it saves the vote of every `AppendEntries` request. This function
+    /// sends it a request that can never match the log, and so has no other effect. Saving a vote does not
+    /// grant it, because a candidate counts only the reply to its own request.
     async fn adopt_vote(&self, vote: Vote<NodeId>) {
         const UNREACHABLE_INDEX: u64 = u64::MAX >> 1;
         let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
         let prev_log_id = Some(LogId::new(leader, UNREACHABLE_INDEX));
         let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-        // An error means that openraft has stopped, which `Core::stopped` reports.
+        // Ignore the error, which only means that Raft has stopped.
         let _ = self.raft.append_entries(request).await;
     }
 }

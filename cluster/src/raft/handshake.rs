@@ -32,8 +32,8 @@ use crate::{
 /// The handshake's preface. Its first byte distinguishes it from the HTTP/2 preface.
 const HANDSHAKE_PREFACE: &[u8; 16] = b"gogate proof v1\n";
 
-/// The tags of the client's two MACs. The first MAC proves knowledge of the secret, and the second also
-/// covers the name that the client dialled.
+/// The domain separation tags of the client's two MACs. The first MAC proves knowledge of the secret, and the
+/// second also covers the host name that the client connected to.
 const CLIENT_MAC_TAGS: [u8; 2] = [1, 2];
 const SERVER_MAC_TAG: u8 = 3;
 
@@ -121,9 +121,9 @@ pub(super) async fn respond(
         hmac::verify(&hmac_key(candidate), &mac_input, &macs[claim]).is_ok()
     };
     let is_intended_target = |candidate: &[u8]| {
-        // Accept a client that connected directly to this socket, under any name. Also accept a client that
-        // dialled the advertised name and reached either the advertised address or a NAT, but not a relay on
-        // this machine.
+        // Check that the handshake was not relayed from another node's address. The client must have
+        // connected directly to this socket, or have used this node's advertised name. With that name, a
+        // different address is allowed for NAT, unless it is an unadvertised address of this machine.
         let is_own = || own.parse().is_ok_and(|own| reached == encode_address(own));
         reached == encode_address(local)
             || (verifies(candidate, 1, own) && (is_own() || !is_local_relay(&reached, local.port())))
@@ -162,8 +162,8 @@ fn encode_address(address: SocketAddr) -> EncodedAddress {
     bytes
 }
 
-/// Returns whether `reached` is the same port on an address of this machine. If that is not this node's
-/// socket, a local process has relayed the connection.
+/// Returns whether `reached`, the address that the client connected to, is a local IP address with this
+/// node's `port`. If this node does not listen there, another local process has relayed the connection.
 fn is_local_relay(reached: &EncodedAddress, port: u16) -> bool {
     let mut ip = [0; 16];
     ip.copy_from_slice(&reached[..16]);
@@ -258,8 +258,8 @@ mod tests {
         let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let own = node.local_addr().unwrap().to_string();
         let neighbour = format!("127.0.0.2:{}", node.local_addr().unwrap().port());
-        // The relay is refused both if the client dials another node, and if the server's name also resolves
-        // to the relay's local address.
+        // A relayed handshake must fail in both cases: the client intended to reach the relay's address, or
+        // the server's host name resolved to the relay.
         for (called, advertised) in [(neighbour.as_str(), own.as_str()), ("n1:7170", "n1:7170")] {
             let (caller, own) = run_relayed_handshake(&node, &neighbour, called, advertised).await;
             assert!(own.unwrap_err().contains("another node"));

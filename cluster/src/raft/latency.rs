@@ -10,16 +10,15 @@ use tokio::time::Instant;
 
 use crate::state::NodeId;
 
-/// A peer that was not measured for this long no longer counts as the slowest peer.
+/// Round-trip measurements older than this are ignored when timeouts are computed.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A disk is stalled if a sync takes this much longer than twice its usual time.
+/// The disk counts as stalled when a write takes longer than twice the median sync time plus this margin.
 const DISK_STALL_MARGIN: Duration = Duration::from_secs(1);
 
 /// Maximum disk latency that extends a timeout, so that one long stall does not delay the next election for minutes.
 const DISK_LATENCY_MAX: Duration = Duration::from_secs(5);
 
-/// The latencies that this node has measured.
 #[derive(Debug, Default)]
 pub(crate) struct Latency {
     measurements: Mutex<Measurements>,
@@ -69,7 +68,8 @@ impl Latency {
         }
     }
 
-    /// Marks the start of the log writer's work, or with `None` its end.
+    /// Records when the current disk write began, for stall detection. `None` means that no write is in
+    /// progress.
     pub(super) fn set_writing(&self, since: Option<Instant>) {
         self.measurements.lock().writing_since = since;
     }
@@ -106,7 +106,8 @@ impl Latency {
         measurements.writing_since.is_some_and(|since| since.elapsed() > limit)
     }
 
-    /// Extends `timeout` for a step that takes up to four round trips and four syncs, such as an election.
+    /// Adds four network round trips and four disk syncs, as currently measured, to `timeout`. That is enough
+    /// for an operation such as an election.
     pub(crate) fn extend(&self, timeout: Duration) -> Duration {
         timeout + 4 * (self.round_trip() + self.disk())
     }

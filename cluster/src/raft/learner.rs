@@ -1,7 +1,8 @@
 //! Reduces the messages to a learner, because a leader may have hundreds of learners.
 //!
-//! openraft makes two calls for each entry: one with the entry and one with its commit. No write waits for a learner, so the
-//! entry is held back until it is committed and both travel in one call. The leader's ticks are a learner's only heartbeats.
+//! openraft makes two calls for each entry: one with the entry and one with the new commit index. No write
+//! waits for a learner, so the entry is delayed until it is committed, and both are sent in one call.
+//! Learners need no Raft heartbeats, because the leader commits an entry every second.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use openraft::{
 use super::{log_store::LogView, state_machine::Replica, types::TypeConfig};
 use crate::state::{NodeId, TICK_PERIOD};
 
-/// The longest time that a leader leaves a learner without a message, allowing for a late tick.
+/// The longest expected gap between messages to a learner: the interval of the leader's periodic log entry,
+/// plus a margin.
 pub(crate) const LEARNER_HEARTBEAT_INTERVAL: Duration =
     TICK_PERIOD.saturating_add(Duration::from_millis(200));
 
@@ -36,8 +38,8 @@ fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (Positio
 }
 
 impl LearnerProgress {
-    /// Waits briefly for the entries to commit and adds their commit to `request`. Returns false if the learner already has
-    /// everything in the request.
+    /// Waits briefly for the entries in `request` to be committed, and then raises its commit index. Returns
+    /// false if the request need not be sent, because the learner already has everything in it.
     pub(super) async fn prepare(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig>,
@@ -57,7 +59,6 @@ impl LearnerProgress {
         true
     }
 
-    /// Records the learner's response to `request`.
     pub(super) fn record(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,

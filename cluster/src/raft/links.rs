@@ -1,6 +1,8 @@
-//! Connections to peers. Each address has one shared gRPC channel, which connects on first use and after a failure.
+//! Connections to peers. Each address has one shared gRPC channel, which connects on first use and after a
+//! failure.
 //!
-//! Every call names its target (cluster, id, incarnation) and its sender, and carries the secret. Nothing is retried here.
+//! A call's metadata holds the sender's address, the shared secret, and the receiver's cluster UUID, node id
+//! and data directory id. Nothing is retried here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,10 +42,12 @@ use crate::{
 /// Timeout for connecting to a peer and authenticating it, by TLS or the shared secret.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for a small call that the peer answers from memory. It is fixed, because these calls measure the round trip.
+/// Timeout for small peer calls that need no disk access, such as heartbeats. It does not adapt to the
+/// measured latency, because these calls provide that measurement.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A message above this size gets a connection of its own, because a thin link may not carry it within the keep-alive timeout.
+/// A message above this size gets a dedicated connection, because on a slow network it could delay the shared
+/// connection's keep-alive pings until they time out.
 const SHARED_MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum number of distinct errors that are logged when peers refuse this node's calls.
@@ -139,7 +143,8 @@ impl Links {
         }
     }
 
-    /// Returns the connection to a member, at its confirmed address.
+    /// Returns the connection to a member. A confirmed address change takes precedence over the address in
+    /// `node`.
     pub(crate) fn member(&self, id: NodeId, node: &NodeRecord) -> Link {
         let cluster = self.shared.cluster.read().clone();
         let target = Target {
@@ -151,7 +156,6 @@ impl Links {
         self.link(self.moved_to(id, &node.peer).as_ref().unwrap_or(&node.peer), Some(target))
     }
 
-    /// Replaces the members' confirmed address changes.
     pub(crate) fn set_moves(&self, moves: BTreeMap<NodeId, ConfirmedMove>) {
         *self.shared.moves.write() = moves;
     }
@@ -213,7 +217,8 @@ impl ConnectionPool {
 }
 
 fn endpoint(address: &str) -> Endpoint {
-    // The configuration was validated. A malformed address fails like an address without a listener.
+    // Replace a malformed address with one that always fails to connect, instead of panicking. Configured
+    // addresses are validated at startup.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://0.0.0.0:0"));
     endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES)
@@ -281,12 +286,14 @@ impl Link {
         Self { channel: self.shared.connect_lazily(&self.address, endpoint(&self.address)), ..self.clone() }
     }
 
-    /// Returns the link to use for a message of `bytes`. The caller must set a timeout on the call.
+    /// Returns a dedicated connection if a message of size `bytes` is large, and the shared connection
+    /// otherwise. The caller must set a timeout on the call.
     pub(crate) fn for_message(self, bytes: usize) -> Self {
         if bytes > SHARED_MESSAGE_BYTES_MAX { self.with_dedicated_connection() } else { self }
     }
 
-    /// Runs a call that the peer answers from memory, for at most [`PROBE_TIMEOUT`], and records its round trip.
+    /// Runs a small peer call with [`PROBE_TIMEOUT`], and records its round-trip time. The call must not need
+    /// the peer's disk.
     pub(crate) async fn probe<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,

@@ -1,7 +1,7 @@
-//! The leader's record of which members respond to it.
+//! Tracks on the leader how long each member has been unresponsive.
 //!
-//! Silence is counted in heartbeat periods and not on the clock, because a leader that was paused has not given the members a
-//! chance to respond.
+//! That time is the sum of the heartbeat intervals that the leader has run, not the elapsed time. Otherwise
+//! all members would appear unresponsive after the leader's process was paused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

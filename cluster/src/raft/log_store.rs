@@ -72,8 +72,8 @@ use crate::{
     storage::{Formats, LogStore, StorageError, codec},
 };
 
-/// Capacity of the writer thread's queue. It rarely fills, because only one batch is in flight. When it does,
-/// openraft waits.
+/// Capacity of the log writer thread's queue. openraft waits when the queue is full, which is rare because
+/// only one batch of commands is in flight.
 const WRITER_QUEUE_CAPACITY: usize = 256;
 
 /// Maximum size of the entries in one `AppendEntries` call, unless a single entry is larger.
@@ -185,8 +185,8 @@ impl RaftLog {
         CommitIndexWriter { writer: self.writer.downgrade() }
     }
 
-    /// Raises the commit index to `applied`, because the stored hint may be older than the snapshot. Must be
-    /// called before openraft starts.
+    /// Raises the commit index to `applied`, because the stored commit index is written lazily and may be
+    /// older than the snapshot. Must be called before openraft starts.
     pub(super) fn raise_committed(&self, applied: Option<LogId<NodeId>>) {
         let mut tail = self.shared.tail();
         tail.committed = tail.committed.max(applied);
@@ -307,8 +307,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                     }
                     EntryPayload::Blank | EntryPayload::Membership(_) => None,
                 };
-                // Only this node's own command batches are reported as flushed early. Replicated and
-                // membership entries wait for the sync.
+                // Report the append as flushed before its disk sync only if all entries are this leader's own
+                // commands, so that replication overlaps with the sync.
                 early &= proposed.is_some();
                 if let Some(appended) = proposed {
                     appended.store(true, Ordering::Release);
@@ -354,8 +354,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     }
 
     async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
-        // Waiting for the snapshot cannot deadlock, because the state machine writes it without waiting for
-        // the Raft core.
+        // Wait until a snapshot that contains the purged entries is on disk. This cannot deadlock, because
+        // the state machine writes it without waiting for the Raft core.
         let mut covered = self.covered.clone();
         let on_disk = covered.wait_for(|covered| *covered >= Some(log_id.index)).await.is_ok();
         if !on_disk {

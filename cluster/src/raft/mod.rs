@@ -90,11 +90,12 @@ pub(crate) struct Core {
     liveness: Arc<Liveness>,
     /// The term and node id of the last leader that this node refused because their logs had diverged.
     refused_leader: watch::Sender<Option<v1::Vote>>,
-    /// The term in which this node campaigns at the leader's request, or 0.
+    /// The term of the election that this node started for a leadership transfer, or 0 if there was none.
     transfer_term: Arc<AtomicU64>,
-    /// The term of the saved vote when the log was opened.
+    /// This node's term when Raft was started.
     term_at_start: u64,
-    /// Read-locked from the check of a leader's entries or snapshot until openraft has handled the message. See [`Core::elect`].
+    /// Keeps a sole voter from electing itself while a leader's message is validated and applied. Message
+    /// handlers take the read lock, and [`Core::elect`] takes the write lock.
     checked_messages: Arc<RwLock<()>>,
     membership_cache: Arc<MembershipCache>,
 }
@@ -136,8 +137,8 @@ pub(crate) struct Progress {
     pub(crate) matched: BTreeMap<NodeId, u64>,
 }
 
-/// The default number of entries between snapshots. The log retains as many, so that a node which lags less
-/// catches up without a snapshot.
+/// The default number of entries between snapshots. The same number of entries is retained after compaction,
+/// so that a slightly lagging node can catch up without a snapshot.
 const SNAPSHOT_ENTRIES_DEFAULT: u64 = 50_000;
 
 /// The default number of log bytes between snapshots. A limit on entries is not enough, because one entry may
@@ -150,10 +151,11 @@ const APPEND_ENTRIES_MAX: u64 = 256;
 /// The size of the chunks in which a snapshot is sent.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
-/// openraft's timeout for any call. A chunk of a snapshot arrives within it at 70 kbit/s.
+/// openraft's timeout for any call to a peer. It is long enough to send a snapshot chunk at 70 kbit/s.
 const CALL_TIMEOUT_MS: u64 = 120_000;
 
-/// The longest time for which another leader's messages wait while the only voter elects itself. See [`Core::elect`].
+/// Maximum time for which a sole voter blocks incoming appends and snapshots while it elects itself.
+/// [`Core::elect`] explains why it blocks them.
 const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Core {
@@ -185,7 +187,8 @@ impl Core {
         let raft = openraft::Raft::new(id, Arc::new(config), network, log, machine)
             .await
             .map_err(|error| error.to_string())?;
-        // openraft reports its membership and vote before it handles its first request. Until then they appear empty.
+        // Send openraft a no-op request to wait for its initialization. Until then, its metrics show an empty
+        // membership and vote.
         raft.with_raft_state(|_| ()).await.map_err(|error| error.to_string())?;
         Ok(Self {
             id,
@@ -234,7 +237,6 @@ impl Core {
         self.id
     }
 
-    /// Returns the record of which members respond to this node as their leader.
     pub(crate) fn liveness(&self) -> &Liveness {
         &self.liveness
     }
@@ -320,7 +322,7 @@ impl Core {
     /// Makes openraft send an append to every member, so that a deposed leader learns of the newer election
     /// from the responses.
     pub(crate) async fn contact_members(&self) {
-        // An error means that Raft has stopped, which `stopped` reports.
+        // Ignore the error, which only means that Raft has stopped.
         let _ = self.raft.trigger().heartbeat().await;
     }
 
@@ -330,13 +332,14 @@ impl Core {
         self.transfer_term.store(term, Ordering::Release);
     }
 
-    /// Begins a campaign at once; only `election` decides when.
+    /// Starts an election immediately.
     ///
-    /// The only voter of a cluster commits an entry without any message. If its disk was restored and the cluster has grown since,
-    /// that entry would invalidate the check of another leader's message. Such checks therefore wait until the entry is applied.
+    /// A sole voter wins and commits an entry without contacting any peer. If it runs on a restored disk, the
+    /// real leader may be sending it entries at the same time, and the commit would invalidate their
+    /// divergence check. Incoming appends and snapshots are therefore blocked until the new entry is applied.
     pub(crate) async fn elect(&self) {
         let is_alone = || self.roles().membership().is_majority(&[self.id].into());
-        // An error means that Raft has stopped, which `stopped` reports.
+        // Ignore the error, which only means that Raft has stopped.
         let campaign = async || _ = self.raft.trigger().elect().await;
         if !is_alone() {
             return campaign().await;
@@ -436,8 +439,8 @@ impl Core {
     /// Writes a snapshot of the current state, which lets openraft compact the log. Returns the applied index
     /// that the snapshot covers.
     pub(crate) async fn snapshot(&self) -> Result<u64, String> {
-        /// The interval at which the trigger is repeated, because openraft ignores it while another snapshot
-        /// is being written.
+        /// The interval at which the snapshot request is repeated, because openraft ignores it while another
+        /// snapshot is being written.
         const RETRY_PERIOD: Duration = Duration::from_millis(100);
         let mut metrics = self.raft.metrics();
         let wanted = metrics.borrow().last_applied.map(|id| id.index);
@@ -470,11 +473,12 @@ impl Core {
         }
     }
 
-    /// Resolves with the reason when the core task has ended, or its log has failed. openraft is not notified if a leader's
-    /// own append fails, because that append was reported before it was written.
+    /// Waits until Raft has stopped or a log write has failed, and returns the reason. Write errors are
+    /// watched separately, because a leader's appends are reported to openraft as complete before they reach
+    /// the disk.
     pub(crate) async fn stopped(&self) -> String {
-        // Both metrics channels close when Raft stops. Watch the server metrics, because they change much
-        // less often.
+        // Detect that Raft has stopped by waiting for a metrics channel to close. The server metrics are used
+        // because they rarely change.
         let mut roles = self.raft.server_metrics();
         tokio::select! {
             biased;
@@ -498,8 +502,8 @@ fn openraft_config(cluster: &str, timers: &Timers) -> Config {
     let snapshot_entries = timers.snapshot_entries.unwrap_or(SNAPSHOT_ENTRIES_DEFAULT);
     Config {
         cluster_name: cluster.to_owned(),
-        // openraft uses the next three settings as the timeouts of append and vote calls, and as its leader
-        // lease, which `Core::vote` overrides. It requires ascending values.
+        // openraft's timers are disabled, but it also uses the next three settings as RPC timeouts, so set
+        // them high. It requires ascending values. `Core::vote` bypasses the long leader lease that results.
         heartbeat_interval: CALL_TIMEOUT_MS,
         election_timeout_min: CALL_TIMEOUT_MS + 1,
         election_timeout_max: CALL_TIMEOUT_MS + 2,

@@ -1,7 +1,7 @@
-//! openraft's calls to other nodes: appends, snapshots and votes.
+//! Sends openraft's RPCs to other nodes: appends, snapshots and votes.
 //!
-//! openraft's own timeouts are set so high that they do not cut a call short on a slow link. A call ends when its connection
-//! fails, or when this node no longer holds the vote that the call was made for.
+//! openraft's own timeouts are set very high, so that they do not abort a call on a slow network. A call is
+//! aborted when its connection fails, or when this node learns of a newer election.
 
 use std::{
     collections::BTreeMap,
@@ -54,7 +54,8 @@ const LEARNER_BACKOFF_MAX: Duration = Duration::from_millis(800);
 /// The maximum pause between retries of a call to a temporary node.
 const TEMPORARY_NODE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Entries above this size travel on a dedicated connection. They would delay a heartbeat by 260 ms at 1 Mbit/s.
+/// Appends above this size use a dedicated connection, so that they do not delay heartbeats. Sending this
+/// many bytes takes 260 ms at 1 Mbit/s.
 const LARGE_MESSAGE_BYTES: usize = 32 << 10;
 
 /// A dedicated connection is closed after it was idle for this long.
@@ -63,10 +64,12 @@ const DEDICATED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of large messages to learners at a time, so that many joining learners leave bandwidth for the voters.
 const LEARNER_TRANSFERS_MAX: usize = 4;
 
-/// How long a large message to a learner waits for a permit. It is then sent anyway, because a hung learner keeps its permit.
+/// How long a large message to a learner waits for the limit on concurrent transfers. The message is then
+/// sent anyway, so that hung learners cannot block all transfers.
 const LEARNER_TRANSFER_WAIT: Duration = Duration::from_secs(1);
 
-/// The interval between the heartbeats that check a peer during a large message.
+/// The interval between the heartbeats that check whether a peer is still alive while a large message is sent
+/// to it.
 const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sending a large message is abandoned after this many consecutive heartbeats to its receiver have failed.
@@ -83,7 +86,7 @@ pub(super) struct NetworkContext {
     pub(super) log: LogView,
     pub(super) replica: Arc<Replica>,
     pub(super) liveness: Arc<Liveness>,
-    /// The term in which this node campaigns at the leader's request, or 0.
+    /// The term of the election that this node started for a leadership transfer, or 0 if there was none.
     pub(super) transfer_term: Arc<AtomicU64>,
 }
 
@@ -94,7 +97,8 @@ pub(super) struct Network {
     confirmations: BTreeMap<NodeId, Arc<Semaphore>>,
 }
 
-/// openraft's client for one peer. It serves one replication stream, one vote request or one read.
+/// openraft's RPC client for one peer. openraft creates one for each replication stream, vote request and
+/// linearizable read.
 pub(super) struct PeerNetwork {
     context: Arc<NetworkContext>,
     link: Link,
@@ -102,8 +106,8 @@ pub(super) struct PeerNetwork {
     dedicated: Option<(Link, Instant)>,
     learner_transfers: Arc<Semaphore>,
     confirmations: Arc<Semaphore>,
-    /// Whether this client has sent log entries, which distinguishes replication from a leadership check for
-    /// a read.
+    /// Whether this client has sent log entries. Until it has, its appends count towards the limit on quorum
+    /// checks for linearizable reads.
     replicates: bool,
     feed: LearnerProgress,
     is_temporary: bool,
@@ -114,7 +118,7 @@ pub(super) struct PeerNetwork {
 pub(crate) enum HeartbeatReply {
     /// The peer accepts this leader.
     Accepted {
-        /// The peer's own calls to the leader fail.
+        /// Whether the peer cannot connect to the leader, although it receives the leader's heartbeats.
         leader_unreachable: bool,
     },
     /// The peer has seen a newer election, and no longer accepts this leader.
@@ -241,7 +245,8 @@ impl PeerNetwork {
             true => tokio::time::timeout(LEARNER_TRANSFER_WAIT, self.learner_transfers.acquire()).await.ok(),
             false => None,
         };
-        // A connection that failed or was abandoned is not put back, because it may be dead without a reset.
+        // Take the cached connection for large messages, or open one. It is cached again only after a
+        // successful call, because a failed or cancelled call may leave it broken.
         let link =
             self.dedicated.take().map_or_else(|| self.link.with_dedicated_connection(), |(link, _)| link);
         let reply = tokio::select! {
@@ -262,8 +267,8 @@ impl PeerNetwork {
                     failures = 0;
                     self.context.liveness.record_response(self.link.id());
                 }
-                // The peer has seen a newer election. Continue the transfer, because openraft learns of that
-                // election from the transfer's response.
+                // The peer has seen a newer election. Keep sending the large message, because its response
+                // will make openraft step down.
                 Ok(HeartbeatReply::Superseded) => {}
                 Err(status) if failures + 1 == TRANSFER_CHECK_FAILURES_MAX => return status,
                 Err(_) => failures += 1,
@@ -271,7 +276,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Every failure is reported as unreachable, because openraft repeats a call at once after any other error.
+    /// Converts a failed call into openraft's `Unreachable` error, the only error after which openraft backs
+    /// off before retrying.
     fn rpc_error<E: std::error::Error>(&self, status: &Status) -> RpcError<E> {
         self.link.log_refusal(status);
         RPCError::Unreachable(Unreachable::new(status))
@@ -340,7 +346,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         };
         let call = async {
             let send = async || self.link.client().vote(self.link.request(message, None)).await;
-            // An idle channel may report the failure of an earlier attempt to connect, and openraft does not repeat the call.
+            // Retry the vote request once if it was never sent. An idle gRPC channel may return a stale
+            // connection error, and openraft does not retry vote requests.
             let reply = match send().await {
                 Err(status) if never_sent(&status) => send().await,
                 reply => reply,
@@ -364,7 +371,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
     }
 }
 
-/// Runs `call`, and abandons it when `superseded` completes.
+/// Runs `call`, and cancels it if the future `superseded` completes first, which signals a newer election or
+/// a shutdown.
 async fn unless_superseded<T>(
     superseded: impl Future<Output = ()>,
     call: impl Future<Output = Result<T, Status>>,
@@ -376,14 +384,14 @@ async fn unless_superseded<T>(
     }
 }
 
-/// Converts a vote that a peer reports to the leader that holds `own`.
+/// Converts the vote (term and node id) in a peer's response for openraft. `own` is this leader's vote.
 ///
-/// The vote is taken as uncommitted, because this node follows a leader, and forwards writes to it, only after that leader's log
-/// has passed the checks in `calls`.
+/// The result is marked as uncommitted, so that this node does not follow the new leader before it has
+/// checked that leader's log for divergence.
 ///
-/// A vote of a later term can name this node although it has not campaigned in that term: `Core::step_down` saves such a vote,
-/// and a restored disk has forgotten its campaigns. openraft would keep leading with that vote, so the next higher vote is
-/// returned instead.
+/// If the vote names this node in a later term, the node id is incremented, because openraft would otherwise
+/// keep leading. Such a vote comes from a peer's `Core::step_down`, or from a campaign that this node forgot
+/// when its disk was restored.
 fn reported_vote(message: &v1::Vote, own: &Vote<NodeId>) -> Vote<NodeId> {
     let names_this_node = message.node == own.leader_id.node_id && message.term > own.leader_id.term;
     Vote::new(message.term, message.node + u64::from(names_this_node))

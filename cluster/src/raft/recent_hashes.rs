@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 /// The number of recent entries whose hashes are retained.
 const ENTRIES_MAX: usize = 65_536;
 
-/// The whole state is hashed at every multiple of this log index, so all replicas hash it at the same
-/// entries.
+/// The number of log entries between two hashes of the whole state. Replicas hash at multiples of this
+/// number, so that their hashes are comparable.
 pub(super) const CHECKPOINT_ENTRIES: u64 = 65_536;
 
 /// A hash of a replica's history or state at one log index. It is equal on replicas that have not diverged.

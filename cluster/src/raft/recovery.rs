@@ -27,7 +27,6 @@ use crate::{
     },
 };
 
-/// The number of log entries that are read in one batch.
 const READ_BATCH_ENTRIES: u64 = 256;
 
 /// The id prefix of the snapshots that recovery writes.
@@ -111,8 +110,8 @@ pub fn has_other_members(data_dir: &Path) -> Result<bool, StartError> {
         }
         Ok(())
     })?;
-    // If no membership is stored yet, the node is alone only if it is the sole initial member. A node that
-    // joined has an empty list.
+    // Use the stored membership if there is one. Otherwise use the list of initial members, which has one
+    // entry for a single-node cluster and none for a node that joined an existing cluster.
     Ok(membership.map_or(founders.len() != 1, |members| members.nodes.keys().any(|id| id != node)))
 }
 
@@ -128,8 +127,8 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     replayed.dir.save_identity(identity)?;
     let survivor = replayed.survivor();
     replayed.retire_others();
-    // Skip ahead in the state's counters, because the lost members may have issued higher numbers than this
-    // disk has seen.
+    // Advance the state's counters by a safety margin, so that numbers which the lost members may have issued
+    // are not issued again.
     replayed.state.skip_used_numbers();
 
     let ReplayedDataDir { dir, node, last, state, membership, .. } = replayed;

@@ -50,8 +50,8 @@ pub(crate) struct Replica {
     /// The time at which the last entry was applied.
     applied_at: Mutex<Instant>,
     changes: broadcast::Sender<Arc<[Change]>>,
-    /// Signals a change of the encrypted secrets, or of the data format or the members, on which their
-    /// encryption key depends.
+    /// Notifies subscribers when the encrypted secrets change. It also fires when the data format or the
+    /// number of members changes, because key management depends on both.
     sealed: watch::Sender<()>,
     recent_hashes: Mutex<RecentHashes>,
     /// The learners according to the last applied membership.
@@ -121,7 +121,6 @@ impl Replica {
 
     /// Returns once the state has reached `index`.
     pub(crate) async fn reaches(&self, index: u64) {
-        // The wait cannot fail, because `self` holds the sender.
         let _ = self.applied().wait_for(|applied| *applied >= index).await;
     }
 
@@ -149,14 +148,15 @@ impl Replica {
         self.recent_hashes.lock().at(index)
     }
 
-    /// Returns the hash checkpoint for `index`. Checkpoints reach further back than [`Self::log_hash_at`], but
-    /// miss a divergence that began after the last checkpoint.
+    /// Returns the stored checkpoint of the rolling log hash that applies to `index`. Checkpoints cover older
+    /// entries than [`Self::log_hash_at`], but are sparse and so can miss a recent divergence.
     pub(crate) fn hash_checkpoint_at(&self, index: u64) -> Option<HashAt> {
         let index = index.min(*self.applied.borrow());
         self.read(|state| state.lineage().at(index)).map(|hash| HashAt { index, hash })
     }
 
-    /// Returns the fingerprint of all applied entries, or `None` if there are none.
+    /// Returns the last applied index with its log hashes, which peers use to detect divergence. Returns
+    /// `None` if no entry was applied.
     pub(crate) fn fingerprint(&self) -> Option<v1::Fingerprint> {
         let applied = *self.applied.borrow();
         let HashAt { index, hash } = self.log_hash_at(applied)?;
@@ -179,8 +179,8 @@ impl Replica {
 
     /// Returns a copy of the state, and the index of the first entry that it does not contain.
     pub(super) fn freeze(&self) -> (StateSnapshot, u64) {
-        // The recent hashes change only under the state's write lock, so the index is consistent with the
-        // copy.
+        // Read the last applied index while holding the state's lock, so that the index matches the copied
+        // state.
         self.read(|state| (state.freeze(), self.log_hash_at(u64::MAX).map_or(0, |last| last.index + 1)))
     }
 
@@ -189,14 +189,14 @@ impl Replica {
         self.recent_hashes.lock().checkpoint
     }
 
-    /// Returns whether member `id` is a learner. It counts as one until its promotion is fully applied,
-    /// because it adds no fault tolerance before that.
+    /// Returns whether member `id` is a learner. A node that is being promoted counts as a learner until
+    /// joint consensus has ended, because it adds no fault tolerance before that.
     pub(crate) fn is_learner(&self, id: NodeId) -> bool {
         self.learners.lock().contains(&id)
     }
 
-    /// Applies `entries` and returns their outcomes. If one of them is at a checkpoint index, also returns a
-    /// copy of the state at that index.
+    /// Applies `entries` and returns their outcomes. If the periodic hash of the whole state is due at one of
+    /// the entries, also returns that entry's index and a copy of the state to hash.
     fn apply(&self, entries: Vec<CommittedEntry>) -> (Vec<Outcomes>, Option<(u64, StateSnapshot)>) {
         let mut published = Vec::new();
         let mut outcomes = Vec::with_capacity(entries.len());
@@ -257,7 +257,8 @@ impl Replica {
     }
 }
 
-/// Identifies the history of `state`, whose last entry is at `position`. Formats without a rolling hash use the entry's id.
+/// Returns the rolling hash of the log up to `position`, the last entry applied to `state`. Old data formats
+/// have no rolling hash, so the entry's id is hashed instead.
 fn history_hash(state: &State, position: LogPosition) -> HashAt {
     let hash =
         state.chain().unwrap_or_else(|| state::truncate_digest(&state::digest(&codec::encode(&position))));
@@ -292,12 +293,11 @@ impl StateMachine {
         self.replica.clone()
     }
 
-    /// Returns the id of the last applied entry.
     pub(super) fn applied(&self) -> Option<LogId<NodeId>> {
         self.applied
     }
 
-    /// From now on entries are applied only when they are durable in the log.
+    /// Makes the state machine wait until `log` reports an entry as synced to disk before applying it.
     pub(crate) fn set_durable_index(&mut self, log: DurableIndex) {
         self.log = log;
     }
@@ -361,13 +361,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.applied = Some(entry.log_id);
         }
         if let Some(last) = self.applied {
-            // The leader replicates while it writes, so a committed entry may not be on its own disk yet.
+            // Wait until the entries are on this node's disk. A leader replicates in parallel with its own
+            // write, so an entry can be committed before that.
             self.log.reaches(last.index).await.map_err(|error| convert::storage_write_error(&error))?;
         }
         let (outcomes, checkpoint) = self.replica.apply(committed);
         if let Some((index, state)) = checkpoint {
             let replica = self.replica.clone();
-            // Hash the state in the background. Until that finishes, comparisons use the previous checkpoint.
+            // Hash the state in the background. Until that finishes, divergence checks use the previous state
+            // hash.
             drop(platform::spawn_blocking(move || replica.record_checkpoint(index, &state)));
         }
         self.replica.set_applied(self.applied.map_or(0, |id| id.index));

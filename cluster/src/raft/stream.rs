@@ -170,7 +170,7 @@ pub(crate) async fn accept(
             };
             match established {
                 Ok((transport, handshake_done)) => {
-                    // An error means that the server has ended.
+                    // Pass the connection to the gRPC server. Sending fails only if the server has stopped.
                     let _ = ready.send(Stream::new(transport, handshake_done, expiry)).await;
                 }
                 Err(error) => log_once(&logged_errors, &format!("refused a peer at {}", peer.ip()), &error),
@@ -210,7 +210,6 @@ impl UnauthenticatedConnections {
         let (evict, mut replaced) = watch::channel(());
         self.0.push_back((Instant::now(), evict));
         Box::pin(async move {
-            // Both the timeout and an eviction end the connection.
             let _ = timeout(AUTHENTICATION_TIMEOUT, replaced.changed()).await;
         })
     }
@@ -248,8 +247,8 @@ impl Stream {
         Self { transport, auth, auth_state: AuthState::Unauthenticated(expiry), unauthenticated_bytes: 0 }
     }
 
-    /// Returns the transport, or an error if the client did not authenticate in time. Writes check this too,
-    /// because the server stops reading from a client that does not read its responses.
+    /// Returns the underlying socket, or an error if the client did not authenticate in time. Both reads and
+    /// writes call this, so that a client cannot avoid the timeout by blocking the server's writes.
     fn transport(&mut self, context: &mut Context<'_>) -> io::Result<&mut Transport> {
         if let AuthState::Unauthenticated(expiry) = &mut self.auth_state {
             if self.auth.signal.is_authenticated.load(Ordering::Acquire) {
@@ -347,7 +346,8 @@ pub(super) enum AuthMethod {
     /// The node has neither certificates nor a secret, so every peer is trusted.
     None,
     Tls(Arc<PeerTls>),
-    /// The shared-secret handshake, which only members that may run release 0.1.0 can skip.
+    /// Peers authenticate with the shared-secret handshake. The listed legacy peers may skip it, because
+    /// release 0.1.0 does not implement it.
     Secret(Arc<PeerSecret>, Arc<LegacyPeers>),
 }
 
@@ -356,8 +356,8 @@ pub(super) enum AuthMethod {
 pub(super) struct Connector {
     address: String,
     method: AuthMethod,
-    /// The errors that were already logged. The reference is weak, because its owner also owns the channels
-    /// that hold this connector.
+    /// The connection errors that were already logged. The reference is weak, because the connection pool
+    /// owns both this set and this connector.
     logged_errors: Weak<Mutex<BTreeSet<String>>>,
 }
 

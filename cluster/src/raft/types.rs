@@ -23,7 +23,8 @@ openraft::declare_raft_types!(
 #[derive(Debug, Clone)]
 pub(crate) struct Proposal {
     pub(crate) batch: Bytes,
-    /// Set when the log store receives the entry. Until then, the batch has certainly not been written.
+    /// A flag that the log store sets when it receives this entry. If a proposal fails with the flag unset,
+    /// it was not written and can be retried.
     pub(super) appended: Option<Arc<AtomicBool>>,
 }
 

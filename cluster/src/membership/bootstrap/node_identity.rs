@@ -36,7 +36,7 @@ pub(crate) struct NodeIdentity {
     inviter_address: Mutex<Option<String>>,
     /// The time at which the operator last confirmed that this node has moved.
     move_confirmed_at: Mutex<Option<Instant>>,
-    /// Counts changes of the identity.
+    /// A counter that wakes the startup loop when the identity changes or an invitation arrives.
     pub(super) changes: watch::Sender<u64>,
 }
 
@@ -70,8 +70,8 @@ impl NodeIdentity {
 
     /// Stops serving peer calls, and returns the data directory.
     pub(crate) fn close(&self) -> Option<DataDir> {
-        // Take the directory first. Otherwise `is_pristine` could find no node and rely on the directory's
-        // outdated `used` flag.
+        // Clear the data directory before the running node. Otherwise a concurrent peer call could fall back
+        // to the directory's state at startup, and wrongly report that this node has never voted.
         let dir = self.dir.lock().take();
         *self.node.write() = None;
         dir
@@ -82,7 +82,8 @@ impl NodeIdentity {
         if dir.identity.incarnation != self.profile.identity().incarnation {
             return Err("the data folder now holds another node's data: restart this node".to_owned());
         }
-        // `gogate cluster recover` may have given the directory a new cluster UUID while it was closed.
+        // Refresh the in-memory identity, because `gogate cluster recover` may have changed the cluster UUID
+        // while the directory was closed.
         self.publish(&dir.identity);
         *self.dir.lock() = Some(dir);
         Ok(())
@@ -139,7 +140,7 @@ impl NodeIdentity {
         })
     }
 
-    /// Makes peer calls use `identity` from now on.
+    /// Updates the in-memory copies of the identity that incoming and outgoing peer calls use.
     fn publish(&self, identity: &Identity) {
         if let Some(uuid) = &identity.cluster_uuid {
             self.links.set_cluster(uuid);
@@ -203,9 +204,9 @@ impl NodeIdentity {
                 // not bootstrap another.
                 _ => identity.node.is_none(),
             };
-            // Refuse a conflicting identity, and any `Adopt` request after this node has voted. The bootstrap
-            // coordinator sends `Adopt` only before the first election, so a later request means that its
-            // disk was restored.
+            // Refuse the bootstrap request if it conflicts with the stored identity, or if this node has
+            // already voted. Bootstrap ends before the first election, so a later request means that the
+            // sender's disk was restored.
             if !same_id || !pristine || !(same_uuid || coordinator_was_wiped) {
                 return Err(format!("node `{name}` is already part of a cluster"));
             }
@@ -216,8 +217,8 @@ impl NodeIdentity {
         })
     }
 
-    /// Handles an invitation. The inviting member's address is contacted from now on, in addition to the
-    /// configured peers.
+    /// Handles an invitation to join a cluster. This node then contacts the inviting member in addition to
+    /// the configured peers.
     pub(crate) fn invite(&self, request: v1::InviteRequest) -> Result<(), String> {
         let name = &self.profile.configured.name;
         if request.cluster_name != self.profile.configured.cluster_name {

@@ -1,4 +1,4 @@
-//! The end of the log in memory, and reads that combine it with the store.
+//! An in-memory cache of the newest Raft log entries. Reads fall back to the disk for older entries.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -137,12 +137,10 @@ impl Tail {
         Ok(Self { entries: VecDeque::new(), bytes: 0, last, purged, committed, vote })
     }
 
-    /// The index of the first entry in memory.
     fn first(&self) -> Option<u64> {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// The index after the last entry.
     pub(super) fn next(&self) -> u64 {
         self.last.map_or(0, |last| last.index + 1)
     }
@@ -194,8 +192,8 @@ impl Tail {
         }
     }
 
-    /// Removes the entries up to and including `upto`, and returns whether the log is now empty. Later
-    /// entries of an older term are removed too, because they were never committed.
+    /// Removes the entries up to and including `upto`, and returns whether the log is now empty. If the
+    /// remaining entries have a lower term than `upto`, they were never committed and are removed too.
     pub(super) fn purge(&mut self, upto: LogId<NodeId>) -> bool {
         while self.entries.front().is_some_and(|(entry, _)| entry.log_id.index <= upto.index) {
             self.pop_front();

@@ -26,8 +26,8 @@ fn batch(index: u64, proposed: bool) -> Entry<TypeConfig> {
     Entry { log_id: id(1, index), payload }
 }
 
-/// Returns a format marker without a directory, which suffices because the oldest format needs no marker
-/// file.
+/// Returns a data format tracker without a directory. None is needed, because entries in the oldest format do
+/// not create a version file.
 fn formats() -> Arc<Formats> {
     Arc::new(Formats::open(Path::new(""), codec::FORMAT).unwrap())
 }
@@ -165,7 +165,7 @@ async fn nothing_is_purged_before_its_snapshot_is_on_the_disk() {
     {
         let mut purge = std::pin::pin!(log.purge(id(1, 3)));
         assert!(poll!(&mut purge).is_pending());
-        // Saving a vote waits until the writer has processed all earlier requests.
+        // Save a vote only to wait until the writer thread has processed all earlier requests.
         other.save_vote(&Vote::new(1, 1)).await.unwrap();
         assert_eq!((store.indexes(), store.get(Meta::Purged).unwrap()), (0..6, None));
         snapshots.send_replace(Some(3));
@@ -197,7 +197,8 @@ async fn an_entry_in_an_unsupported_format_is_not_written() {
         [Entry { log_id: id(1, index), payload }]
     };
     log.blocking_append(entry(0, 5)).await.unwrap();
-    // The new format is recorded in the directory, so an older build refuses it before opening the store.
+    // The append recorded format 5 in the directory, so a build that supports only format 4 must refuse to
+    // open it.
     Formats::open(folder.path(), 4).unwrap_err();
     log.blocking_append(entry(1, 6)).await.unwrap_err();
     log.blocking_append(entry(1, 5)).await.unwrap_err();
@@ -286,7 +287,7 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
 async fn a_committed_entry_that_is_purged_during_the_comparison_is_no_contradiction() {
     let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
     open(&store, &covered).blocking_append(entries(1, 0..10)).await.unwrap();
-    // A reopened log has no entries in memory, so the comparison reads from the store.
+    // Reopen the log to empty its cache, so that `compare_append` has to read from the store.
     let mut log = open(&store, &covered);
     log.save_committed(Some(id(1, 9))).await.unwrap();
     store.purge(7).unwrap();

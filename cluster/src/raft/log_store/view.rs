@@ -27,13 +27,14 @@ pub(in crate::raft) struct LogView {
 /// How a leader's message relates to this node's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum LogMatch {
-    /// The message repeats or extends the log.
+    /// The leader's entries are already in this node's log, or can be appended without a conflict.
     Continues,
-    /// The log does not contain the entry that precedes the message, so the leader has to look further back.
+    /// This node's log lacks the entry at `prev_log_id`, so the leader must retry from an earlier index.
     Mismatch,
     /// The message replaces uncommitted entries, beginning at this index.
     Replaces(u64),
-    /// The leader has another entry at this index, although Raft guarantees the same entry. One of the two disks was restored.
+    /// The logs differ at this index in a way that Raft rules out, such as in a committed entry. The disk of
+    /// one of the two nodes must have been restored from a backup.
     Contradicts(u64),
 }
 
@@ -55,7 +56,8 @@ impl LogView {
         self.shared.upgrade()
     }
 
-    /// Returns the vote that is on the disk, or `None` if the node has stopped. A vote is granted only after it shows here.
+    /// Returns the Raft vote that is saved on disk, or `None` if the node has stopped. The value is updated
+    /// before a vote is granted to a candidate.
     pub(in crate::raft) fn saved_vote(&self) -> Option<Vote<NodeId>> {
         *self.saved_vote.borrow()
     }
@@ -73,7 +75,6 @@ impl LogView {
 
     /// Completes with the error when a write to the disk has failed.
     pub(in crate::raft) async fn wait_for_write_error(&self) -> String {
-        // This view holds a sender, so the channel stays open.
         let mut failure = self.failure.subscribe();
         failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()).unwrap_or_default()
     }
@@ -103,9 +104,10 @@ impl LogView {
         self.shared()?.read(range, usize::MAX).await.map_err(io::Error::other)
     }
 
-    /// Compares a leader's message with the log.
+    /// Compares a leader's `AppendEntries` request with this node's log.
     ///
-    /// openraft assumes that the leader has every entry that is committed here, and does not check it.
+    /// This detects a leader that lacks an entry which this node has committed. openraft assumes that this
+    /// cannot happen.
     pub(in crate::raft) async fn compare_append(
         &self,
         sent: &AppendEntriesRequest<TypeConfig>,
@@ -116,7 +118,8 @@ impl LogView {
             (tail.last, tail.committed, tail.purged)
         };
         let is_committed = |index| committed.is_some_and(|committed| index <= committed.index);
-        // Terms never decrease along a log, so an id above the committed id cannot be at or before the committed index.
+        // Look for a log id in the request that has an already committed index but a higher term than this
+        // node's last committed entry. Terms never decrease along a log, so such an id proves a divergence.
         let mut ids =
             sent.entries.iter().map(|entry| entry.log_id).chain(sent.prev_log_id).chain(sent.leader_commit);
         if let Some(id) = ids.find(|id| is_committed(id.index) && Some(*id) > committed) {
@@ -128,7 +131,8 @@ impl LogView {
                 Some(purged) => Some(purged),
                 None => self.entry(previous.index).await?.map(|entry| entry.log_id),
             };
-            // A committed entry is missing only if a snapshot has replaced it, which can happen during the read.
+            // Treat a missing committed entry as a match, because it was compacted into a snapshot during the
+            // read.
             let is_in_snapshot = own.is_none() && is_committed(previous.index);
             if own != Some(previous) && !is_in_snapshot {
                 return Ok(if is_committed(previous.index) {
@@ -163,12 +167,14 @@ impl LogView {
         let is_same =
             |own: &Entry<TypeConfig>, theirs| convert::entry_record(own) == convert::entry_record(theirs);
         let (Some(first), Some(last)) = (sent.first(), sent.last()) else { return Ok(None) };
-        // Logs that share an entry share all entries before it, so the usual case reads one entry.
+        // Compare the last entry first. If it matches, Raft's log matching property guarantees that all
+        // earlier entries match too.
         if self.entry(last.log_id.index).await?.is_none_or(|own| is_same(&own, last)) {
             return Ok(None);
         }
         let own = self.entries(first.log_id.index..last.log_id.index + 1).await?;
-        // A purge before or during the read removes entries from the range, so the entries are paired by index.
+        // Pair the local and the leader's entries by log index, because log compaction may have removed the
+        // first local entries.
         let sent_at = |index: u64| sent.get(usize::try_from(index.checked_sub(first.log_id.index)?).ok()?);
         let mut pairs = own.iter().filter_map(|own| Some((own, sent_at(own.log_id.index)?)));
         Ok(pairs.find(|(own, theirs)| !is_same(own, theirs)).map(|(own, theirs)| (own.log_id, theirs.log_id)))

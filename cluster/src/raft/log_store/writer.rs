@@ -18,11 +18,12 @@ use crate::{
 };
 
 /// Minimum interval between two writes of the commit index, because writing it for every entry would double
-/// the cost. The leader's tick each second keeps the stored index recent.
+/// the cost. The stored index stays recent even in an idle cluster, because the leader commits an entry every
+/// second.
 const COMMIT_HINT_PERIOD: Duration = Duration::from_millis(100);
 
-/// Maximum number of purged entries that are deleted between two writes. It is small, because an entry may
-/// have a MiB and appends wait meanwhile.
+/// Maximum number of entries that log compaction deletes in one step. It is small, because an entry may be a
+/// MiB in size and appends wait for the step.
 const PURGE_BATCH_ENTRIES: u64 = 8;
 
 /// A request to the writer thread.
@@ -130,7 +131,8 @@ impl Writer {
         self.write_commit_hint();
     }
 
-    /// Writes the pending commit index without a sync. [`Self::try_write`] reports a disk error.
+    /// Writes the pending commit index without a sync. A disk error is not returned, because it is already
+    /// logged and stops Raft.
     fn write_commit_hint(&mut self) {
         if let Some(position) = self.commit_hint.take() {
             let _ = self.try_write(|store| store.put(Meta::Committed, Some(&position)));
@@ -138,7 +140,8 @@ impl Writer {
         }
     }
 
-    /// Executes one write. The callbacks of appends are collected in `appended` until their shared sync.
+    /// Executes one request to the writer thread. An append's callback is added to `appended`, and runs after
+    /// the next disk sync.
     async fn write(&mut self, write: Write, appended: &mut Vec<LogFlushed<TypeConfig>>) {
         match write {
             Write::Append { first, format, records, flushed } => {
@@ -169,7 +172,8 @@ impl Writer {
                     false => self.try_write(|store| store.put(Meta::Vote, Some(&vote))),
                 };
                 let result = if put.is_ok() { self.barrier().await } else { put };
-                // The vote's sync also covers the earlier appends, so complete their callbacks first.
+                // Complete the callbacks of the earlier appends before replying, because syncing the vote has
+                // synced those entries too.
                 match &result {
                     Ok(()) => appended.drain(..).for_each(|flushed| flushed.log_io_completed(Ok(()))),
                     Err(_) => self.flush(appended).await,
@@ -188,8 +192,8 @@ impl Writer {
             Write::Purge { upto, all, position, done } => {
                 let end = if all { upto + 1 } else { self.end.max(upto + 1) };
                 self.set_end(end);
-                // Record the purge before deleting entries, because a log with an unexplained gap at its
-                // start cannot be opened.
+                // Store the last purged index before deleting entries. Otherwise a crash in between would
+                // leave a log that appears to have lost its first entries and cannot be opened.
                 let noted = self.try_write(|store| store.put(Meta::Purged, Some(&position)));
                 self.pending_purge = Some(upto).filter(|_| !all);
                 report_result(
@@ -208,7 +212,6 @@ impl Writer {
     fn purge_next_batch(&mut self) -> bool {
         let Some(upto) = self.pending_purge else { return false };
         let end = upto.min(self.shared.store.indexes().start + PURGE_BATCH_ENTRIES - 1);
-        // `try_write` reports a disk error, so the deletion only has to stop.
         let purged = self.try_write(|store| store.purge(end));
         self.pending_purge = Some(upto).filter(|upto| end < *upto && purged.is_ok());
         true
@@ -279,7 +282,6 @@ pub(super) fn purge(store: &dyn LogStore, upto: u64, all: bool) -> Result<(), St
     store.purge(upto)
 }
 
-/// Sends the result of a write, unless the caller has stopped waiting.
 fn report_result(done: WriteResultSender, result: Result<(), StorageError>) {
     let _ = done.send(result);
 }
