@@ -25,26 +25,26 @@ use crate::{
     membership::{
         bootstrap::{self, NodeIdentity},
         join, manage, moves,
-        upgrade::Upgrade,
+        upgrade::DataFormatUpgrader,
     },
     metrics::DurationHistogram,
     node::{
         Node,
-        activation::Activation,
+        activation::ConfigActivator,
         comparison::DivergenceDetector,
         heartbeats,
-        inbox::{Inbox, UnloggedHeartbeats},
+        inbox::{HeartbeatInbox, UncommittedHeartbeats},
         leader::LeaderDuties,
-        readiness::Readiness,
+        readiness::ConfigReadiness,
     },
-    platform::ThreadEnd,
-    raft::{Core, RaftLog, Replica, StateMachine},
+    platform::ThreadExitReceiver,
+    raft::{RaftHandle, RaftLog, Replica, StateMachine},
     storage::{DataDir, Formats, LogStore, Snapshots},
 };
 
 /// The settings that stay the same when the data directory is reopened.
 #[derive(Debug, Clone)]
-pub(crate) struct Settings {
+pub(crate) struct StartupSettings {
     pub(crate) data_dir: PathBuf,
     pub(crate) build: String,
     pub(crate) timers: Timers,
@@ -72,14 +72,15 @@ pub(crate) struct Stores {
 
 /// Builds the node's components on an opened data directory, which makes the last known state readable.
 ///
-/// The returned [`ThreadEnd`] belongs to the log writer's thread, which exits when nothing uses the log any more. When a node
-/// is reopened, `before` is its previous instance, and the new node takes over its callbacks, metrics and readiness.
+/// The returned [`ThreadExitReceiver`] belongs to the log writer's thread, which exits when nothing uses the
+/// log any more. When a node is reopened, `before` is its previous instance, and the new node takes over its
+/// callbacks, metrics and readiness.
 pub(crate) async fn open_node(
     node_identity: &Arc<NodeIdentity>,
-    settings: &Settings,
+    settings: &StartupSettings,
     stores: Stores,
     before: Option<&Node>,
-) -> Result<(AssembledNode, ThreadEnd), StartError> {
+) -> Result<(AssembledNode, ThreadExitReceiver), StartError> {
     let (profile, links, timers) = (&node_identity.profile, node_identity.links.clone(), &settings.timers);
     let (id, votes_from) = (profile.identity().node, profile.identity().votes_from);
     let configured = &profile.configured;
@@ -97,7 +98,7 @@ pub(crate) async fn open_node(
     )?;
     let committed = log.commit_index_writer();
     let log_bytes = (log.appended_bytes(), timers.snapshot_bytes);
-    let core = Core::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
+    let core = RaftHandle::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
         .await
         .map_err(|problem| StartError::Bootstrap { cluster: configured.cluster_name.clone(), problem })?;
     let group = Group { core: core.clone(), links };
@@ -113,7 +114,7 @@ pub(crate) async fn open_node(
     }
     let (proposer, batcher) = Batcher::new(group.clone(), replica.clone(), commit.clone());
     let (reader, read_batcher) = ReadBatcher::new(group.clone(), replica.clone());
-    let inbox = Arc::new(Inbox::new(core.roles()));
+    let inbox = Arc::new(HeartbeatInbox::new(core.roles()));
     let asks = Arc::new(LeaseDemands::default());
     let leadership = LeaderHeartbeatTask {
         group: group.clone(),
@@ -144,7 +145,7 @@ pub(crate) async fn open_node(
         proposer,
         reader,
         inbox,
-        unlogged: UnloggedHeartbeats::default(),
+        unlogged: UncommittedHeartbeats::default(),
         asks,
         owners: before.map_or_else(Arc::default, |before| before.owners.clone()),
         admission,
@@ -154,7 +155,7 @@ pub(crate) async fn open_node(
         certificates: before.map_or_else(Arc::default, |before| before.certificates.clone()),
         observe: before.map_or_else(Arc::default, |before| before.observe.clone()),
         budgets: before.map_or_else(Arc::default, |before| before.budgets.clone()),
-        readiness: before.map_or_else(|| Arc::new(Readiness::new()), |before| before.readiness.clone()),
+        readiness: before.map_or_else(|| Arc::new(ConfigReadiness::new()), |before| before.readiness.clone()),
         committed,
         formats,
         removed: before.map_or_else(|| watch::Sender::new(false), |before| before.removed.clone()),
@@ -170,7 +171,7 @@ pub(crate) async fn open_node(
 }
 
 impl Stores {
-    pub(crate) fn of(dir: &DataDir) -> Self {
+    pub(crate) fn from_data_dir(dir: &DataDir) -> Self {
         Self { formats: dir.formats.clone(), log: dir.log.clone(), snapshots: dir.snapshots.clone() }
     }
 }
@@ -183,7 +184,7 @@ impl AssembledNode {
     }
 
     /// Lets peers reach the node and starts its tasks; each ends when `stop` turns true.
-    pub(crate) fn run(
+    pub(crate) fn spawn_tasks(
         self,
         node_identity: &Arc<NodeIdentity>,
         tasks: &mut Tasks,
@@ -193,37 +194,51 @@ impl AssembledNode {
             self;
         // Register the node with the peer service before starting its tasks. Otherwise peers would still see
         // the disk's state at startup, and could conclude that this node has never voted after it has.
-        node_identity.open(node.clone());
+        node_identity.set_running_node(node.clone());
         tasks.spawn(batcher.run(stop.clone()));
-        tasks.spawn(until_stopped(stop.clone(), read_batcher.run()));
-        tasks.spawn(until_stopped(stop.clone(), duties.run()));
-        tasks.spawn(until_stopped(stop.clone(), node.election.clone().run()));
+        tasks.spawn(run_until_stopped(stop.clone(), read_batcher.run()));
+        tasks.spawn(run_until_stopped(stop.clone(), duties.run()));
+        tasks.spawn(run_until_stopped(stop.clone(), node.election.clone().run()));
         let unreachable = leadership.unreachable.clone();
-        tasks.spawn(until_stopped(stop.clone(), leadership.run()));
-        tasks
-            .spawn(until_stopped(stop.clone(), manage::transfer_when_unreachable(node.clone(), unreachable)));
-        tasks.spawn(until_stopped(stop.clone(), Activation::new(node.clone()).run()));
-        tasks.spawn(until_stopped(stop.clone(), Upgrade::new(node.clone()).run()));
-        tasks
-            .spawn(until_stopped(stop.clone(), node.group.core.clone().limit_log_size(appended_bytes, step)));
+        tasks.spawn(run_until_stopped(stop.clone(), leadership.run()));
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            manage::transfer_leadership_when_unreachable(node.clone(), unreachable),
+        ));
+        tasks.spawn(run_until_stopped(stop.clone(), ConfigActivator::new(node.clone()).run()));
+        tasks.spawn(run_until_stopped(stop.clone(), DataFormatUpgrader::new(node.clone()).run()));
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            node.group.core.clone().limit_log_size(appended_bytes, step),
+        ));
         let identity = node_identity.clone();
-        let save_votes_from = move |index| identity.save_votes_from(index);
-        tasks
-            .spawn(until_stopped(stop.clone(), DivergenceDetector::new(node.clone(), save_votes_from).run()));
-        tasks.spawn(until_stopped(stop.clone(), heartbeats::resend_to_new_leaders(node.clone())));
-        tasks.spawn(until_stopped(
+        let save_log_index_required_to_vote = move |index| identity.save_log_index_required_to_vote(index);
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            DivergenceDetector::new(node.clone(), save_log_index_required_to_vote).run(),
+        ));
+        tasks.spawn(run_until_stopped(stop.clone(), heartbeats::resend_to_new_leaders(node.clone())));
+        tasks.spawn(run_until_stopped(
             stop.clone(),
             bootstrap::complete_bootstrap(node_identity.clone(), node.clone()),
         ));
-        tasks.spawn(until_stopped(stop.clone(), join::check_membership(node_identity.clone(), node.clone())));
-        tasks.spawn(until_stopped(stop.clone(), moves::run(node_identity.clone(), node.clone())));
-        tasks
-            .spawn(until_stopped(stop.clone(), join::request_promotion(node_identity.clone(), node.clone())));
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            join::watch_for_removal_or_address_change(node_identity.clone(), node.clone()),
+        ));
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            moves::run_address_change_confirmation(node_identity.clone(), node.clone()),
+        ));
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            join::request_promotion(node_identity.clone(), node.clone()),
+        ));
         node
     }
 }
 
-async fn until_stopped(mut stop: watch::Receiver<bool>, work: impl Future<Output = ()>) {
+async fn run_until_stopped(mut stop: watch::Receiver<bool>, work: impl Future<Output = ()>) {
     tokio::select! {
         _ = stop.wait_for(|stop| *stop) => {}
         () = work => {}

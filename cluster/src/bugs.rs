@@ -1,7 +1,8 @@
 //! Bugs that can be enabled on purpose, to check that `jepsen-lite` and the simulation find them.
 //!
-//! They exist only with the feature `bugs`, which no shipped build has. Without it, every check here is the constant `false` and
-//! the variable is refused. `.ci/bugs` runs `jepsen-lite` against the first eight, and `.ci/simulate bugs` simulates all of them.
+//! They exist only with the feature `bugs`, which no shipped build has. Without it, every check here is the
+//! constant `false` and the variable is refused. `.ci/bugs` runs `jepsen-lite` against the first eight, and
+//! `.ci/simulate bugs` simulates all of them.
 //!
 //! `GOGATE_BUG` names one:
 //!
@@ -17,7 +18,7 @@
 //! | `floors-for-each` | every node uses the guaranteed budget shares (floors) of all nodes |
 //! | `claim-believed` | a node discards its state for any node that claims to lead another history |
 //! | `clone-votes` | a node votes at an address that is not confirmed |
-//! | `probe-truncates` | any append of a new leader truncates the log after the commit hint, and no file is saved |
+//! | `call_and_measure_round_trip-truncates` | any append of a new leader truncates the log after the commit hint, and no file is saved |
 //! | `index-only-read` | a linearizable read compares the leader's index, but not its history |
 //! | `fixed-call-timeout` | an append is abandoned after 75 ms |
 //! | `leader-stays` | a leader that no majority answers does not step down |
@@ -40,7 +41,7 @@ mod injection {
 
     /// Returns the time by which the leader advances the replicated clock. It is monotonic, unless the
     /// injected `wall-clock` bug makes it follow the system time.
-    pub(crate) fn now() -> Instant {
+    pub(crate) fn replicated_clock_source() -> Instant {
         static ORIGIN: OnceLock<Instant> = OnceLock::new();
         if !is_enabled("wall-clock") {
             return Instant::now();
@@ -58,9 +59,9 @@ mod injection {
         false
     }
 
-    pub(crate) fn now() -> Instant {
+    pub(crate) fn replicated_clock_source() -> Instant {
         Instant::now()
     }
 }
 
-pub(crate) use injection::{is_enabled, now};
+pub(crate) use injection::{is_enabled, replicated_clock_source};

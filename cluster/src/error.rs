@@ -6,7 +6,7 @@ use crate::storage::StorageError;
 
 /// The error message for a request that reached no leader, because the cluster has no quorum or this node is
 /// partitioned.
-pub(crate) const NO_LEADER: &str =
+pub(crate) const NO_LEADER_MESSAGE: &str =
     "no leader responded in time: GET /v1/cluster (`gogate cluster status`) shows which nodes respond";
 
 /// An error that prevents a node from starting. Each message is one line with the cause and the remedy.

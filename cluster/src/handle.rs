@@ -15,12 +15,12 @@ use tokio::{
 };
 
 use crate::{
-    assemble::{Settings, Stores, Tasks, open_node},
+    assemble::{StartupSettings, Stores, Tasks, open_node},
     budgets::owners::Spent,
     bugs,
     config::ClusterConfig,
-    consensus::election::Suspension,
-    error::{ManageError, NO_LEADER, ProposeError, ReadError, StartError},
+    consensus::election::VotingSuspension,
+    error::{ManageError, NO_LEADER_MESSAGE, ProposeError, ReadError, StartError},
     membership::{
         bootstrap::{self, NodeIdentity},
         manage,
@@ -34,7 +34,7 @@ use crate::{
         readiness::DryRun,
         status::{self, BudgetReport, Member, MemberReport, Status},
     },
-    participation::{self, PublishedNode, Session},
+    participation::{self, CurrentNode, RaftSession},
     peers,
     platform::{self, Listener},
     profile::{NodeSettings, role_name},
@@ -49,12 +49,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A handle to this process's cluster node. Cheap to clone.
 #[derive(Clone)]
 pub struct Cluster {
-    inner: Arc<Inner>,
+    inner: Arc<ClusterInner>,
 }
 
-struct Inner {
+struct ClusterInner {
     id: NodeId,
-    published: Arc<PublishedNode>,
+    published: Arc<CurrentNode>,
     node_identity: Arc<NodeIdentity>,
     stop: watch::Sender<bool>,
     /// The peer server's tasks and the consensus supervisor task. The first call of `shutdown` takes them.
@@ -78,10 +78,11 @@ impl Cluster {
     /// Opens the store, starts the peer server, and forms or joins the cluster. Returns once this node has
     /// its id and its last known state is readable, without waiting for a leader.
     pub async fn start(mut config: ClusterConfig) -> Result<Self, StartError> {
-        let listener = config.listener.take().map(platform::listener).transpose().map_err(|error| {
-            let problem = format!("cannot listen on the peer port: {error}");
-            StartError::Bootstrap { cluster: config.cluster_name.clone(), problem }
-        })?;
+        let listener =
+            config.listener.take().map(platform::listener_from_std).transpose().map_err(|error| {
+                let problem = format!("cannot listen on the peer port: {error}");
+                StartError::Bootstrap { cluster: config.cluster_name.clone(), problem }
+            })?;
         Self::start_with_listener(config, listener).await
     }
 
@@ -106,14 +107,14 @@ impl Cluster {
         } = config;
         let secret = config.secret;
         let links = Links::new(secret.clone(), config.tls.clone(), &advertise);
-        let settings = Settings { data_dir, build: config.build, timers: config.timers };
+        let settings = StartupSettings { data_dir, build: config.build, timers: config.timers };
         let (dir, copied) = {
             let (path, cluster, name) = (settings.data_dir.clone(), cluster_name.clone(), name.clone());
             let open = move || {
                 let owner = Owner { cluster_name: &cluster, name: &name, learner, temporary, format };
                 DataDir::open_or_copy(&path, owner)
             };
-            participation::blocking(&settings, open).await?
+            participation::run_blocking_io(&settings, open).await?
         };
         let absence = copied.map(|error| StartError::from(error).to_string());
         if let Some(reason) = &absence {
@@ -124,7 +125,7 @@ impl Cluster {
             tracing::warn!(role, "`cluster.role` is ignored: a node keeps the role of its first start");
         }
         let learner = dir.identity.learner;
-        let stores = Stores::of(&dir);
+        let stores = Stores::from_data_dir(&dir);
         let configured =
             NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
         let node_identity = Arc::new(NodeIdentity::new(configured, links, dir));
@@ -148,11 +149,11 @@ impl Cluster {
             if copy.is_some() {
                 let (assembled, writer) = open_node(&node_identity, &settings, stores, None).await?;
                 let node = assembled.into_read_only().await;
-                participation::close(writer, copy).await;
+                participation::close_storage(writer, copy).await;
                 return Ok((node, None));
             }
-            bootstrap::first_start(&node_identity, config.waits_for).await?;
-            let session = Session::begin(&node_identity, &settings, stores, None).await?;
+            bootstrap::bootstrap_or_join(&node_identity, config.waits_for).await?;
+            let session = RaftSession::start(&node_identity, &settings, stores, None).await?;
             Ok((session.node().clone(), Some(session)))
         };
         let (node, session) = match started.await {
@@ -166,15 +167,20 @@ impl Cluster {
         };
         let id = node.id;
         let published =
-            Arc::new(PublishedNode { node: watch::Sender::new(node), absence: watch::Sender::new(absence) });
-        let part =
-            participation::supervise(settings, node_identity.clone(), published.clone(), session, stopping);
+            Arc::new(CurrentNode { node: watch::Sender::new(node), absence: watch::Sender::new(absence) });
+        let part = participation::supervise_raft(
+            settings,
+            node_identity.clone(),
+            published.clone(),
+            session,
+            stopping,
+        );
         let running = tokio::sync::Mutex::new(Some((server, tokio::spawn(part))));
-        Ok(Self { inner: Arc::new(Inner { id, published, node_identity, stop, running }) })
+        Ok(Self { inner: Arc::new(ClusterInner { id, published, node_identity, stop, running }) })
     }
 
     /// Returns an error while Raft is unavailable on this node, for example after a disk failure.
-    fn check_participating(&self) -> Result<(), String> {
+    fn check_raft_available(&self) -> Result<(), String> {
         self.absence().map_or(Ok(()), |reason| Err(format!("this node has left the consensus: {reason}")))
     }
 
@@ -190,20 +196,20 @@ impl Cluster {
     /// Commits `command`, and returns once it is on a majority's disks and applied by the leader. A follower
     /// forwards the command within `timeout`. A large document is first uploaded in chunks.
     pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
-        self.check_participating().map_err(|reason| ProposeError::NotDone { reason })?;
+        self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
         let begun = Instant::now();
         let deadline = begun + timeout;
         let command = self.upload_if_large(command, deadline).await?;
         // A command with an idempotency key is applied at most once, so it can be retried after an unknown
         // outcome.
         let again = matches!(command, Command::Once { .. }).then(|| command.clone());
-        let proposed = self.propose_until(command, deadline).await;
+        let proposed = self.propose_with_deadline(command, deadline).await;
         let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
             return proposed;
         };
-        while self.check_participating().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
+        while self.check_raft_available().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
             tokio::time::sleep(RETRY_PAUSE).await;
-            if let Ok(outcome) = self.propose_until(again.clone(), deadline).await {
+            if let Ok(outcome) = self.propose_with_deadline(again.clone(), deadline).await {
                 return Ok(outcome);
             }
         }
@@ -212,7 +218,11 @@ impl Cluster {
         })
     }
 
-    async fn propose_until(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
+    async fn propose_with_deadline(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
         self.node().proposer.propose(command, deadline.saturating_duration_since(Instant::now())).await
     }
 
@@ -254,15 +264,15 @@ impl Cluster {
 
     /// Returns once this node's state holds every write that was acknowledged before the call.
     pub async fn linearizable(&self, timeout: Duration) -> Result<(), ReadError> {
-        self.check_participating().map_err(|reason| ReadError { reason })?;
+        self.check_raft_available().map_err(|reason| ReadError { reason })?;
         let node = self.node();
         if bugs::is_enabled("stale-read") {
             return Ok(());
         }
-        let read = async { node.reader.catch_up().await.map_err(|reason| ReadError { reason }) };
+        let read = async { node.reader.wait_for_read_index().await.map_err(|reason| ReadError { reason }) };
         tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| {
             let reason = match self.status().leader {
-                None => NO_LEADER.to_owned(),
+                None => NO_LEADER_MESSAGE.to_owned(),
                 Some(leader) => {
                     format!("the leader, node {leader}, did not confirm within {} ms", timeout.as_millis())
                 }
@@ -280,7 +290,7 @@ impl Cluster {
     /// receives `Reset`.
     pub fn changes(&self) -> Changes {
         let mut node = self.inner.published.node.subscribe();
-        let inner = node.borrow_and_update().replica.changes();
+        let inner = node.borrow_and_update().replica.subscribe_to_changes();
         Changes { inner, node, stop: self.inner.stop.subscribe() }
     }
 
@@ -288,7 +298,7 @@ impl Cluster {
     /// report.
     pub fn sealed_changes(&self) -> SealedChanges {
         let mut node = self.inner.published.node.subscribe();
-        let inner = node.borrow_and_update().replica.sealed_changes();
+        let inner = node.borrow_and_update().replica.watch_secret_changes();
         SealedChanges { inner, node }
     }
 
@@ -300,8 +310,8 @@ impl Cluster {
     /// leader changes. The call is not retried. A caller that retries must increase each `age_ms`.
     pub async fn forward_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
         match self.absence() {
-            None => heartbeats::deliver(&self.node(), heartbeats).await,
-            Some(_) => heartbeats::deliver_without_raft(&self.node(), heartbeats).await,
+            None => heartbeats::deliver_to_leader(&self.node(), heartbeats).await,
+            Some(_) => heartbeats::deliver_while_raft_stopped(&self.node(), heartbeats).await,
         }
     }
 
@@ -349,7 +359,7 @@ impl Cluster {
         to: Option<NodeId>,
         timeout: Duration,
     ) -> Result<NodeId, ManageError> {
-        manage::execute(&self.node(), manage::Change::Transfer(to), timeout).await
+        manage::execute_cluster_change(&self.node(), manage::Change::Transfer(to), timeout).await
     }
 
     /// Adds the node that is waiting at the peer address `address`, and returns its id once it is a learner.
@@ -361,23 +371,23 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<NodeId, ManageError> {
         let change = manage::Change::Add { address: address.to_owned(), learner };
-        manage::execute(&self.node(), change, timeout).await
+        manage::execute_cluster_change(&self.node(), change, timeout).await
     }
 
     /// Promotes a learner to voter, after waiting for it to catch up.
     pub async fn promote_member(&self, id: NodeId, timeout: Duration) -> Result<NodeId, ManageError> {
-        manage::execute(&self.node(), manage::Change::Promote(id), timeout).await
+        manage::execute_cluster_change(&self.node(), manage::Change::Promote(id), timeout).await
     }
 
     /// Removes a member permanently, whether or not it is running. A leader first transfers its leadership.
     pub async fn remove_member(&self, id: NodeId, timeout: Duration) -> Result<NodeId, ManageError> {
-        manage::execute(&self.node(), manage::Change::Remove(id), timeout).await
+        manage::execute_cluster_change(&self.node(), manage::Change::Remove(id), timeout).await
     }
 
     /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
     pub fn backup(&self, made_at_ms: u64) -> Backup {
         let node = self.node();
-        node.replica.read(|state| Backup::of(&node.profile, state, made_at_ms))
+        node.replica.read(|state| Backup::from_state(&node.profile, state, made_at_ms))
     }
 
     /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.
@@ -394,7 +404,7 @@ impl Cluster {
     /// Makes every member write a snapshot and compact its log. Returns each member's snapshot index, or
     /// `None` for a member that did not finish in time.
     pub async fn snapshot_all(&self, timeout: Duration) -> Vec<(Member, Option<u64>)> {
-        status::snapshot_members(&self.node(), timeout).await
+        status::take_snapshot_on_all_members(&self.node(), timeout).await
     }
 
     /// Blocks (`hold` is true) or allows upgrades of the cluster's data format on every member. While any
@@ -402,7 +412,7 @@ impl Cluster {
     ///
     /// Returns for each member whether it stored the setting. Unreachable members and old builds do not.
     pub async fn hold_format(&self, hold: bool, timeout: Duration) -> Vec<(Member, bool)> {
-        let here = async { self.inner.node_identity.hold_format(hold).ok() };
+        let here = async { self.inner.node_identity.set_format_upgrade_blocked(hold).ok() };
         let node = self.node();
         let held = status::query_members(&node, timeout, here, |link| async move {
             let request = link.request(v1::HoldFormatRequest { hold }, None);
@@ -431,18 +441,18 @@ impl Cluster {
     /// Returns whether this node is known to run on an old copy of its data directory, made before other
     /// voters joined. Its state then differs from the cluster's.
     pub fn is_outdated(&self) -> bool {
-        self.node().election.suspension() == Some(Suspension::Outdated)
+        self.node().election.voting_suspension() == Some(VotingSuspension::Outdated)
     }
 
     /// Returns a message with the cause and the remedy if this node cannot vote and may need an operator's
     /// help.
     pub fn vote_problem(&self) -> Option<String> {
-        status::vote_problem(&self.node())
+        status::voting_blocked_reason(&self.node())
     }
 
     /// Returns why a write at this node cannot succeed now, if there is a reason.
     pub fn write_problem(&self) -> Option<String> {
-        self.check_participating().err().or_else(|| status::write_problem(&self.node()))
+        self.check_raft_available().err().or_else(|| status::write_unavailable_reason(&self.node()))
     }
 
     /// Waits until this node is removed from the cluster.
@@ -463,7 +473,7 @@ impl Cluster {
 
     /// Returns whether this node is the leader and a majority has responded recently.
     pub fn leads(&self) -> bool {
-        self.node().group.core.roles().leading().is_some()
+        self.node().group.core.roles().term_if_leader_with_quorum().is_some()
     }
 
     /// Returns the index of the last applied log entry.
@@ -502,7 +512,7 @@ impl Cluster {
     /// Reports whether this node can run the pending configuration `version`. The leader waits for this
     /// result before it activates the configuration.
     pub fn ready(&self, version: u64, result: Result<(), String>) {
-        self.node().readiness.set_verdict(version, result);
+        self.node().readiness.set_validation_result(version, result);
     }
 
     /// Validates a gateway configuration on every member, including this node, without applying it. The
@@ -512,12 +522,12 @@ impl Cluster {
         content: &Arc<str>,
         timeout: Duration,
     ) -> Vec<(Member, Option<Result<(), String>>)> {
-        activation::dry_run(&self.node(), content, timeout).await
+        activation::dry_run_config_on_all_members(&self.node(), content, timeout).await
     }
 
     /// Returns the receiver of dry-run requests for this node. Each call replaces the previous receiver.
     pub fn dry_runs(&self) -> mpsc::Receiver<DryRun> {
-        self.node().readiness.dry_runs()
+        self.node().readiness.subscribe_to_dry_runs()
     }
 
     /// Waits until the pending configuration `version` is activated or refused on this node, or until
@@ -552,7 +562,7 @@ impl Cluster {
     /// Queries the status of every member, including this node. The report is `None` for a member that does
     /// not respond in time.
     pub async fn member_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-        status::member_reports(&self.node(), status::WITHOUT_BUDGETS, timeout).await
+        status::member_reports(&self.node(), status::REQUEST_WITHOUT_RATE_LIMITS, timeout).await
     }
 
     /// Like [`Self::member_reports`], but the reports include the usage of cluster-wide rate limits.
@@ -567,7 +577,7 @@ impl Cluster {
         names: &[String],
         timeout: Duration,
     ) -> Vec<(Member, Option<Vec<v1::CertificateReport>>)> {
-        status::certificates_of_members(&self.node(), names, timeout).await
+        status::query_member_certificates(&self.node(), names, timeout).await
     }
 
     /// Sets the callback that reports the status of this node's certificate for a name. It is called from
@@ -582,7 +592,7 @@ impl Cluster {
     /// Requests the JSON diagnostic report named `view` from every member. The result is `None` for a member
     /// that does not respond in time or does not support the report.
     pub async fn member_observations(&self, view: &str, timeout: Duration) -> Vec<(Member, Option<Bytes>)> {
-        status::observations_of_members(&self.node(), view, timeout).await
+        status::query_member_diagnostics(&self.node(), view, timeout).await
     }
 
     /// Sets the callback that renders a named diagnostic report as JSON, or returns no bytes for an unknown
@@ -628,7 +638,7 @@ impl Changes {
         let node = self.node.borrow_and_update().clone();
         // Subscribe before reading the index, so that a concurrent change is seen twice instead of being
         // missed.
-        self.inner = node.replica.changes();
+        self.inner = node.replica.subscribe_to_changes();
         let index = node.replica.read(State::index);
         [Change { index, kind: ChangeKind::Reset }].into()
     }
@@ -640,7 +650,7 @@ impl SealedChanges {
         tokio::select! {
             Ok(()) = self.inner.changed() => {}
             // Raft was restarted with a new replica, so subscribe to the changes of that replica's secrets.
-            Ok(()) = self.node.changed() => self.inner = self.node.borrow_and_update().replica.sealed_changes(),
+            Ok(()) = self.node.changed() => self.inner = self.node.borrow_and_update().replica.watch_secret_changes(),
             else => std::future::pending().await,
         }
     }

@@ -1,8 +1,8 @@
 //! Supervises this node's participation in Raft, and restarts it after a disk failure or a divergence.
 //!
-//! A [`Session`] lasts from opening the data directory until closing it. When Raft stops because storage has
-//! failed, [`supervise`] closes the session and opens a new one as soon as possible. A store with a failed
-//! write is rewritten completely before it is used again (`storage::renewal`).
+//! A [`RaftSession`] lasts from opening the data directory until closing it. When Raft stops because storage
+//! has failed, [`supervise_raft`] closes the session and opens a new one as soon as possible. A store with a
+//! failed write is rewritten completely before it is used again (`storage::renewal`).
 //!
 //! The process keeps running meanwhile. Readers see the last known state until the new session has caught up,
 //! so the state does not go backwards. A node that has diverged from the majority saves its state to a backup
@@ -14,21 +14,21 @@ use bytes::Bytes;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use crate::{
-    assemble::{Settings, Stores, Tasks, open_node},
+    assemble::{StartupSettings, Stores, Tasks, open_node},
     error::StartError,
     membership::bootstrap::NodeIdentity,
     node::{Divergence, Node, set_aside},
-    platform::{self, ThreadEnd},
+    platform::{self, ThreadExitReceiver},
     storage::{DataDir, StorageError},
 };
 
 /// Minimum pause between attempts to reopen the data directory. It is short, because a full disk may get
 /// space at any time.
-const REOPEN_PAUSE: Duration = Duration::from_secs(1);
+const DATA_DIR_REOPEN_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum pause between attempts to reopen the data directory, so that a repaired disk is used within ten
 /// seconds.
-const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(5);
+const DATA_DIR_REOPEN_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The status message of a node that is catching up after a disk failure.
 const CATCHING_UP_REASON: &str = "its disk works again, and it is catching up";
@@ -43,12 +43,12 @@ const ERROR_LOG_REPEAT_PERIOD: Duration = Duration::from_secs(60);
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// The node, its tasks and its log writer, from opening the data directory until closing it.
-pub(crate) struct Session {
+pub(crate) struct RaftSession {
     node: Arc<Node>,
     stop: watch::Sender<bool>,
     /// The task that supervises the node's background tasks. It ends once they have all stopped.
     tasks: JoinHandle<()>,
-    writer: ThreadEnd,
+    writer: ThreadExitReceiver,
 }
 
 /// The state of a node that has diverged from the majority, captured before it is discarded.
@@ -62,7 +62,7 @@ struct DivergedState {
 
 /// The `Node` that serves calls on the public `Cluster` handle, and its Raft availability. The `Node` is
 /// replaced when Raft restarts.
-pub(crate) struct PublishedNode {
+pub(crate) struct CurrentNode {
     /// The `Node` that serves reads. After a restart of Raft, the old `Node` stays here until the new one has
     /// caught up.
     pub(crate) node: watch::Sender<Arc<Node>>,
@@ -74,41 +74,42 @@ pub(crate) struct PublishedNode {
 impl DivergedState {
     /// Captures the node's state. Raft is stopped first, so that the backup contains every entry that the
     /// node has acknowledged.
-    async fn capture(node: &Node, divergence: Divergence) -> std::io::Result<Self> {
+    async fn stop_raft_and_capture(node: &Node, divergence: Divergence) -> std::io::Result<Self> {
         let (state, last_log) = node.group.core.shutdown_with_state().await?;
-        Ok(Self { divergence, backup: set_aside::backup_file(node, &state), last_log })
+        Ok(Self { divergence, backup: set_aside::encode_state_as_backup(node, &state), last_log })
     }
 
     /// Writes the diverged state to a backup file, and clears the log and the snapshots.
-    async fn set_aside(&self, settings: &Settings, node: &Node) -> Result<(), StartError> {
+    async fn back_up_and_discard(&self, settings: &StartupSettings, node: &Node) -> Result<(), StartError> {
         let (path, backup) = (settings.data_dir.clone(), self.backup.clone());
         // Compute the log index that the node must reach before it may vote again. It is at least the end of
         // the discarded log, because the node may have acknowledged all of those entries.
         let votes_from = self.last_log.max(self.divergence.majority_index);
-        let file = blocking(settings, move || DataDir::set_aside(&path, &backup, votes_from)).await?;
+        let file = run_blocking_io(settings, move || DataDir::set_aside(&path, &backup, votes_from)).await?;
         let (index, file) = (self.divergence.index, file.display());
         tracing::error!(
             index, %file,
             "replica diverged from the majority; replacing its state; acknowledged writes may now exist only in this backup file"
         );
-        node.differences.set_last(format!("differed from the majority at entry {index}: kept in {file}"));
+        node.differences
+            .set_latest_description(format!("differed from the majority at entry {index}: kept in {file}"));
         Ok(())
     }
 }
 
-impl Session {
+impl RaftSession {
     /// Starts Raft and the node's background tasks. On a restart, the new node inherits the callbacks and
     /// metrics of the old node, `before`.
-    pub(crate) async fn begin(
+    pub(crate) async fn start(
         node_identity: &Arc<NodeIdentity>,
-        settings: &Settings,
+        settings: &StartupSettings,
         stores: Stores,
         before: Option<&Node>,
     ) -> Result<Self, StartError> {
         let (assembled, writer) = open_node(node_identity, settings, stores, before).await?;
         let (stop, stopping) = watch::channel(false);
         let mut tasks = Tasks::new();
-        let node = assembled.run(node_identity, &mut tasks, &stopping);
+        let node = assembled.spawn_tasks(node_identity, &mut tasks, &stopping);
         let core = node.group.core.clone();
         let tasks = tokio::spawn(supervise_tasks(tasks, stopping, async move { core.shutdown().await }));
         Ok(Self { node, stop, tasks, writer })
@@ -119,7 +120,7 @@ impl Session {
     }
 
     /// Stops Raft and all tasks, and closes the data directory.
-    async fn end(self, node_identity: &NodeIdentity) {
+    async fn shutdown(self, node_identity: &NodeIdentity) {
         let dir = node_identity.close();
         self.stop.send_replace(true);
         self.node.group.core.shutdown().await;
@@ -127,12 +128,12 @@ impl Session {
         if self.tasks.await.is_err() {
             tracing::error!("the supervisor of the cluster tasks panicked");
         }
-        close(self.writer, dir).await;
+        close_storage(self.writer, dir).await;
     }
 }
 
 /// Waits for the log writer to exit, and closes the data directory. Raft must already be stopped.
-pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
+pub(crate) async fn close_storage(writer: ThreadExitReceiver, dir: Option<DataDir>) {
     // Wait for the log writer thread, which exits when openraft's last task drops the log. That task may
     // first have to finish a call to a peer.
     if writer.await.is_err() {
@@ -150,11 +151,11 @@ pub(crate) async fn close(writer: ThreadEnd, dir: Option<DataDir>) {
 
 /// Restarts Raft after every disk failure or divergence, until `stop` turns true. `session` is the running
 /// Raft instance, or `None` if the data directory was unwritable at startup.
-pub(crate) async fn supervise(
-    settings: Settings,
+pub(crate) async fn supervise_raft(
+    settings: StartupSettings,
     node_identity: Arc<NodeIdentity>,
-    published: Arc<PublishedNode>,
-    mut session: Option<Session>,
+    published: Arc<CurrentNode>,
+    mut session: Option<RaftSession>,
     mut stop: watch::Receiver<bool>,
 ) {
     loop {
@@ -162,10 +163,10 @@ pub(crate) async fn supervise(
         if let Some(present) = session.take() {
             let core = &present.node.group.core;
             let reason = tokio::select! {
-                () = wait_for_stop(&mut stop) => return present.end(&node_identity).await,
-                divergence = wait_for_divergence(&present.node) => match DivergedState::capture(&present.node, divergence).await {
+                () = wait_for_stop(&mut stop) => return present.shutdown(&node_identity).await,
+                divergence = wait_for_divergence(&present.node) => match DivergedState::stop_raft_and_capture(&present.node, divergence).await {
                     Ok(found) => {
-                        present.node.differences.count();
+                        present.node.differences.increment();
                         diverged_state = Some(found);
                         DIVERGED_REASON.to_owned()
                     }
@@ -173,18 +174,18 @@ pub(crate) async fn supervise(
                     // divergence will be detected again.
                     Err(error) => format!("its state differs from the majority's and cannot be saved: {error}"),
                 },
-                reason = core.stopped() => reason,
+                reason = core.wait_until_stopped() => reason,
             };
             tracing::error!(
                 %reason,
                 "this node has left the consensus: it serves its last known state and rejoins by itself"
             );
             published.absence.send_replace(Some(reason));
-            present.end(&node_identity).await;
+            present.shutdown(&node_identity).await;
         }
         let next = tokio::select! {
             () = wait_for_stop(&mut stop) => return drop(node_identity.close()),
-            next = reopen_with_retries(&settings, &node_identity, &published, diverged_state.as_ref()) => next,
+            next = restart_raft_with_retries(&settings, &node_identity, &published, diverged_state.as_ref()) => next,
         };
         let (why, target_index) = match &diverged_state {
             Some(diverged_state) => (DIVERGED_REASON, diverged_state.divergence.majority_index),
@@ -192,10 +193,10 @@ pub(crate) async fn supervise(
         };
         published.absence.send_replace(Some(why.to_owned()));
         let has_caught_up = tokio::select! {
-            () = wait_for_stop(&mut stop) => return next.end(&node_identity).await,
-            _ = next.node.group.core.stopped() => false,
+            () = wait_for_stop(&mut stop) => return next.shutdown(&node_identity).await,
+            _ = next.node.group.core.wait_until_stopped() => false,
             _ = wait_for_divergence(&next.node) => false,
-            () = next.node.replica.reaches(target_index) => true,
+            () = next.node.replica.wait_until_applied(target_index) => true,
         };
         if has_caught_up {
             // Copy the draining flag from the old node to its replacement, because a shutdown may have begun
@@ -227,26 +228,26 @@ async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
 }
 
 /// Retries opening the data directory and starting Raft until both succeed.
-async fn reopen_with_retries(
-    settings: &Settings,
+async fn restart_raft_with_retries(
+    settings: &StartupSettings,
     node_identity: &Arc<NodeIdentity>,
-    published: &PublishedNode,
+    published: &CurrentNode,
     mut diverged_state: Option<&DivergedState>,
-) -> Session {
+) -> RaftSession {
     let mut reminded = Instant::now();
     // Pause before the first attempt after a disk failure, so that the disk can recover. After a divergence,
     // reopen the data directory immediately.
-    let mut pause = if diverged_state.is_some() { Duration::ZERO } else { REOPEN_PAUSE };
+    let mut pause = if diverged_state.is_some() { Duration::ZERO } else { DATA_DIR_REOPEN_PAUSE_MIN };
     loop {
         tokio::time::sleep(pause).await;
         let begun = Instant::now();
         let returned = async {
             if let Some(state) = diverged_state {
                 let node = published.node.borrow().clone();
-                state.set_aside(settings, &node).await?;
+                state.back_up_and_discard(settings, &node).await?;
                 diverged_state = None;
             }
-            reopen(settings, node_identity, published).await
+            restart_raft(settings, node_identity, published).await
         };
         let problem = match returned.await {
             Ok(session) => return session,
@@ -254,7 +255,7 @@ async fn reopen_with_retries(
         };
         // Pause longer after a slow attempt, so that rereading a large damaged store does not take CPU time
         // from the proxy.
-        pause = (begun.elapsed() * 4).clamp(REOPEN_PAUSE, REOPEN_PAUSE_MAX);
+        pause = (begun.elapsed() * 4).clamp(DATA_DIR_REOPEN_PAUSE_MIN, DATA_DIR_REOPEN_PAUSE_MAX);
         if reminded.elapsed() >= ERROR_LOG_REPEAT_PERIOD {
             tracing::error!(%problem, "cannot reopen the data directory; this node takes no part in the consensus and keeps retrying");
             reminded = Instant::now();
@@ -263,19 +264,19 @@ async fn reopen_with_retries(
     }
 }
 
-async fn reopen(
-    settings: &Settings,
+async fn restart_raft(
+    settings: &StartupSettings,
     node_identity: &Arc<NodeIdentity>,
-    published: &PublishedNode,
-) -> Result<Session, StartError> {
+    published: &CurrentNode,
+) -> Result<RaftSession, StartError> {
     let (path, format) = (settings.data_dir.clone(), node_identity.profile.configured.format);
-    let dir = blocking(settings, move || DataDir::reopen(&path, format)).await?;
-    let stores = Stores::of(&dir);
+    let dir = run_blocking_io(settings, move || DataDir::reopen(&path, format)).await?;
+    let stores = Stores::from_data_dir(&dir);
     node_identity
         .reopen(dir)
         .map_err(|problem| StartError::DataDir { path: settings.data_dir.clone(), problem })?;
     let before = published.node.borrow().clone();
-    let session = Session::begin(node_identity, settings, stores, Some(&*before)).await;
+    let session = RaftSession::start(node_identity, settings, stores, Some(&*before)).await;
     if session.is_err() {
         drop(node_identity.close());
     }
@@ -283,8 +284,8 @@ async fn reopen(
 }
 
 /// Runs blocking disk I/O outside the async worker threads.
-pub(crate) async fn blocking<T: Send + 'static>(
-    settings: &Settings,
+pub(crate) async fn run_blocking_io<T: Send + 'static>(
+    settings: &StartupSettings,
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StartError> {
     match platform::spawn_blocking(work).await {

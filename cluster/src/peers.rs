@@ -30,11 +30,12 @@ use crate::{
     node::{Node, activation, comparison, heartbeats, set_aside},
     platform::Listener,
     raft::{
-        message_position,
+        log_position_from_message,
         stream::{ConnectionAuth, accept},
         wire::{
-            KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER, META_FROM,
-            META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
+            CLUSTER_UUID_HEADER, FLOW_CONTROL_WINDOW_BYTES, KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL,
+            MESSAGE_BYTES_MAX, SECRET_HEADER, SENDER_ADDRESS_HEADER, TARGET_DATA_DIR_ID_HEADER,
+            TARGET_NODE_ID_HEADER,
         },
     },
     state::Command,
@@ -43,7 +44,7 @@ use crate::{
 };
 
 /// Maximum number of concurrent calls on one connection. Further calls queue at the client.
-const CALLS_PER_CONNECTION: u32 = 256;
+const CONCURRENT_CALLS_PER_CONNECTION_MAX: u32 = 256;
 
 /// Maximum number of appends that openraft processes or queues at a time, because its own queue is unbounded.
 /// A leader sends one at a time, but abandoned appends pile up while this node's disk is stalled.
@@ -51,7 +52,7 @@ const CONCURRENT_APPENDS_MAX: usize = 8;
 
 /// Maximum number of concurrent appends without entries. They have their own limit, because each linearizable
 /// read sends one and must not block replication.
-const EMPTY_APPENDS_MAX: usize = 256;
+const CONCURRENT_EMPTY_APPENDS_MAX: usize = 256;
 
 /// Maximum number of forwarded batches in progress. Further batches are refused, and their senders retry.
 const CONCURRENT_PROPOSALS_MAX: usize = 64;
@@ -68,7 +69,7 @@ const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// The gRPC service that other nodes call. It starts before this node has joined a cluster, because bootstrap
 /// needs it.
 #[derive(Clone)]
-pub(crate) struct Service {
+pub(crate) struct PeerService {
     node_identity: Arc<NodeIdentity>,
     /// Whether peers authenticate with TLS client certificates.
     has_tls: bool,
@@ -92,11 +93,11 @@ pub(crate) async fn serve(
         accepted.poll_recv(context).map(|stream| stream.map(Ok::<_, io::Error>))
     });
     let accepting = accept(listener, unauthenticated_max, tls.clone(), node_identity.profile.clone(), ready);
-    let service = Service {
+    let service = PeerService {
         node_identity,
         has_tls: tls.is_some(),
         appends: Arc::new(Semaphore::new(CONCURRENT_APPENDS_MAX)),
-        empty_appends: Arc::new(Semaphore::new(EMPTY_APPENDS_MAX)),
+        empty_appends: Arc::new(Semaphore::new(CONCURRENT_EMPTY_APPENDS_MAX)),
         proposals: Arc::new(Semaphore::new(CONCURRENT_PROPOSALS_MAX)),
         refused: Arc::default(),
     };
@@ -108,9 +109,9 @@ pub(crate) async fn serve(
     // messages.
     let service = InterceptedService::new(service, move |call| guard.authenticate(call));
     let serving = Server::builder()
-        .max_concurrent_streams(CALLS_PER_CONNECTION)
-        .initial_stream_window_size(Some(WINDOW_BYTES))
-        .initial_connection_window_size(Some(WINDOW_BYTES))
+        .max_concurrent_streams(CONCURRENT_CALLS_PER_CONNECTION_MAX)
+        .initial_stream_window_size(Some(FLOW_CONTROL_WINDOW_BYTES))
+        .initial_connection_window_size(Some(FLOW_CONTROL_WINDOW_BYTES))
         // Without keep-alive pings, the connections of a peer that has vanished would stay open forever.
         .http2_keepalive_interval(Some(LONG_KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -123,11 +124,11 @@ pub(crate) async fn serve(
     }
 }
 
-impl Service {
+impl PeerService {
     /// Authenticates a call, and marks its connection as authenticated.
     fn authenticate(&self, call: Request<()>) -> Result<Request<()>, Status> {
         let auth = call.extensions().get::<ConnectionAuth>();
-        self.check_caller(&call, auth)?;
+        self.verify_caller_credentials(&call, auth)?;
         if let Some(auth) = auth {
             auth.mark_authenticated();
         }
@@ -135,12 +136,19 @@ impl Service {
     }
 
     /// Verifies the caller's certificate and shared secret, if they are configured.
-    fn check_caller(&self, call: &Request<()>, auth: Option<&ConnectionAuth>) -> Result<(), Status> {
+    fn verify_caller_credentials(
+        &self,
+        call: &Request<()>,
+        auth: Option<&ConnectionAuth>,
+    ) -> Result<(), Status> {
         let metadata = call.metadata();
         if self.has_tls {
-            let from = metadata.get(META_FROM).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            let auth = auth
-                .map_or_else(|| Err("there is no certificate".to_owned()), |auth| auth.verify_address(from));
+            let from =
+                metadata.get(SENDER_ADDRESS_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+            let auth = auth.map_or_else(
+                || Err("there is no certificate".to_owned()),
+                |auth| auth.verify_certificate_for_address(from),
+            );
             if let Err(problem) = auth {
                 return Err(self.log_refusal(Status::unauthenticated(format!(
                     "node `{}` refuses a peer that advertises `{from}`: {problem}: give each node a certificate for the host of its `peer.advertise`",
@@ -149,7 +157,7 @@ impl Service {
             }
         }
         let Some(secret) = self.node_identity.profile.configured.secret.as_deref() else { return Ok(()) };
-        let given = metadata.get(META_SECRET).map(|value| value.as_encoded_bytes());
+        let given = metadata.get(SECRET_HEADER).map(|value| value.as_encoded_bytes());
         if given.is_some_and(|given| secret.accepts(given)) {
             return Ok(());
         }
@@ -162,7 +170,7 @@ impl Service {
 
     /// Returns the running node, after checking that the call names this node's cluster UUID, node id and
     /// data directory id.
-    fn check_target<T>(&self, request: &Request<T>) -> Result<Arc<Node>, Status> {
+    fn check_addressed_to_this_node<T>(&self, request: &Request<T>) -> Result<Arc<Node>, Status> {
         let metadata = request.metadata();
         let identity = self.node_identity.profile.identity();
         let text = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -173,36 +181,42 @@ impl Service {
                 self.node_identity.profile.configured.name
             )));
         };
-        if text(META_CLUSTER) != identity.cluster_uuid {
+        if text(CLUSTER_UUID_HEADER) != identity.cluster_uuid {
             return Err(self.log_refusal(Status::permission_denied(format!(
                 "node `{}` belongs to cluster {}, not to {}",
                 self.node_identity.profile.configured.name,
                 identity.cluster_uuid,
-                text(META_CLUSTER)
+                text(CLUSTER_UUID_HEADER)
             ))));
         }
-        if number(META_TARGET) != identity.node || number(META_INCARNATION) != identity.incarnation {
+        if number(TARGET_NODE_ID_HEADER) != identity.node
+            || number(TARGET_DATA_DIR_ID_HEADER) != identity.incarnation
+        {
             return Err(self.log_refusal(Status::not_found(format!(
                 "node {} of incarnation {:x} is no longer here: this is node {} of incarnation {:x}",
-                number(META_TARGET),
-                number(META_INCARNATION),
+                number(TARGET_NODE_ID_HEADER),
+                number(TARGET_DATA_DIR_ID_HEADER),
                 identity.node,
                 identity.incarnation
             ))));
         }
         if request.extensions().get::<ConnectionAuth>().is_some_and(|auth| !auth.handshake_done) {
-            node.group.links.record_legacy_call();
+            node.group.links.record_call_without_handshake();
         }
         Ok(node)
     }
 
     /// Checks that a Raft call from a leader or candidate is addressed to this node, and returns the running
     /// node. Refuses the call if it comes from the former address of a member that has moved.
-    fn check_voter<T>(&self, request: &Request<T>, vote: Option<v1::Vote>) -> Result<Arc<Node>, Status> {
-        let node = self.check_target(request)?;
-        let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok());
+    fn check_raft_sender_and_recipient<T>(
+        &self,
+        request: &Request<T>,
+        vote: Option<v1::Vote>,
+    ) -> Result<Arc<Node>, Status> {
+        let node = self.check_addressed_to_this_node(request)?;
+        let from = request.metadata().get(SENDER_ADDRESS_HEADER).and_then(|value| value.to_str().ok());
         if let Some((vote, from)) = vote.zip(from)
-            && let Some(to) = node.group.links.moved_to(vote.node, from)
+            && let Some(to) = node.group.links.confirmed_new_address(vote.node, from)
         {
             let problem =
                 format!("node {} has moved from {from} to {to}: stop the process at {from}", vote.node);
@@ -226,9 +240,9 @@ impl Service {
 
 /// Handles a Raft heartbeat. Returns an error while this node's disk is stalled, so that the leader does not
 /// count this node towards its quorum.
-fn answer_heartbeat(node: &Node, vote: Option<v1::Vote>) -> Result<v1::AppendReply, Status> {
-    let mut reply = node.group.core.answer_heartbeat(vote.as_ref())?;
-    if node.group.core.is_current(vote.as_ref()) {
+fn handle_raft_heartbeat(node: &Node, vote: Option<v1::Vote>) -> Result<v1::AppendReply, Status> {
+    let mut reply = node.group.core.handle_raft_heartbeat(vote.as_ref())?;
+    if node.group.core.is_sender_term_current(vote.as_ref()) {
         node.election.record_leader_contact();
     }
     if node.group.latency().is_disk_stalled() {
@@ -247,35 +261,35 @@ fn propose_error_status(error: ProposeError) -> Status {
 }
 
 #[tonic::async_trait]
-impl Peer for Service {
+impl Peer for PeerService {
     async fn append_entries(
         &self,
         request: Request<v1::AppendRequest>,
     ) -> Result<Response<v1::AppendReply>, Status> {
         let vote = request.get_ref().vote;
-        let node = self.check_voter(&request, vote)?;
+        let node = self.check_raft_sender_and_recipient(&request, vote)?;
         let message = request.into_inner();
         if message.heartbeat {
-            return answer_heartbeat(&node, vote).map(Response::new);
+            return handle_raft_heartbeat(&node, vote).map(Response::new);
         }
         let permits = if message.entries.is_empty() { &self.empty_appends } else { &self.appends };
         // Check the append before resetting the election timer, so that a refused leader does not keep this
         // node from campaigning.
         let checked = node.group.core.check_append(message).await?;
-        if node.group.core.is_current(vote.as_ref()) {
+        if node.group.core.is_sender_term_current(vote.as_ref()) {
             node.election.record_leader_contact();
         }
         let permit = permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Status::resource_exhausted("too many entries wait for the disk"))?;
         if checked.replaces_writes {
-            set_aside::save_uncommitted(&node).await.map_err(|status| self.log_refusal(status))?;
+            set_aside::back_up_uncommitted_writes(&node).await.map_err(|status| self.log_refusal(status))?;
         }
         Ok(Response::new(node.group.core.append(checked, permit).await?))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
-        let node = self.check_voter(&request, request.get_ref().vote)?;
-        Ok(Response::new(node.election.vote(request.get_ref()).await?))
+        let node = self.check_raft_sender_and_recipient(&request, request.get_ref().vote)?;
+        Ok(Response::new(node.election.handle_vote_request(request.get_ref()).await?))
     }
 
     async fn install_snapshot(
@@ -283,38 +297,41 @@ impl Peer for Service {
         request: Request<v1::SnapshotChunk>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
         let vote = request.get_ref().vote;
-        let node = self.check_voter(&request, vote)?;
+        let node = self.check_raft_sender_and_recipient(&request, vote)?;
         let checked = node.group.core.check_snapshot(request.into_inner()).await?;
-        if node.group.core.is_current(vote.as_ref()) {
+        if node.group.core.is_sender_term_current(vote.as_ref()) {
             node.election.record_leader_contact();
         }
         if checked.replaces_writes {
-            set_aside::save_uncommitted(&node).await.map_err(|status| self.log_refusal(status))?;
+            set_aside::back_up_uncommitted_writes(&node).await.map_err(|status| self.log_refusal(status))?;
         }
-        Ok(Response::new(node.group.core.install(checked).await?))
+        Ok(Response::new(node.group.core.install_snapshot_chunk(checked).await?))
     }
 
     async fn pre_vote(
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::PreVoteReply>, Status> {
-        let node = self.check_voter(&request, request.get_ref().vote)?;
-        Ok(Response::new(node.election.pre_vote(request.get_ref())))
+        let node = self.check_raft_sender_and_recipient(&request, request.get_ref().vote)?;
+        Ok(Response::new(node.election.handle_pre_vote(request.get_ref())))
     }
 
     async fn confirm_move(
         &self,
         request: Request<v1::ConfirmMoveRequest>,
     ) -> Result<Response<v1::ConfirmMoveReply>, Status> {
-        let node = self.check_target(&request)?;
-        Ok(Response::new(moves::handle_confirm_move(&self.node_identity, &node, request.into_inner()).await))
+        let node = self.check_addressed_to_this_node(&request)?;
+        Ok(Response::new(
+            moves::handle_address_confirmation_request(&self.node_identity, &node, request.into_inner())
+                .await,
+        ))
     }
 
     async fn propose(
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         let message = request.into_inner();
         let _permit = self
             .proposals
@@ -342,7 +359,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::ReadIndexRequest>,
     ) -> Result<Response<v1::ReadIndexReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         reads::handle_read_index(&node.group, &node.replica)
             .await
             .map(Response::new)
@@ -353,7 +370,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::HeartbeatsRequest>,
     ) -> Result<Response<v1::HeartbeatsReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         let message = request.into_inner();
         if message.heartbeats.len() > HEARTBEATS_PER_CALL_MAX {
             return Err(Status::resource_exhausted(format!(
@@ -368,24 +385,24 @@ impl Peer for Service {
         &self,
         request: Request<v1::KeepHeartbeatsRequest>,
     ) -> Result<Response<v1::KeepHeartbeatsReply>, Status> {
-        let node = self.check_target(&request)?;
-        heartbeats::store_copy(&node, request.into_inner());
+        let node = self.check_addressed_to_this_node(&request)?;
+        heartbeats::store_heartbeats_for_resend(&node, request.into_inner());
         Ok(Response::new(v1::KeepHeartbeatsReply {}))
     }
 
     async fn lease(&self, request: Request<v1::LeaseRequest>) -> Result<Response<v1::LeaseReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         node.asks.store_peer_request(request.into_inner());
         Ok(Response::new(v1::LeaseReply {}))
     }
 
     async fn spend(&self, request: Request<v1::SpendRequest>) -> Result<Response<v1::SpendReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         Ok(Response::new(node.owners.handle_usage_report(request.into_inner())))
     }
 
     async fn admit(&self, request: Request<v1::AdmitRequest>) -> Result<Response<v1::AdmitReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         let v1::AdmitRequest { budget, requests } = request.into_inner();
         let admitted = node.owners.admit(&budget, requests);
         let admitted = admitted.ok_or_else(|| Status::unavailable("this node does not own this budget"))?;
@@ -393,11 +410,11 @@ impl Peer for Service {
     }
 
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyReply>, Status> {
-        Ok(Response::new(self.node_identity.identify().await?))
+        Ok(Response::new(self.node_identity.handle_identify_request().await?))
     }
 
     async fn adopt(&self, request: Request<v1::AdoptRequest>) -> Result<Response<v1::AdoptReply>, Status> {
-        let reason = self.node_identity.adopt(request.into_inner()).await.err();
+        let reason = self.node_identity.adopt_cluster_identity(request.into_inner()).await.err();
         Ok(Response::new(v1::AdoptReply { adopted: reason.is_none(), reason: reason.unwrap_or_default() }))
     }
 
@@ -408,7 +425,11 @@ impl Peer for Service {
                 self.node_identity.profile.configured.name
             )));
         };
-        let from = request.metadata().get(META_FROM).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let from = request
+            .metadata()
+            .get(SENDER_ADDRESS_HEADER)
+            .and_then(|value| value.to_str().ok())
+            .map(str::to_owned);
         let message = request.into_inner();
         // With TLS, a node may join only under the address that its certificate was verified for. A forwarded
         // request is exempt, because the forwarding member has checked it.
@@ -418,23 +439,25 @@ impl Peer for Service {
                 self.node_identity.profile.configured.name, message.peer
             ))));
         }
-        Ok(Response::new(node.admission.join(message).await))
+        Ok(Response::new(node.admission.handle_join_request(message).await))
     }
 
     async fn compare(
         &self,
         request: Request<v1::CompareRequest>,
     ) -> Result<Response<v1::CompareReply>, Status> {
-        let node = self.check_target(&request)?;
-        Ok(Response::new(comparison::handle_compare(&node, request.into_inner())))
+        let node = self.check_addressed_to_this_node(&request)?;
+        Ok(Response::new(comparison::handle_hash_comparison_request(&node, request.into_inner())))
     }
 
     async fn hold_format(
         &self,
         request: Request<v1::HoldFormatRequest>,
     ) -> Result<Response<v1::HoldFormatReply>, Status> {
-        self.check_target(&request)?;
-        self.node_identity.hold_format(request.into_inner().hold).map_err(Status::unavailable)?;
+        self.check_addressed_to_this_node(&request)?;
+        self.node_identity
+            .set_format_upgrade_blocked(request.into_inner().hold)
+            .map_err(Status::unavailable)?;
         Ok(Response::new(v1::HoldFormatReply {}))
     }
 
@@ -442,13 +465,13 @@ impl Peer for Service {
         &self,
         request: Request<v1::TakeSnapshotRequest>,
     ) -> Result<Response<v1::TakeSnapshotReply>, Status> {
-        let node = self.check_target(&request)?;
-        let index = node.group.core.snapshot().await.map_err(Status::unavailable)?;
+        let node = self.check_addressed_to_this_node(&request)?;
+        let index = node.group.core.take_snapshot().await.map_err(Status::unavailable)?;
         Ok(Response::new(v1::TakeSnapshotReply { index }))
     }
 
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteReply>, Status> {
-        let refused = self.node_identity.invite(request.into_inner()).err();
+        let refused = self.node_identity.handle_invitation(request.into_inner()).err();
         Ok(Response::new(v1::InviteReply { refused: refused.unwrap_or_default() }))
     }
 
@@ -456,20 +479,20 @@ impl Peer for Service {
         &self,
         request: Request<v1::CampaignRequest>,
     ) -> Result<Response<v1::CampaignReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         let message = request.into_inner();
-        let last_log = message.last_log.as_ref().map(message_position);
+        let last_log = message.last_log.as_ref().map(log_position_from_message);
         let refused = node.election.campaign_for_transfer(message.term, last_log).await.err();
         Ok(Response::new(v1::CampaignReply { refused: refused.unwrap_or_default() }))
     }
 
     async fn manage(&self, request: Request<v1::ManageRequest>) -> Result<Response<v1::ManageReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         Ok(Response::new(manage::handle_forwarded_change(&node, request.into_inner()).await))
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         Ok(Response::new(node.status_reply(request.into_inner())))
     }
 
@@ -477,8 +500,8 @@ impl Peer for Service {
         &self,
         request: Request<v1::CertificatesRequest>,
     ) -> Result<Response<v1::CertificatesReply>, Status> {
-        let node = self.check_target(&request)?;
-        let certificates = node.certificates(&request.into_inner().names);
+        let node = self.check_addressed_to_this_node(&request)?;
+        let certificates = node.certificate_reports(&request.into_inner().names);
         Ok(Response::new(v1::CertificatesReply { certificates }))
     }
 
@@ -486,8 +509,8 @@ impl Peer for Service {
         &self,
         request: Request<v1::ObserveRequest>,
     ) -> Result<Response<v1::ObserveReply>, Status> {
-        let node = self.check_target(&request)?;
-        let json = node.observe(&request.into_inner().view).await;
+        let node = self.check_addressed_to_this_node(&request)?;
+        let json = node.render_diagnostics(&request.into_inner().view).await;
         Ok(Response::new(v1::ObserveReply { json }))
     }
 
@@ -495,9 +518,10 @@ impl Peer for Service {
         &self,
         request: Request<v1::ReadinessRequest>,
     ) -> Result<Response<v1::ReadinessReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         let v1::ReadinessRequest { version, wait_ms } = request.into_inner();
-        let verdict = node.readiness.wait_for_verdict(version, activation::long_poll_duration(wait_ms)).await;
+        let verdict =
+            node.readiness.wait_for_validation_result(version, activation::long_poll_duration(wait_ms)).await;
         Ok(Response::new(activation::readiness_reply(verdict)))
     }
 
@@ -505,7 +529,7 @@ impl Peer for Service {
         &self,
         request: Request<v1::DryRunRequest>,
     ) -> Result<Response<v1::ReadinessReply>, Status> {
-        let node = self.check_target(&request)?;
+        let node = self.check_addressed_to_this_node(&request)?;
         let verdict = node.readiness.dry_run(request.into_inner().content.into()).await;
         Ok(Response::new(activation::readiness_reply(verdict)))
     }

@@ -1,7 +1,8 @@
 //! The wall clock, randomness, the network and threads, behind one interface that a simulation can replace.
 //!
-//! The cluster reaches the operating system only through this module, through [`storage::Disk`](crate::storage::Disk), and
-//! through tokio's monotonic clock, which a runtime can pause. `cluster/.clippy.toml` forbids the direct calls.
+//! The cluster reaches the operating system only through this module, through
+//! [`storage::Disk`](crate::storage::Disk), and through tokio's monotonic clock, which a runtime can pause.
+//! `cluster/.clippy.toml` forbids the direct calls.
 //!
 //! Like tokio's clock, the platform belongs to the current thread. The default is the real operating system.
 
@@ -28,22 +29,22 @@ use rand::{
 use tokio::sync::oneshot;
 
 pub use self::interface::{Listener, Platform, Socket};
-pub(crate) use self::os::listener;
+pub(crate) use self::os::listener_from_std;
 
 thread_local! {
-    static CURRENT: RefCell<Arc<dyn Platform>> = RefCell::new(Arc::new(os::Os));
+    static CURRENT_PLATFORM: RefCell<Arc<dyn Platform>> = RefCell::new(Arc::new(os::OsPlatform));
 }
 
 /// Completes when a thread has finished. The result is an error if the thread panicked.
-pub(crate) type ThreadEnd = oneshot::Receiver<()>;
+pub(crate) type ThreadExitReceiver = oneshot::Receiver<()>;
 
 /// Makes all cluster code on this thread use `platform`.
 pub fn install(platform: Arc<dyn Platform>) {
-    CURRENT.set(platform);
+    CURRENT_PLATFORM.set(platform);
 }
 
 fn current() -> Arc<dyn Platform> {
-    CURRENT.with_borrow(Arc::clone)
+    CURRENT_PLATFORM.with_borrow(Arc::clone)
 }
 
 /// Returns the time of day. It may jump, so it is displayed but never used to measure a duration.
@@ -73,8 +74,8 @@ pub(crate) fn is_local_address(ip: IpAddr) -> bool {
     current().is_local_address(ip)
 }
 
-/// Starts work that blocks or computes for long. The work continues if the returned future is dropped, and the result is an
-/// error if the work panicked.
+/// Starts work that blocks or computes for long. The work continues if the returned future is dropped, and
+/// the result is an error if the work panicked.
 pub(crate) fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
     work: F,
 ) -> impl Future<Output = io::Result<T>> + use<T, F> {
@@ -90,7 +91,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'stati
 pub(crate) fn spawn_thread(
     name: &str,
     work: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<ThreadEnd> {
+) -> io::Result<ThreadExitReceiver> {
     let (sender, end) = oneshot::channel();
     let work = async move {
         work.await;

@@ -26,7 +26,7 @@ pub(crate) struct NodeSettings {
 }
 
 /// This node's settings together with its current identity.
-pub(crate) struct Profile {
+pub(crate) struct NodeProfile {
     pub(crate) configured: NodeSettings,
     /// A random id of this process, which distinguishes it from a process that runs on a copy of the data
     /// directory.
@@ -51,12 +51,12 @@ pub(crate) struct IdentitySnapshot {
     moved_as_voter: bool,
 }
 
-impl Profile {
+impl NodeProfile {
     pub(crate) fn new(configured: NodeSettings, identity: &Identity) -> Self {
         Self {
             configured,
             process: platform::random_range(1..=u64::MAX),
-            current: RwLock::new(Arc::new(IdentitySnapshot::of(identity))),
+            current: RwLock::new(Arc::new(IdentitySnapshot::from_identity(identity))),
         }
     }
 
@@ -65,17 +65,17 @@ impl Profile {
     }
 
     /// Replaces the in-memory copy of the identity.
-    pub(crate) fn publish(&self, identity: &Identity) {
-        *self.current.write() = Arc::new(IdentitySnapshot::of(identity));
+    pub(crate) fn set_identity(&self, identity: &Identity) {
+        *self.current.write() = Arc::new(IdentitySnapshot::from_identity(identity));
     }
 
     /// Returns whether this node should request promotion while it is a learner.
-    pub(crate) fn wants_vote(&self) -> bool {
+    pub(crate) fn should_be_voter(&self) -> bool {
         !self.configured.learner || self.identity().moved_as_voter
     }
 
     /// Returns the membership record that describes this node.
-    pub(crate) fn record(&self) -> NodeRecord {
+    pub(crate) fn to_node_record(&self) -> NodeRecord {
         NodeRecord {
             name: self.configured.name.clone(),
             peer: self.configured.advertise.clone(),
@@ -90,7 +90,7 @@ pub(crate) fn role_name(learner: bool) -> &'static str {
 }
 
 impl IdentitySnapshot {
-    fn of(identity: &Identity) -> Self {
+    fn from_identity(identity: &Identity) -> Self {
         Self {
             cluster_uuid: identity.cluster_uuid.clone().unwrap_or_default(),
             node: identity.node.unwrap_or(0),

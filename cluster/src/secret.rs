@@ -24,7 +24,7 @@ impl PeerSecret {
     /// # Errors
     /// Returns an error if the text is empty or too long, or if a line is not one word of printable ASCII.
     pub fn new(lines: &str) -> Result<Self, String> {
-        parse(lines).map(|accepted| Self { accepted: RwLock::new(accepted) })
+        parse_secrets(lines).map(|accepted| Self { accepted: RwLock::new(accepted) })
     }
 
     /// Replaces all secrets.
@@ -32,7 +32,7 @@ impl PeerSecret {
     /// # Errors
     /// Fails like [`PeerSecret::new`], and then keeps the current secrets.
     pub fn replace(&self, lines: &str) -> Result<(), String> {
-        *self.accepted.write() = parse(lines)?;
+        *self.accepted.write() = parse_secrets(lines)?;
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl fmt::Debug for PeerSecret {
     }
 }
 
-fn parse(lines: &str) -> Result<Vec<AsciiMetadataValue>, String> {
+fn parse_secrets(lines: &str) -> Result<Vec<AsciiMetadataValue>, String> {
     if lines.len() > SECRET_FILE_BYTES_MAX {
         return Err(format!("has more than {SECRET_FILE_BYTES_MAX} bytes: name the right file"));
     }

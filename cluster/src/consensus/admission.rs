@@ -2,7 +2,8 @@
 //!
 //! [`Admission`] assigns an unused id to a joining node, adds the node as a learner, and promotes it once it
 //! has caught up. The promotion also removes a dead member of the same name, so a node with a wiped disk
-//! replaces its former identity. [`Admission::relocate`] updates the address of a member that has moved.
+//! replaces its former identity. [`Admission::update_member_address`] updates the address of a member that
+//! has moved.
 //!
 //! - Every step is idempotent and is driven by the joining node, which retries across leader changes.
 //! - Only one membership change runs at a time. It adds all waiting nodes that have distinct names.
@@ -26,17 +27,17 @@ use crate::{
         group::{Group, Leader},
         pending_joins::PendingJoins,
     },
-    profile::Profile,
+    profile::NodeProfile,
     raft::{Link, Membership, Replica},
     state::{Command, NewNode, NodeId, Outcome},
     storage::codec::NodeRecord,
 };
 
 /// Maximum number of entries by which a learner may lag when it is promoted to voter.
-const PROMOTE_LAG_MAX: u64 = 1000;
+const PROMOTION_LAG_ENTRIES_MAX: u64 = 1000;
 
 /// Timeout for committing a new node id or a membership change.
-const ADMIT_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a joining node waits for another membership change to finish.
 const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,19 +46,19 @@ const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Before the leader demotes a voter, a majority without that voter must have responded within this time.
-const RESPONSIVE_WITHIN: Duration = Duration::from_millis(300);
+const VOTER_RESPONSE_AGE_MAX: Duration = Duration::from_millis(300);
 
-const NO_MAJORITY: &str = "no majority of the other voters agreed in time";
+const NO_MAJORITY_MESSAGE: &str = "no majority of the other voters agreed in time";
 
 pub(crate) struct Admission {
-    profile: Arc<Profile>,
+    profile: Arc<NodeProfile>,
     group: Group,
     replica: Arc<Replica>,
     proposer: Proposer,
     /// How long a member must be unresponsive before a new node with the same name may replace it.
     replacement: Duration,
     /// Serializes membership changes.
-    busy: Mutex<()>,
+    membership_lock: Mutex<()>,
     pending_joins: PendingJoins,
 }
 
@@ -83,7 +84,7 @@ impl JoinError {
 
 impl Admission {
     pub(crate) fn new(
-        profile: Arc<Profile>,
+        profile: Arc<NodeProfile>,
         group: Group,
         replica: Arc<Replica>,
         proposer: Proposer,
@@ -95,7 +96,7 @@ impl Admission {
             replica,
             proposer,
             replacement,
-            busy: Mutex::new(()),
+            membership_lock: Mutex::new(()),
             pending_joins: PendingJoins::default(),
         }
     }
@@ -106,12 +107,12 @@ impl Admission {
         &self,
         deadline: Instant,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        tokio::time::timeout_at(deadline, self.busy.lock()).await.ok()
+        tokio::time::timeout_at(deadline, self.membership_lock.lock()).await.ok()
     }
 
     /// Takes the lock on membership changes, or returns `None` if a change is in progress.
     pub(crate) fn try_lock_membership(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        self.busy.try_lock().ok()
+        self.membership_lock.try_lock().ok()
     }
 
     fn cluster_name(&self) -> &str {
@@ -120,7 +121,7 @@ impl Admission {
 
     /// Handles a node's request to join the cluster, to become a voter, or to update its address. A follower
     /// forwards the request to the leader, unless it was already forwarded.
-    pub(crate) async fn join(&self, request: v1::JoinRequest) -> v1::JoinReply {
+    pub(crate) async fn handle_join_request(&self, request: v1::JoinRequest) -> v1::JoinReply {
         let reply = match self.group.leader() {
             Leader::Here { .. } => self.join_on_leader(&request).await,
             _ if request.passed_on => Err(JoinError::Retry("the leader is changing".to_owned())),
@@ -147,12 +148,13 @@ impl Admission {
         }
         let membership = self.group.core.roles().membership();
         let waiting = is_new_node(request, &membership).then(|| self.pending_joins.add(request)).flatten();
-        let busy = match waiting {
+        let membership_lock = match waiting {
             Some(_) => self.lock_membership_until(Instant::now() + MEMBERSHIP_LOCK_TIMEOUT).await,
             None => self.try_lock_membership(),
         };
-        let _busy = busy.ok_or_else(|| JoinError::Retry("another node is joining".to_owned()))?;
-        self.check_format(request)?;
+        let _membership_lock =
+            membership_lock.ok_or_else(|| JoinError::Retry("another node is joining".to_owned()))?;
+        self.check_data_format_supported(request)?;
         let membership = self.group.core.roles().membership();
         let known = membership.nodes.iter().find(|(_, node)| node.incarnation == request.incarnation);
         if let Some((id, known)) = known.filter(|(id, _)| !self.is_retired(**id)) {
@@ -160,7 +162,7 @@ impl Admission {
             // Update the member's address if it has changed. Skip older builds, which send no process id,
             // because the id is needed to detect a second process that runs on a copy of the member's disk.
             if request.process != 0 && *known != record {
-                self.relocate(*id, record, request.process).await?;
+                self.update_member_address(*id, record, request.process).await?;
                 return Ok(*id);
             }
             // Check that the learner already replicates the log before promoting it. If it does not, it may
@@ -170,7 +172,7 @@ impl Admission {
                 // Repeat the check for a name conflict, because a stopped member with the same name may have
                 // restarted since this learner joined.
                 self.check_name_available(request, &membership).await?;
-                self.promote(*id, &request.name, &membership).await.map_err(JoinError::Retry)?;
+                self.promote_to_voter(*id, &request.name, &membership).await.map_err(JoinError::Retry)?;
             }
             return Ok(*id);
         }
@@ -179,7 +181,8 @@ impl Admission {
         self.remove_dead_learners(&request.name, &membership).await.map_err(JoinError::Retry)?;
         let mut others = self.pending_joins.collect_batch(membership.nodes.len()).await;
         others.retain(|other| {
-            let is_allowed = self.check_format(other).and(self.check_not_removed(other)).is_ok();
+            let is_allowed =
+                self.check_data_format_supported(other).and(self.check_not_removed(other)).is_ok();
             let is_another = other.name != request.name && other.incarnation != request.incarnation;
             is_allowed && is_another && is_new_node(other, &membership)
         });
@@ -189,7 +192,7 @@ impl Admission {
         // format upgrade may have been committed while their ids were assigned.
         requests
             .iter()
-            .try_for_each(|request| self.check_format(request).map_err(JoinError::reason))
+            .try_for_each(|request| self.check_data_format_supported(request).map_err(JoinError::reason))
             .map_err(JoinError::Retry)?;
         let nodes: BTreeMap<_, _> =
             ids.iter().copied().zip(requests.into_iter().map(joining_node_record)).collect();
@@ -205,7 +208,12 @@ impl Admission {
     /// Unless the other voters have confirmed the new address, a voter is first demoted to learner and must
     /// request promotion again. A process that still runs at the old address then cannot count towards a
     /// majority.
-    pub(crate) async fn relocate(&self, id: NodeId, to: NodeRecord, process: u64) -> Result<(), JoinError> {
+    pub(crate) async fn update_member_address(
+        &self,
+        id: NodeId,
+        to: NodeRecord,
+        process: u64,
+    ) -> Result<(), JoinError> {
         let membership = self.group.core.roles().membership();
         let Some(known) = membership.nodes.get(&id) else { return Ok(()) };
         if known.peer != to.peer {
@@ -213,13 +221,15 @@ impl Admission {
             let [voters] = membership.voters.as_slice() else {
                 return Err(JoinError::Retry("the voters are changing".to_owned()));
             };
-            let is_confirmed = self.group.links.moved_to(id, &known.peer).as_ref() == Some(&to.peer);
+            let is_confirmed =
+                self.group.links.confirmed_new_address(id, &known.peer).as_ref() == Some(&to.peer);
             if id != self.group.id() && voters.contains(&id) && !is_confirmed {
-                if !membership.is_majority(&self.voters_responding_now(&membership, id).await) {
+                if !membership.is_majority(&self.probe_remaining_voters(&membership, id).await) {
                     return Err(JoinError::Retry("the other voters are no majority".to_owned()));
                 }
                 let others = voters.iter().copied().filter(|voter| *voter != id).collect();
-                self.within_timeout(self.group.core.demote_others(others)).await?;
+                self.change_membership_with_timeout(self.group.core.set_voters_and_demote_others(others))
+                    .await?;
             }
         }
         tracing::info!(
@@ -229,7 +239,7 @@ impl Admission {
             to = to.peer,
             "updated the address of a cluster member"
         );
-        self.within_timeout(self.group.core.set_node(id, to)).await
+        self.change_membership_with_timeout(self.group.core.update_node_record(id, to)).await
     }
 
     /// Probes the voters other than `moved`, which is about to be demoted, and returns this node and those
@@ -238,31 +248,32 @@ impl Admission {
     /// A demotion that the remaining voters cannot commit blocks all writes and elections. Recent heartbeats
     /// do not rule that out, because a voter may just have stopped, and a new leader assumes that all voters
     /// respond.
-    async fn voters_responding_now(&self, membership: &Membership, moved: NodeId) -> BTreeSet<NodeId> {
-        let recent =
-            self.group.responsive_voters(membership, RESPONSIVE_WITHIN + self.group.latency().round_trip());
+    async fn probe_remaining_voters(&self, membership: &Membership, moved: NodeId) -> BTreeSet<NodeId> {
+        let recent = self
+            .group
+            .responsive_voters(membership, VOTER_RESPONSE_AGE_MAX + self.group.latency().max_round_trip());
         let mut calls = Vec::new();
         for (id, record) in membership.other_voters(self.group.id()) {
             if id != moved && recent.contains(&id) {
                 let link = self.group.links.member(id, record);
                 calls.push(async move {
-                    self.process_id_at(link.address(), record.incarnation).await.map(|_| id)
+                    self.query_process_id(link.address(), record.incarnation).await.map(|_| id)
                 });
             }
         }
         join_all(calls).await.into_iter().flatten().chain([self.group.id()]).collect()
     }
 
-    async fn within_timeout(
+    async fn change_membership_with_timeout(
         &self,
         change: impl Future<Output = Result<(), String>>,
     ) -> Result<(), JoinError> {
-        let changed = tokio::time::timeout(self.timeout(), change).await;
-        changed.unwrap_or_else(|_| Err(NO_MAJORITY.to_owned())).map_err(JoinError::Retry)
+        let changed = tokio::time::timeout(self.membership_change_timeout(), change).await;
+        changed.unwrap_or_else(|_| Err(NO_MAJORITY_MESSAGE.to_owned())).map_err(JoinError::Retry)
     }
 
-    fn timeout(&self) -> Duration {
-        self.group.latency().extend(ADMIT_TIMEOUT)
+    fn membership_change_timeout(&self) -> Duration {
+        self.group.latency().extend_timeout(MEMBERSHIP_CHANGE_TIMEOUT)
     }
 
     /// Returns an error if member `id` is still running as a different process than `process`. The node at
@@ -277,8 +288,12 @@ impl Admission {
         let original = match id == self.group.id() {
             true => Some((self.profile.process, self.profile.configured.advertise.clone())),
             false => {
-                let at = self.group.links.moved_to(id, &known.peer).unwrap_or_else(|| known.peer.clone());
-                self.process_id_at(&at, known.incarnation).await.map(|process| (process, at))
+                let at = self
+                    .group
+                    .links
+                    .confirmed_new_address(id, &known.peer)
+                    .unwrap_or_else(|| known.peer.clone());
+                self.query_process_id(&at, known.incarnation).await.map(|process| (process, at))
             }
         };
         match original.filter(|(original, _)| *original != process) {
@@ -292,20 +307,23 @@ impl Admission {
 
     /// Returns the process id of the node at `address`, if that node responds and its data directory has the
     /// id `incarnation`.
-    async fn process_id_at(&self, address: &str, incarnation: u64) -> Option<u64> {
+    async fn query_process_id(&self, address: &str, incarnation: u64) -> Option<u64> {
         let link = self.group.links.for_address(address);
         let message = v1::IdentifyRequest { cluster_name: self.cluster_name().to_owned() };
-        let reply = link.probe(link.client().identify(link.request(message, None))).await.ok()?;
+        let reply = link
+            .call_and_measure_round_trip(link.client().identify(link.request(message, None)))
+            .await
+            .ok()?;
         (reply.incarnation == incarnation).then_some(reply.process)
     }
 
-    fn check_format(&self, request: &v1::JoinRequest) -> Result<(), JoinError> {
+    fn check_data_format_supported(&self, request: &v1::JoinRequest) -> Result<(), JoinError> {
         let current = self.replica.read(|state| state.format());
         let (format, oldest) = (
-            compatibility::reported_format(request.format),
-            compatibility::reported_format(request.oldest_format),
+            compatibility::format_version_from_message(request.format),
+            compatibility::format_version_from_message(request.oldest_format),
         );
-        compatibility::check_joining_build(format, oldest, current)
+        compatibility::check_joining_node_supports_format(format, oldest, current)
             .map_err(|problem| JoinError::Refused(format!("node `{}` cannot join: {problem}", request.name)))
     }
 
@@ -344,7 +362,7 @@ impl Admission {
     ) -> Result<(), JoinError> {
         let other = |node: &NodeRecord| node.name == request.name && node.incarnation != request.incarnation;
         for (id, node) in membership.nodes.iter().filter(|(_, node)| other(node)) {
-            if self.process_id_at(&node.peer, node.incarnation).await.is_some() {
+            if self.query_process_id(&node.peer, node.incarnation).await.is_some() {
                 return Err(JoinError::Refused(format!(
                     "node {id} at {} is also named `{}` and is running: give the new node another `node.name`",
                     node.peer, node.name
@@ -374,7 +392,10 @@ impl Admission {
             return Ok(());
         }
         let retire = dead.iter().map(|node| Command::RetireNode { node: *node }).collect();
-        self.proposer.propose_as_leader(retire, self.timeout()).await.map_err(|error| error.to_string())?;
+        self.proposer
+            .propose_as_leader(retire, self.membership_change_timeout())
+            .await
+            .map_err(|error| error.to_string())?;
         tracing::info!(name, replaced = ?dead, "a new node replaces a learner with the same name");
         self.group.core.remove_learners(dead).await
     }
@@ -398,7 +419,8 @@ impl Admission {
                 id: None,
             })
         });
-        let outcomes = self.proposer.propose_as_leader(commands.collect(), self.timeout()).await;
+        let outcomes =
+            self.proposer.propose_as_leader(commands.collect(), self.membership_change_timeout()).await;
         let id = |outcome| match outcome {
             Outcome::Admitted { node } => Ok(node),
             other => Err(JoinError::Retry(format!("no node id was assigned: {other:?}"))),
@@ -407,7 +429,7 @@ impl Admission {
     }
 
     /// Promotes a learner that has caught up, and removes any dead member with the same name.
-    pub(crate) async fn promote(
+    pub(crate) async fn promote_to_voter(
         &self,
         id: NodeId,
         name: &str,
@@ -416,7 +438,7 @@ impl Admission {
         let progress = self.group.core.progress();
         let matched = progress.matched.get(&id).copied().unwrap_or(0);
         let lag = progress.last_log.saturating_sub(matched);
-        if matched == 0 || lag > PROMOTE_LAG_MAX {
+        if matched == 0 || lag > PROMOTION_LAG_ENTRIES_MAX {
             return Err(format!("{lag} entries behind: it becomes a voter once it has caught up"));
         }
         let [voters] = membership.voters.as_slice() else {
@@ -434,7 +456,7 @@ impl Admission {
             // Mark the replaced node as removed. A failure is harmless, because that node also cannot rejoin
             // while a newer member has its name.
             let retire = Command::RetireNode { node: *replaced };
-            let _ = self.proposer.propose_as_leader(vec![retire], self.timeout()).await;
+            let _ = self.proposer.propose_as_leader(vec![retire], self.membership_change_timeout()).await;
         }
         let old_learners: BTreeSet<_> = membership
             .nodes
@@ -448,7 +470,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Removes nodes from the group: the voters in one change, and then the learners in another. The caller holds [`Self::try_lock_membership`].
+    /// Removes nodes from the group: the voters in one change, and then the learners in another. The caller
+    /// holds [`Self::try_lock_membership`].
     pub(crate) async fn remove_members(
         &self,
         nodes: BTreeSet<NodeId>,

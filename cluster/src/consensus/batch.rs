@@ -29,9 +29,9 @@ use crate::{
         forward::{self, ForwardOutcome},
         group::{Group, Leader},
     },
-    error::{NO_LEADER, ProposeError},
+    error::{NO_LEADER_MESSAGE, ProposeError},
     metrics::DurationHistogram,
-    raft::{Link, Replica, Roles, SubmitError},
+    raft::{Link, RaftStateWatcher, Replica, SubmitError},
     state::{
         Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, Registrar, Registration,
         RestoreStep, Seal, State, checks_bytes,
@@ -68,24 +68,24 @@ const DEADLINE_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// A submission that is still unsent this long before its deadline fails with `NotDone`, so that the caller
 /// does not time out with an unknown outcome.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(30);
+const SEND_DEADLINE_MARGIN: Duration = Duration::from_millis(30);
 
 /// The pause before retrying a batch that the leader did not accept.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-const NOT_LEADER: &str = "this node is not the leader";
-const STOPPING: &str = "this node is stopping";
+const NOT_LEADER_MESSAGE: &str = "this node is not the leader";
+const STOPPING_MESSAGE: &str = "this node is stopping";
 
 /// A handle for submitting commands to the batcher. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Submission>,
-    pause: Arc<PauseSignals>,
+    pause: Arc<BatcherPauseSignals>,
     replica: Arc<Replica>,
 }
 
 /// The signals with which a leadership transfer pauses the batcher.
-struct PauseSignals {
+struct BatcherPauseSignals {
     wanted: watch::Sender<bool>,
     /// True once the batcher is paused and has no batch in flight.
     drained: watch::Sender<bool>,
@@ -93,7 +93,7 @@ struct PauseSignals {
 
 /// A guard that stops the batcher from appending to this node's log until it is dropped.
 pub(crate) struct PauseGuard {
-    pause: Arc<PauseSignals>,
+    pause: Arc<BatcherPauseSignals>,
 }
 
 /// One caller's commands, which are committed in the same entry and share one reply.
@@ -103,10 +103,10 @@ struct Submission {
     origin: SubmissionOrigin,
     deadline: Instant,
     give_up: Instant,
-    reply: oneshot::Sender<Reply>,
+    reply: oneshot::Sender<ProposalResult>,
 }
 
-type Reply = Result<Vec<Outcome>, ProposeError>;
+type ProposalResult = Result<Vec<Outcome>, ProposeError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SubmissionOrigin {
@@ -120,22 +120,22 @@ enum SubmissionOrigin {
 /// The task that batches queued commands. It ends when `stop` turns true or all [`Proposer`]s are dropped.
 pub(crate) struct Batcher {
     group: Group,
-    roles: Roles,
+    roles: RaftStateWatcher,
     replica: Arc<Replica>,
     commit: Arc<DurationHistogram>,
     queue: mpsc::Receiver<Submission>,
-    pause: Arc<PauseSignals>,
+    pause: Arc<BatcherPauseSignals>,
     pending: VecDeque<Submission>,
     /// One task for each batch in flight. A task returns the submissions that must be retried.
     flights: JoinSet<Vec<Submission>>,
-    clock: TickClock,
+    clock: BatchTimestamper,
     swept: Instant,
 }
 
 /// Measures the time since the leader last advanced the replicated clock with a `Tick` command. The
 /// measurement restarts in each term.
 #[derive(Debug, Default)]
-struct TickClock {
+struct BatchTimestamper {
     term: u64,
     ticked: Option<Instant>,
 }
@@ -164,29 +164,34 @@ impl Proposer {
         PauseGuard { pause: self.pause.clone() }
     }
 
-    async fn submit(&self, commands: Vec<Command>, origin: SubmissionOrigin, timeout: Duration) -> Reply {
+    async fn submit(
+        &self,
+        commands: Vec<Command>,
+        origin: SubmissionOrigin,
+        timeout: Duration,
+    ) -> ProposalResult {
         let format = self.replica.read(State::format);
         if let Some(reason) =
             commands.iter().find_map(|command| compatibility::check_command_format(format, command).err())
         {
-            return Err(not_done_error(reason));
+            return Err(not_written_error(reason));
         }
         let bytes = commands.iter().map(estimated_size).sum();
         if bytes > COMMAND_BYTES_MAX {
-            return Err(not_done_error(format!(
+            return Err(not_written_error(format!(
                 "a write of {bytes} bytes exceeds the maximum of {COMMAND_BYTES_MAX}"
             )));
         }
         let now = Instant::now();
         let deadline = now + timeout;
-        let give_up = deadline - DEADLINE_MARGIN.min(timeout / 4);
+        let give_up = deadline - SEND_DEADLINE_MARGIN.min(timeout / 4);
         let (reply, replied) = oneshot::channel();
         let submission = Submission { commands, bytes, origin, deadline, give_up, reply };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
-                not_done_error("too many writes are waiting on this node".to_owned())
+                not_written_error("too many writes are waiting on this node".to_owned())
             }
-            mpsc::error::TrySendError::Closed(_) => not_done_error(STOPPING.to_owned()),
+            mpsc::error::TrySendError::Closed(_) => not_written_error(STOPPING_MESSAGE.to_owned()),
         })?;
         match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
@@ -223,7 +228,7 @@ fn estimated_size(command: &Command) -> usize {
             Command::RefuseDocument { reason, .. } => reason.len(),
             Command::Once { key, command, .. } => key.len() + estimated_size(command),
             Command::RetireNode { .. } | Command::RaiseFormat { .. } => 0,
-            Command::Lease(grants) => grants.iter().map(grant_size).sum(),
+            Command::Lease(grants) => grants.iter().map(rate_limit_grant_size).sum(),
             Command::Seal(change) => match change {
                 Seal::Put { name, bytes, .. } => name.len() + bytes.len(),
                 Seal::Remove { name, .. } => name.len(),
@@ -233,9 +238,11 @@ fn estimated_size(command: &Command) -> usize {
                 Seal::Request { public, .. } => public.len(),
                 Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
             },
-            Command::Check(change) => check_change_size(change),
+            Command::Check(change) => health_check_change_size(change),
             Command::Restore { step, .. } => match step {
-                RestoreStep::Checks(all) => all.iter().map(|(id, checks)| checks_size(id, checks)).sum(),
+                RestoreStep::Checks(all) => {
+                    all.iter().map(|(id, checks)| health_checks_size(id, checks)).sum()
+                }
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
@@ -252,10 +259,10 @@ fn registration_size(registration: &Registration) -> usize {
 }
 
 /// The estimated size of a health check in the log, without its strings.
-const CHECK_OVERHEAD_BYTES: usize = 128;
+const HEALTH_CHECK_OVERHEAD_BYTES: usize = 128;
 
-fn check_change_size(change: &CheckChange) -> usize {
-    let of_check = |check: &NewCheck| CHECK_OVERHEAD_BYTES + check.definition.text_bytes();
+fn health_check_change_size(change: &CheckChange) -> usize {
+    let of_check = |check: &NewCheck| HEALTH_CHECK_OVERHEAD_BYTES + check.definition.text_bytes();
     let of_registrar = |registrar: &Option<Registrar>| registrar.as_ref().map_or(0, |own| own.name.len());
     match change {
         CheckChange::Register { registration, registrar, checks, .. } => {
@@ -272,10 +279,10 @@ fn check_change_size(change: &CheckChange) -> usize {
 }
 
 /// Estimates the size of an instance's health checks in the log, in bytes.
-pub(crate) fn checks_size(id: &str, checks: &[Check]) -> usize {
+pub(crate) fn health_checks_size(id: &str, checks: &[Check]) -> usize {
     id.len()
         + checks_bytes(checks)
-        + checks.iter().map(|check| CHECK_OVERHEAD_BYTES + check.output.len()).sum::<usize>()
+        + checks.iter().map(|check| HEALTH_CHECK_OVERHEAD_BYTES + check.output.len()).sum::<usize>()
 }
 
 /// Estimates the size of an instance in the log, in bytes.
@@ -290,7 +297,7 @@ fn labels_size(metadata: &BTreeMap<String, String>, tags: &[String]) -> usize {
     metadata.chain(tags.iter().map(|tag| tag.len() + 2)).sum()
 }
 
-fn grant_size(grant: &Grant) -> usize {
+fn rate_limit_grant_size(grant: &Grant) -> usize {
     const OVERHEAD_BYTES: usize = 16;
     let parts = grant.parts.iter().chain(&grant.held);
     OVERHEAD_BYTES + parts.map(|(budget, _)| budget.len() + 5).sum::<usize>()
@@ -301,7 +308,7 @@ pub(crate) fn heartbeat_size(id: &str) -> usize {
     id.len() + 16
 }
 
-fn not_done_error(reason: String) -> ProposeError {
+fn not_written_error(reason: String) -> ProposeError {
     ProposeError::NotDone { reason }
 }
 
@@ -311,7 +318,7 @@ fn unknown_outcome_error(waited: Duration) -> ProposeError {
 
 impl PauseGuard {
     /// Waits until every batch in flight has been answered.
-    pub(crate) async fn drained(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         let _ = self.pause.drained.subscribe().wait_for(|drained| *drained).await;
     }
 }
@@ -323,11 +330,11 @@ impl Drop for PauseGuard {
 }
 
 impl Submission {
-    fn is_tick(&self) -> bool {
+    fn is_clock_tick(&self) -> bool {
         matches!(self.commands.first(), Some(Command::Tick { .. }))
     }
 
-    fn reply(self, reply: Reply) {
+    fn reply(self, reply: ProposalResult) {
         let _ = self.reply.send(reply);
     }
 }
@@ -339,8 +346,10 @@ impl Batcher {
         commit: Arc<DurationHistogram>,
     ) -> (Proposer, Self) {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-        let pause =
-            Arc::new(PauseSignals { wanted: watch::Sender::new(false), drained: watch::Sender::new(false) });
+        let pause = Arc::new(BatcherPauseSignals {
+            wanted: watch::Sender::new(false),
+            drained: watch::Sender::new(false),
+        });
         let batcher = Self {
             roles: group.core.roles(),
             group,
@@ -350,7 +359,7 @@ impl Batcher {
             pause: pause.clone(),
             pending: VecDeque::new(),
             flights: JoinSet::new(),
-            clock: TickClock::default(),
+            clock: BatchTimestamper::default(),
             swept: Instant::now(),
         };
         (Proposer { queue: sender, pause, replica }, batcher)
@@ -361,12 +370,12 @@ impl Batcher {
         let mut pause = self.pause.wanted.subscribe();
         loop {
             let paused = *pause.borrow_and_update();
-            self.expire_pending(paused);
+            self.fail_expired_submissions(paused);
             self.send_batches(paused).await;
             let drained = paused && self.flights.is_empty();
             self.pause.drained.send_if_modified(|known| std::mem::replace(known, drained) != drained);
             tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => return self.refuse_waiting(),
+                _ = stop.wait_for(|stop| *stop) => return self.fail_queued_submissions(),
                 submission = self.queue.recv(), if self.pending.len() < PENDING_SUBMISSIONS_MAX => match submission {
                     None => return,
                     Some(submission) => {
@@ -389,17 +398,17 @@ impl Batcher {
     }
 
     /// Fails all queued submissions with `NotDone`, so that their callers can safely retry on another node.
-    fn refuse_waiting(&mut self) {
+    fn fail_queued_submissions(&mut self) {
         self.queue.close();
         for submission in self.pending.drain(..).chain(std::iter::from_fn(|| self.queue.try_recv().ok())) {
-            submission.reply(Err(not_done_error(STOPPING.to_owned())));
+            submission.reply(Err(not_written_error(STOPPING_MESSAGE.to_owned())));
         }
     }
 
     /// Queues a submission. A `Tick` command, which advances the replicated clock, goes to the front because
     /// the other commands' timestamps are relative to it.
     fn enqueue(&mut self, submission: Submission) {
-        match submission.is_tick() {
+        match submission.is_clock_tick() {
             true => self.pending.push_front(submission),
             false => self.pending.push_back(submission),
         }
@@ -407,24 +416,24 @@ impl Batcher {
 
     /// Fails pending submissions whose deadline is near. Also fails leader-only submissions if this node is
     /// losing the leadership, so that the sending node retries them at the new leader.
-    fn expire_pending(&mut self, paused: bool) {
+    fn fail_expired_submissions(&mut self, paused: bool) {
         let now = Instant::now();
         if !paused && now < self.swept + DEADLINE_CHECK_PERIOD {
             return;
         }
         self.swept = now;
-        let leading = self.roles.leading().is_some();
+        let leading = self.roles.term_if_leader_with_quorum().is_some();
         let mut remaining = VecDeque::with_capacity(self.pending.len());
         for submission in self.pending.drain(..) {
             if submission.reply.is_closed() {
                 continue;
             }
             if submission.origin == SubmissionOrigin::LeaderOnly
-                && (!leading || paused && !submission.is_tick())
+                && (!leading || paused && !submission.is_clock_tick())
             {
-                submission.reply(Err(not_done_error(NOT_LEADER.to_owned())));
+                submission.reply(Err(not_written_error(NOT_LEADER_MESSAGE.to_owned())));
             } else if submission.give_up <= now {
-                submission.reply(Err(not_done_error(NO_LEADER.to_owned())));
+                submission.reply(Err(not_written_error(NO_LEADER_MESSAGE.to_owned())));
             } else {
                 remaining.push_back(submission);
             }
@@ -470,25 +479,26 @@ impl Batcher {
                 && bytes + next.bytes <= BATCH_BYTES_MAX;
             // End the batch when it is full or the next command is a clock update (`Tick`). A `Tick` must
             // start a new batch, because only the first command of a batch gets the elapsed time.
-            if (!fits || next.is_tick()) && !flight.commands.is_empty() {
+            if (!fits || next.is_clock_tick()) && !flight.commands.is_empty() {
                 self.pending.push_front(next);
                 break;
             }
             if next.origin == SubmissionOrigin::LeaderOnly && !to_log {
-                next.reply(Err(not_done_error(NOT_LEADER.to_owned())));
+                next.reply(Err(not_written_error(NOT_LEADER_MESSAGE.to_owned())));
                 continue;
             }
             bytes += next.bytes;
             let count = next.commands.len();
             flight.commands.append(&mut next.commands);
-            flight.waiting.push(Waiter { count, submission: next });
+            flight.waiting.push(InFlightSubmission { count, submission: next });
         }
         flight
     }
 
     async fn send_to_log(&mut self, term: u64, mut flight: InFlightBatch) {
         let begun = Instant::now();
-        let since_tick_ms = self.clock.stamp_elapsed_time(term, &mut flight.commands, bugs::now());
+        let since_tick_ms =
+            self.clock.stamp_elapsed_time(term, &mut flight.commands, bugs::replicated_clock_source());
         let current = self.replica.read(State::format);
         let commands = std::mem::take(&mut flight.commands).into_iter();
         let commands: Vec<_> = commands.map(|command| command.written_in(current)).collect();
@@ -521,7 +531,9 @@ impl Batcher {
         let roles = self.roles.clone();
         self.flights.spawn(async move {
             let begun = Instant::now();
-            match forward::to_leader(&link, roles, &flight.commands, flight.latest_deadline()).await {
+            match forward::send_commands_to_leader(&link, roles, &flight.commands, flight.latest_deadline())
+                .await
+            {
                 ForwardOutcome::Outcomes(outcomes) => {
                     flight.reply_with_outcomes(outcomes);
                     Vec::new()
@@ -546,11 +558,11 @@ impl Batcher {
 /// A batch of commands in flight, and the callers that wait for their outcomes.
 struct InFlightBatch {
     commands: Vec<Command>,
-    waiting: Vec<Waiter>,
+    waiting: Vec<InFlightSubmission>,
 }
 
 /// A caller that waits for the outcomes of `count` consecutive commands of a batch.
-struct Waiter {
+struct InFlightSubmission {
     count: usize,
     /// The original submission, whose commands were moved into the batch.
     submission: Submission,
@@ -564,7 +576,7 @@ impl InFlightBatch {
     fn reply_with_outcomes(self, outcomes: Vec<Outcome>) {
         let complete = outcomes.len() == self.commands.len();
         let mut outcomes = outcomes.into_iter();
-        for Waiter { count, submission } in self.waiting {
+        for InFlightSubmission { count, submission } in self.waiting {
             let own: Vec<_> = outcomes.by_ref().take(count).collect();
             // If the leader returned the wrong number of outcomes, they cannot be matched to the commands.
             submission.reply(if complete { Ok(own) } else { Err(unknown_outcome_error(Duration::ZERO)) });
@@ -575,7 +587,7 @@ impl InFlightBatch {
     fn into_retries(self) -> Vec<Submission> {
         let mut commands = self.commands.into_iter();
         let mut retries = Vec::with_capacity(self.waiting.len());
-        for Waiter { count, mut submission } in self.waiting {
+        for InFlightSubmission { count, mut submission } in self.waiting {
             submission.commands = commands.by_ref().take(count).collect();
             retries.push(submission);
         }
@@ -583,19 +595,19 @@ impl InFlightBatch {
     }
 
     fn fail_with_unknown_outcome(self, waited: Duration) {
-        for Waiter { submission, .. } in self.waiting {
+        for InFlightSubmission { submission, .. } in self.waiting {
             submission.reply(Err(unknown_outcome_error(waited)));
         }
     }
 
     fn reject(self, reason: &str) {
-        for Waiter { submission, .. } in self.waiting {
-            submission.reply(Err(not_done_error(reason.to_owned())));
+        for InFlightSubmission { submission, .. } in self.waiting {
+            submission.reply(Err(not_written_error(reason.to_owned())));
         }
     }
 }
 
-impl TickClock {
+impl BatchTimestamper {
     /// Returns a batch's timestamp, in milliseconds since the leader last advanced the replicated clock in
     /// `term`.
     ///
@@ -625,7 +637,7 @@ impl TickClock {
 mod tests {
     use super::*;
 
-    fn tick() -> Command {
+    fn clock_tick_command() -> Command {
         Command::Tick { elapsed_ms: 77, heartbeats: Vec::new() }
     }
 
@@ -638,10 +650,10 @@ mod tests {
 
     #[test]
     fn the_first_tick_of_a_term_has_no_elapsed_time() {
-        let mut clock = TickClock::default();
+        let mut clock = BatchTimestamper::default();
         let start = Instant::now();
         let mut stamp = |term, now| {
-            let mut commands = [tick()];
+            let mut commands = [clock_tick_command()];
             assert_eq!(clock.stamp_elapsed_time(term, &mut commands, now), 0);
             tick_elapsed_ms(&commands)
         };
@@ -653,12 +665,12 @@ mod tests {
 
     #[test]
     fn fractions_of_a_millisecond_carry_over_to_the_next_tick() {
-        let mut clock = TickClock::default();
+        let mut clock = BatchTimestamper::default();
         let start = Instant::now();
-        clock.stamp_elapsed_time(1, &mut [tick()], start);
+        clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);
         let mut total_ms = 0;
         for step in 1..=10u32 {
-            let mut commands = [tick()];
+            let mut commands = [clock_tick_command()];
             clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_micros(1500) * step);
             total_ms += tick_elapsed_ms(&commands).expect("it is a tick");
         }
@@ -667,22 +679,22 @@ mod tests {
 
     #[test]
     fn a_heartbeat_only_tick_does_not_restart_the_clock() {
-        let mut clock = TickClock::default();
+        let mut clock = BatchTimestamper::default();
         let start = Instant::now();
-        clock.stamp_elapsed_time(1, &mut [tick()], start);
+        clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);
         let mut heartbeats = [Command::Tick { elapsed_ms: 0, heartbeats: Vec::new() }];
         assert_eq!(clock.stamp_elapsed_time(1, &mut heartbeats, start + Duration::from_millis(700)), 700);
         assert_eq!(tick_elapsed_ms(&heartbeats), Some(0));
-        let mut commands = [tick()];
+        let mut commands = [clock_tick_command()];
         clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_secs(1));
         assert_eq!(tick_elapsed_ms(&commands), Some(1000));
     }
 
     #[test]
     fn other_commands_are_stamped_with_the_time_since_the_tick() {
-        let mut clock = TickClock::default();
+        let mut clock = BatchTimestamper::default();
         let start = Instant::now();
-        clock.stamp_elapsed_time(1, &mut [tick()], start);
+        clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);
         let mut commands = [Command::Deregister { id: "a".into() }];
         assert_eq!(clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_millis(420)), 420);
     }

@@ -1,10 +1,12 @@
 //! Decides when this node campaigns and when it votes.
 //!
-//! A voter that has not heard a leader for a while first checks whether a majority would vote for it (pre-vote, section 9.6 of
-//! the Raft thesis). Without that check, a follower that returns from a partition would depose a healthy leader with its higher
-//! term. The candidate's term is ignored in a pre-vote, because refusing a low term could leave no node electable.
+//! A voter that has not heard a leader for a while first checks whether a majority would vote for it
+//! (pre-vote, section 9.6 of the Raft thesis). Without that check, a follower that returns from a partition
+//! would depose a healthy leader with its higher term. The candidate's term is ignored in a pre-vote, because
+//! refusing a low term could leave no node electable.
 //!
-//! All timeouts are extended by the measured latencies, and a campaign that times out gets twice as long the next time.
+//! All timeouts are extended by the measured latencies, and a campaign that times out gets twice as long the
+//! next time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +28,9 @@ use crate::{
     config::Timers,
     consensus::group::Group,
     platform,
-    raft::{LEARNER_HEARTBEAT_INTERVAL, Link, PROBE_TIMEOUT, Replica, Roles, message_position},
+    raft::{
+        LEARNER_HEARTBEAT_INTERVAL, Link, PROBE_TIMEOUT, RaftStateWatcher, Replica, log_position_from_message,
+    },
     state::NodeId,
     storage::codec::LogPosition,
 };
@@ -36,15 +40,16 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(40);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(160);
 
 /// How long the target of a leadership transfer waits for its log to catch up with the leader's.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
+const TRANSFER_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maximum number of times that the timeout of a campaign is doubled.
-const TIMEOUT_DOUBLINGS_MAX: u32 = 5;
+const ELECTION_TIMEOUT_DOUBLINGS_MAX: u32 = 5;
 
 /// The reason why a node neither votes nor campaigns (docs/design/consensus.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Suspension {
-    /// The node is at another address than the membership states, so it may be a copy of a member that still runs.
+pub(crate) enum VotingSuspension {
+    /// The node is at another address than the membership states, so it may be a copy of a member that still
+    /// runs.
     UnconfirmedMove,
     /// The node runs on an old copy of its disk, made before other voters joined, and has since applied
     /// entries that the cluster does not have.
@@ -83,7 +88,7 @@ fn random_duration(min: Duration, max: Duration) -> Duration {
     if min < max { platform::random_range(min..max) } else { min }
 }
 
-impl fmt::Display for Suspension {
+impl fmt::Display for VotingSuspension {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::UnconfirmedMove => "its new address is not confirmed",
@@ -117,32 +122,37 @@ impl Election {
     }
 
     /// Returns why this node must neither vote nor campaign now, if there is a reason.
-    pub(crate) fn suspension(&self) -> Option<Suspension> {
+    pub(crate) fn voting_suspension(&self) -> Option<VotingSuspension> {
         if self.is_outdated.load(Ordering::Acquire) {
-            return Some(Suspension::Outdated);
+            return Some(VotingSuspension::Outdated);
         }
         let membership = self.group.core.roles().membership();
         // A node without other members cannot conflict with a copy of itself.
         if let Some(record) = membership.nodes.get(&self.group.id()).filter(|_| membership.nodes.len() > 1)
-            && *self.group.links.moved_to(self.group.id(), &record.peer).as_ref().unwrap_or(&record.peer)
+            && *self
+                .group
+                .links
+                .confirmed_new_address(self.group.id(), &record.peer)
+                .as_ref()
+                .unwrap_or(&record.peer)
                 != self.advertise
             && !bugs::is_enabled("clone-votes")
         {
-            return Some(Suspension::UnconfirmedMove);
+            return Some(VotingSuspension::UnconfirmedMove);
         }
-        let last_log = self.group.core.last_log().map_or(0, |last| last.index);
-        (last_log < self.votes_from.load(Ordering::Acquire)).then_some(Suspension::CatchingUp)
+        let last_log = self.group.core.last_log_position().map_or(0, |last| last.index);
+        (last_log < self.votes_from.load(Ordering::Acquire)).then_some(VotingSuspension::CatchingUp)
     }
 
     /// Stops this node from voting and campaigning, because it runs on an outdated copy of its disk. Returns
     /// false if it was already marked.
-    pub(crate) fn mark_outdated(&self) -> bool {
+    pub(crate) fn mark_data_dir_outdated(&self) -> bool {
         !self.is_outdated.swap(true, Ordering::AcqRel)
     }
 
     /// Allows this node to vote as soon as its log reaches `index`. Returns false, and changes nothing, if
     /// the required index was not higher than that.
-    pub(crate) fn lower_voting_threshold(&self, index: u64) -> bool {
+    pub(crate) fn lower_log_index_required_to_vote(&self, index: u64) -> bool {
         self.votes_from.fetch_min(index, Ordering::AcqRel) > index
     }
 
@@ -182,7 +192,8 @@ impl Election {
         })
     }
 
-    /// Returns the time since a leader's last message, less two round trips for a lost packet and its retransmission.
+    /// Returns the time since a leader's last message, less two round trips for a lost packet and its
+    /// retransmission.
     fn time_without_leader(&self) -> Duration {
         let leader = self.group.core.roles().leader();
         let round_trip = leader.map_or(Duration::ZERO, |leader| self.group.latency().round_trip_to(leader));
@@ -194,7 +205,7 @@ impl Election {
     fn has_leader(&self) -> bool {
         let roles = self.group.core.roles();
         match roles.is_leader() {
-            true => roles.leading().is_some(),
+            true => roles.term_if_leader_with_quorum().is_some(),
             false => self.time_without_leader() <= self.timers.election_max,
         }
     }
@@ -208,30 +219,32 @@ impl Election {
         *yields_until = until.max(*yields_until);
     }
 
-    pub(crate) fn pre_vote(&self, request: &v1::VoteRequest) -> v1::PreVoteReply {
+    pub(crate) fn handle_pre_vote(&self, request: &v1::VoteRequest) -> v1::PreVoteReply {
         let refusal = self.pre_vote_refusal(request);
         if refusal.is_none() {
             // After granting a pre-vote, postpone this node's own campaign, so that the candidate has time to
             // persist its vote and request votes.
-            self.delay_campaign(2 * self.group.latency().round_trip() + self.group.latency().disk());
+            self.delay_campaign(
+                2 * self.group.latency().max_round_trip() + self.group.latency().disk_sync_time(),
+            );
         }
-        let fingerprint = self.replica.fingerprint();
+        let fingerprint = self.replica.log_fingerprint();
         v1::PreVoteReply { granted: refusal.is_none(), reason: refusal.unwrap_or_default(), fingerprint }
     }
 
     fn pre_vote_refusal(&self, request: &v1::VoteRequest) -> Option<String> {
         let candidate = request.vote.map_or(0, |vote| vote.node);
         let (their_log, own_log) =
-            (request.last_log.as_ref().map(message_position), self.group.core.last_log());
+            (request.last_log.as_ref().map(log_position_from_message), self.group.core.last_log_position());
         let is_competing =
             self.precedence.lock().get(&candidate).is_some_and(|until| Instant::now() < *until);
-        let reason = if let Some(suspension) = self.suspension() {
+        let reason = if let Some(suspension) = self.voting_suspension() {
             return Some(suspension.to_string());
         } else if self.has_leader() {
             "it has a leader"
         } else if their_log < own_log {
             "its log is longer"
-        } else if self.replica.contradicts(request.fingerprint) {
+        } else if self.replica.has_diverged_from(request.fingerprint) {
             "it has applied another history"
         } else if is_competing && (their_log, candidate) < (own_log, self.group.id()) {
             "it is a candidate too and has precedence"
@@ -241,19 +254,22 @@ impl Election {
         Some(reason.to_owned())
     }
 
-    pub(crate) async fn vote(&self, request: &v1::VoteRequest) -> Result<v1::VoteReply, tonic::Status> {
-        if let Some(suspension) = self.suspension() {
+    pub(crate) async fn handle_vote_request(
+        &self,
+        request: &v1::VoteRequest,
+    ) -> Result<v1::VoteReply, tonic::Status> {
+        if let Some(suspension) = self.voting_suspension() {
             return Err(tonic::Status::unavailable(format!("this node does not vote: {suspension}")));
         }
         let reply = self.group.core.vote(request, request.transfer || !self.has_leader()).await?;
         if reply.granted {
-            self.delay_campaign(self.group.latency().extend(Duration::ZERO));
+            self.delay_campaign(self.group.latency().extend_timeout(Duration::ZERO));
         }
         Ok(reply)
     }
 
-    /// Campaigns without a pre-vote, at the request of the leader of `term`, whose log ends at `leaders_log`. Returns when this
-    /// node leads, or the reason why it does not.
+    /// Campaigns without a pre-vote, at the request of the leader of `term`, whose log ends at `leaders_log`.
+    /// Returns when this node leads, or the reason why it does not.
     pub(crate) async fn campaign_for_transfer(
         &self,
         term: u64,
@@ -266,19 +282,22 @@ impl Election {
         if !roles.membership().is_voter(self.group.id()) {
             return Err("it is not a voter".to_owned());
         }
-        if let Some(suspension) = self.suspension() {
+        if let Some(suspension) = self.voting_suspension() {
             return Err(suspension.to_string());
         }
         // Wait briefly until this node's log has the leader's last entry. openraft's metrics may not show
         // that entry yet, although this node has acknowledged it.
-        if timeout(CATCH_UP_TIMEOUT, self.group.core.log_reaches(leaders_log)).await.is_err() {
+        if timeout(TRANSFER_CATCH_UP_TIMEOUT, self.group.core.wait_for_log_position(leaders_log))
+            .await
+            .is_err()
+        {
             return Err("its log is shorter".to_owned());
         }
-        self.group.core.set_transfer_term(term + 1);
+        self.group.core.set_leadership_transfer_term(term + 1);
         tracing::info!(term = term + 1, "leadership is being transferred to this node: starting an election");
-        let limit = self.group.latency().extend(self.timers.election_min);
+        let limit = self.group.latency().extend_timeout(self.timers.election_min);
         self.delay_campaign(limit);
-        self.group.core.elect().await;
+        self.group.core.start_election().await;
         let elected = async {
             while !roles.is_leader() && roles.term() <= term + 1 && roles.changed().await {}
             roles.is_leader()
@@ -324,13 +343,13 @@ impl Election {
             if self.removed.load(Ordering::Acquire) {
                 return;
             }
-            let may_campaign = self.suspension().is_none() && !self.group.latency().is_disk_stalled();
+            let may_campaign = self.voting_suspension().is_none() && !self.group.latency().is_disk_stalled();
             if may_campaign
-                && self.win_pre_vote().await
+                && self.try_win_pre_vote().await
                 && self.time_until_campaign(self.timers.election_max).is_zero()
             {
                 self.campaign(&mut roles, failed_campaigns).await;
-                failed_campaigns = TIMEOUT_DOUBLINGS_MAX.min(failed_campaigns + 1);
+                failed_campaigns = ELECTION_TIMEOUT_DOUBLINGS_MAX.min(failed_campaigns + 1);
             }
             self.precedence.lock().clear();
             sleep(random_duration(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
@@ -353,13 +372,13 @@ impl Election {
     }
 
     /// Starts an election, and waits until this node leads, another node leads, or the campaign times out.
-    async fn campaign(&self, roles: &mut Roles, failed_campaigns: u32) {
+    async fn campaign(&self, roles: &mut RaftStateWatcher, failed_campaigns: u32) {
         tracing::info!(term = roles.term() + 1, "no heartbeat from a leader: starting an election");
         let started = Instant::now();
         let deadline =
-            started + self.group.latency().extend(self.timers.election_min * (1 << failed_campaigns));
+            started + self.group.latency().extend_timeout(self.timers.election_min * (1 << failed_campaigns));
         self.precedence.lock().values_mut().for_each(|until| *until = deadline);
-        self.group.core.elect().await;
+        self.group.core.start_election().await;
         let decided = async {
             while !roles.is_leader() && *self.leader_contact.lock() < started && roles.changed().await {}
         };
@@ -369,9 +388,9 @@ impl Election {
         }
     }
 
-    /// Polls the other voters until a majority would vote for this node. Returns false if a leader is heard first, or after
-    /// [`PROBE_TIMEOUT`].
-    async fn win_pre_vote(&self) -> bool {
+    /// Polls the other voters until a majority would vote for this node. Returns false if a leader is heard
+    /// first, or after [`PROBE_TIMEOUT`].
+    async fn try_win_pre_vote(&self) -> bool {
         let membership = self.group.core.roles().membership();
         // Set the deadline until which this node refuses pre-votes from competing candidates that lose the
         // tie-break. It is only half the pre-vote timeout, so that a node which cannot win does not block the
@@ -379,7 +398,9 @@ impl Election {
         let precedence = Instant::now() + PROBE_TIMEOUT / 2;
         let voters = membership.other_voters(self.group.id());
         let mut polls: FuturesUnordered<_> = voters
-            .map(|(id, record)| self.poll_voter(self.group.links.member(id, record), precedence))
+            .map(|(id, record)| {
+                self.request_pre_vote_until_granted(self.group.links.member(id, record), precedence)
+            })
             .collect();
         let mut supporters = BTreeSet::from([self.group.id()]);
         let majority = async {
@@ -391,10 +412,11 @@ impl Election {
         timeout(PROBE_TIMEOUT, majority).await.is_ok_and(|majority| majority.is_some())
     }
 
-    /// Repeats the pre-vote at one voter until it is granted, and returns the voter's id. Returns `None` if a leader is heard.
-    async fn poll_voter(&self, link: Link, precedence: Instant) -> Option<NodeId> {
+    /// Repeats the pre-vote at one voter until it is granted, and returns the voter's id. Returns `None` if a
+    /// leader is heard.
+    async fn request_pre_vote_until_granted(&self, link: Link, precedence: Instant) -> Option<NodeId> {
         while !self.has_leader() {
-            let last_log = self.group.core.last_log();
+            let last_log = self.group.core.last_log_position();
             let request = v1::VoteRequest {
                 vote: Some(v1::Vote { term: 0, node: self.group.id(), committed: false }),
                 last_log: last_log.map(|last| v1::LogId {
@@ -403,14 +425,15 @@ impl Election {
                     index: last.index,
                 }),
                 transfer: false,
-                fingerprint: self.replica.fingerprint(),
+                fingerprint: self.replica.log_fingerprint(),
             };
-            self.precedence.lock().insert(link.id(), precedence);
-            let reply = link.probe(link.client().pre_vote(link.request(request, None))).await;
-            if reply.is_ok_and(|reply| reply.granted && !self.replica.contradicts(reply.fingerprint)) {
-                return Some(link.id());
+            self.precedence.lock().insert(link.peer_id(), precedence);
+            let reply =
+                link.call_and_measure_round_trip(link.client().pre_vote(link.request(request, None))).await;
+            if reply.is_ok_and(|reply| reply.granted && !self.replica.has_diverged_from(reply.fingerprint)) {
+                return Some(link.peer_id());
             }
-            self.precedence.lock().remove(&link.id());
+            self.precedence.lock().remove(&link.peer_id());
             sleep(random_duration(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
         }
         None

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use crate::{
     bugs,
-    raft::{Link, Roles, never_sent},
+    raft::{Link, RaftStateWatcher, was_request_never_sent},
     state::{Command, NodeId, Outcome},
     storage::codec,
 };
@@ -31,12 +31,12 @@ pub(crate) enum ForwardOutcome {
 }
 
 /// How long to keep waiting for the old leader's response after a new leader is known.
-const OLD_LEADER_GRACE: Duration = Duration::from_millis(100);
+const OLD_LEADER_RESPONSE_GRACE: Duration = Duration::from_millis(100);
 
 /// Forwards `commands`, and waits for the response until `deadline` or until the leader changes.
-pub(crate) async fn to_leader(
+pub(crate) async fn send_commands_to_leader(
     link: &Link,
-    roles: Roles,
+    roles: RaftStateWatcher,
     commands: &[Command],
     deadline: Instant,
 ) -> ForwardOutcome {
@@ -45,14 +45,14 @@ pub(crate) async fn to_leader(
         commands: commands.iter().map(|command| codec::encode_in(command.format(), command)).collect(),
         timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
     };
-    let link = link.clone().for_message(request.commands.iter().map(Bytes::len).sum());
+    let link = link.clone().for_message_size(request.commands.iter().map(Bytes::len).sum());
     let mut client = link.client();
     tokio::select! {
         reply = client.propose(link.request(request, Some(timeout))) => match reply {
             Ok(reply) => decode_outcomes(&reply.into_inner()),
             Err(status) => classify_failure(&status),
         },
-        () = wait_for_new_leader_with_grace(roles, link.id()) => match bugs::is_enabled("forwarded-twice") {
+        () = wait_for_new_leader_with_grace(roles, link.peer_id()) => match bugs::is_enabled("forwarded-twice") {
             true => ForwardOutcome::NotDone,
             false => ForwardOutcome::Unknown,
         },
@@ -75,7 +75,7 @@ fn decode_outcomes(reply: &v1::ProposeReply) -> ForwardOutcome {
 
 /// Classifies a failed call by whether the leader may have written the commands.
 pub(crate) fn classify_failure(status: &Status) -> ForwardOutcome {
-    if never_sent(status) {
+    if was_request_never_sent(status) {
         return ForwardOutcome::NotDone;
     }
     match status.code() {
@@ -92,7 +92,7 @@ pub(crate) fn classify_failure(status: &Status) -> ForwardOutcome {
 }
 
 /// Completes when a node other than `leader` is seen to lead.
-pub(crate) async fn wait_for_new_leader(mut roles: Roles, leader: NodeId) {
+pub(crate) async fn wait_for_new_leader(mut roles: RaftStateWatcher, leader: NodeId) {
     while roles.leader().is_none_or(|now| now == leader) {
         if !roles.changed().await {
             // Raft has stopped, so no new leader will be reported. Wait until the caller's timeout cancels
@@ -104,7 +104,7 @@ pub(crate) async fn wait_for_new_leader(mut roles: Roles, leader: NodeId) {
 
 /// Completes shortly after another node has replaced `leader`. The delay leaves time for a last response of
 /// the old leader.
-pub(crate) async fn wait_for_new_leader_with_grace(roles: Roles, leader: NodeId) {
+pub(crate) async fn wait_for_new_leader_with_grace(roles: RaftStateWatcher, leader: NodeId) {
     wait_for_new_leader(roles, leader).await;
-    tokio::time::sleep(OLD_LEADER_GRACE).await;
+    tokio::time::sleep(OLD_LEADER_RESPONSE_GRACE).await;
 }

@@ -3,14 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    raft::{Core, Latency, Link, Links, Membership},
+    raft::{Latency, Link, Links, Membership, RaftHandle},
     state::NodeId,
 };
 
 /// The local Raft core and the connections to the other members. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Group {
-    pub(crate) core: Core,
+    pub(crate) core: RaftHandle,
     pub(crate) links: Links,
 }
 
@@ -35,12 +35,12 @@ impl Group {
 
     pub(crate) fn leader(&self) -> Leader {
         let roles = self.core.roles();
-        if let Some(term) = roles.leading() {
+        if let Some(term) = roles.term_if_leader_with_quorum() {
             return Leader::Here { term };
         }
         let leader = roles.leader().filter(|leader| *leader != self.id());
         leader
-            .and_then(|leader| self.member(leader))
+            .and_then(|leader| self.link_to_member(leader))
             .map_or(Leader::Unknown, |link| Leader::There(Box::new(link)))
     }
 
@@ -51,7 +51,7 @@ impl Group {
     }
 
     /// Returns the connection to member `id`, or `None` if there is no such member.
-    pub(crate) fn member(&self, id: NodeId) -> Option<Link> {
+    pub(crate) fn link_to_member(&self, id: NodeId) -> Option<Link> {
         let membership = self.core.roles().membership();
         Some(self.links.member(id, membership.nodes.get(&id)?))
     }

@@ -1,8 +1,8 @@
 //! The leader's heartbeats, and its check that a majority still responds.
 //!
-//! Heartbeats are sent at a fixed rate without waiting for earlier responses, and bypass the disk on both sides. A follower
-//! therefore hears the leader equally often on a long link, behind a large entry, and with a slow disk. Heartbeats only keep
-//! elections from starting. No commit or read relies on them.
+//! Heartbeats are sent at a fixed rate without waiting for earlier responses, and bypass the disk on both
+//! sides. A follower therefore hears the leader equally often on a long link, behind a large entry, and with
+//! a slow disk. Heartbeats only keep elections from starting. No commit or read relies on them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,19 +17,20 @@ use crate::{
     bugs,
     config::Timers,
     consensus::{
-        election::{Election, Suspension},
+        election::{Election, VotingSuspension},
         group::Group,
     },
-    raft::{HeartbeatReply, Link, Membership, Replica, Roles, send_heartbeat},
+    raft::{HeartbeatReply, Link, Membership, RaftStateWatcher, Replica, send_heartbeat},
     state::{NodeId, State},
 };
 
-/// A leader refuses writes when no majority has responded for this long, because another node may lead already.
+/// A leader refuses writes when no majority has responded for this long, because another node may lead
+/// already.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// From this data format version on, the leader sends no Raft heartbeats to learners, because they receive a
 /// log entry every second anyway.
-const TICKS_AS_HEARTBEATS_SINCE_FORMAT: u8 = 6;
+const FIRST_FORMAT_WITHOUT_LEARNER_HEARTBEATS: u8 = 6;
 
 /// The task that sends the leader's Raft heartbeats, and steps down when no majority responds. It is idle on
 /// other nodes.
@@ -43,8 +44,8 @@ pub(crate) struct LeaderHeartbeatTask {
     pub(crate) unreachable: Arc<Notify>,
 }
 
-async fn heartbeat(link: Link, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply>) {
-    (link.id(), send_heartbeat(&link, vote).await.ok())
+async fn send_heartbeat_to_member(link: Link, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply>) {
+    (link.peer_id(), send_heartbeat(&link, vote).await.ok())
 }
 
 impl LeaderHeartbeatTask {
@@ -68,7 +69,7 @@ impl LeaderHeartbeatTask {
     }
 
     /// Sends heartbeats until this node no longer leads `term`, or has stepped down.
-    async fn send_heartbeats_for_term(&self, term: u64, roles: &mut Roles) {
+    async fn send_heartbeats_for_term(&self, term: u64, roles: &mut RaftStateWatcher) {
         let (core, liveness) = (&self.group.core, self.group.core.liveness());
         let vote = v1::Vote { term, node: self.group.id(), committed: true };
         let mut periods = interval(self.timers.heartbeat);
@@ -80,13 +81,13 @@ impl LeaderHeartbeatTask {
             let membership = roles.membership();
             tokio::select! {
                 _ = periods.tick() => {
-                    liveness.advance(self.silence_per_period(&membership));
+                    liveness.add_unresponsive_time(self.unresponsive_time_increments(&membership));
                     if let Some(reason) = self.reason_to_step_down(&membership) {
                         tracing::warn!(term, reason, "the leader steps down");
                         liveness.set_quorum_deadline(Some(Instant::now()));
                         return core.step_down(term).await;
                     }
-                    in_flight.extend(self.heartbeat_recipients(&membership).into_iter().map(|link| heartbeat(link, vote)));
+                    in_flight.extend(self.heartbeat_recipients(&membership).into_iter().map(|link| send_heartbeat_to_member(link, vote)));
                 }
                 Some((id, reply)) = in_flight.next() => match reply {
                     Some(HeartbeatReply::Accepted { leader_unreachable }) => {
@@ -98,7 +99,7 @@ impl LeaderHeartbeatTask {
                             self.unreachable.notify_waiters();
                         }
                     }
-                    Some(HeartbeatReply::Superseded) => core.contact_members().await,
+                    Some(HeartbeatReply::Superseded) => core.trigger_heartbeat().await,
                     None => _ = cannot_call.remove(&id),
                 },
                 _ = roles.changed() => {}
@@ -113,7 +114,10 @@ impl LeaderHeartbeatTask {
     /// The duration is zero for learners while the leader's disk is stalled, because they receive no entries
     /// to respond to. They would otherwise count as down, and a new configuration would be activated without
     /// them.
-    fn silence_per_period(&self, membership: &Membership) -> impl Iterator<Item = (NodeId, Duration)> {
+    fn unresponsive_time_increments(
+        &self,
+        membership: &Membership,
+    ) -> impl Iterator<Item = (NodeId, Duration)> {
         let is_stalled = self.group.latency().is_disk_stalled();
         let others = membership.nodes.keys().copied().filter(|id| *id != self.group.id());
         others.map(move |id| {
@@ -121,27 +125,28 @@ impl LeaderHeartbeatTask {
         })
     }
 
-    /// Returns the members that get a heartbeat. A leader with a stalled disk sends none, so that another node takes over.
+    /// Returns the members that get a heartbeat. A leader with a stalled disk sends none, so that another
+    /// node takes over.
     fn heartbeat_recipients(&self, membership: &Membership) -> Vec<Link> {
         if self.group.latency().is_disk_stalled() {
             return Vec::new();
         }
-        let includes_learners = self.replica.read(State::format) < TICKS_AS_HEARTBEATS_SINCE_FORMAT;
+        let includes_learners = self.replica.read(State::format) < FIRST_FORMAT_WITHOUT_LEARNER_HEARTBEATS;
         let is_recipient = |id| id != self.group.id() && (includes_learners || membership.is_voter(id));
         let recipients = membership.nodes.iter().filter(|(id, _)| is_recipient(**id));
         recipients.map(|(id, record)| self.group.links.member(*id, record)).collect()
     }
 
     fn reason_to_step_down(&self, membership: &Membership) -> Option<String> {
-        if self.election.suspension() == Some(Suspension::Outdated) {
-            return Some(Suspension::Outdated.to_string());
+        if self.election.voting_suspension() == Some(VotingSuspension::Outdated) {
+            return Some(VotingSuspension::Outdated.to_string());
         }
         // Step down if this leader is no longer a voter, which happens when a node is elected during its own
         // demotion. openraft does not do so itself, because its timers are disabled.
         if !membership.is_voter(self.group.id()) && *self.replica.applied().borrow() >= membership.index {
             return Some("it is no longer a voter".to_owned());
         }
-        let limit = 2 * (self.timers.campaign_max + self.group.latency().round_trip());
+        let limit = 2 * (self.timers.campaign_max + self.group.latency().max_round_trip());
         let responsive = self.group.responsive_voters(membership, limit);
         let reason = if self.group.latency().is_disk_stalled() {
             "its disk is stalled"
@@ -166,6 +171,6 @@ impl LeaderHeartbeatTask {
             majority.insert(id);
             oldest = Some(at);
         }
-        oldest.map(|at| at + QUORUM_TIMEOUT + 2 * self.group.latency().round_trip())
+        oldest.map(|at| at + QUORUM_TIMEOUT + 2 * self.group.latency().max_round_trip())
     }
 }

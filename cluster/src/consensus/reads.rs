@@ -17,7 +17,7 @@ use crate::{
         forward,
         group::{Group, Leader},
     },
-    raft::{Replica, Roles},
+    raft::{RaftStateWatcher, Replica},
 };
 
 /// Maximum number of queued reads. Further reads fail immediately.
@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A handle for linearizable reads. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Reader {
+pub(crate) struct LinearizableReader {
     queue: mpsc::Sender<oneshot::Sender<v1::ReadIndexReply>>,
     replica: Arc<Replica>,
 }
@@ -39,19 +39,20 @@ pub(crate) struct Reader {
 /// The task that obtains one read index for all queued readers.
 pub(crate) struct ReadBatcher {
     group: Group,
-    roles: Roles,
+    roles: RaftStateWatcher,
     queue: mpsc::Receiver<oneshot::Sender<v1::ReadIndexReply>>,
     waiting: Vec<oneshot::Sender<v1::ReadIndexReply>>,
 }
 
-impl Reader {
-    /// Returns once this node's state holds every write that was acknowledged before the call. Dropping the future cancels it.
-    pub(crate) async fn catch_up(&self) -> Result<(), String> {
+impl LinearizableReader {
+    /// Returns once this node's state holds every write that was acknowledged before the call. Dropping the
+    /// future cancels it.
+    pub(crate) async fn wait_for_read_index(&self) -> Result<(), String> {
         loop {
             let (reply, replied) = oneshot::channel();
             self.queue.try_send(reply).map_err(|_| "too many reads are waiting on this node".to_owned())?;
             let leader: v1::ReadIndexReply = replied.await.map_err(|_| "this node is stopping".to_owned())?;
-            self.replica.reaches(leader.index).await;
+            self.replica.wait_until_applied(leader.index).await;
             match self.replica.log_hash_at(leader.index) {
                 _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => return Ok(()),
                 Some(own) if own.hash == leader.entries => return Ok(()),
@@ -70,19 +71,19 @@ pub(crate) async fn handle_read_index(
     replica: &Replica,
 ) -> Result<v1::ReadIndexReply, String> {
     let index = group.core.read_index().await?;
-    replica.reaches(index).await;
+    replica.wait_until_applied(index).await;
     let held = replica.log_hash_at(index).ok_or("the leader has installed a snapshot")?;
     Ok(v1::ReadIndexReply { index, entries: held.hash })
 }
 
 impl ReadBatcher {
-    pub(crate) fn new(group: Group, replica: Arc<Replica>) -> (Reader, Self) {
+    pub(crate) fn new(group: Group, replica: Arc<Replica>) -> (LinearizableReader, Self) {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         let rounds = Self { roles: group.core.roles(), group, queue, waiting: Vec::new() };
-        (Reader { queue: sender, replica }, rounds)
+        (LinearizableReader { queue: sender, replica }, rounds)
     }
 
-    /// Serves queued reads until all [`Reader`]s are dropped.
+    /// Serves queued reads until all [`LinearizableReader`]s are dropped.
     pub(crate) async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
             self.waiting.push(first);

@@ -1,7 +1,7 @@
 //! The first start of a node, in which it joins a cluster or bootstraps a new one.
 //!
-//! [`first_start`] obtains the node's id and the cluster's UUID. [`complete_bootstrap`] writes the initial
-//! membership. The initial members are called *founders*.
+//! [`bootstrap_or_join`] obtains the node's id and the cluster's UUID. [`complete_bootstrap`] writes the
+//! initial membership. The initial members are called *founders*.
 //!
 //! # Protocol
 //!
@@ -57,7 +57,7 @@ use crate::{
     node::Node,
     platform,
     profile::{NodeSettings, role_name},
-    raft::never_sent,
+    raft::was_request_never_sent,
     state::{NodeId, OLDEST},
     storage::{Identity, codec::NodeRecord, new_uuid},
 };
@@ -66,17 +66,17 @@ use crate::{
 const DISCOVERY_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Timeout for sending the new cluster's identity to an initial member, which writes it to disk.
-const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
+const SEND_IDENTITY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout of `Join`, which includes committing a new node id and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval at which a new node logs again why it cannot form or join a cluster yet.
-const WAIT_LOG_PERIOD: Duration = Duration::from_secs(10);
+const STARTUP_WAIT_LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Bootstraps or joins a cluster, and returns once this node has an id. Until then, `waits_for` publishes the
 /// reason for the wait.
-pub(crate) async fn first_start(
+pub(crate) async fn bootstrap_or_join(
     node_identity: &NodeIdentity,
     waits_for: watch::Sender<String>,
 ) -> Result<(), StartError> {
@@ -84,13 +84,13 @@ pub(crate) async fn first_start(
     let others: BTreeSet<&String> =
         configured.peers.iter().filter(|peer| **peer != configured.advertise).collect();
     if others.len() + 1 < configured.expect {
-        return Err(node_identity.error(format!(
+        return Err(node_identity.bootstrap_error(format!(
             "`cluster.expect` is {}, but `cluster.peers` names {} other nodes",
             configured.expect,
             others.len()
         )));
     }
-    let mut progress = WaitReporter::new(waits_for);
+    let mut progress = StartupWaitReporter::new(waits_for);
     let mut changed = node_identity.changes.subscribe();
     loop {
         if node_identity.profile.identity().node != 0 {
@@ -98,7 +98,7 @@ pub(crate) async fn first_start(
         }
         let inviter_address = node_identity.inviter_address();
         let asked = others.iter().copied().chain(&inviter_address);
-        let replies = join_all(asked.map(|peer| identify(node_identity, peer))).await;
+        let replies = join_all(asked.map(|peer| request_peer_identity(node_identity, peer))).await;
         let mut discovered = DiscoveredPeers::default();
         for reply in replies {
             discovered.add_reply(node_identity, reply)?;
@@ -108,7 +108,7 @@ pub(crate) async fn first_start(
         if let Some(member) =
             discovered.members.get(platform::random_range(0..discovered.members.len().max(1)))
         {
-            match join(node_identity, member).await? {
+            match try_join_cluster(node_identity, member).await? {
                 None => return Ok(()),
                 Some(reason) => {
                     progress
@@ -134,14 +134,14 @@ pub(crate) async fn first_start(
 }
 
 /// Reports why a new node cannot form or join a cluster yet, on a channel and in rate-limited log lines.
-struct WaitReporter {
+struct StartupWaitReporter {
     published: watch::Sender<String>,
     /// The time at which each recent reason for a delayed startup was logged. Several are tracked, because
     /// different members return different reasons.
     logged: BTreeMap<String, Instant>,
 }
 
-impl WaitReporter {
+impl StartupWaitReporter {
     fn new(published: watch::Sender<String>) -> Self {
         Self { published, logged: BTreeMap::new() }
     }
@@ -161,7 +161,7 @@ impl WaitReporter {
     }
 
     fn should_log(&mut self, reason: &str, now: Instant) -> bool {
-        self.logged.retain(|_, at| now.duration_since(*at) < WAIT_LOG_PERIOD);
+        self.logged.retain(|_, at| now.duration_since(*at) < STARTUP_WAIT_LOG_PERIOD);
         let is_due = !self.logged.contains_key(reason);
         if is_due {
             self.logged.insert(reason.to_owned(), now);
@@ -191,7 +191,7 @@ impl DiscoveredPeers {
         let reply = match response {
             Ok(reply) => reply,
             Err(status) if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => {
-                return Err(node_identity.error(format!("{address}: {}", status.message())));
+                return Err(node_identity.bootstrap_error(format!("{address}: {}", status.message())));
             }
             Err(status) => {
                 self.missing.push(format!("{address} ({})", describe_call_error(&status)));
@@ -203,7 +203,7 @@ impl DiscoveredPeers {
             return Ok(());
         }
         if reply.cluster_name != node_identity.profile.configured.cluster_name {
-            return Err(node_identity.error(format!(
+            return Err(node_identity.bootstrap_error(format!(
                 "the node at {address} belongs to cluster `{}`: remove it from `cluster.peers`, or set `cluster.name`",
                 reply.cluster_name
             )));
@@ -212,7 +212,7 @@ impl DiscoveredPeers {
             self.members.push(address);
         } else if reply.role == role_name(false) {
             if reply.name == node_identity.profile.configured.name {
-                return Err(node_identity.error(format!(
+                return Err(node_identity.bootstrap_error(format!(
                     "the node at {address} is also named `{}`: give each node its own `node.name`",
                     reply.name
                 )));
@@ -240,19 +240,22 @@ impl DiscoveredPeers {
 }
 
 fn describe_call_error(status: &Status) -> String {
-    match never_sent(status) {
+    match was_request_never_sent(status) {
         true => "cannot be reached".to_owned(),
         false => status.message().to_owned(),
     }
 }
 
-pub(super) async fn identify(
+pub(super) async fn request_peer_identity(
     node_identity: &NodeIdentity,
     address: &str,
 ) -> (String, Result<v1::IdentifyReply, Status>) {
     let link = node_identity.links.for_address(address);
     let message = v1::IdentifyRequest { cluster_name: node_identity.profile.configured.cluster_name.clone() };
-    (address.to_owned(), link.probe(link.client().identify(link.request(message, None))).await)
+    (
+        address.to_owned(),
+        link.call_and_measure_round_trip(link.client().identify(link.request(message, None))).await,
+    )
 }
 
 /// Generates and persists the cluster's UUID and the initial node ids, if this node has the lowest address.
@@ -262,12 +265,11 @@ fn create_cluster_identity(
     discovered: &DiscoveredPeers,
 ) -> Result<bool, StartError> {
     let mut founders: Vec<NodeRecord> = discovered.founders.values().cloned().collect();
-    founders.push(node_identity.profile.record());
+    founders.push(node_identity.profile.to_node_record());
     founders.sort_by(|left, right| left.peer.cmp(&right.peer));
     if let Some(pair) = founders.windows(2).find(|pair| pair[0].peer == pair[1].peer) {
-        return Err(
-            node_identity.error(format!("two nodes advertise {}: set `peer.advertise`", pair[0].peer))
-        );
+        return Err(node_identity
+            .bootstrap_error(format!("two nodes advertise {}: set `peer.advertise`", pair[0].peer)));
     }
     if founders[0].incarnation != node_identity.profile.identity().incarnation {
         return Ok(false);
@@ -283,18 +285,18 @@ fn create_cluster_identity(
             }
             Ok(())
         })
-        .map_err(|problem: String| node_identity.error(problem))?;
+        .map_err(|problem: String| node_identity.bootstrap_error(problem))?;
     Ok(true)
 }
 
 /// Sends a join request to a member. Returns `None` once this node has joined, or the reason to retry.
-async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<String>, StartError> {
+async fn try_join_cluster(node_identity: &NodeIdentity, address: &str) -> Result<Option<String>, StartError> {
     match send_join_request(node_identity, address).await {
         Err(status) if status.code() == Code::Unauthenticated => {
-            Err(node_identity.error(format!("{address}: {}", status.message())))
+            Err(node_identity.bootstrap_error(format!("{address}: {}", status.message())))
         }
         Err(status) => Ok(Some(describe_call_error(&status))),
-        Ok(reply) if !reply.refused.is_empty() => Err(node_identity.error(reply.refused)),
+        Ok(reply) if !reply.refused.is_empty() => Err(node_identity.bootstrap_error(reply.refused)),
         Ok(reply) if reply.node == 0 => Ok(Some(reply.retry)),
         Ok(reply) => {
             node_identity.update(|identity| {
@@ -307,7 +309,7 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
                 }
                 Ok(())
             })
-            .map_err(|problem: String| node_identity.error(problem))?;
+            .map_err(|problem: String| node_identity.bootstrap_error(problem))?;
             Ok(None)
         }
     }
@@ -315,14 +317,14 @@ async fn join(node_identity: &NodeIdentity, address: &str) -> Result<Option<Stri
 
 /// Builds the request with which this node joins, requests promotion, or reports a new address.
 pub(crate) fn join_request(node_identity: &NodeIdentity) -> v1::JoinRequest {
-    let record = node_identity.profile.record();
+    let record = node_identity.profile.to_node_record();
     v1::JoinRequest {
         cluster_name: node_identity.profile.configured.cluster_name.clone(),
         name: record.name,
         peer: record.peer,
         admin: record.admin,
         incarnation: record.incarnation,
-        role: role_name(!node_identity.profile.wants_vote()).to_owned(),
+        role: role_name(!node_identity.profile.should_be_voter()).to_owned(),
         passed_on: false,
         format: node_identity.profile.configured.format.into(),
         oldest_format: OLDEST.into(),
@@ -344,12 +346,12 @@ pub(crate) async fn send_join_request(
 /// On the bootstrap coordinator, distributes the cluster's identity to the other initial members and then
 /// writes the initial membership. It runs at every start, so that an interrupted bootstrap resumes.
 pub(crate) async fn complete_bootstrap(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
-    let mut progress = WaitReporter::new(watch::Sender::default());
+    let mut progress = StartupWaitReporter::new(watch::Sender::default());
     loop {
-        let Some(identity) = node_identity.stored() else { return };
+        let Some(identity) = node_identity.stored_identity() else { return };
         let is_coordinator =
             identity.founders.first().is_some_and(|(_, first)| first.incarnation == identity.incarnation);
-        if !is_coordinator || !node.group.core.is_pristine().await {
+        if !is_coordinator || !node.group.core.has_no_vote_or_log().await {
             return;
         }
         let others = &identity.founders[1..];
@@ -359,7 +361,7 @@ pub(crate) async fn complete_bootstrap(node_identity: Arc<NodeIdentity>, node: A
         let refusals: Vec<_> = refusals.into_iter().flatten().collect();
         if refusals.is_empty() {
             let nodes = identity.founders.iter().cloned().collect();
-            match node.group.core.initialize(nodes).await {
+            match node.group.core.initialize_membership(nodes).await {
                 Ok(()) => return,
                 Err(error) => progress.report(&format!("the initial membership cannot be written: {error}")),
             }
@@ -376,13 +378,13 @@ async fn send_cluster_identity(
     identity: &Identity,
     (id, record): &(NodeId, NodeRecord),
 ) -> Option<String> {
-    let (_, response) = identify(node_identity, &record.peer).await;
+    let (_, response) = request_peer_identity(node_identity, &record.peer).await;
     match response {
         Err(status) => {
             return Some(format!("`{}` at {}: {}", record.name, record.peer, describe_call_error(&status)));
         }
         Ok(reply) if reply.incarnation != record.incarnation && reply.node == 0 => {
-            replace_founder(node_identity, *id, &reply);
+            replace_wiped_initial_member(node_identity, *id, &reply);
             return Some(format!("`{}` lost its data and is asked again", record.name));
         }
         Ok(_) => {}
@@ -390,10 +392,10 @@ async fn send_cluster_identity(
     let request = v1::AdoptRequest {
         cluster_name: identity.cluster_name.clone(),
         cluster_uuid: identity.cluster_uuid.clone().unwrap_or_default(),
-        founders: identity.founders.iter().map(node_identity::message).collect(),
+        founders: identity.founders.iter().map(node_identity::initial_member_to_message).collect(),
     };
     let link = node_identity.links.for_address(&record.peer);
-    match link.client().adopt(link.request(request, Some(ADOPT_TIMEOUT))).await {
+    match link.client().adopt(link.request(request, Some(SEND_IDENTITY_TIMEOUT))).await {
         Ok(reply) => {
             let reply = reply.into_inner();
             (!reply.adopted).then_some(reply.reason)
@@ -405,7 +407,7 @@ async fn send_cluster_identity(
 }
 
 /// Records the new data directory id of an initial member that lost its disk during bootstrap.
-fn replace_founder(node_identity: &NodeIdentity, id: NodeId, reply: &v1::IdentifyReply) {
+fn replace_wiped_initial_member(node_identity: &NodeIdentity, id: NodeId, reply: &v1::IdentifyReply) {
     let saved = node_identity.update(|identity| {
         for (founder, record) in &mut identity.founders {
             if *founder == id && record.peer == reply.peer && record.name == reply.name {
@@ -425,7 +427,7 @@ mod tests {
 
     #[test]
     fn alternating_wait_reasons_are_each_logged_once_per_period() {
-        let mut progress = WaitReporter::new(watch::Sender::default());
+        let mut progress = StartupWaitReporter::new(watch::Sender::default());
         let start = Instant::now();
         let reasons = ["no leader is known", "cannot be reached"];
         let logged: Vec<u32> = (0..150_u32)

@@ -1,7 +1,8 @@
 //! Background tasks with which a node maintains its own membership.
 //!
-//! [`request_promotion`] requests promotion until the node is a voter. [`check_membership`] detects that the node was
-//! removed, and reports a changed address to the leader.
+//! [`request_promotion`] requests promotion until the node is a voter.
+//! [`watch_for_removal_or_address_change`] detects that the node was removed, and reports a changed address
+//! to the leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +27,7 @@ const REMOVAL_CHECK_PERIOD: Duration = Duration::from_secs(2);
 
 /// Detects this node's removal, from the local state or, without leader contact, by querying a peer. Also
 /// reports changed addresses to the leader. Runs until the node is removed or Raft stops.
-pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
+pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let mut applied = node.replica.applied();
     let mut requested_at = Instant::now();
     loop {
@@ -36,9 +37,11 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
         }
         let roles = node.group.core.roles();
         let membership = roles.membership();
-        let has_moved =
-            membership.nodes.get(&node.id).is_some_and(|known| *known != node_identity.profile.record());
-        if has_moved && membership.is_voter(node.id) && !node.profile.wants_vote() {
+        let has_moved = membership
+            .nodes
+            .get(&node.id)
+            .is_some_and(|known| *known != node_identity.profile.to_node_record());
+        if has_moved && membership.is_voter(node.id) && !node.profile.should_be_voter() {
             // Persist that this node is a voter, because the leader demotes it during the address change. A
             // node that is configured as a learner would otherwise not request promotion again.
             let saved = node_identity.update(|identity| {
@@ -54,8 +57,8 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
             || (silent && requested_at.elapsed() >= REMOVAL_CHECK_PERIOD);
         let reply = if !is_due {
             None
-        } else if roles.leading().is_some() {
-            Some(node.admission.join(bootstrap::join_request(&node_identity)).await)
+        } else if roles.term_if_leader_with_quorum().is_some() {
+            Some(node.admission.handle_join_request(bootstrap::join_request(&node_identity)).await)
         } else if let Some(address) = choose_join_address(&node_identity, None, &membership, node.id) {
             bootstrap::send_join_request(&node_identity, &address).await.ok()
         } else {
@@ -69,12 +72,12 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
             return;
         }
         if !has_moved {
-            node.set_clone_reason(None);
+            node.set_duplicate_node_error(None);
         } else if let Some(reply) = reply.filter(|reply| reply.retry.is_empty()) {
             // Record whether the leader found this node to run on a copy of a running member's disk. Only a
             // definite reply changes that status, so that such a node does not report itself ready while
             // there is no leader.
-            node.set_clone_reason(Some(reply.refused).filter(|_| reply.copied));
+            node.set_duplicate_node_error(Some(reply.refused).filter(|_| reply.copied));
         }
         if !roles.is_running() {
             return;
@@ -88,13 +91,13 @@ pub(crate) async fn check_membership(node_identity: Arc<NodeIdentity>, node: Arc
 /// Requests promotion whenever this node should be a voter but is not. Runs until the node is removed or Raft
 /// stops.
 pub(crate) async fn request_promotion(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
-    let Some(identity) = node_identity.stored() else { return };
+    let Some(identity) = node_identity.stored_identity() else { return };
     let mut roles = node.group.core.roles();
     let mut logged = String::new();
     loop {
         let membership = roles.membership();
         let forming = !identity.founders.is_empty() && membership.nodes.is_empty();
-        if forming || membership.is_voter(node.id) || !node.profile.wants_vote() {
+        if forming || membership.is_voter(node.id) || !node.profile.should_be_voter() {
             if !roles.changed().await {
                 return;
             }

@@ -1,9 +1,9 @@
 //! Operator commands that add, promote or remove a member, or transfer the leadership.
 //!
-//! [`execute`] runs on any node and forwards a [`Change`] to the leader. Only one change runs at a time,
-//! and no change may leave the cluster without a majority of responsive voters. A leader transfers its
-//! leadership before it is removed. A removal is first committed as `RetireNode`, so that it is final, the
-//! removed node learns of it, and the next leader can complete it.
+//! [`execute_cluster_change`] runs on any node and forwards a [`Change`] to the leader. Only one change runs
+//! at a time, and no change may leave the cluster without a majority of responsive voters. A leader transfers
+//! its leadership before it is removed. A removal is first committed as `RetireNode`, so that it is final,
+//! the removed node learns of it, and the next leader can complete it.
 //!
 //! # Leadership transfer
 //!
@@ -30,11 +30,11 @@ use tonic::Code;
 
 use crate::{
     consensus::{admission::JoinError, group::Leader},
-    error::{ManageError, NO_LEADER, ProposeError},
+    error::{ManageError, NO_LEADER_MESSAGE, ProposeError},
     membership::admin_port,
-    node::{Node, live_members::wait_for_live, status},
+    node::{Node, live_members::collect_replies_from_live_members, status},
     profile::role_name,
-    raft::{Link, Membership, never_sent},
+    raft::{Link, Membership, was_request_never_sent},
     state::{Command, NewNode, NodeId, Outcome},
     storage::{Identity, codec::NodeRecord},
 };
@@ -64,7 +64,7 @@ enum AttemptOutcome {
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A leadership transfer pauses writes only once its target is within this many entries of the leader's log.
-const TRANSFER_LAG_MAX: u64 = 2_000;
+const TRANSFER_TARGET_LAG_ENTRIES_MAX: u64 = 2_000;
 
 /// How long a leadership transfer may pause proposals while its target catches up.
 const PROPOSAL_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -76,25 +76,29 @@ const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long the leader waits for a running node to apply its own removal.
-const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
+const REMOVAL_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout and retry interval of the automatic leadership transfer that starts when a majority cannot connect
 /// to the leader.
-const UNREACHABLE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+const UNREACHABLE_LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-const NOT_LEADER: &str = "this node is not the leader";
+const NOT_LEADER_MESSAGE: &str = "this node is not the leader";
 
 // === Forwarding to the leader ===
 
 /// Executes `change` on the leader, and returns the id of the affected node.
-pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> Result<NodeId, ManageError> {
+pub(crate) async fn execute_cluster_change(
+    node: &Node,
+    change: Change,
+    timeout: Duration,
+) -> Result<NodeId, ManageError> {
     let deadline = Instant::now() + timeout;
     let mut roles = node.group.core.roles();
-    let mut last = NO_LEADER.to_owned();
+    let mut last = NO_LEADER_MESSAGE.to_owned();
     // If the node to add is an existing voter at a new address, confirm that address first, because its vote
     // may be needed to elect a leader.
     let confirmed_move = match &change {
-        Change::Add { address, .. } => confirm_move(node, address).await?,
+        Change::Add { address, .. } => confirm_voter_address_change(node, address).await?,
         _ => false,
     };
     loop {
@@ -108,7 +112,8 @@ pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> R
                 let left = deadline.saturating_duration_since(Instant::now());
                 // Wait for this node to apply the change. A timeout is ignored, because the leader has
                 // already completed the change.
-                let _ = tokio::time::timeout(left, wait_until_visible(node, &change, id)).await;
+                let _ =
+                    tokio::time::timeout(left, wait_until_change_applied_locally(node, &change, id)).await;
                 return Ok(id);
             }
             AttemptOutcome::Failed(error) => return Err(error),
@@ -126,14 +131,14 @@ pub(crate) async fn execute(node: &Node, change: Change, timeout: Duration) -> R
 
 /// If the node at `address` is a voter whose address has changed, notifies it that the operator approves the
 /// new address. Returns whether the node was notified.
-async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
+async fn confirm_voter_address_change(node: &Node, address: &str) -> Result<bool, ManageError> {
     let (link, cluster_name) = (node.group.links.for_address(address), &node.profile.configured.cluster_name);
     let message = v1::IdentifyRequest { cluster_name: cluster_name.clone() };
     let membership = node.group.core.roles().membership();
     let mut client = link.client();
     let identified = tokio::time::timeout(
-        status::with_connection_setup(node, STATUS_TIMEOUT),
-        link.probe(client.identify(link.request(message, None))),
+        status::extend_timeout_for_connection_setup(node, STATUS_TIMEOUT),
+        link.call_and_measure_round_trip(client.identify(link.request(message, None))),
     );
     let Ok(Ok(reply)) = identified.await else { return Ok(false) };
     let is_moved_voter = |known: &&NodeRecord| {
@@ -149,11 +154,11 @@ async fn confirm_move(node: &Node, address: &str) -> Result<bool, ManageError> {
         address: node.profile.configured.advertise.clone(),
         confirms_move: true,
     };
-    Ok(link.probe(link.client().invite(link.request(message, None))).await.is_ok())
+    Ok(link.call_and_measure_round_trip(link.client().invite(link.request(message, None))).await.is_ok())
 }
 
 /// Waits until the change is visible on this node, so that the caller's next status query reflects it.
-async fn wait_until_visible(node: &Node, change: &Change, id: NodeId) {
+async fn wait_until_change_applied_locally(node: &Node, change: &Change, id: NodeId) {
     let mut roles = node.group.core.roles();
     if matches!(change, Change::Promote(_)) {
         let _ = node.replica.applied().wait_for(|_| !node.replica.is_learner(id)).await;
@@ -189,9 +194,10 @@ async fn forward_to_leader(link: &Link, change: &Change, deadline: Instant) -> A
     let at = link.address().to_owned();
     match link.client().manage(link.request(message, Some(timeout))).await {
         Ok(reply) => AttemptOutcome::from(reply.into_inner()),
-        Err(status) if never_sent(&status) => {
-            AttemptOutcome::NotLeader(format!("the leader, node {}, cannot be reached at {at}", link.id()))
-        }
+        Err(status) if was_request_never_sent(&status) => AttemptOutcome::NotLeader(format!(
+            "the leader, node {}, cannot be reached at {at}",
+            link.peer_id()
+        )),
         Err(status) => match status.code() {
             Code::Unauthenticated | Code::PermissionDenied | Code::NotFound | Code::Unimplemented => {
                 AttemptOutcome::Failed(ManageError::NotDone(format!(
@@ -219,18 +225,18 @@ pub(crate) async fn handle_forwarded_change(node: &Node, request: v1::ManageRequ
             return v1::ManageReply { not_done, ..v1::ManageReply::default() };
         }
     };
-    let timeout = Duration::from_millis(request.timeout_ms).min(FORWARDED_TIMEOUT_MAX);
+    let timeout = Duration::from_millis(request.timeout_ms).min(FORWARDED_REQUEST_TIMEOUT_MAX);
     execute_on_leader(node, &change, Instant::now() + timeout).await.into()
 }
 
 /// Maximum timeout that a forwarded request may specify.
-const FORWARDED_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+const FORWARDED_REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 // === Execution on the leader ===
 
 async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> AttemptOutcome {
-    if node.group.core.roles().leading().is_none() {
-        return AttemptOutcome::NotLeader(NOT_LEADER.to_owned());
+    if node.group.core.roles().term_if_leader_with_quorum().is_none() {
+        return AttemptOutcome::NotLeader(NOT_LEADER_MESSAGE.to_owned());
     }
     let done = match change {
         Change::Transfer(to) => transfer_leadership(node, *to, deadline).await,
@@ -253,7 +259,7 @@ async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> A
         Ok(id) => AttemptOutcome::Done(id),
         // This node lost the leadership before it changed anything, so the request can be retried at the next
         // leader.
-        Err(ManageError::NotDone(why)) if node.group.core.roles().leading().is_none() => {
+        Err(ManageError::NotDone(why)) if node.group.core.roles().term_if_leader_with_quorum().is_none() => {
             AttemptOutcome::NotLeader(why)
         }
         Err(error) => AttemptOutcome::Failed(error),
@@ -274,15 +280,15 @@ fn find_member<'a>(
     })
 }
 
-fn change_in_progress() -> ManageError {
+fn change_in_progress_error() -> ManageError {
     ManageError::Refused("another membership change is in progress: try again when it is done".to_owned())
 }
 
 /// Returns the voters, or an error while a change of voters is in progress.
-fn stable_voters(membership: &Membership) -> Result<&BTreeSet<NodeId>, ManageError> {
+fn voters_unless_joint_consensus(membership: &Membership) -> Result<&BTreeSet<NodeId>, ManageError> {
     match membership.voters.as_slice() {
         [voters] => Ok(voters),
-        _ => Err(change_in_progress()),
+        _ => Err(change_in_progress_error()),
     }
 }
 
@@ -292,19 +298,19 @@ pub(crate) async fn query_statuses(
     membership: &Membership,
     nodes: impl IntoIterator<Item = NodeId>,
 ) -> BTreeMap<NodeId, v1::StatusReply> {
-    let timeout = status::with_connection_setup(node, STATUS_TIMEOUT);
+    let timeout = status::extend_timeout_for_connection_setup(node, STATUS_TIMEOUT);
     let status_of = async |id, record: &NodeRecord| match id == node.id {
-        true => Some(node.status_reply(status::WITHOUT_BUDGETS)),
+        true => Some(node.status_reply(status::REQUEST_WITHOUT_RATE_LIMITS)),
         false => tokio::time::timeout(
             timeout,
-            status::query_status(&node.group.links.member(id, record), status::WITHOUT_BUDGETS),
+            status::query_status(&node.group.links.member(id, record), status::REQUEST_WITHOUT_RATE_LIMITS),
         )
         .await
         .ok()?,
     };
     let calls: Vec<_> =
         nodes.into_iter().filter_map(|id| Some((id, status_of(id, membership.nodes.get(&id)?)))).collect();
-    let replies = wait_for_live(&node.group, calls, |_| false).await;
+    let replies = collect_replies_from_live_members(&node.group, calls, |_| false).await;
     replies.into_iter().filter_map(|(id, reply)| Some((id, reply?))).collect()
 }
 
@@ -316,13 +322,14 @@ fn describe_nodes(membership: &Membership, nodes: impl IntoIterator<Item = NodeI
 
 // === Leadership transfer ===
 
-/// Transfers the leadership whenever a majority reports that its calls to this leader fail, for example behind a firewall.
-/// Those voters hear the leader, so they start no election, but they cannot forward any write.
-pub(crate) async fn transfer_when_unreachable(node: Arc<Node>, unreachable: Arc<Notify>) {
+/// Transfers the leadership whenever a majority reports that its calls to this leader fail, for example
+/// behind a firewall. Those voters hear the leader, so they start no election, but they cannot forward any
+/// write.
+pub(crate) async fn transfer_leadership_when_unreachable(node: Arc<Node>, unreachable: Arc<Notify>) {
     loop {
         unreachable.notified().await;
         tracing::warn!("a majority cannot connect to this leader's peer port; transferring the leadership");
-        let deadline = Instant::now() + UNREACHABLE_TRANSFER_TIMEOUT;
+        let deadline = Instant::now() + UNREACHABLE_LEADER_TRANSFER_TIMEOUT;
         // Ignore the result. Even a successful transfer looks like a failure here, because the new leader
         // cannot connect to this node.
         let _ = transfer_leadership(&node, None, deadline).await;
@@ -346,10 +353,10 @@ async fn transfer_leadership(
         }
     }
     let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
-        return Err(change_in_progress());
+        return Err(change_in_progress_error());
     };
     let membership = node.group.core.roles().membership();
-    let others = stable_voters(&membership)?.iter().copied().filter(|id| *id != node.id);
+    let others = voters_unless_joint_consensus(&membership)?.iter().copied().filter(|id| *id != node.id);
     let others: Vec<_> = others.filter(|id| to.is_none_or(|to| to == *id)).collect();
     if others.is_empty() {
         return Err(ManageError::Refused("there is no other voter to become the leader".to_owned()));
@@ -363,11 +370,11 @@ async fn transfer_leadership(
     candidates.sort_unstable();
     let mut why = format!("no response from {}", describe_nodes(&membership, others));
     for (_, _, id) in candidates {
-        match transfer_to(node, &membership, id, deadline).await {
+        match transfer_leadership_to(node, &membership, id, deadline).await {
             Ok(()) => return Ok(id),
             Err(problem) => why = problem,
         }
-        if node.group.core.roles().leading().is_none() {
+        if node.group.core.roles().term_if_leader_with_quorum().is_none() {
             return Err(ManageError::Unknown(why));
         }
     }
@@ -376,7 +383,7 @@ async fn transfer_leadership(
 
 /// Transfers the leadership to `to`: waits for it to catch up, pauses proposals, and makes it start an
 /// election.
-async fn transfer_to(
+async fn transfer_leadership_to(
     node: &Node,
     membership: &Membership,
     to: NodeId,
@@ -388,7 +395,7 @@ async fn transfer_to(
     loop {
         let progress = node.group.core.progress();
         let lag = progress.last_log.saturating_sub(progress.matched.get(&to).copied().unwrap_or(0));
-        if lag <= TRANSFER_LAG_MAX {
+        if lag <= TRANSFER_TARGET_LAG_ENTRIES_MAX {
             break;
         }
         if Instant::now() + RETRY_PAUSE >= deadline {
@@ -401,18 +408,18 @@ async fn transfer_to(
     let begun = Instant::now();
     let latency = node.group.latency();
     let (pause_max, campaign_timeout) =
-        (latency.extend(PROPOSAL_PAUSE_MAX), latency.extend(CAMPAIGN_TIMEOUT));
+        (latency.extend_timeout(PROPOSAL_PAUSE_MAX), latency.extend_timeout(CAMPAIGN_TIMEOUT));
     let paused = node.proposer.pause();
     let caught_up = async {
-        paused.drained().await;
+        paused.wait_until_drained().await;
         node.group.core.wait_until_caught_up(to).await
     };
     match tokio::time::timeout(pause_max, caught_up).await {
         Ok(true) => {}
-        Ok(false) => return Err(NOT_LEADER.to_owned()),
+        Ok(false) => return Err(NOT_LEADER_MESSAGE.to_owned()),
         Err(_) => return Err(format!("node {to} did not catch up in {} ms", pause_max.as_millis())),
     }
-    let last_log = node.group.core.last_log();
+    let last_log = node.group.core.last_log_position();
     let message = v1::CampaignRequest {
         term,
         last_log: last_log.map(|last| v1::LogId { term: last.term, node: last.node, index: last.index }),
@@ -450,13 +457,16 @@ async fn add_member(
     let identity = node.profile.identity();
     let link = node.group.links.for_address(address);
     let message = v1::IdentifyRequest { cluster_name: node.profile.configured.cluster_name.clone() };
-    let reply = match link.probe(link.client().identify(link.request(message, None))).await {
+    let reply = match link
+        .call_and_measure_round_trip(link.client().identify(link.request(message, None)))
+        .await
+    {
         Ok(reply) => reply,
         Err(status) => {
             if let Some(advice) = admin_port::wrong_port_message(node, address).await {
                 return Err(ManageError::Refused(advice));
             }
-            let is_peer = !never_sent(&status) && status.code() != Code::Unimplemented;
+            let is_peer = !was_request_never_sent(&status) && status.code() != Code::Unimplemented;
             return refused(match is_peer {
                 true => format!("responded: {}", status.message()),
                 false => "does not respond as a peer: start it first, and use the address of its peer port"
@@ -493,9 +503,9 @@ async fn add_member(
         };
         if reply.process != 0 && node.group.core.roles().membership().nodes.get(&id) != Some(&record) {
             let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
-                return Err(change_in_progress());
+                return Err(change_in_progress_error());
             };
-            let moved = node.admission.relocate(id, record, reply.process).await;
+            let moved = node.admission.update_member_address(id, record, reply.process).await;
             moved.map_err(|why| match why {
                 JoinError::Retry(reason) => ManageError::NotDone(reason),
                 why => ManageError::Refused(why.reason()),
@@ -519,7 +529,7 @@ async fn add_member(
         address: node.profile.configured.advertise.clone(),
         confirms_move: false,
     };
-    match link.probe(link.client().invite(link.request(message, None))).await {
+    match link.call_and_measure_round_trip(link.client().invite(link.request(message, None))).await {
         Err(status) => return refused(format!("responded: {}", status.message())),
         Ok(reply) if !reply.refused.is_empty() => return refused(reply.refused),
         Ok(_) => {}
@@ -563,7 +573,7 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
             None => "another membership change is in progress".to_owned(),
             Some(_one_at_a_time) => {
                 let left = deadline.saturating_duration_since(Instant::now());
-                let promoted = node.admission.promote(id, &record.name, &membership);
+                let promoted = node.admission.promote_to_voter(id, &record.name, &membership);
                 match tokio::time::timeout(left, promoted).await {
                     Ok(Ok(())) => return Ok(id),
                     Ok(Err(problem)) => problem,
@@ -573,7 +583,7 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
                 }
             }
         };
-        if node.group.core.roles().leading().is_none() {
+        if node.group.core.roles().term_if_leader_with_quorum().is_none() {
             return Err(ManageError::Unknown("this node is no longer the leader".to_owned()));
         }
         if Instant::now() + RETRY_PAUSE >= deadline {
@@ -585,11 +595,11 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
 
 async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
     let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
-        return Err(change_in_progress());
+        return Err(change_in_progress_error());
     };
     let membership = node.group.core.roles().membership();
     find_member(node, &membership, id)?;
-    let voters = stable_voters(&membership)?;
+    let voters = voters_unless_joint_consensus(&membership)?;
     if voters.contains(&id) {
         let mut alive: BTreeSet<_> =
             query_statuses(node, &membership, voters.iter().copied()).await.into_keys().collect();
@@ -657,7 +667,7 @@ async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<Nod
 /// the membership.
 async fn wait_until_removal_applied(node: &Node, membership: &Membership, id: NodeId, deadline: Instant) {
     let removal_index = *node.replica.applied().borrow();
-    let until = deadline.min(Instant::now() + REMOVAL_NOTICE_TIMEOUT);
+    let until = deadline.min(Instant::now() + REMOVAL_APPLY_TIMEOUT);
     while Instant::now() < until {
         match query_statuses(node, membership, [id]).await.get(&id) {
             Some(status) if status.applied < removal_index => tokio::time::sleep(RETRY_PAUSE).await,

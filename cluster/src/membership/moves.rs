@@ -1,8 +1,9 @@
 //! Confirms a voter's new address while the cluster has no leader (docs/design/consensus.md).
 //!
-//! With a leader, a moved node requests its new address through `join`. Without one, the node may be needed for the election,
-//! but it may also be a copy of a member that runs beyond a partition. It therefore votes only after every other voter, or the
-//! operator and a majority, has confirmed the address and has promised to ignore the old one.
+//! With a leader, a moved node requests its new address through `join`. Without one, the node may be needed
+//! for the election, but it may also be a copy of a member that runs beyond a partition. It therefore votes
+//! only after every other voter, or the operator and a majority, has confirmed the address and has promised
+//! to ignore the old one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +15,8 @@ use futures_util::future::join_all;
 use gogate_proto::v1;
 
 use crate::{
-    consensus::election::Suspension,
-    membership::bootstrap::{NodeIdentity, identify},
+    consensus::election::VotingSuspension,
+    membership::bootstrap::{NodeIdentity, request_peer_identity},
     node::{Node, status},
     raft::{Link, Membership, PROBE_TIMEOUT},
     state::NodeId,
@@ -23,11 +24,11 @@ use crate::{
 };
 
 /// The pause between two attempts to have this node's new address confirmed.
-const CONFIRM_RETRY_PERIOD: Duration = Duration::from_millis(500);
+const ADDRESS_CONFIRMATION_RETRY_PERIOD: Duration = Duration::from_millis(500);
 
 /// Timeout for another voter to confirm this node's new address, which includes probing the old address and a
 /// disk write.
-const CONFIRM_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(3);
+const ADDRESS_CONFIRMATION_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(3);
 
 /// After this many failed attempts, a warning advises the operator to confirm the new address manually.
 const ATTEMPTS_BEFORE_WARNING: u32 = 6;
@@ -37,30 +38,30 @@ type ProcessesByDataDir = BTreeMap<u64, BTreeMap<u64, String>>;
 
 /// After this voter's address has changed, requests the other voters' approval of the new address while there
 /// is no leader. Runs until the node is removed or Raft stops.
-pub(crate) async fn run(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
+pub(crate) async fn run_address_change_confirmation(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let roles = node.group.core.roles();
     let mut attempts = 0;
     while roles.is_running() && !*node.removed.borrow() {
         let membership = roles.membership();
-        let has_moved =
-            membership.is_voter(node.id) && node.election.suspension() == Some(Suspension::UnconfirmedMove);
-        let mut result = forget_completed_moves(&node_identity, &node, &membership);
+        let has_moved = membership.is_voter(node.id)
+            && node.election.voting_suspension() == Some(VotingSuspension::UnconfirmedMove);
+        let mut result = forget_completed_address_changes(&node_identity, &node, &membership);
         if has_moved && !node.election.has_leader_contact() {
             result = result.and(confirm_address_with_voters(&node_identity, &node, &membership).await);
             attempts += 1;
         }
         if let Err(reason) = result
             && attempts == ATTEMPTS_BEFORE_WARNING
-            && let Some(advice) = status::vote_problem(&node)
+            && let Some(advice) = status::voting_blocked_reason(&node)
         {
             tracing::warn!(reason, "cannot confirm this node's address change: {advice}");
         }
-        tokio::time::sleep(CONFIRM_RETRY_PERIOD).await;
+        tokio::time::sleep(ADDRESS_CONFIRMATION_RETRY_PERIOD).await;
     }
 }
 
 /// Deletes the stored address changes that the applied membership already contains.
-fn forget_completed_moves(
+fn forget_completed_address_changes(
     node_identity: &NodeIdentity,
     node: &Node,
     membership: &Membership,
@@ -81,30 +82,31 @@ async fn confirm_address_with_voters(
     node: &Node,
     membership: &Membership,
 ) -> Result<(), String> {
-    let (profile, by_operator) = (&node.profile, node_identity.is_move_confirmed_by_operator());
-    let processes = find_processes(node_identity, node, membership).await;
+    let (profile, by_operator) = (&node.profile, node_identity.is_new_address_confirmed_by_operator());
+    let processes = discover_running_peers(node_identity, node, membership).await;
     let mut copies = processes.get(&profile.identity().incarnation).into_iter().flatten();
     if let Some((_, address)) = copies.find(|(process, _)| **process != profile.process) {
         let reason = format!("another node with a copy of its data runs at {address}: stop one of them");
-        node.set_clone_reason(Some(reason.clone()));
+        node.set_duplicate_node_error(Some(reason.clone()));
         return Err(reason);
     }
-    let voters = locate_voters(membership, &processes, node.id);
+    let voters = current_voter_addresses(membership, &processes, node.id);
     let voters: Vec<_> = voters.iter().map(|(id, record)| node.group.links.member(*id, record)).collect();
     // Confirm the new address in two phases. The first is a dry run, so that no voter drops the old address
     // if another voter refuses the change.
     for commit in [false, true] {
-        let replies = join_all(voters.iter().map(|link| request_confirmation(node, link, commit))).await;
+        let replies =
+            join_all(voters.iter().map(|link| request_address_confirmation(node, link, commit))).await;
         let mut confirmed = BTreeSet::from([node.id]);
         for (link, reply) in voters.iter().zip(replies) {
             let Some(reply) = reply else { continue };
             if reply.copied {
-                node.set_clone_reason(Some(reply.refused.clone()));
+                node.set_duplicate_node_error(Some(reply.refused.clone()));
             }
             if !reply.refused.is_empty() {
                 return Err(reply.refused);
             }
-            confirmed.insert(link.id());
+            confirmed.insert(link.peer_id());
         }
         let missing = membership.other_voters(node.id).find(|(id, _)| !confirmed.contains(id));
         if let Some((id, record)) = missing.filter(|_| !(by_operator && membership.is_majority(&confirmed))) {
@@ -112,22 +114,29 @@ async fn confirm_address_with_voters(
         }
     }
     persist_new_address(node_identity, membership, node.id, &profile.configured.advertise)?;
-    node.set_clone_reason(None);
+    node.set_duplicate_node_error(None);
     tracing::info!(by_operator, "this node's new address is confirmed; it may vote in elections again");
     Ok(())
 }
 
-async fn request_confirmation(node: &Node, link: &Link, commit: bool) -> Option<v1::ConfirmMoveReply> {
-    let NodeRecord { peer: address, incarnation, .. } = node.profile.record();
+async fn request_address_confirmation(
+    node: &Node,
+    link: &Link,
+    commit: bool,
+) -> Option<v1::ConfirmMoveReply> {
+    let NodeRecord { peer: address, incarnation, .. } = node.profile.to_node_record();
     let request =
         v1::ConfirmMoveRequest { node: node.id, incarnation, process: node.profile.process, address, commit };
-    let reply =
-        tokio::time::timeout(CONFIRM_TIMEOUT, link.client().confirm_move(link.request(request, None))).await;
+    let reply = tokio::time::timeout(
+        ADDRESS_CONFIRMATION_TIMEOUT,
+        link.client().confirm_move(link.request(request, None)),
+    )
+    .await;
     Some(reply.ok()?.ok()?.into_inner())
 }
 
 /// Handles a voter's request to confirm its new address.
-pub(crate) async fn handle_confirm_move(
+pub(crate) async fn handle_address_confirmation_request(
     node_identity: &NodeIdentity,
     node: &Node,
     request: v1::ConfirmMoveRequest,
@@ -142,7 +151,7 @@ pub(crate) async fn handle_confirm_move(
     if let Err(refused) = node.admission.check_not_cloned(id, known, &address, process).await {
         return v1::ConfirmMoveReply { refused, copied: true };
     }
-    let is_confirmed = node.group.links.moved_to(id, &known.peer).as_ref() == Some(&address);
+    let is_confirmed = node.group.links.confirmed_new_address(id, &known.peer).as_ref() == Some(&address);
     if !is_confirmed && status::responsive_leader(node, roles.leader()).is_some() {
         return refuse(format!("node `{name}` has a leader, which decides on the move"));
     }
@@ -168,18 +177,21 @@ fn persist_new_address(
 
 /// Probes the voters' addresses and the configured peer addresses, and returns the responding processes of
 /// this cluster, grouped by data directory.
-async fn find_processes(
+async fn discover_running_peers(
     node_identity: &NodeIdentity,
     node: &Node,
     membership: &Membership,
 ) -> ProcessesByDataDir {
     let voters = membership.nodes.iter().filter(|(id, _)| membership.is_voter(**id));
-    let known = voters
-        .flat_map(|(id, record)| [Some(record.peer.clone()), node.group.links.moved_to(*id, &record.peer)]);
+    let known = voters.flat_map(|(id, record)| {
+        [Some(record.peer.clone()), node.group.links.confirmed_new_address(*id, &record.peer)]
+    });
     let configured = node.profile.configured.peers.iter().cloned().chain(node_identity.inviter_address());
     let addresses: BTreeSet<String> = known.flatten().chain(configured).collect();
     let mut processes = ProcessesByDataDir::new();
-    for (address, reply) in join_all(addresses.iter().map(|address| identify(node_identity, address))).await {
+    for (address, reply) in
+        join_all(addresses.iter().map(|address| request_peer_identity(node_identity, address))).await
+    {
         let Some(reply) =
             reply.ok().filter(|reply| reply.cluster_uuid == node.profile.identity().cluster_uuid)
         else {
@@ -199,7 +211,7 @@ async fn find_processes(
 
 /// Returns the other voters with the addresses at which they responded. A voter is left out if it did not
 /// respond, or if several processes run on copies of its data directory.
-fn locate_voters(
+fn current_voter_addresses(
     membership: &Membership,
     processes: &ProcessesByDataDir,
     own: NodeId,
@@ -230,7 +242,7 @@ mod tests {
         {
             processes.entry(incarnation).or_default().insert(process, address.to_owned());
         }
-        let located = locate_voters(&membership, &processes, 1);
+        let located = current_voter_addresses(&membership, &processes, 1);
         assert_eq!(located, [(2, NodeRecord { peer: "new:2".to_owned(), ..record(2) })]);
     }
 }

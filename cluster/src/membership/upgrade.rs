@@ -1,7 +1,7 @@
 //! Upgrades the cluster's data format once every member supports a newer one.
 //!
-//! On the leader, [`Upgrade`] queries all voters and learners and proposes `Command::RaiseFormat` with the
-//! newest format that all support. Until then, `compatibility` keeps new commands out of the log.
+//! On the leader, [`DataFormatUpgrader`] queries all voters and learners and proposes `Command::RaiseFormat`
+//! with the newest format that all support. Until then, `compatibility` keeps new commands out of the log.
 //!
 //! - The format never decreases, and an unresponsive member blocks the upgrade.
 //! - No member receives a format that it does not support. Upgrades and joins take the same lock
@@ -11,12 +11,12 @@
 //!   writes that entry (`storage::formats`).
 //!
 //! Nodes can be rolled back to their old build only until the format is raised. An operator can therefore
-//! hold the format (`NodeIdentity::hold_format`) while testing a new build.
+//! hold the format (`NodeIdentity::set_format_upgrade_blocked`) while testing a new build.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
-    compatibility::reported_format,
+    compatibility::format_version_from_message,
     membership::manage::query_statuses,
     node::Node,
     state::{Command, NodeId, Outcome, State},
@@ -24,23 +24,23 @@ use crate::{
 
 /// The interval at which the members are polled while this build supports a newer format than the cluster
 /// uses.
-const FORMAT_POLL_PERIOD: Duration = Duration::from_secs(1);
+const FORMAT_SUPPORT_POLL_PERIOD: Duration = Duration::from_secs(1);
 
 /// The first data format whose builds support the shared-secret handshake.
-const HANDSHAKE_SINCE_FORMAT: u8 = 5;
+const FIRST_FORMAT_WITH_HANDSHAKE: u8 = 5;
 
 /// Timeout for committing a format upgrade.
 const FORMAT_UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The task that upgrades the cluster's data format. It proposes an upgrade only while this node is the
 /// leader.
-pub(crate) struct Upgrade {
+pub(crate) struct DataFormatUpgrader {
     node: Arc<Node>,
     /// The last logged reason why the format cannot be upgraded.
     logged_reason: String,
 }
 
-impl Upgrade {
+impl DataFormatUpgrader {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self { node, logged_reason: String::new() }
     }
@@ -50,12 +50,12 @@ impl Upgrade {
         let mut roles = self.node.group.core.roles();
         loop {
             self.update_legacy_peers();
-            let is_newest = self.node.replica.read(State::format) >= self.node.format();
-            if roles.leading().is_some() && !is_newest {
-                self.try_raise_format().await;
+            let is_newest = self.node.replica.read(State::format) >= self.node.newest_supported_format();
+            if roles.term_if_leader_with_quorum().is_some() && !is_newest {
+                self.try_upgrade_data_format().await;
             }
             // Poll, because no event notifies the leader that a member has restarted with a new build.
-            let again = tokio::time::sleep(FORMAT_POLL_PERIOD);
+            let again = tokio::time::sleep(FORMAT_SUPPORT_POLL_PERIOD);
             tokio::select! {
                 runs = roles.changed() => if !runs { return },
                 () = again, if !is_newest => {}
@@ -67,13 +67,13 @@ impl Upgrade {
     /// builds that do not implement the handshake.
     fn update_legacy_peers(&self) {
         let members = match self.node.replica.read(State::format) {
-            ..HANDSHAKE_SINCE_FORMAT => self.node.group.core.roles().membership().nodes.clone(),
-            HANDSHAKE_SINCE_FORMAT.. => BTreeMap::new(),
+            ..FIRST_FORMAT_WITH_HANDSHAKE => self.node.group.core.roles().membership().nodes.clone(),
+            FIRST_FORMAT_WITH_HANDSHAKE.. => BTreeMap::new(),
         };
         self.node.group.links.set_legacy_peers(members.into_values().map(|record| record.peer).collect());
     }
 
-    async fn try_raise_format(&mut self) {
+    async fn try_upgrade_data_format(&mut self) {
         // Query the members' supported formats before taking the membership lock. Otherwise an unreachable
         // member would make every attempt block membership changes until its timeout.
         if let Err(reason) = self.newest_common_format().await {
@@ -90,7 +90,7 @@ impl Upgrade {
         let raised = self
             .node
             .proposer
-            .propose_as_leader(command, self.node.group.latency().extend(FORMAT_UPGRADE_TIMEOUT))
+            .propose_as_leader(command, self.node.group.latency().extend_timeout(FORMAT_UPGRADE_TIMEOUT))
             .await;
         if let Ok([Outcome::Raised { format }]) = raised.as_deref() {
             tracing::info!(
@@ -112,10 +112,11 @@ impl Upgrade {
                 reply.name
             ));
         }
-        let understands = |id: &NodeId| replies.get(id).map(|reply| reported_format(reply.format));
+        let understands =
+            |id: &NodeId| replies.get(id).map(|reply| format_version_from_message(reply.format));
         let newest = membership.nodes.keys().map(understands).min().flatten().unwrap_or(current);
         if newest > current {
-            return Ok(newest.min(self.node.format()));
+            return Ok(newest.min(self.node.newest_supported_format()));
         }
         let blockers = membership.nodes.iter().filter_map(|(id, record)| match understands(id) {
             None => Some(format!("node {id} (`{}`) does not respond", record.name)),
@@ -127,7 +128,7 @@ impl Upgrade {
         let blockers: Vec<_> = blockers.collect();
         Err(format!(
             "the cluster keeps format {current} and does not use {} yet: {}",
-            self.node.format(),
+            self.node.newest_supported_format(),
             blockers.join(", ")
         ))
     }

@@ -1,11 +1,11 @@
 //! Two-phase activation of a gateway document, so that it takes effect on all nodes or on none.
 //!
-//! On the leader, [`Activation`] queries whether each member can run the staged document. It activates the
-//! document if all responsive members are ready, and otherwise refuses it with the failing member's reason.
-//! [`dry_run`] makes the same check without staging a document.
+//! On the leader, [`ConfigActivator`] queries whether each member can run the staged document. It activates
+//! the document if all responsive members are ready, and otherwise refuses it with the failing member's
+//! reason. [`dry_run_config_on_all_members`] makes the same check without staging a document.
 //!
-//! Unresponsive members are skipped, and no member is awaited for longer than [`READY_TIMEOUT`]. Replies are
-//! not stored, so a new leader repeats the queries. A deposed leader's decision cannot commit.
+//! Unresponsive members are skipped, and no member is awaited for longer than [`CONFIG_VALIDATION_TIMEOUT`].
+//! Replies are not stored, so a new leader repeats the queries. A deposed leader's decision cannot commit.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::{
     node::{
         Node,
-        live_members::wait_for_live,
+        live_members::collect_replies_from_live_members,
         status::{self, Member},
     },
     state::{Command, NodeId, Outcome, State},
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// How long a responsive node may take to validate a new gateway configuration.
-const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const CONFIG_VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a node waits for its validation of a configuration to finish before it replies to the leader's
 /// poll without a result.
@@ -33,20 +33,20 @@ const LONG_POLL_WAIT: Duration = Duration::from_millis(500);
 /// configuration is activated without it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const ACTIVATION_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Timeout for committing the decision to activate or refuse a configuration.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const REASON_CHARS_MAX: usize = 4096;
+const REFUSAL_REASON_CHARS_MAX: usize = 4096;
 
 /// The task that activates or refuses pending gateway configurations. It is idle unless this node is the
 /// leader.
-pub(crate) struct Activation {
+pub(crate) struct ConfigActivator {
     node: Arc<Node>,
 }
 
-impl Activation {
+impl ConfigActivator {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self { node }
     }
@@ -56,9 +56,9 @@ impl Activation {
         let mut roles = self.node.group.core.roles();
         let mut applied = self.node.replica.applied();
         loop {
-            let staged = self.node.replica.read(staged_version);
-            if let Some(version) = staged.filter(|_| roles.leading().is_some()) {
-                self.activate_or_refuse(version).await;
+            let staged = self.node.replica.read(staged_config_version);
+            if let Some(version) = staged.filter(|_| roles.term_if_leader_with_quorum().is_some()) {
+                self.activate_or_refuse_config(version).await;
                 continue;
             }
             tokio::select! {
@@ -68,31 +68,34 @@ impl Activation {
         }
     }
 
-    async fn activate_or_refuse(&self, version: u64) {
-        let command = match self.check_all_members(version).await {
+    async fn activate_or_refuse_config(&self, version: u64) {
+        let command = match self.validate_config_on_all_members(version).await {
             Ok(()) => Command::ActivateDocument { version },
             Err(reason) => {
-                let reason: String = reason.chars().take(REASON_CHARS_MAX).collect();
+                let reason: String = reason.chars().take(REFUSAL_REASON_CHARS_MAX).collect();
                 tracing::warn!(version, %reason, "gateway document refused, because a node cannot run it");
                 Command::RefuseDocument { version, reason }
             }
         };
-        let timeout = self.node.group.latency().extend(PROPOSE_TIMEOUT);
+        let timeout = self.node.group.latency().extend_timeout(PROPOSE_TIMEOUT);
         match self.node.proposer.propose_as_leader(vec![command], timeout).await.as_deref() {
             Ok([Outcome::Documented { .. }]) => {}
             // The decision on the configuration did not take effect, because the leader changed or this
             // replica is behind. Pause before retrying.
-            _ => tokio::time::sleep(RETRY_PAUSE).await,
+            _ => tokio::time::sleep(ACTIVATION_RETRY_PAUSE).await,
         }
     }
 
     /// Checks that all responsive members can run the configuration `version`. The error names a member that
     /// cannot, and its reason.
-    async fn check_all_members(&self, version: u64) -> Result<(), String> {
+    async fn validate_config_on_all_members(&self, version: u64) -> Result<(), String> {
         let members = self.node.group.core.roles().membership();
-        let calls = members.nodes.iter().map(|(id, record)| (*id, self.poll_member(*id, record, version)));
+        let calls =
+            members.nodes.iter().map(|(id, record)| (*id, self.poll_member_readiness(*id, record, version)));
         for (name, reply) in
-            wait_for_live(&self.node.group, calls, |(_, reply)| reply.is_err()).await.into_values()
+            collect_replies_from_live_members(&self.node.group, calls, |(_, reply)| reply.is_err())
+                .await
+                .into_values()
         {
             reply.map_err(|reason| format!("{name}: {reason}"))?;
         }
@@ -101,16 +104,16 @@ impl Activation {
 
     /// Polls one member until it reports whether it can run the configuration `version`. An unresponsive
     /// member counts as ready.
-    async fn poll_member<'a>(
+    async fn poll_member_readiness<'a>(
         &self,
         id: NodeId,
         record: &'a NodeRecord,
         version: u64,
     ) -> (&'a str, Result<(), String>) {
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let deadline = Instant::now() + CONFIG_VALIDATION_TIMEOUT;
         while Instant::now() < deadline {
             let reply = if id == self.node.id {
-                self.node.readiness.wait_for_verdict(version, LONG_POLL_WAIT).await
+                self.node.readiness.wait_for_validation_result(version, LONG_POLL_WAIT).await
             } else {
                 match self.request_readiness(id, record, version).await {
                     Ok(reply) => reply,
@@ -124,8 +127,10 @@ impl Activation {
                 return (&record.name, reply);
             }
         }
-        let reason =
-            format!("it did not report within {} s whether it can run the document", READY_TIMEOUT.as_secs());
+        let reason = format!(
+            "it did not report within {} s whether it can run the document",
+            CONFIG_VALIDATION_TIMEOUT.as_secs()
+        );
         (&record.name, Err(reason))
     }
 
@@ -139,7 +144,7 @@ impl Activation {
         let wait_ms = u64::try_from(LONG_POLL_WAIT.as_millis()).unwrap_or(u64::MAX);
         let message = v1::ReadinessRequest { version, wait_ms };
         let mut client = link.client();
-        let timeout = RESPONSE_TIMEOUT + 2 * self.node.group.latency().round_trip();
+        let timeout = RESPONSE_TIMEOUT + 2 * self.node.group.latency().max_round_trip();
         let call = client.readiness(link.request(message, Some(timeout)));
         match tokio::time::timeout(timeout, call).await {
             Err(_) => Err("no response in time".to_owned()),
@@ -151,14 +156,14 @@ impl Activation {
 
 /// Validates a gateway configuration on every member without applying it. The result is `None` for a member
 /// that does not respond within `timeout` or does not support dry runs.
-pub(crate) async fn dry_run(
+pub(crate) async fn dry_run_config_on_all_members(
     node: &Node,
     content: &Arc<str>,
     timeout: Duration,
 ) -> Vec<(Member, Option<Result<(), String>>)> {
     status::query_members(node, timeout, node.readiness.dry_run(content.clone()), |link| async move {
         let message = v1::DryRunRequest { content: content.to_string() };
-        let link = link.for_message(content.len());
+        let link = link.for_message_size(content.len());
         let reply = link.client().dry_run(link.request(message, None)).await;
         parse_readiness_reply(reply.ok()?.into_inner())
     })
@@ -182,6 +187,6 @@ pub(crate) fn long_poll_duration(wait_ms: u64) -> Duration {
     Duration::from_millis(wait_ms).min(LONG_POLL_WAIT)
 }
 
-fn staged_version(state: &State) -> Option<u64> {
+fn staged_config_version(state: &State) -> Option<u64> {
     state.documents().staged().map(|staged| staged.version)
 }

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    consensus::batch::{checks_size, instance_size},
+    consensus::batch::{health_checks_size, instance_size},
     error::{ManageError, ProposeError},
     node::Node,
     platform,
-    profile::Profile,
+    profile::NodeProfile,
     state::{Checks, Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, State, Version},
     storage::codec,
 };
@@ -29,19 +29,19 @@ const VERSION: u8 = 1;
 /// version 1, so that older builds can read it.
 const VERSION_WITH_SECRETS: u8 = 2;
 /// The file version of a backup with health checks, which are stored after the optional secrets.
-const VERSION_WITH_CHECKS: u8 = 3;
+const VERSION_WITH_HEALTH_CHECKS: u8 = 3;
 const HEADER_BYTES: usize = 8 + 1 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
 /// The size of one restore chunk, small enough to replicate within a heartbeat interval.
-const CHUNK_BYTES: usize = 512 << 10;
+const RESTORE_CHUNK_BYTES: usize = 512 << 10;
 
 /// Maximum number of secrets in one restore chunk. Each secret has up to 64 KiB.
 const SECRETS_PER_CHUNK: usize = 8;
 
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
+const RESTORE_CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RESTORE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A backup of the cluster's instances, documents and secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub struct Backup {
 
 impl Backup {
     /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock.
-    pub(crate) fn of(profile: &Profile, state: &State, made_at_ms: u64) -> Self {
+    pub(crate) fn from_state(profile: &NodeProfile, state: &State, made_at_ms: u64) -> Self {
         let configured = &profile.configured;
         Self {
             cluster: configured.cluster_name.clone(),
@@ -90,7 +90,7 @@ impl Backup {
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
             sealed if !self.checks.is_empty() => {
-                (VERSION_WITH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
+                (VERSION_WITH_HEALTH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
             }
             None => (VERSION, codec::encode(self)),
             Some(sealed) => (VERSION_WITH_SECRETS, codec::encode(&(self, sealed))),
@@ -117,8 +117,10 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if !matches!(version, VERSION | VERSION_WITH_SECRETS | VERSION_WITH_CHECKS) {
-            return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_CHECKS}"));
+        if !matches!(version, VERSION | VERSION_WITH_SECRETS | VERSION_WITH_HEALTH_CHECKS) {
+            return Err(format!(
+                "its version is {version}, this build reads up to {VERSION_WITH_HEALTH_CHECKS}"
+            ));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -132,7 +134,7 @@ impl Backup {
         }
         let decoded = match version {
             VERSION => codec::decode("a backup", body),
-            VERSION_WITH_CHECKS => {
+            VERSION_WITH_HEALTH_CHECKS => {
                 codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
             }
             _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
@@ -150,7 +152,7 @@ impl Backup {
         for instance in self.instances {
             bytes += instance_size(&instance);
             part.push(Arc::unwrap_or_clone(instance));
-            if bytes >= CHUNK_BYTES {
+            if bytes >= RESTORE_CHUNK_BYTES {
                 steps.push(RestoreStep::Instances(std::mem::take(&mut part)));
                 bytes = 0;
             }
@@ -161,15 +163,15 @@ impl Backup {
         let (mut part, mut bytes) = (Vec::new(), 0);
         let mut checks = self.checks.into_iter().peekable();
         while let Some((id, own)) = checks.next() {
-            bytes += checks_size(&id, &own);
+            bytes += health_checks_size(&id, &own);
             part.push((id, own));
-            if bytes >= CHUNK_BYTES || checks.peek().is_none() {
+            if bytes >= RESTORE_CHUNK_BYTES || checks.peek().is_none() {
                 steps.push(RestoreStep::Checks(std::mem::take(&mut part)));
                 bytes = 0;
             }
         }
         for version in self.versions {
-            for content in split_text(&version.content) {
+            for content in split_text_into_chunks(&version.content) {
                 steps.push(RestoreStep::Document(Version {
                     content: content.into(),
                     ..Version::clone(&version)
@@ -185,13 +187,14 @@ impl Backup {
     }
 }
 
-/// Splits `text` at character boundaries into chunks of at most [`CHUNK_BYTES`]. An empty text yields one
-/// empty chunk.
-fn split_text(mut text: &str) -> Vec<&str> {
+/// Splits `text` at character boundaries into chunks of at most [`RESTORE_CHUNK_BYTES`]. An empty text yields
+/// one empty chunk.
+fn split_text_into_chunks(mut text: &str) -> Vec<&str> {
     let mut chunks = Vec::new();
-    while text.len() > CHUNK_BYTES {
+    while text.len() > RESTORE_CHUNK_BYTES {
         // A UTF-8 character has at most four bytes, so one of these offsets is a boundary.
-        let end = (CHUNK_BYTES - 3..=CHUNK_BYTES).rev().find(|end| text.is_char_boundary(*end));
+        let end =
+            (RESTORE_CHUNK_BYTES - 3..=RESTORE_CHUNK_BYTES).rev().find(|end| text.is_char_boundary(*end));
         let (chunk, rest) = text.split_at(end.unwrap_or(text.len()));
         chunks.push(chunk);
         text = rest;
@@ -209,11 +212,11 @@ pub(crate) async fn restore(
     timeout: Duration,
 ) -> Result<u64, ManageError> {
     let propose = |command, timeout| node.proposer.propose(command, timeout);
-    commit_steps(backup.into_restore_steps(force), Instant::now() + timeout, propose).await
+    commit_restore_steps(backup.into_restore_steps(force), Instant::now() + timeout, propose).await
 }
 
 /// Commits the restore steps one after another, retrying each until `deadline`.
-async fn commit_steps<P: Future<Output = Result<Outcome, ProposeError>>>(
+async fn commit_restore_steps<P: Future<Output = Result<Outcome, ProposeError>>>(
     steps: Vec<RestoreStep>,
     deadline: Instant,
     propose: impl Fn(Command, Duration) -> P,
@@ -227,7 +230,7 @@ async fn commit_steps<P: Future<Output = Result<Outcome, ProposeError>>>(
         let mut may_be_done = false;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match propose(command.clone(), left.min(CHUNK_TIMEOUT)).await {
+            match propose(command.clone(), left.min(RESTORE_CHUNK_TIMEOUT)).await {
                 Ok(Outcome::Gathered) => break,
                 Ok(Outcome::Restored { index }) => return Ok(index),
                 Ok(Outcome::Refused(refusal @ Refusal::NotEmpty { .. })) => {
@@ -241,7 +244,7 @@ async fn commit_steps<P: Future<Output = Result<Outcome, ProposeError>>>(
                 }
                 Err(error) => may_be_done |= part == last && matches!(error, ProposeError::Unknown { .. }),
             }
-            if left <= RETRY_PAUSE {
+            if left <= RESTORE_RETRY_PAUSE {
                 let late = format!("no response to part {part} of {last} in time");
                 return Err(if may_be_done {
                     ManageError::Unknown(late)
@@ -250,7 +253,7 @@ async fn commit_steps<P: Future<Output = Result<Outcome, ProposeError>>>(
                 });
             }
             // Retrying is safe, because restore steps are idempotent.
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RESTORE_RETRY_PAUSE).await;
         }
     }
     Err(ManageError::Unknown("the leader did not confirm the last part".to_owned()))
@@ -262,7 +265,7 @@ mod tests {
 
     use super::*;
 
-    fn backup() -> Backup {
+    fn sample_backup() -> Backup {
         let version = |version, content: &str| {
             Arc::new(Version {
                 version,
@@ -279,7 +282,7 @@ mod tests {
             made_at_ms: 1,
             index: 9,
             instances: Vec::new(),
-            versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(CHUNK_BYTES))],
+            versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(RESTORE_CHUNK_BYTES))],
             sealed: None,
             checks: Vec::new(),
         }
@@ -287,7 +290,7 @@ mod tests {
 
     #[test]
     fn decoding_detects_bit_flips_and_truncation() {
-        let mut small = backup();
+        let mut small = sample_backup();
         small.versions.pop();
         let intact = small.encode();
         assert_eq!(Backup::decode(&intact), Ok(small));
@@ -303,14 +306,14 @@ mod tests {
     fn only_a_backup_with_secrets_has_a_version_that_older_builds_refuse() {
         let sealed =
             SealedBackup { key: 7, wraps: vec!["wrap".into()], values: vec![("a".into(), "b".into())] };
-        let with = Backup { sealed: Some(sealed), ..backup() };
-        assert_eq!([backup().encode()[MAGIC.len()], with.encode()[MAGIC.len()]], [1, 2]);
+        let with = Backup { sealed: Some(sealed), ..sample_backup() };
+        assert_eq!([sample_backup().encode()[MAGIC.len()], with.encode()[MAGIC.len()]], [1, 2]);
         assert_eq!(Backup::decode(&with.encode()), Ok(with));
     }
 
     #[test]
     fn a_large_document_is_split_at_character_boundaries() {
-        let steps = backup().into_restore_steps(false);
+        let steps = sample_backup().into_restore_steps(false);
         let contents: Vec<_> = steps
             .iter()
             .filter_map(|step| match step {
@@ -318,13 +321,13 @@ mod tests {
                 _ => None,
             })
             .collect();
-        assert!(contents.len() > 1 && contents.iter().all(|content| content.len() <= CHUNK_BYTES));
-        assert_eq!(contents.concat(), *backup().versions[1].content);
+        assert!(contents.len() > 1 && contents.iter().all(|content| content.len() <= RESTORE_CHUNK_BYTES));
+        assert_eq!(contents.concat(), *sample_backup().versions[1].content);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_restore_has_an_unknown_outcome_if_its_last_step_ever_timed_out() {
-        let last = backup().into_restore_steps(false).len() as u64 - 1;
+        let last = sample_backup().into_restore_steps(false).len() as u64 - 1;
         for (unanswered, may_be_done) in [(0, false), (last, true)] {
             let tries = Cell::new(0);
             let tries = &tries;
@@ -339,8 +342,9 @@ mod tests {
                     false => Ok(Outcome::Gathered),
                 }
             };
-            let deadline = Instant::now() + 2 * CHUNK_TIMEOUT;
-            let restored = commit_steps(backup().into_restore_steps(false), deadline, propose).await;
+            let deadline = Instant::now() + 2 * RESTORE_CHUNK_TIMEOUT;
+            let restored =
+                commit_restore_steps(sample_backup().into_restore_steps(false), deadline, propose).await;
             assert_eq!(matches!(restored, Err(ManageError::Unknown(_))), may_be_done, "{restored:?}");
         }
     }

@@ -1,8 +1,9 @@
 //! Detects that this node's history differs from the majority's (docs/design/consensus.md).
 //!
-//! Once a second, a node compares hashes with the leader, or with the voters in turn if it leads or has no leader. If anything
-//! suggests a difference, it queries all voters. Only their current replies count, and only a majority decides: the claim of a
-//! single node, even of a leader, never makes this node give up its state.
+//! Once a second, a node compares hashes with the leader, or with the voters in turn if it leads or has no
+//! leader. If anything suggests a difference, it queries all voters. Only their current replies count, and
+//! only a majority decides: the claim of a single node, even of a leader, never makes this node give up its
+//! state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ use gogate_proto::v1;
 use crate::{
     bugs,
     node::{Divergence, Node},
-    raft::{HashAt, Membership},
+    raft::{HashAtIndex, Membership},
     state::NodeId,
     storage::codec::NodeRecord,
 };
@@ -29,7 +30,7 @@ const HASH_COMPARISON_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum number of log hash comparisons that all learners together request per period, which limits the
 /// load on the leader.
-const LEARNER_COMPARISONS_MAX: usize = 30;
+const LEARNER_HASH_COMPARISONS_PER_PERIOD: usize = 30;
 
 /// The leader counts as unreachable after this many consecutive failed calls.
 const LEADER_CALL_FAILURES_MAX: u32 = 3;
@@ -37,7 +38,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// If replicas have diverged and no state has a majority, an error is logged after this many consecutive
 /// checks. The delay lets a slow voter complete a majority.
-const INCONCLUSIVE_COMPARISONS_MAX: u32 = 5;
+const INCONCLUSIVE_COMPARISONS_BEFORE_ERROR: u32 = 5;
 
 /// Maximum number of voters that are read from the voter list in a peer's `Compare` request.
 const REPORTED_VOTERS_MAX: usize = 64;
@@ -46,10 +47,10 @@ type CompareReplies = BTreeMap<NodeId, v1::CompareReply>;
 
 /// Accessors for the three hashes in a peer's reply: the rolling log hash, its last checkpoint, and the hash
 /// of the whole state.
-const HASH_ACCESSORS: [fn(&v1::CompareReply) -> HashAt; 3] = [
-    |reply| HashAt { index: reply.index, hash: reply.entries },
-    |reply| HashAt { index: reply.lineage_index, hash: reply.lineage },
-    |reply| HashAt { index: reply.state_index, hash: reply.state },
+const HASH_ACCESSORS: [fn(&v1::CompareReply) -> HashAtIndex; 3] = [
+    |reply| HashAtIndex { index: reply.index, hash: reply.entries },
+    |reply| HashAtIndex { index: reply.lineage_index, hash: reply.lineage },
+    |reply| HashAtIndex { index: reply.state_index, hash: reply.state },
 ];
 
 /// The result of comparing this node's log hashes with those of all voters.
@@ -68,23 +69,23 @@ enum DivergenceVerdict {
 pub(crate) struct DivergenceDetector<F> {
     node: Arc<Node>,
     /// A callback that persists the index which this node's log must reach before the node may vote.
-    save_votes_from: F,
+    save_log_index_required_to_vote: F,
     round: usize,
     failures: u32,
     undecided: u32,
 }
 
 impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
-    pub(crate) fn new(node: Arc<Node>, save_votes_from: F) -> Self {
-        Self { node, save_votes_from, round: 0, failures: 0, undecided: 0 }
+    pub(crate) fn new(node: Arc<Node>, save_log_index_required_to_vote: F) -> Self {
+        Self { node, save_log_index_required_to_vote, round: 0, failures: 0, undecided: 0 }
     }
 
     pub(crate) async fn run(mut self) {
-        let mut refused_leader = self.node.group.core.refused_leader();
+        let mut refused_leader = self.node.group.core.watch_refused_leader();
         loop {
             let _ = tokio::time::timeout(self.time_until_next_check(), refused_leader.changed()).await;
             let refused = *refused_leader.borrow_and_update();
-            match self.compare(refused).await {
+            match self.check_for_divergence(refused).await {
                 None => {}
                 Some(DivergenceVerdict::Confirmed) => self.undecided = 0,
                 Some(DivergenceVerdict::Diverged(divergence)) => {
@@ -99,7 +100,7 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
     fn time_until_next_check(&self) -> Duration {
         let membership = self.node.group.core.roles().membership();
         if !membership.is_voter(self.node.id) {
-            let periods = membership.nodes.len().div_ceil(LEARNER_COMPARISONS_MAX);
+            let periods = membership.nodes.len().div_ceil(LEARNER_HASH_COMPARISONS_PER_PERIOD);
             return HASH_COMPARISON_PERIOD * u32::try_from(periods).unwrap_or(1).max(1);
         }
         if (1..LEADER_CALL_FAILURES_MAX).contains(&self.failures) {
@@ -111,11 +112,11 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
 
     /// Compares this node's log hashes with one voter's, and with all voters' if divergence is suspected.
     /// Returns `None` if that voter does not respond.
-    async fn compare(&mut self, refused: Option<v1::Vote>) -> Option<DivergenceVerdict> {
+    async fn check_for_divergence(&mut self, refused: Option<v1::Vote>) -> Option<DivergenceVerdict> {
         let node = self.node.clone();
         let roles = node.group.core.roles();
         let grown = node.grown_cluster.lock().clone();
-        let grown = grown.filter(|grown| has_cluster_grown(&node, grown));
+        let grown = grown.filter(|grown| has_additional_voters(&node, grown));
         let electorate = grown.clone().unwrap_or_else(|| roles.membership());
         let voters: Vec<_> = electorate.other_voters(node.id).collect();
         let leader = roles.leader().filter(|leader| *leader != node.id && node.election.has_leader_contact());
@@ -125,17 +126,17 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
             None => *voters.get(self.round % voters.len().max(1))?,
         };
         let applied = *node.replica.applied().borrow();
-        let reply = request_hashes(&node, id, record, applied).await;
-        self.record_leader_call(leader, reply.is_some()).await;
+        let reply = request_replica_hashes(&node, id, record, applied).await;
+        self.update_leader_reachability(leader, reply.is_some()).await;
         let reply = reply?;
         if leader == Some(id) && reply.follows.is_some_and(|vote| vote.node == id) {
-            self.lower_voting_threshold(reply.last_log);
+            self.lower_log_index_required_to_vote(reply.last_log);
         }
         // Hashes are comparable only at the same log index, so use the index in the reply, which is lower if
         // the peer lags behind.
         let index = reply.index.max(reply.lineage_index);
         let index = if index == 0 { applied } else { index };
-        let own = describe_history(&node, index);
+        let own = local_replica_hashes(&node, index);
         let differs = HASH_ACCESSORS.iter().any(|hash| hashes_differ(hash(&own), hash(&reply)));
         let is_ahead = reply.follows.is_some() && reply.last_log < applied;
         if !differs && !is_ahead && (refused.is_none() || refused != reply.follows) {
@@ -145,16 +146,16 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
         {
             return Some(DivergenceVerdict::Diverged(Divergence { index, majority_index: reply.last_log }));
         }
-        if differs && grown.is_some() && node.election.mark_outdated() {
+        if differs && grown.is_some() && node.election.mark_data_dir_outdated() {
             tracing::error!(
                 "this node's data directory is an outdated copy from before other voters joined; the node stops accepting writes"
             );
         }
         let replies = voters
             .iter()
-            .map(async |(id, record)| Some((*id, request_hashes(&node, *id, record, index).await?)));
+            .map(async |(id, record)| Some((*id, request_replica_hashes(&node, *id, record, index).await?)));
         let replies: CompareReplies = join_all(replies).await.into_iter().flatten().collect();
-        let by_leader = follows_contradicting_leader(&electorate, &replies, refused, applied);
+        let by_leader = find_divergence_from_majority_leader(&electorate, &replies, refused, applied);
         Some(by_leader.map_or_else(
             || compare_hashes(&electorate, node.id, &own, &replies),
             DivergenceVerdict::Diverged,
@@ -166,9 +167,10 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
     ///
     /// The flag is set only if this node can reach a majority. Otherwise the fault is probably local, and a
     /// transfer would only interrupt a working leader.
-    async fn record_leader_call(&mut self, leader: Option<NodeId>, succeeded: bool) {
+    async fn update_leader_reachability(&mut self, leader: Option<NodeId>, succeeded: bool) {
         self.failures = if succeeded || leader.is_none() { 0 } else { self.failures.saturating_add(1) };
-        let is_unreachable = self.failures >= LEADER_CALL_FAILURES_MAX && reaches_majority(&self.node).await;
+        let is_unreachable =
+            self.failures >= LEADER_CALL_FAILURES_MAX && can_reach_majority(&self.node).await;
         self.node.unreachable_leader.store(leader.filter(|_| is_unreachable).unwrap_or(0), Ordering::Release);
     }
 
@@ -177,9 +179,9 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
     ///
     /// Waiting for the length of the discarded log could take days. The lower index is safe, because the
     /// leader has every committed entry that this node acknowledged.
-    fn lower_voting_threshold(&self, leaders_log: u64) {
-        if self.node.election.lower_voting_threshold(leaders_log)
-            && let Err(error) = (self.save_votes_from)(leaders_log)
+    fn lower_log_index_required_to_vote(&self, leaders_log: u64) {
+        if self.node.election.lower_log_index_required_to_vote(leaders_log)
+            && let Err(error) = (self.save_log_index_required_to_vote)(leaders_log)
         {
             tracing::warn!(%error, "cannot save the log index from which this node may vote; after a restart this node will not vote until a leader contacts it");
         }
@@ -187,8 +189,8 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
 
     fn report_divergence_without_majority(&mut self, index: u64) {
         self.undecided = self.undecided.saturating_add(1);
-        if self.undecided == INCONCLUSIVE_COMPARISONS_MAX {
-            self.node.differences.count();
+        if self.undecided == INCONCLUSIVE_COMPARISONS_BEFORE_ERROR {
+            self.node.differences.increment();
             tracing::error!(
                 index,
                 "replicas have diverged and no state has a majority; compare backups of the nodes, and run `gogate cluster recover` on the node with the correct state"
@@ -198,14 +200,14 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
 }
 
 /// Returns whether this node is a voter, and forms a majority with the voters that respond to its calls.
-async fn reaches_majority(node: &Node) -> bool {
+async fn can_reach_majority(node: &Node) -> bool {
     let membership = node.group.core.roles().membership();
     if !membership.is_voter(node.id) {
         return false;
     }
     let mut calls = FuturesUnordered::new();
     for (id, record) in membership.other_voters(node.id) {
-        calls.push(async move { request_hashes(node, id, record, 0).await.map(|_| id) });
+        calls.push(async move { request_replica_hashes(node, id, record, 0).await.map(|_| id) });
     }
     let mut reached = BTreeSet::from([node.id]);
     while !membership.is_majority(&reached) {
@@ -217,7 +219,7 @@ async fn reaches_majority(node: &Node) -> bool {
 
 /// Returns this node's log and state hashes to a peer that checks for divergence. Also records if the peer
 /// knows of additional voters.
-pub(crate) fn handle_compare(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
+pub(crate) fn handle_hash_comparison_request(node: &Node, request: v1::CompareRequest) -> v1::CompareReply {
     let record = |voter: v1::Founder| {
         (
             voter.node,
@@ -231,15 +233,15 @@ pub(crate) fn handle_compare(node: &Node, request: v1::CompareRequest) -> v1::Co
     };
     let nodes: BTreeMap<_, _> = request.voters.into_iter().take(REPORTED_VOTERS_MAX).map(record).collect();
     let reported = Membership { voters: vec![nodes.keys().copied().collect()], nodes, index: 0 };
-    if has_cluster_grown(node, &reported) {
+    if has_additional_voters(node, &reported) {
         *node.grown_cluster.lock() = Some(Arc::new(reported));
     }
-    describe_history(node, request.index)
+    local_replica_hashes(node, request.index)
 }
 
 /// Returns whether the membership that a peer has `reported` is a strict superset of the voters that this
 /// node knows, and contains no removed node.
-fn has_cluster_grown(node: &Node, reported: &Membership) -> bool {
+fn has_additional_voters(node: &Node, reported: &Membership) -> bool {
     let membership = node.group.core.roles().membership();
     let [voters] = membership.voters.as_slice() else { return false };
     let incarnation = |of: &Membership, id| of.nodes.get(id).map(|record| record.incarnation);
@@ -250,24 +252,27 @@ fn has_cluster_grown(node: &Node, reported: &Membership) -> bool {
 }
 
 /// Returns this node's log and state hashes up to `index`, for comparison with another replica.
-fn describe_history(node: &Node, index: u64) -> v1::CompareReply {
-    let hashes =
-        [node.replica.log_hash_at(index), node.replica.hash_checkpoint_at(index), node.replica.checkpoint()];
-    let [entries, lineage, state] = hashes.map(|held| held.unwrap_or(HashAt { index: 0, hash: 0 }));
+fn local_replica_hashes(node: &Node, index: u64) -> v1::CompareReply {
+    let hashes = [
+        node.replica.log_hash_at(index),
+        node.replica.hash_checkpoint_at(index),
+        node.replica.latest_state_hash(),
+    ];
+    let [entries, lineage, state] = hashes.map(|held| held.unwrap_or(HashAtIndex { index: 0, hash: 0 }));
     v1::CompareReply {
         index: entries.index,
         entries: entries.hash,
         state_index: state.index,
         state: state.hash,
         term: 0,
-        follows: node.group.core.followed_vote(),
-        last_log: node.group.core.last_log().map_or(0, |last| last.index),
+        follows: node.group.core.followed_leader_vote(),
+        last_log: node.group.core.last_log_position().map_or(0, |last| last.index),
         lineage_index: lineage.index,
         lineage: lineage.hash,
     }
 }
 
-async fn request_hashes(
+async fn request_replica_hashes(
     node: &Node,
     id: NodeId,
     record: &NodeRecord,
@@ -280,16 +285,16 @@ async fn request_hashes(
     });
     let link = node.group.links.member(id, record);
     let request = link.request(v1::CompareRequest { index, voters: voters.collect() }, None);
-    link.probe(link.client().compare(request)).await.ok()
+    link.call_and_measure_round_trip(link.client().compare(request)).await.ok()
 }
 
 /// Returns whether two hashes are both known, are of the same index, and differ.
-fn hashes_differ(one: HashAt, other: HashAt) -> bool {
+fn hashes_differ(one: HashAtIndex, other: HashAtIndex) -> bool {
     one.hash != 0 && other.hash != 0 && one.index == other.index && one.hash != other.hash
 }
 
 /// Builds the [`Divergence`] at `index`, with the highest log index that any of `nodes` has reported.
-fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &CompareReplies) -> Divergence {
+fn divergence_from_replies(index: u64, nodes: &BTreeSet<NodeId>, replies: &CompareReplies) -> Divergence {
     let reached = nodes.iter().filter_map(|id| replies.get(id)).map(|reply| reply.last_log.max(reply.index));
     Divergence { index, majority_index: reached.max().unwrap_or(index) }
 }
@@ -298,7 +303,7 @@ fn divergence(index: u64, nodes: &BTreeSet<NodeId>, replies: &CompareReplies) ->
 ///
 /// The logs conflict if this node has `refused` that leader's entries, or has `applied` more entries than the
 /// leader and its followers have.
-fn follows_contradicting_leader(
+fn find_divergence_from_majority_leader(
     electorate: &Membership,
     replies: &CompareReplies,
     refused: Option<v1::Vote>,
@@ -310,7 +315,7 @@ fn follows_contradicting_leader(
         let followers = replies.iter().filter(|(_, reply)| reply.follows == Some(vote) && contradicts(reply));
         let followers: BTreeSet<_> = followers.map(|(id, _)| *id).collect();
         let is_confirmed = followers.contains(id) && electorate.is_majority(&followers);
-        is_confirmed.then(|| divergence(applied.min(leader.last_log + 1), &followers, replies))
+        is_confirmed.then(|| divergence_from_replies(applied.min(leader.last_log + 1), &followers, replies))
     })
 }
 
@@ -333,7 +338,7 @@ fn compare_hashes(
         }
         match holders.iter().find(|(_, nodes)| electorate.is_majority(nodes)) {
             Some((hash, nodes)) if *hash != own.hash => {
-                return DivergenceVerdict::Diverged(divergence(own.index, nodes, replies));
+                return DivergenceVerdict::Diverged(divergence_from_replies(own.index, nodes, replies));
             }
             None if holders.len() > 1 => verdict = DivergenceVerdict::Undecided(own.index),
             _ => {}
@@ -381,7 +386,7 @@ mod tests {
         let reply = |follows, last_log| v1::CompareReply { follows, last_log, ..v1::CompareReply::default() };
         let diverges = |third, refused, applied| {
             let replies = [(2, reply(Some(vote), 20)), (3, third)].into();
-            follows_contradicting_leader(&three_voters(), &replies, refused, applied).is_some()
+            find_divergence_from_majority_leader(&three_voters(), &replies, refused, applied).is_some()
         };
         assert!(diverges(reply(Some(vote), 20), None, 50));
         assert!(diverges(reply(Some(vote), 20), Some(vote), 10));

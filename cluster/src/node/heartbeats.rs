@@ -3,12 +3,12 @@
 //! A heartbeat needs no log entry of its own. The leader buffers heartbeats in memory (its *inbox*), and
 //! commits them once a second in a *tick*, the command that also advances the replicated clock and expires
 //! instances. A second node retains a copy in case the leader fails first. For every heartbeat that
-//! [`deliver`] reports as accepted:
+//! [`deliver_to_leader`] reports as accepted:
 //!
 //! - **The instance was registered.** The leader checks the registry after a linearizable read that began
 //!   after the heartbeat arrived. A deposed leader cannot complete that read, so it accepts nothing.
 //! - **No earlier tick expires the instance.** The leader checks the registry only after all ticks that it
-//!   began before the heartbeat are applied (`Inbox::wait_for_tick`). Ticks of previous leaders precede the
+//!   began before the heartbeat are applied (`HeartbeatInbox::wait_for_heartbeat_commit`). Ticks of previous leaders precede the
 //!   read index or never commit, and any later tick carries the heartbeat.
 //! - **The heartbeat survives the failure of one node.** Until it is committed, it is held by the leader and
 //!   by the receiving node, or by another voter if the leader received it directly. The holder resends it to
@@ -41,18 +41,18 @@ use crate::{
 
 /// Timeout for the leader to verify its leadership and copy instance heartbeats to a second node, before it
 /// acknowledges them.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+const HEARTBEAT_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout of a call to the leader. The call ends earlier if another node becomes the leader.
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout for forwarding instance heartbeats while Raft is stopped on this node. It is short, because the
 /// node cannot notice a leader change.
-const CALL_TIMEOUT_WITHOUT_RAFT: Duration = Duration::from_millis(700);
+const FORWARD_TIMEOUT_WHILE_RAFT_STOPPED: Duration = Duration::from_millis(700);
 
 /// Instance heartbeats are copied to one voter in case the leader fails. If that voter does not respond
 /// within this time, another voter is tried in parallel.
-const COPY_HEDGE_DELAY: Duration = Duration::from_millis(50);
+const HEARTBEAT_COPY_HEDGE_DELAY: Duration = Duration::from_millis(50);
 
 /// The pause between two attempts to resend heartbeats to a new leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -71,13 +71,13 @@ pub(crate) struct HeartbeatAck {
 
 /// The id of the leader's heartbeat buffer, with the sequence numbers of the last heartbeat batch that the
 /// leader has started (`ticks`) and applied (`ticked`).
-struct InboxPosition {
+struct HeartbeatCommitProgress {
     inbox: u64,
     ticks: u64,
     ticked: u64,
 }
 
-fn not_done_error(reason: impl Into<String>) -> ProposeError {
+fn not_written_error(reason: impl Into<String>) -> ProposeError {
     ProposeError::NotDone { reason: reason.into() }
 }
 
@@ -87,29 +87,37 @@ fn unknown_outcome_error(since: Instant) -> ProposeError {
 
 /// Sends instance heartbeats to the leader, and retains them for resending after a leader change. Returns the
 /// indexes of the heartbeats that match no current registration.
-pub(crate) async fn deliver(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Vec<usize>, ProposeError> {
+pub(crate) async fn deliver_to_leader(
+    node: &Node,
+    heartbeats: Vec<Heartbeat>,
+) -> Result<Vec<usize>, ProposeError> {
     send_to_leader(node, heartbeats).await.map(|ack| ack.unknown)
 }
 
 /// Forwards instance heartbeats while Raft is stopped on this node, so that a full disk does not make
 /// instances expire. The leader is unknown then, so each voter is tried.
-pub(crate) async fn deliver_without_raft(
+pub(crate) async fn deliver_while_raft_stopped(
     node: &Node,
     heartbeats: Vec<Heartbeat>,
 ) -> Result<Vec<usize>, ProposeError> {
     let begun = Instant::now();
-    let mut refused = not_done_error("no other voter is known");
+    let mut refused = not_written_error("no other voter is known");
     for (id, record) in other_voters(node, node.id) {
-        let timeout = node.group.latency().extend(CALL_TIMEOUT_WITHOUT_RAFT);
+        let timeout = node.group.latency().extend_timeout(FORWARD_TIMEOUT_WHILE_RAFT_STOPPED);
         match call_heartbeats_rpc(&node.group.links.member(id, &record), &heartbeats, timeout).await {
             Ok(HeartbeatAck { inbox, ticks, unknown: unregistered }) => {
                 // Copy the heartbeats to another voter, which resends them if the leader fails. This node
                 // cannot do that, because it notices no leader change while Raft is stopped.
-                let copied =
-                    copy_to_voter(node, id, InboxPosition { inbox, ticks, ticked: ticks }, &heartbeats).await;
+                let copied = copy_heartbeats_to_voter(
+                    node,
+                    id,
+                    HeartbeatCommitProgress { inbox, ticks, ticked: ticks },
+                    &heartbeats,
+                )
+                .await;
                 return copied.map(|()| unregistered).map_err(|()| unknown_outcome_error(begun));
             }
-            Err(ProposeError::NotDone { reason }) => refused = not_done_error(reason),
+            Err(ProposeError::NotDone { reason }) => refused = not_written_error(reason),
             Err(error @ ProposeError::Unknown { .. }) => return Err(error),
         }
     }
@@ -138,7 +146,7 @@ async fn resend_uncommitted(node: &Node) -> Result<(), ProposeError> {
     // Send an empty batch to learn the id of the current leader's heartbeat buffer. Heartbeats that went to
     // another buffer must be resent.
     let mut inbox = send_to_leader(node, Vec::new()).await?.inbox;
-    node.unlogged.set_leader_inbox(inbox);
+    node.unlogged.set_leader_inbox_id(inbox);
     loop {
         let lost = node.unlogged.take_for_resend(inbox);
         if lost.is_empty() {
@@ -162,19 +170,24 @@ async fn send_to_leader(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Heart
     let leader = match node.group.leader() {
         Leader::Here { .. } => {
             let ticked = *node.inbox.ticked.borrow();
-            let copy_to_voter = |inbox, ticks| {
-                copy_to_voter(node, node.id, InboxPosition { inbox, ticks, ticked }, &heartbeats)
+            let copy_heartbeats_to_voter = |inbox, ticks| {
+                copy_heartbeats_to_voter(
+                    node,
+                    node.id,
+                    HeartbeatCommitProgress { inbox, ticks, ticked },
+                    &heartbeats,
+                )
             };
-            return accept_on_leader(node, &heartbeats, copy_to_voter).await;
+            return accept_on_leader(node, &heartbeats, copy_heartbeats_to_voter).await;
         }
         Leader::There(link) => link,
-        Leader::Unknown => return Err(not_done_error("no leader is known")),
+        Leader::Unknown => return Err(not_written_error("no leader is known")),
     };
     let ack = tokio::select! {
-        ack = call_heartbeats_rpc(&leader, &heartbeats, CALL_TIMEOUT) => ack?,
-        () = forward::wait_for_new_leader_with_grace(node.group.core.roles(), leader.id()) => return Err(unknown_outcome_error(begun)),
+        ack = call_heartbeats_rpc(&leader, &heartbeats, FORWARD_TIMEOUT) => ack?,
+        () = forward::wait_for_new_leader_with_grace(node.group.core.roles(), leader.peer_id()) => return Err(unknown_outcome_error(begun)),
     };
-    node.unlogged.record(ack.inbox, ack.ticks, ack.ticks, heartbeats, begun);
+    node.unlogged.retain_for_resend(ack.inbox, ack.ticks, ack.ticks, heartbeats, begun);
     Ok(ack)
 }
 
@@ -199,9 +212,9 @@ async fn call_heartbeats_rpc(
     };
     match forward::classify_failure(&status) {
         ForwardOutcome::NotDone => {
-            Err(not_done_error(format!("the leader did not accept the heartbeats: {}", status.message())))
+            Err(not_written_error(format!("the leader did not accept the heartbeats: {}", status.message())))
         }
-        ForwardOutcome::Refused(reason) => Err(not_done_error(reason)),
+        ForwardOutcome::Refused(reason) => Err(not_written_error(reason)),
         ForwardOutcome::Outcomes(_) | ForwardOutcome::Unknown => Err(unknown_outcome_error(begun)),
     }
 }
@@ -241,19 +254,21 @@ fn from_messages(heartbeats: Vec<v1::Heartbeat>) -> Vec<Heartbeat> {
 }
 
 /// Buffers instance heartbeats on the leader, and acknowledges them once the leadership is verified and
-/// `copy_to_voter` has stored them on a second node.
+/// `copy_heartbeats_to_voter` has stored them on a second node.
 ///
 /// The callback receives the buffer's id and its current batch number. Only a `NotDone` error guarantees that
 /// the heartbeats were not buffered.
 async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     node: &Node,
     heartbeats: &[Heartbeat],
-    copy_to_voter: impl FnOnce(u64, u64) -> K,
+    copy_heartbeats_to_voter: impl FnOnce(u64, u64) -> K,
 ) -> Result<HeartbeatAck, ProposeError> {
     let begun = Instant::now();
     let roles = node.group.core.roles();
-    let Some(term) = roles.leading() else { return Err(not_done_error("this node is not the leader")) };
-    let ticks = node.inbox.put(heartbeats, begun).map_err(not_done_error)?;
+    let Some(term) = roles.term_if_leader_with_quorum() else {
+        return Err(not_written_error("this node is not the leader"));
+    };
+    let ticks = node.inbox.buffer_heartbeats(heartbeats, begun).map_err(not_written_error)?;
     let mut ack = HeartbeatAck { inbox: node.inbox.id, ticks, unknown: Vec::new() };
     if heartbeats.is_empty() {
         return Ok(ack);
@@ -261,23 +276,23 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     // Retain the heartbeats for resending to the next leader, in case this node is deposed before it commits
     // them.
     let ticked = *node.inbox.ticked.borrow();
-    node.unlogged.record(ack.inbox, ticks, ticked, heartbeats.to_vec(), begun);
+    node.unlogged.retain_for_resend(ack.inbox, ticks, ticked, heartbeats.to_vec(), begun);
     let leads = async {
         tokio::time::sleep_until(node.inbox.schedule_leadership_check()).await;
-        node.reader.catch_up().await.map_err(drop)?;
-        node.inbox.wait_for_tick(ticks).await;
+        node.reader.wait_for_read_index().await.map_err(drop)?;
+        node.inbox.wait_for_heartbeat_commit(ticks).await;
         Ok(())
     };
-    let copied = copy_to_voter(ack.inbox, ticks);
+    let copied = copy_heartbeats_to_voter(ack.inbox, ticks);
     let mut changes = roles.clone();
     let confirmed = tokio::select! {
         confirmed = async { tokio::try_join!(leads, copied) } => confirmed.is_ok(),
-        () = async { while changes.leading() == Some(term) && changes.changed().await {} } => false,
-        () = tokio::time::sleep(CONFIRM_TIMEOUT) => false,
+        () = async { while changes.term_if_leader_with_quorum() == Some(term) && changes.changed().await {} } => false,
+        () = tokio::time::sleep(HEARTBEAT_ACK_TIMEOUT) => false,
     };
     // Check that this node still leads the same term, and so was the leader throughout. The linearizable read
     // above does not prove that, because it also succeeds on a follower.
-    if !confirmed || roles.leading() != Some(term) {
+    if !confirmed || roles.term_if_leader_with_quorum() != Some(term) {
         return Err(unknown_outcome_error(begun));
     }
     ack.unknown = node.replica.read(|state| {
@@ -300,10 +315,10 @@ fn other_voters(node: &Node, leader: NodeId) -> Vec<(NodeId, NodeRecord)> {
 
 /// Stores a copy of the heartbeats on one voter other than `leader`, starting with the voter that stored the
 /// last copy. Succeeds immediately if there is no such voter.
-async fn copy_to_voter(
+async fn copy_heartbeats_to_voter(
     node: &Node,
     leader: NodeId,
-    from: InboxPosition,
+    from: HeartbeatCommitProgress,
     heartbeats: &[Heartbeat],
 ) -> Result<(), ()> {
     let mut others = other_voters(node, leader);
@@ -312,13 +327,13 @@ async fn copy_to_voter(
     }
     let last = node.inbox.last_copy_holder.load(Ordering::Relaxed);
     others.sort_by_key(|(id, _)| *id != last);
-    let InboxPosition { inbox, ticks, ticked } = from;
+    let HeartbeatCommitProgress { inbox, ticks, ticked } = from;
     let request = v1::KeepHeartbeatsRequest { inbox, ticks, ticked, heartbeats: to_messages(heartbeats) };
     let (mut others, mut in_flight) = (others.into_iter(), FuturesUnordered::new());
     loop {
         if let Some((id, record)) = others.next() {
             let link = node.group.links.member(id, &record);
-            let request = link.request(request.clone(), Some(CONFIRM_TIMEOUT));
+            let request = link.request(request.clone(), Some(HEARTBEAT_ACK_TIMEOUT));
             in_flight.push(async move { (id, link.client().keep_heartbeats(request).await) });
         }
         tokio::select! {
@@ -334,14 +349,14 @@ async fn copy_to_voter(
                 }
                 None => return Err(()),
             },
-            () = tokio::time::sleep(COPY_HEDGE_DELAY) => {}
+            () = tokio::time::sleep(HEARTBEAT_COPY_HEDGE_DELAY) => {}
         }
     }
 }
 
 /// Stores a copy of instance heartbeats that the leader has not committed yet, so that this node can resend
 /// them if the leader fails.
-pub(crate) fn store_copy(node: &Node, request: v1::KeepHeartbeatsRequest) {
+pub(crate) fn store_heartbeats_for_resend(node: &Node, request: v1::KeepHeartbeatsRequest) {
     let v1::KeepHeartbeatsRequest { inbox, ticks, ticked, heartbeats } = request;
-    node.unlogged.record(inbox, ticks, ticked, from_messages(heartbeats), Instant::now());
+    node.unlogged.retain_for_resend(inbox, ticks, ticked, from_messages(heartbeats), Instant::now());
 }

@@ -1,8 +1,8 @@
 //! Buffers for the heartbeats of service instances that are not in the Raft log yet.
 //!
-//! The leader collects heartbeats in the [`Inbox`], and commits them once a second in a `Tick` command. Every
-//! node retains the heartbeats that it has sent in [`UnloggedHeartbeats`], in case the leader fails before
-//! committing them.
+//! The leader collects heartbeats in the [`HeartbeatInbox`], and commits them once a second in a `Tick`
+//! command. Every node retains the heartbeats that it has sent in [`UncommittedHeartbeats`], in case the
+//! leader fails before committing them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,7 +17,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{consensus::batch::heartbeat_size, platform, raft::Roles, state::Heartbeat};
+use crate::{consensus::batch::heartbeat_size, platform, raft::RaftStateWatcher, state::Heartbeat};
 
 /// Maximum number of instance heartbeats that the leader buffers before committing them. Further heartbeats
 /// are refused and must be retried.
@@ -34,11 +34,11 @@ const RETAINED_HEARTBEATS_MAX: usize = 500_000;
 const RESEND_BATCH_MAX: usize = 10_000;
 
 /// The leader's buffer of instance heartbeats, which it commits to the log about once a second.
-pub(crate) struct Inbox {
+pub(crate) struct HeartbeatInbox {
     /// The random id of this heartbeat buffer. A changed id shows peers that the leader has restarted and
     /// lost the buffered heartbeats, even within one term.
     pub(crate) id: u64,
-    roles: Roles,
+    roles: RaftStateWatcher,
     waiting: Mutex<PendingHeartbeats>,
     /// The sequence number of the last heartbeat batch (`Tick`) that this node has committed and applied as
     /// the leader.
@@ -69,7 +69,7 @@ pub(crate) struct HeartbeatBatch(BTreeMap<Arc<str>, LastHeartbeat>);
 
 /// Heartbeats that were sent to a leader and are not known to be committed yet.
 #[derive(Debug, Default)]
-pub(crate) struct UnloggedHeartbeats {
+pub(crate) struct UncommittedHeartbeats {
     retained: Mutex<RetainedHeartbeats>,
     /// Wakes the resend task when heartbeats were accepted by a different leader process than the last known
     /// one.
@@ -78,13 +78,13 @@ pub(crate) struct UnloggedHeartbeats {
 
 #[derive(Debug, Default)]
 struct RetainedHeartbeats {
-    heartbeats: VecDeque<UnloggedHeartbeat>,
+    heartbeats: VecDeque<UncommittedHeartbeat>,
     /// The last known id of the leader's heartbeat buffer.
     inbox: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct UnloggedHeartbeat {
+pub(crate) struct UncommittedHeartbeat {
     inbox: u64,
     ticks: u64,
     id: Arc<str>,
@@ -104,15 +104,15 @@ fn received_at(heartbeat: &Heartbeat, now: Instant) -> Instant {
     now.checked_sub(Duration::from_millis(heartbeat.age_ms)).unwrap_or(now)
 }
 
-impl UnloggedHeartbeat {
+impl UncommittedHeartbeat {
     /// Returns the heartbeat for resending, with its age at `now`.
     pub(crate) fn to_heartbeat(&self, now: Instant) -> Heartbeat {
         heartbeat_with_age(&self.id, self.epoch, self.received_at, now)
     }
 }
 
-impl Inbox {
-    pub(crate) fn new(roles: Roles) -> Self {
+impl HeartbeatInbox {
+    pub(crate) fn new(roles: RaftStateWatcher) -> Self {
         Self {
             id: platform::random(),
             roles,
@@ -125,8 +125,8 @@ impl Inbox {
 
     /// Buffers heartbeats, keeping only the newest of each instance. Returns the sequence number of the last
     /// batch that the leader has started to commit.
-    pub(crate) fn put(&self, heartbeats: &[Heartbeat], now: Instant) -> Result<u64, String> {
-        if self.roles.leading().is_none() {
+    pub(crate) fn buffer_heartbeats(&self, heartbeats: &[Heartbeat], now: Instant) -> Result<u64, String> {
+        if self.roles.term_if_leader_with_quorum().is_none() {
             return Err("this node is not the leader".to_owned());
         }
         let mut waiting = self.waiting.lock();
@@ -135,14 +135,14 @@ impl Inbox {
         }
         for heartbeat in heartbeats {
             let newest = LastHeartbeat { epoch: heartbeat.epoch, received_at: received_at(heartbeat, now) };
-            keep_newest(&mut waiting.heartbeats, heartbeat.id.clone(), newest);
+            insert_if_newer(&mut waiting.heartbeats, heartbeat.id.clone(), newest);
         }
         Ok(waiting.begun)
     }
 
     /// Records that the leader starts to commit a batch of heartbeats, and returns the batch's sequence
     /// number. Later heartbeats may have to wait for the next batch.
-    pub(crate) fn begin_tick(&self) -> u64 {
+    pub(crate) fn begin_heartbeat_commit(&self) -> u64 {
         let mut waiting = self.waiting.lock();
         waiting.begun += 1;
         waiting.begun
@@ -150,9 +150,9 @@ impl Inbox {
 
     /// Removes as many heartbeats as fit into `bytes_max`, but at least one. Also returns whether the inbox
     /// is now empty.
-    pub(crate) fn take(&self, bytes_max: usize) -> (HeartbeatBatch, bool) {
+    pub(crate) fn take_heartbeat_batch(&self, bytes_max: usize) -> (HeartbeatBatch, bool) {
         let mut waiting = self.waiting.lock();
-        let rest = split_off_rest(&mut waiting.heartbeats, bytes_max);
+        let rest = split_off_excess_heartbeats(&mut waiting.heartbeats, bytes_max);
         let is_all = rest.is_empty();
         (HeartbeatBatch(mem::replace(&mut waiting.heartbeats, rest)), is_all)
     }
@@ -161,18 +161,18 @@ impl Inbox {
     pub(crate) fn put_back(&self, batch: HeartbeatBatch) {
         let mut waiting = self.waiting.lock();
         for (id, heartbeat) in batch.0 {
-            keep_newest(&mut waiting.heartbeats, id, heartbeat);
+            insert_if_newer(&mut waiting.heartbeats, id, heartbeat);
         }
     }
 
     /// Records that the heartbeat batch `number` is fully applied. Every earlier batch is then applied too,
     /// or never will be.
-    pub(crate) fn mark_tick_applied(&self, number: u64) {
+    pub(crate) fn finish_heartbeat_commit(&self, number: u64) {
         self.ticked.send_replace(number);
     }
 
     /// Waits until the heartbeat batch with sequence number `number`, or a later batch, is applied.
-    pub(crate) async fn wait_for_tick(&self, number: u64) {
+    pub(crate) async fn wait_for_heartbeat_commit(&self, number: u64) {
         let _ = self.ticked.subscribe().wait_for(|ticked| *ticked >= number).await;
     }
 
@@ -189,7 +189,7 @@ impl Inbox {
 }
 
 /// Splits off and returns the heartbeats that do not fit into `bytes_max`. At least one heartbeat remains.
-fn split_off_rest(
+fn split_off_excess_heartbeats(
     heartbeats: &mut BTreeMap<Arc<str>, LastHeartbeat>,
     bytes_max: usize,
 ) -> BTreeMap<Arc<str>, LastHeartbeat> {
@@ -204,7 +204,11 @@ fn split_off_rest(
     }
 }
 
-fn keep_newest(heartbeats: &mut BTreeMap<Arc<str>, LastHeartbeat>, id: Arc<str>, heartbeat: LastHeartbeat) {
+fn insert_if_newer(
+    heartbeats: &mut BTreeMap<Arc<str>, LastHeartbeat>,
+    id: Arc<str>,
+    heartbeat: LastHeartbeat,
+) {
     let newest = heartbeats
         .get(&id)
         .is_none_or(|kept| (kept.epoch, kept.received_at) < (heartbeat.epoch, heartbeat.received_at));
@@ -224,13 +228,13 @@ impl HeartbeatBatch {
     }
 }
 
-impl UnloggedHeartbeats {
+impl UncommittedHeartbeats {
     /// Retains heartbeats that the leader has accepted, so that they can be resent if it fails, and drops
     /// those that are now committed.
     ///
     /// `inbox` identifies the leader's buffer. `ticks` and `ticked` count the `Tick` commands that it has
     /// started and applied. Heartbeats that went to a previous leader stay until they are resent.
-    pub(crate) fn record(
+    pub(crate) fn retain_for_resend(
         &self,
         inbox: u64,
         ticks: u64,
@@ -244,7 +248,7 @@ impl UnloggedHeartbeats {
         }
         retained.heartbeats.extend(heartbeats.into_iter().map(|heartbeat| {
             let received_at = received_at(&heartbeat, now);
-            UnloggedHeartbeat { inbox, ticks, id: heartbeat.id, epoch: heartbeat.epoch, received_at }
+            UncommittedHeartbeat { inbox, ticks, id: heartbeat.id, epoch: heartbeat.epoch, received_at }
         }));
         while let Some(oldest) = retained.heartbeats.front() {
             let is_in_log = oldest.inbox == inbox && oldest.ticks < ticked;
@@ -255,13 +259,13 @@ impl UnloggedHeartbeats {
         }
     }
 
-    pub(crate) fn set_leader_inbox(&self, inbox: u64) {
+    pub(crate) fn set_leader_inbox_id(&self, inbox: u64) {
         self.retained.lock().inbox = inbox;
     }
 
     /// Removes and returns the oldest heartbeats that were sent to a previous leader. `inbox` is the id of
     /// the current leader's heartbeat buffer.
-    pub(crate) fn take_for_resend(&self, inbox: u64) -> Vec<UnloggedHeartbeat> {
+    pub(crate) fn take_for_resend(&self, inbox: u64) -> Vec<UncommittedHeartbeat> {
         let mut retained = self.retained.lock();
         let (mut lost, mut kept) = (Vec::new(), VecDeque::with_capacity(retained.heartbeats.len()));
         for heartbeat in retained.heartbeats.drain(..) {
@@ -275,7 +279,7 @@ impl UnloggedHeartbeats {
         lost
     }
 
-    pub(crate) fn put_back(&self, lost: Vec<UnloggedHeartbeat>) {
+    pub(crate) fn put_back(&self, lost: Vec<UncommittedHeartbeat>) {
         let mut retained = self.retained.lock();
         for heartbeat in lost.into_iter().rev() {
             retained.heartbeats.push_front(heartbeat);
@@ -287,50 +291,56 @@ impl UnloggedHeartbeats {
 mod tests {
     use super::*;
 
-    fn record(unlogged: &UnloggedHeartbeats, inbox: u64, ticks: u64, ids: &[&str], now: Instant) {
+    fn retain_for_resend(
+        unlogged: &UncommittedHeartbeats,
+        inbox: u64,
+        ticks: u64,
+        ids: &[&str],
+        now: Instant,
+    ) {
         let heartbeat = |id: &&str| Heartbeat { id: (*id).into(), epoch: 1, age_ms: 10 };
-        unlogged.record(inbox, ticks, ticks, ids.iter().map(heartbeat).collect(), now);
+        unlogged.retain_for_resend(inbox, ticks, ticks, ids.iter().map(heartbeat).collect(), now);
     }
 
-    fn ids(heartbeats: &[UnloggedHeartbeat]) -> Vec<&str> {
+    fn instance_ids(heartbeats: &[UncommittedHeartbeat]) -> Vec<&str> {
         heartbeats.iter().map(|heartbeat| &*heartbeat.id).collect()
     }
 
     #[test]
     fn heartbeats_sent_to_a_previous_leader_are_resent_with_their_current_age() {
-        let unlogged = UnloggedHeartbeats::default();
+        let unlogged = UncommittedHeartbeats::default();
         let start = Instant::now();
-        record(&unlogged, 7, 0, &["a"], start);
-        record(&unlogged, 8, 0, &["b"], start);
+        retain_for_resend(&unlogged, 7, 0, &["a"], start);
+        retain_for_resend(&unlogged, 8, 0, &["b"], start);
         // Commits by the new leader (id 8) must not drop the heartbeats that were sent to the old leader (id
         // 7).
-        record(&unlogged, 8, 50, &["c"], start);
+        retain_for_resend(&unlogged, 8, 50, &["c"], start);
         let lost = unlogged.take_for_resend(8);
-        assert_eq!(ids(&lost), ["a"]);
+        assert_eq!(instance_ids(&lost), ["a"]);
         let resent = lost[0].to_heartbeat(start + Duration::from_millis(2500));
         assert_eq!(resent.age_ms, 2510);
         assert!(unlogged.take_for_resend(8).is_empty());
         unlogged.put_back(lost);
-        assert_eq!(ids(&unlogged.take_for_resend(8)), ["a"], "the heartbeat was not resent yet");
+        assert_eq!(instance_ids(&unlogged.take_for_resend(8)), ["a"], "the heartbeat was not resent yet");
     }
 
     #[test]
     fn a_heartbeat_is_forgotten_once_the_tick_after_it_is_applied() {
-        let unlogged = UnloggedHeartbeats::default();
+        let unlogged = UncommittedHeartbeats::default();
         let now = Instant::now();
-        record(&unlogged, 7, 3, &["a"], now);
-        record(&unlogged, 7, 3, &["b"], now);
+        retain_for_resend(&unlogged, 7, 3, &["a"], now);
+        retain_for_resend(&unlogged, 7, 3, &["b"], now);
         assert_eq!(unlogged.retained.lock().heartbeats.len(), 2, "the fourth tick carries them");
-        record(&unlogged, 7, 4, &["c"], now);
-        assert_eq!(ids(&unlogged.take_for_resend(0)), ["c"]);
+        retain_for_resend(&unlogged, 7, 4, &["c"], now);
+        assert_eq!(instance_ids(&unlogged.take_for_resend(0)), ["c"]);
     }
 
     #[tokio::test]
     async fn a_late_acknowledgement_from_a_previous_leader_triggers_a_resend() {
-        let unlogged = UnloggedHeartbeats::default();
-        unlogged.set_leader_inbox(8);
+        let unlogged = UncommittedHeartbeats::default();
+        unlogged.set_leader_inbox_id(8);
         // The old leader's response arrives late, after the other heartbeats were already resent.
-        record(&unlogged, 7, 0, &["a"], Instant::now());
+        retain_for_resend(&unlogged, 7, 0, &["a"], Instant::now());
         unlogged.other_inbox.notified().await;
     }
 }

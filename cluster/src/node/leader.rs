@@ -14,8 +14,8 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 use crate::{
     budgets::asks::LeaseDemands,
     consensus::{admission::Admission, batch::Proposer, group::Group},
-    node::inbox::Inbox,
-    raft::{Replica, Roles},
+    node::inbox::HeartbeatInbox,
+    raft::{RaftStateWatcher, Replica},
     state::{Change, ChangeKind, Command, ELAPSED_MS_MAX, NewNode, SPREAD_TICKS, TICK_PERIOD},
     storage::Identity,
 };
@@ -25,17 +25,17 @@ const QUORUM_POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// Timeout for committing the leader's periodic commands. After a timeout, the next attempt includes the
 /// elapsed time and the uncommitted instance heartbeats.
-const TICK_TIMEOUT: Duration = Duration::from_secs(2);
+const PERIODIC_COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum size of the instance heartbeats in one command, well below the size limit of a command.
-const TICK_BYTES_MAX: usize = 768 << 10;
+const HEARTBEAT_BATCH_BYTES_MAX: usize = 768 << 10;
 
 /// Maximum number of expired instances that are logged individually each second. The rest are logged as a
 /// count.
 const EXPIRY_LOG_LINES_MAX: usize = 20;
 
 /// The term that this node leads, and the subscription to state changes from which it logs expired instances.
-type TermChanges = Option<(u64, Receiver<Arc<[Change]>>)>;
+type TermChangeSubscription = Option<(u64, Receiver<Arc<[Change]>>)>;
 
 /// The leader's task that advances the replicated clock, commits instance heartbeats and maintains the
 /// membership. It is idle on other nodes.
@@ -43,7 +43,7 @@ pub(crate) struct LeaderDuties {
     group: Group,
     replica: Arc<Replica>,
     proposer: Proposer,
-    inbox: Arc<Inbox>,
+    inbox: Arc<HeartbeatInbox>,
     asks: Arc<LeaseDemands>,
     admission: Arc<Admission>,
     /// The services for which a warning was logged that most of their instances are expiring.
@@ -57,7 +57,7 @@ impl LeaderDuties {
         group: Group,
         replica: Arc<Replica>,
         proposer: Proposer,
-        inbox: Arc<Inbox>,
+        inbox: Arc<HeartbeatInbox>,
         asks: Arc<LeaseDemands>,
         admission: Arc<Admission>,
         silence_max: Duration,
@@ -65,8 +65,8 @@ impl LeaderDuties {
         Self { group, replica, proposer, inbox, asks, admission, spread: Mutex::default(), silence_max }
     }
 
-    fn timeout(&self) -> Duration {
-        self.group.latency().extend(TICK_TIMEOUT)
+    fn commit_timeout(&self) -> Duration {
+        self.group.latency().extend_timeout(PERIODIC_COMMIT_TIMEOUT)
     }
 
     /// Does the leader's periodic work in every term that this node leads. Runs until Raft stops.
@@ -74,7 +74,7 @@ impl LeaderDuties {
         let mut roles = self.group.core.roles();
         let mut changes = None;
         loop {
-            if let Some(term) = roles.leading() {
+            if let Some(term) = roles.term_if_leader_with_quorum() {
                 tracing::info!(term, "this node is the leader");
                 // Do the leader's work until the leadership ends. The buffer of instance heartbeats is not
                 // cleared afterwards, because this node may lead again and an old heartbeat is harmless.
@@ -85,10 +85,10 @@ impl LeaderDuties {
                 // unread changes in memory.
                 changes = None;
             }
-            if roles.leading().is_none() {
+            if roles.term_if_leader_with_quorum().is_none() {
                 tokio::select! {
                     changed = roles.changed() => if !changed { return },
-                    // Poll, because `Roles::changed` does not signal a regained quorum.
+                    // Poll, because `RaftStateWatcher::changed` does not signal a regained quorum.
                     () = tokio::time::sleep(QUORUM_POLL_PERIOD), if roles.is_leader() => {}
                 }
             }
@@ -96,28 +96,28 @@ impl LeaderDuties {
     }
 
     /// Does the leader's periodic work until `term` ends or the quorum is lost.
-    async fn run_term(&self, term: u64, roles: &mut Roles, changes: &mut TermChanges) {
+    async fn run_term(&self, term: u64, roles: &mut RaftStateWatcher, changes: &mut TermChangeSubscription) {
         let mut is_first = true;
         let mut ticks = tokio::time::interval(TICK_PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        while roles.leading() == Some(term) {
+        while roles.term_if_leader_with_quorum() == Some(term) {
             tokio::select! {
                 _ = ticks.tick() => {
-                    if self.commit_tick().await {
+                    if self.commit_heartbeats_and_advance_clock().await {
                         if std::mem::take(&mut is_first) {
                             // After an election, delay the next clock update, which can expire instances.
                             // Other nodes need time to resend the instance heartbeats that the old leader did
                             // not commit.
-                            ticks.reset_after(TICK_PERIOD + 4 * self.group.latency().round_trip());
+                            ticks.reset_after(TICK_PERIOD + 4 * self.group.latency().max_round_trip());
                         }
-                        self.report_expired(term, changes);
-                        self.retire_unresponsive(roles).await;
+                        self.log_expired_instances(term, changes);
+                        self.remove_unresponsive_temporary_nodes(roles).await;
                     }
-                    self.admit_initial_members(roles).await;
+                    self.record_initial_member_ids(roles).await;
                     self.finish_voter_change(roles).await;
-                    self.finish_removals(roles).await;
+                    self.finish_member_removals(roles).await;
                 }
-                () = self.asks.wait_for_request() => self.grant_leases().await,
+                () = self.asks.wait_for_request() => self.grant_rate_limit_leases().await,
                 true = roles.changed() => {}
             }
         }
@@ -125,12 +125,13 @@ impl LeaderDuties {
 
     /// Commits urgently requested shares of cluster-wide rate limits, without waiting for the periodic
     /// commit.
-    async fn grant_leases(&self) {
+    async fn grant_rate_limit_leases(&self) {
         let grants = self.asks.grants(&self.replica, false);
         if !grants.is_empty() {
             // Ignore a failure or a timeout, because a node that gets no rate-limit lease repeats its
             // request.
-            let _ = self.proposer.propose_as_leader(vec![Command::Lease(grants)], self.timeout()).await;
+            let _ =
+                self.proposer.propose_as_leader(vec![Command::Lease(grants)], self.commit_timeout()).await;
         }
     }
 
@@ -139,28 +140,28 @@ impl LeaderDuties {
     ///
     /// If the heartbeats need several commands, only the last one advances the clock. Otherwise instances
     /// whose heartbeats are in a later command could expire.
-    async fn commit_tick(&self) -> bool {
-        let number = self.inbox.begin_tick();
+    async fn commit_heartbeats_and_advance_clock(&self) -> bool {
+        let number = self.inbox.begin_heartbeat_commit();
         loop {
-            let (part, is_last) = self.inbox.take(TICK_BYTES_MAX);
+            let (part, is_last) = self.inbox.take_heartbeat_batch(HEARTBEAT_BATCH_BYTES_MAX);
             let elapsed_ms = if is_last { ELAPSED_MS_MAX } else { 0 };
             let mut commands = vec![Command::Tick { elapsed_ms, heartbeats: part.heartbeats() }];
             let grants = if is_last { self.asks.grants(&self.replica, true) } else { Vec::new() };
             if !grants.is_empty() {
                 commands.push(Command::Lease(grants));
             }
-            if let Err(error) = self.proposer.propose_as_leader(commands, self.timeout()).await {
+            if let Err(error) = self.proposer.propose_as_leader(commands, self.commit_timeout()).await {
                 // Warn about the failed commit only if this node still leads. After a leader change, the
                 // instance heartbeats are resent to the new leader.
-                if self.group.core.roles().leading().is_some() {
+                if self.group.core.roles().term_if_leader_with_quorum().is_some() {
                     tracing::warn!(%error, "instance heartbeats could not be committed: retrying");
                 }
                 self.inbox.put_back(part);
                 return false;
             }
             if is_last {
-                self.inbox.mark_tick_applied(number);
-                self.report_mass_expiry();
+                self.inbox.finish_heartbeat_commit(number);
+                self.log_mass_instance_expiry();
                 return true;
             }
         }
@@ -168,9 +169,9 @@ impl LeaderDuties {
 
     /// Logs the service instances that expired since the previous call. The first call in a term only
     /// subscribes to state changes, because no instance has expired under this leader yet.
-    fn report_expired(&self, term: u64, changes: &mut TermChanges) {
+    fn log_expired_instances(&self, term: u64, changes: &mut TermChangeSubscription) {
         let Some((_, changes)) = changes.as_mut().filter(|(of, _)| *of == term) else {
-            *changes = Some((term, self.replica.changes()));
+            *changes = Some((term, self.replica.subscribe_to_changes()));
             return;
         };
         let mut count = 0;
@@ -196,7 +197,7 @@ impl LeaderDuties {
 
     /// Logs the start and the end of a mass expiry, in which most instances of a service have missed their
     /// heartbeats.
-    fn report_mass_expiry(&self) {
+    fn log_mass_instance_expiry(&self) {
         let now: BTreeSet<Arc<str>> = self.replica.read(|state| state.registry().spread().cloned().collect());
         let mut logged = self.spread.lock();
         for service in now.difference(&logged) {
@@ -210,7 +211,7 @@ impl LeaderDuties {
 
     /// Records the initial members' ids as used in the replicated state, because those members never went
     /// through a join.
-    async fn admit_initial_members(&self, roles: &Roles) {
+    async fn record_initial_member_ids(&self, roles: &RaftStateWatcher) {
         let missing: Vec<_> = self.replica.read(|state| {
             let admitted = |incarnation| state.members().by_incarnation(incarnation).is_some();
             let membership = roles.membership();
@@ -230,11 +231,11 @@ impl LeaderDuties {
             })
             .collect();
         // Ignore a failure, because the leader calls this function again every second.
-        let _ = self.proposer.propose_as_leader(commands, self.timeout()).await;
+        let _ = self.proposer.propose_as_leader(commands, self.commit_timeout()).await;
     }
 
     /// Removes temporary nodes that have been unresponsive for too long.
-    async fn retire_unresponsive(&self, roles: &Roles) {
+    async fn remove_unresponsive_temporary_nodes(&self, roles: &RaftStateWatcher) {
         let membership = roles.membership();
         for (id, node) in &membership.nodes {
             let is_temporary = Identity::is_temporary(node.incarnation) && !membership.is_voter(*id);
@@ -242,14 +243,14 @@ impl LeaderDuties {
                 tracing::info!(node = id, silent_for = ?self.silence_max, "removing an unresponsive temporary node");
                 // Mark the node as removed. A failure is ignored, because this check repeats every second.
                 let retire = vec![Command::RetireNode { node: *id }];
-                let _ = self.proposer.propose_as_leader(retire, self.timeout()).await;
+                let _ = self.proposer.propose_as_leader(retire, self.commit_timeout()).await;
             }
         }
     }
 
     /// Removes retired nodes from the Raft membership. A previous leader may have failed between committing a
     /// removal and completing it.
-    async fn finish_removals(&self, roles: &Roles) {
+    async fn finish_member_removals(&self, roles: &RaftStateWatcher) {
         let membership = roles.membership();
         let retired: BTreeSet<_> = self.replica.read(|state| state.members().retired().collect());
         let left: BTreeSet<_> = membership.nodes.keys().copied().filter(|id| retired.contains(id)).collect();
@@ -260,12 +261,13 @@ impl LeaderDuties {
             && let Some(_one_at_a_time) = self.admission.try_lock_membership()
         {
             let _ =
-                tokio::time::timeout(self.timeout(), self.admission.remove_members(left, &membership)).await;
+                tokio::time::timeout(self.commit_timeout(), self.admission.remove_members(left, &membership))
+                    .await;
         }
     }
 
     /// Completes a joint-consensus change of voters that a failed leader left unfinished.
-    async fn finish_voter_change(&self, roles: &Roles) {
+    async fn finish_voter_change(&self, roles: &RaftStateWatcher) {
         let membership = roles.membership();
         // Leave joint consensus only if the membership lock is free. Otherwise the lock's holder is still
         // making the change, and may intend to keep former voters as learners.
@@ -274,7 +276,9 @@ impl LeaderDuties {
         {
             // Use a timeout, because without a majority the membership change would block the leader's
             // periodic work forever.
-            let _ = tokio::time::timeout(self.timeout(), self.group.core.change_voters(wanted.clone())).await;
+            let _ =
+                tokio::time::timeout(self.commit_timeout(), self.group.core.change_voters(wanted.clone()))
+                    .await;
         }
     }
 }

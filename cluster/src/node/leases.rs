@@ -1,8 +1,8 @@
 //! A node's side of the leases that divide cluster-wide rate limits (budgets).
 //!
 //! [`Leases`] sends the node's demand to the leader, and reads the granted shares from the local replica. A
-//! request has no direct response, because grants arrive through the log. [`LeaseTracker`] is the bookkeeping,
-//! which needs no network.
+//! request has no direct response, because grants arrive through the log. [`LeaseTracker`] is the
+//! bookkeeping, which needs no network.
 //!
 //! - A node measures a lease from before it sent the request, so the lease expires on the node before it
 //!   expires in the replicated state.
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use crate::{
     budgets::division::LeaseDemand,
     bugs,
-    consensus::{election::Suspension, group::Leader},
+    consensus::{election::VotingSuspension, group::Leader},
     node::Node,
     platform,
     state::{ANY_BUDGET, LEASE, NodeId, State, WILDCARD_LEASE_SINCE_FORMAT, floor, places},
@@ -29,7 +29,7 @@ use crate::{
 
 /// Maximum number of outstanding rate-limit lease requests that are tracked. A lease for an older request
 /// would already have expired.
-const TRACKED_REQUESTS_MAX: usize = 256;
+const PENDING_LEASE_REQUESTS_MAX: usize = 256;
 
 /// Timeout for sending a rate-limit lease request. It is short, because the next request follows soon.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(150);
@@ -107,7 +107,7 @@ impl Leases {
         // Postpone rate-limit requests for one lease duration while this node's address change is
         // unconfirmed. The node may be a clone of a running member, and its request would release the share
         // that the original still uses.
-        if node.election.suspension() == Some(Suspension::UnconfirmedMove) {
+        if node.election.voting_suspension() == Some(VotingSuspension::UnconfirmedMove) {
             self.requests_from = now() + LEASE;
         }
         if now() < self.requests_from {
@@ -123,10 +123,10 @@ impl Leases {
         let (wanted, held) = (shares_to_messages(wanted), shares_to_messages(held));
         let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
         let mut client = link.client();
-        let timeout = REQUEST_TIMEOUT + node.group.latency().round_trip_to(link.id());
+        let timeout = REQUEST_TIMEOUT + node.group.latency().round_trip_to(link.peer_id());
         let call = client.lease(link.request(request, Some(timeout)));
         if let Ok(Err(status)) = tokio::time::timeout(timeout, call).await {
-            tracing::debug!(leader = link.id(), %status, "cannot send the rate-limit lease request to the leader; retrying");
+            tracing::debug!(leader = link.peer_id(), %status, "cannot send the rate-limit lease request to the leader; retrying");
         }
     }
 
@@ -193,7 +193,7 @@ impl LeaseTracker {
             wanted.insert(ANY_BUDGET.into(), 0);
         }
         self.last += 1;
-        if self.sent.len() >= TRACKED_REQUESTS_MAX {
+        if self.sent.len() >= PENDING_LEASE_REQUESTS_MAX {
             self.sent.pop_front();
         }
         self.sent.push_back((self.last, now));

@@ -21,7 +21,7 @@ use crate::{
 
 /// Cluster-wide queries do not wait for a member that has not responded to the leader for this long. The
 /// value is well above one second, the interval at which a healthy learner responds.
-const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
+const MEMBER_UNRESPONSIVE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The delay before the leader is first queried for unresponsive members. Usually all replies arrive earlier,
 /// which saves that query.
@@ -35,7 +35,7 @@ const LIVENESS_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// Unresponsive members are called too, because they may have just recovered. Each call must have a timeout
 /// of its own.
-pub(crate) async fn wait_for_live<T>(
+pub(crate) async fn collect_replies_from_live_members<T>(
     group: &Group,
     calls: impl IntoIterator<Item = (NodeId, impl Future<Output = T>)>,
     is_final: impl Fn(&T) -> bool,
@@ -68,16 +68,17 @@ pub(crate) async fn wait_for_live<T>(
     results
 }
 
-/// Returns the members that this node, as the leader, knows to be unresponsive. The set is empty on every other node.
-pub(crate) fn known_unresponsive(group: &Group) -> BTreeSet<NodeId> {
-    group.core.liveness().members_unresponsive_for(UNRESPONSIVE_AFTER)
+/// Returns the members that this node, as the leader, knows to be unresponsive. The set is empty on every
+/// other node.
+pub(crate) fn known_unresponsive_members(group: &Group) -> BTreeSet<NodeId> {
+    group.core.liveness().members_unresponsive_for(MEMBER_UNRESPONSIVE_THRESHOLD)
 }
 
 /// Returns the members that the leader knows to be unresponsive, or none if there is no leader to consult.
 async fn query_unresponsive_members(group: &Group) -> BTreeSet<NodeId> {
-    let Leader::There(link) = group.leader() else { return known_unresponsive(group) };
+    let Leader::There(link) = group.leader() else { return known_unresponsive_members(group) };
     let request = link.request(v1::StatusRequest { without_budgets: true }, None);
-    link.probe(link.client().status(request))
+    link.call_and_measure_round_trip(link.client().status(request))
         .await
         .map(|reply| reply.unresponsive.into_iter().collect())
         .unwrap_or_default()

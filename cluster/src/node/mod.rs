@@ -28,13 +28,15 @@ use tokio::sync::watch;
 
 use crate::{
     budgets::{asks::LeaseDemands, owners::Owners},
-    consensus::{admission::Admission, batch::Proposer, election::Election, group::Group, reads::Reader},
+    consensus::{
+        admission::Admission, batch::Proposer, election::Election, group::Group, reads::LinearizableReader,
+    },
     metrics::DurationHistogram,
     node::{
-        inbox::{Inbox, UnloggedHeartbeats},
-        readiness::Readiness,
+        inbox::{HeartbeatInbox, UncommittedHeartbeats},
+        readiness::ConfigReadiness,
     },
-    profile::Profile,
+    profile::NodeProfile,
     raft::{CommitIndexWriter, Membership, Replica},
     state::NodeId,
     storage::Formats,
@@ -43,25 +45,25 @@ use crate::{
 /// The components of a running node, shared by its tasks, the public handle and the peer service.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
-    pub(crate) profile: Arc<Profile>,
+    pub(crate) profile: Arc<NodeProfile>,
     pub(crate) build: String,
     pub(crate) group: Group,
     pub(crate) replica: Arc<Replica>,
     pub(crate) election: Arc<Election>,
     pub(crate) proposer: Proposer,
-    pub(crate) reader: Reader,
-    pub(crate) inbox: Arc<Inbox>,
-    pub(crate) unlogged: UnloggedHeartbeats,
+    pub(crate) reader: LinearizableReader,
+    pub(crate) inbox: Arc<HeartbeatInbox>,
+    pub(crate) unlogged: UncommittedHeartbeats,
     pub(crate) asks: Arc<LeaseDemands>,
     pub(crate) owners: Arc<Owners>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) commit: Arc<DurationHistogram>,
     pub(crate) fsync: Arc<DurationHistogram>,
     pub(crate) report: Arc<Mutex<ConfigReport>>,
-    pub(crate) certificates: Arc<OnceLock<ReportCertificate>>,
-    pub(crate) observe: Arc<OnceLock<ObserveCallback>>,
-    pub(crate) budgets: Arc<OnceLock<ReportBudgets>>,
-    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) certificates: Arc<OnceLock<CertificateStatusCallback>>,
+    pub(crate) observe: Arc<OnceLock<DiagnosticsCallback>>,
+    pub(crate) budgets: Arc<OnceLock<RateLimitUsageCallback>>,
+    pub(crate) readiness: Arc<ConfigReadiness>,
     pub(crate) committed: CommitIndexWriter,
     pub(crate) formats: Arc<Formats>,
     /// Whether this node was removed from the cluster.
@@ -98,13 +100,13 @@ pub(crate) struct DivergenceStats {
 }
 
 /// A callback that returns the status of this node's certificate for a name.
-pub(crate) type ReportCertificate = Box<dyn Fn(&str) -> v1::CertificateReport + Send + Sync>;
+pub(crate) type CertificateStatusCallback = Box<dyn Fn(&str) -> v1::CertificateReport + Send + Sync>;
 
 /// A callback that returns this node's share and usage of each cluster-wide rate limit.
-pub(crate) type ReportBudgets = Box<dyn Fn() -> Vec<v1::BudgetReport> + Send + Sync>;
+pub(crate) type RateLimitUsageCallback = Box<dyn Fn() -> Vec<v1::BudgetReport> + Send + Sync>;
 
 /// A callback that renders a named diagnostic report as JSON, or returns no bytes for an unknown name.
-pub(crate) type ObserveCallback = Box<dyn Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync>;
+pub(crate) type DiagnosticsCallback = Box<dyn Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// The configuration version and errors that this node reports in its status.
 #[derive(Debug, Clone, Default)]
@@ -115,7 +117,7 @@ pub(crate) struct ConfigReport {
 }
 
 impl DivergenceStats {
-    pub(crate) fn count(&self) {
+    pub(crate) fn increment(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -124,11 +126,11 @@ impl DivergenceStats {
     }
 
     /// Stores the description of the latest divergence for the status report.
-    pub(crate) fn set_last(&self, what: String) {
+    pub(crate) fn set_latest_description(&self, what: String) {
         *self.last.lock() = what;
     }
 
-    fn last(&self) -> String {
+    fn latest_description(&self) -> String {
         self.last.lock().clone()
     }
 }
@@ -147,23 +149,23 @@ impl Node {
             config_error: report.config_error,
             file_error: report.file_error,
             draining: self.election.is_draining(),
-            format: self.format().into(),
+            format: self.newest_supported_format().into(),
             budgets: budgets.map_or_else(Vec::new, |report| report()),
-            difference: self.differences.last(),
+            difference: self.differences.latest_description(),
             holds_format: self.profile.identity().holds_format,
-            unresponsive: live_members::known_unresponsive(&self.group).into_iter().collect(),
+            unresponsive: live_members::known_unresponsive_members(&self.group).into_iter().collect(),
         }
     }
 
     /// Returns the status of this node's certificates for `names`, in that order.
-    pub(crate) fn certificates(&self, names: &[String]) -> Vec<v1::CertificateReport> {
+    pub(crate) fn certificate_reports(&self, names: &[String]) -> Vec<v1::CertificateReport> {
         self.certificates
             .get()
             .map_or_else(Vec::new, |report| names.iter().map(|name| report(name)).collect())
     }
 
     /// Renders the diagnostic report named `view` as JSON. The result is empty if the name is unknown.
-    pub(crate) async fn observe(&self, view: &str) -> Bytes {
+    pub(crate) async fn render_diagnostics(&self, view: &str) -> Bytes {
         match self.observe.get() {
             Some(observe) => observe(view.to_owned()).await,
             None => Bytes::new(),
@@ -171,12 +173,12 @@ impl Node {
     }
 
     /// Returns the newest data format that this node supports.
-    pub(crate) fn format(&self) -> u8 {
+    pub(crate) fn newest_supported_format(&self) -> u8 {
         self.formats.understood()
     }
 
     /// Sets or clears the reason why this node is considered a clone of a running member.
-    pub(crate) fn set_clone_reason(&self, copied: Option<String>) {
+    pub(crate) fn set_duplicate_node_error(&self, copied: Option<String>) {
         if let Some(reason) = copied.as_ref().filter(|_| self.copied.borrow().is_none()) {
             tracing::error!(%reason, "this node takes no part in the cluster, because its data directory is a copy of a running member's");
         }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Capacity of the dry-run queue. Further callers wait until there is space.
-const DRY_RUNS_MAX: usize = 1;
+const DRY_RUN_QUEUE_CAPACITY: usize = 1;
 
 /// A request to validate a gateway configuration on this node without applying it.
 #[derive(Debug)]
@@ -20,32 +20,36 @@ pub struct DryRun {
 
 /// This node's validation result for the latest pending configuration, and its queue of dry runs.
 #[derive(Debug)]
-pub(crate) struct Readiness {
-    verdict: watch::Sender<ReadinessVerdict>,
+pub(crate) struct ConfigReadiness {
+    verdict: watch::Sender<ConfigValidationResult>,
     /// Sends dry runs to the control plane. It is `None` until the control plane has subscribed.
     dry_runs: Mutex<Option<mpsc::Sender<DryRun>>>,
 }
 
 /// The result of checking whether this node can run one version of the gateway configuration.
 #[derive(Debug, Clone, Default)]
-struct ReadinessVerdict {
+struct ConfigValidationResult {
     version: u64,
     result: Option<Result<(), String>>,
 }
 
-impl Readiness {
+impl ConfigReadiness {
     pub(crate) fn new() -> Self {
-        Self { verdict: watch::Sender::new(ReadinessVerdict::default()), dry_runs: Mutex::default() }
+        Self { verdict: watch::Sender::new(ConfigValidationResult::default()), dry_runs: Mutex::default() }
     }
 
     /// Records whether this node can run the gateway configuration `version`.
-    pub(crate) fn set_verdict(&self, version: u64, result: Result<(), String>) {
-        self.verdict.send_replace(ReadinessVerdict { version, result: Some(result) });
+    pub(crate) fn set_validation_result(&self, version: u64, result: Result<(), String>) {
+        self.verdict.send_replace(ConfigValidationResult { version, result: Some(result) });
     }
 
     /// Waits until this node has validated the configuration `version`, and returns the result. Returns
     /// `None` if that takes longer than `wait`.
-    pub(crate) async fn wait_for_verdict(&self, version: u64, wait: Duration) -> Option<Result<(), String>> {
+    pub(crate) async fn wait_for_validation_result(
+        &self,
+        version: u64,
+        wait: Duration,
+    ) -> Option<Result<(), String>> {
         let mut verdict = self.verdict.subscribe();
         let matching = verdict.wait_for(|verdict| verdict.version == version && verdict.result.is_some());
         let verdict = tokio::time::timeout(wait, matching).await.ok()?.ok()?;
@@ -53,8 +57,8 @@ impl Readiness {
     }
 
     /// Returns the receiver of future dry-run requests. Each call replaces the previous receiver.
-    pub(crate) fn dry_runs(&self) -> mpsc::Receiver<DryRun> {
-        let (sender, dry_runs) = mpsc::channel(DRY_RUNS_MAX);
+    pub(crate) fn subscribe_to_dry_runs(&self) -> mpsc::Receiver<DryRun> {
+        let (sender, dry_runs) = mpsc::channel(DRY_RUN_QUEUE_CAPACITY);
         *self.dry_runs.lock() = Some(sender);
         dry_runs
     }

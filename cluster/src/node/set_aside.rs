@@ -13,19 +13,19 @@ use crate::{
     storage::DataDir,
 };
 
-pub(crate) fn backup_file(node: &Node, state: &State) -> Bytes {
+pub(crate) fn encode_state_as_backup(node: &Node, state: &State) -> Bytes {
     let made_at = platform::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Backup::of(&node.profile, state, u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX)).encode()
+    Backup::from_state(&node.profile, state, u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX)).encode()
 }
 
 /// Saves a backup of the state including uncommitted writes, before a leader overwrites those writes.
 ///
 /// Normally the writes were never acknowledged. They may have been if some node voted with a restored disk,
 /// and this node cannot distinguish the two cases.
-pub(crate) async fn save_uncommitted(node: &Node) -> Result<(), Status> {
+pub(crate) async fn back_up_uncommitted_writes(node: &Node) -> Result<(), Status> {
     let _one_at_a_time = node.saving.lock().await;
     let saved = async {
-        let backup = backup_file(node, &node.group.core.state_of_whole_log().await?);
+        let backup = encode_state_as_backup(node, &node.group.core.state_including_uncommitted().await?);
         let path = node.data_dir.clone();
         platform::spawn_blocking(move || DataDir::save_uncommitted(&path, &backup))
             .await?
@@ -36,7 +36,7 @@ pub(crate) async fn save_uncommitted(node: &Node) -> Result<(), Status> {
     })?;
     let file = file.display();
     tracing::warn!(%file, "the leader replaces uncommitted writes on this node, which were saved to a backup file; no acknowledged write is affected unless a node's disk was restored");
-    node.differences.set_last(format!(
+    node.differences.set_latest_description(format!(
         "had uncommitted writes, which were acknowledged only if a disk was restored: kept in {file}"
     ));
     Ok(())

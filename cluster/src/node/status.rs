@@ -8,15 +8,15 @@ use gogate_proto::v1;
 
 use crate::{
     compatibility,
-    consensus::election::Suspension,
+    consensus::election::VotingSuspension,
     metrics::ClusterMetrics,
-    node::{Node, live_members::wait_for_live},
+    node::{Node, live_members::collect_replies_from_live_members},
     raft::Link,
     state::{NodeId, State},
 };
 
 /// A status request that omits rate-limit usage, because a node may have thousands of rate limits.
-pub(crate) const WITHOUT_BUDGETS: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
+pub(crate) const REQUEST_WITHOUT_RATE_LIMITS: v1::StatusRequest = v1::StatusRequest { without_budgets: true };
 
 /// A node that applies no entry for this long reports that it cannot write, because a healthy leader commits
 /// an entry every second.
@@ -108,7 +108,7 @@ pub(crate) fn local_status(node: &Node, cluster_uuid: &str) -> Status {
     let progress = node.group.core.progress();
     let roles = node.group.core.roles();
     let membership = roles.membership();
-    let leads = roles.leading().is_some();
+    let leads = roles.term_if_leader_with_quorum().is_some();
     // Take the leader and the term from the same metrics snapshot, so that they belong together.
     let leader = responsive_leader(node, progress.leader);
     let members = membership
@@ -143,12 +143,16 @@ pub(crate) fn responsive_leader(node: &Node, leader: Option<NodeId>) -> Option<N
     let roles = node.group.core.roles();
     leader.filter(|leader| {
         roles.is_running()
-            && if *leader == node.id { roles.leading().is_some() } else { node.election.has_leader_contact() }
+            && if *leader == node.id {
+                roles.term_if_leader_with_quorum().is_some()
+            } else {
+                node.election.has_leader_contact()
+            }
     })
 }
 
 /// Returns why a write at this node cannot succeed now, if there is a reason.
-pub(crate) fn write_problem(node: &Node) -> Option<String> {
+pub(crate) fn write_unavailable_reason(node: &Node) -> Option<String> {
     let Some(leader) = responsive_leader(node, node.group.core.roles().leader()) else {
         return Some("this node has no leader".to_owned());
     };
@@ -156,20 +160,20 @@ pub(crate) fn write_problem(node: &Node) -> Option<String> {
         return Some(format!("this node cannot connect to the peer port of the leader, node {leader}"));
     }
     let idle = node.replica.time_since_last_apply();
-    (idle > node.group.latency().extend(COMMIT_STALL_THRESHOLD))
+    (idle > node.group.latency().extend_timeout(COMMIT_STALL_THRESHOLD))
         .then(|| format!("no write was committed for {} s", idle.as_secs()))
 }
 
 /// Returns a message with the cause and the remedy if this node cannot vote and may need an operator's help.
-pub(crate) fn vote_problem(node: &Node) -> Option<String> {
+pub(crate) fn voting_blocked_reason(node: &Node) -> Option<String> {
     let address = &node.profile.configured.advertise;
-    match node.election.suspension()? {
-        Suspension::CatchingUp => None,
-        Suspension::UnconfirmedMove if node.copied.borrow().is_some() => None,
-        Suspension::UnconfirmedMove => Some(format!(
+    match node.election.voting_suspension()? {
+        VotingSuspension::CatchingUp => None,
+        VotingSuspension::UnconfirmedMove if node.copied.borrow().is_some() => None,
+        VotingSuspension::UnconfirmedMove => Some(format!(
             "this node does not vote at its new address until all other voters confirm it; if it has moved and is not a copy of a node that still runs, confirm that with `gogate cluster add {address}`"
         )),
-        Suspension::Outdated => Some(
+        VotingSuspension::Outdated => Some(
             "this node's data directory is older than the cluster; start the other voters, or run `gogate cluster recover` on the newest one".to_owned(),
         ),
     }
@@ -179,7 +183,7 @@ pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
     let roles = node.group.core.roles();
     ClusterMetrics {
         term: roles.term(),
-        is_leader: roles.leading().is_some(),
+        is_leader: roles.term_if_leader_with_quorum().is_some(),
         applied: *node.replica.applied().borrow(),
         commit: node.commit.totals(),
         fsync: node.fsync.totals(),
@@ -202,8 +206,11 @@ pub(crate) async fn member_reports(
 
 /// Makes every member write a snapshot, and returns its index, or `None` for a member that did not finish
 /// within `timeout`.
-pub(crate) async fn snapshot_members(node: &Node, timeout: Duration) -> Vec<(Member, Option<u64>)> {
-    let local = async { node.group.core.snapshot().await.ok() };
+pub(crate) async fn take_snapshot_on_all_members(
+    node: &Node,
+    timeout: Duration,
+) -> Vec<(Member, Option<u64>)> {
+    let local = async { node.group.core.take_snapshot().await.ok() };
     query_members(node, timeout, local, |link| async move {
         let request = link.request(v1::TakeSnapshotRequest {}, None);
         Some(link.client().take_snapshot(request).await.ok()?.into_inner().index)
@@ -213,12 +220,12 @@ pub(crate) async fn snapshot_members(node: &Node, timeout: Duration) -> Vec<(Mem
 
 /// Queries every member for the status of the certificates for `names`, in that order. The result is `None`
 /// for a member that does not respond within `timeout` or does not support the call.
-pub(crate) async fn certificates_of_members(
+pub(crate) async fn query_member_certificates(
     node: &Node,
     names: &[String],
     timeout: Duration,
 ) -> Vec<(Member, Option<Vec<v1::CertificateReport>>)> {
-    let local = async { Some(node.certificates(names)) };
+    let local = async { Some(node.certificate_reports(names)) };
     query_members(node, timeout, local, |link| async move {
         let message = v1::CertificatesRequest { names: names.to_vec() };
         let reply = link.client().certificates(link.request(message, None)).await;
@@ -229,12 +236,12 @@ pub(crate) async fn certificates_of_members(
 
 /// Requests the JSON diagnostic report named `view` from every member. The result is `None` for a member that
 /// does not respond within `timeout` or does not support the report.
-pub(crate) async fn observations_of_members(
+pub(crate) async fn query_member_diagnostics(
     node: &Node,
     view: &str,
     timeout: Duration,
 ) -> Vec<(Member, Option<Bytes>)> {
-    let local = async { Some(node.observe(view).await).filter(|json| !json.is_empty()) };
+    let local = async { Some(node.render_diagnostics(view).await).filter(|json| !json.is_empty()) };
     query_members(node, timeout, local, |link| async move {
         let message = v1::ObserveRequest { view: view.to_owned() };
         let reply = link.client().observe(link.request(message, None)).await;
@@ -243,8 +250,8 @@ pub(crate) async fn observations_of_members(
     .await
 }
 
-/// Queries all members at once, this node by `local` and each other one by `remote`. The result is `None` for a member that does
-/// not respond within `timeout`, or that the leader knows to be unresponsive.
+/// Queries all members at once, this node by `local` and each other one by `remote`. The result is `None` for
+/// a member that does not respond within `timeout`, or that the leader knows to be unresponsive.
 pub(crate) async fn query_members<T, F: Future<Output = Option<T>>>(
     node: &Node,
     timeout: Duration,
@@ -253,14 +260,14 @@ pub(crate) async fn query_members<T, F: Future<Output = Option<T>>>(
 ) -> Vec<(Member, Option<T>)> {
     let members = local_status(node, "").members;
     let others = members.iter().filter(|member| member.id != node.id);
-    let others =
-        others.filter_map(|member| Some((member.id, Either::Right(remote(node.group.member(member.id)?)))));
-    let timeout = with_connection_setup(node, timeout);
+    let others = others
+        .filter_map(|member| Some((member.id, Either::Right(remote(node.group.link_to_member(member.id)?)))));
+    let timeout = extend_timeout_for_connection_setup(node, timeout);
     let calls: Vec<_> = others
         .chain([(node.id, Either::Left(local))])
         .map(|(id, call)| (id, tokio::time::timeout(timeout, call)))
         .collect();
-    let mut results = wait_for_live(&node.group, calls, |_| false).await;
+    let mut results = collect_replies_from_live_members(&node.group, calls, |_| false).await;
     let with_result = |member: Member| {
         let result = results.remove(&member.id).and_then(Result::ok).flatten();
         (member, result)
@@ -268,10 +275,10 @@ pub(crate) async fn query_members<T, F: Future<Output = Option<T>>>(
     members.into_iter().map(with_result).collect()
 }
 
-/// Extends the timeout of a call by the round trips of connecting and authenticating. The extension is at most a second,
-/// because an operator waits for these calls.
-pub(crate) fn with_connection_setup(node: &Node, timeout: Duration) -> Duration {
-    timeout + Duration::from_secs(1).min(3 * node.group.latency().round_trip())
+/// Extends the timeout of a call by the round trips of connecting and authenticating. The extension is at
+/// most a second, because an operator waits for these calls.
+pub(crate) fn extend_timeout_for_connection_setup(node: &Node, timeout: Duration) -> Duration {
+    timeout + Duration::from_secs(1).min(3 * node.group.latency().max_round_trip())
 }
 
 /// Requests another node's status. The caller sets the timeout.
@@ -293,7 +300,7 @@ fn to_member_report(reply: v1::StatusReply) -> MemberReport {
         difference,
         ..
     } = reply;
-    let format = compatibility::reported_format(format);
+    let format = compatibility::format_version_from_message(format);
     let budgets = budgets.into_iter().map(|budget| {
         let v1::BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
         BudgetReport { name, part, wanted, admitted, refused, floor_ms }

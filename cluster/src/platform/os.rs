@@ -24,15 +24,15 @@ use tonic::codegen::{Service, http::Uri};
 
 use super::interface::{Listener, Platform, Socket};
 
-pub(super) struct Os;
+pub(super) struct OsPlatform;
 
 /// Registers a bound socket with the current runtime.
-pub(crate) fn listener(listener: std::net::TcpListener) -> io::Result<Box<dyn Listener>> {
+pub(crate) fn listener_from_std(listener: std::net::TcpListener) -> io::Result<Box<dyn Listener>> {
     listener.set_nonblocking(true)?;
     Ok(Box::new(TcpListener::from_std(listener)?))
 }
 
-impl Platform for Os {
+impl Platform for OsPlatform {
     fn wall_clock(&self) -> SystemTime {
         SystemTime::now()
     }

@@ -1,7 +1,7 @@
 //! The receiving side of Raft's calls: appends, heartbeats, snapshots and votes.
 //!
-//! A leader's message reaches openraft only after it was compared with this node's history, because a restored disk breaks
-//! the assumptions on which openraft removes entries (docs/design/consensus.md).
+//! A leader's message reaches openraft only after it was compared with this node's history, because a
+//! restored disk breaks the assumptions on which openraft removes entries (docs/design/consensus.md).
 
 use gogate_proto::v1::{self, append_reply::Result as Reply};
 use openraft::{
@@ -11,7 +11,7 @@ use openraft::{
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 use tonic::Status;
 
-use super::{Core, convert, log_store::LogMatch, recent_hashes::HashAt, types::TypeConfig};
+use super::{RaftHandle, convert, log_store::LogMatch, recent_hashes::HashAtIndex, types::TypeConfig};
 use crate::{
     bugs,
     state::{Command, HashCheckpoints, NodeId, Seal},
@@ -40,8 +40,8 @@ pub(crate) struct CheckedSnapshot {
     guard: OwnedRwLockReadGuard<()>,
 }
 
-/// Returns whether a client may have requested `command`. Nodes propose the other commands themselves, and repeat them if
-/// they are lost.
+/// Returns whether a client may have requested `command`. Nodes propose the other commands themselves, and
+/// repeat them if they are lost.
 fn is_client_write(command: &Command) -> bool {
     !matches!(
         command,
@@ -53,8 +53,8 @@ fn is_client_write(command: &Command) -> bool {
     )
 }
 
-fn vote_of(message: Option<&v1::Vote>) -> Result<Vote<NodeId>, Status> {
-    message.map(convert::message_vote).ok_or_else(|| Status::invalid_argument("the message has no vote"))
+fn parse_required_vote(message: Option<&v1::Vote>) -> Result<Vote<NodeId>, Status> {
+    message.map(convert::vote_from_message).ok_or_else(|| Status::invalid_argument("the message has no vote"))
 }
 
 fn raft_stopped_status(error: impl std::fmt::Display) -> Status {
@@ -65,48 +65,51 @@ fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
     codec::decode(what, bytes).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-impl Core {
+impl RaftHandle {
     /// Returns whether the sender's term and node id (`vote`) are at least as high as any that this node has
     /// seen.
-    pub(crate) fn is_current(&self, vote: Option<&v1::Vote>) -> bool {
-        vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::message_vote(vote) >= saved)
+    pub(crate) fn is_sender_term_current(&self, vote: Option<&v1::Vote>) -> bool {
+        vote.zip(self.log.saved_vote()).is_some_and(|(vote, saved)| convert::vote_from_message(vote) >= saved)
     }
 
     /// Returns whether the leader that sent `vote` is outdated, because this node has saved a vote from a
     /// later election. Returns an error while this node is stopping, because the saved vote is unavailable
     /// although openraft still accepts messages.
-    fn is_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
+    fn is_leader_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
         Ok(*vote < self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?)
     }
 
     /// Answers a leader's heartbeat without involving openraft, which may be waiting for the disk.
-    pub(crate) fn answer_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
-        let (vote, saved) =
-            (vote_of(vote)?, self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?);
-        if *self.refused_leader.borrow() == Some(convert::vote_message(&vote)) {
+    pub(crate) fn handle_raft_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
+        let (vote, saved) = (
+            parse_required_vote(vote)?,
+            self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?,
+        );
+        if *self.refused_leader.borrow() == Some(convert::vote_to_message(&vote)) {
             return Err(Status::unavailable("this node has applied another history than the leader"));
         }
-        Ok(self.append_reply(if vote >= saved {
+        Ok(self.build_append_reply(if vote >= saved {
             Reply::Success(true)
         } else {
-            Reply::HigherVote(convert::vote_message(&saved))
+            Reply::HigherVote(convert::vote_to_message(&saved))
         }))
     }
 
     /// Compares a leader's entries with this node's log, and refuses them if they contradict it.
     pub(crate) async fn check_append(&self, message: v1::AppendRequest) -> Result<CheckedAppend, Status> {
-        let entries = message.entries.iter().map(|bytes| decode("an entry", bytes).map(convert::entry));
+        let entries =
+            message.entries.iter().map(|bytes| decode("an entry", bytes).map(convert::entry_from_record));
         let request = AppendEntriesRequest {
-            vote: vote_of(message.vote.as_ref())?,
-            prev_log_id: message.previous.as_ref().map(convert::message_log_id),
+            vote: parse_required_vote(message.vote.as_ref())?,
+            prev_log_id: message.previous.as_ref().map(convert::log_id_from_message),
             entries: entries.collect::<Result<_, _>>()?,
-            leader_commit: message.commit.as_ref().map(convert::message_log_id),
+            leader_commit: message.commit.as_ref().map(convert::log_id_from_message),
         };
         let guard = self.checked_messages.clone().read_owned().await;
         let log_match = self.log.compare_append(&request).await.map_err(raft_stopped_status)?;
         // A deposed leader's entries need no validation, because openraft rejects them without changing the
         // log.
-        if self.is_deposed(&request.vote)? {
+        if self.is_leader_deposed(&request.vote)? {
             return Ok(CheckedAppend { request: Some(request), replaces_writes: false, guard });
         }
         let replaces_writes = match log_match {
@@ -116,8 +119,8 @@ impl Core {
             // openraft would truncate the log before the leader is known to have this node's committed
             // entries.
             LogMatch::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
-            LogMatch::Replaces(from) => self.has_writes_from(from).await?,
-            LogMatch::Contradicts(index) => return Err(self.refuse_leader(&request.vote, index)),
+            LogMatch::Replaces(from) => self.has_client_writes_from_index(from).await?,
+            LogMatch::Contradicts(index) => return Err(self.refuse_diverged_leader(&request.vote, index)),
         };
         Ok(CheckedAppend { request: Some(request), replaces_writes, guard })
     }
@@ -129,43 +132,45 @@ impl Core {
         checked: CheckedAppend,
         permit: OwnedSemaphorePermit,
     ) -> Result<v1::AppendReply, Status> {
-        let Some(request) = checked.request else { return Ok(self.append_reply(Reply::Conflict(true))) };
+        let Some(request) = checked.request else {
+            return Ok(self.build_append_reply(Reply::Conflict(true)));
+        };
         let (raft, guard) = (self.raft.clone(), checked.guard);
         let response = tokio::spawn(async move {
             let _held = (permit, guard);
             raft.append_entries(request).await
         });
-        Ok(self.append_reply(
+        Ok(self.build_append_reply(
             match response.await.map_err(raft_stopped_status)?.map_err(raft_stopped_status)? {
                 AppendEntriesResponse::Success => Reply::Success(true),
                 AppendEntriesResponse::PartialSuccess(Some(id)) => {
-                    Reply::Partial(convert::log_id_message(id))
+                    Reply::Partial(convert::log_id_to_message(id))
                 }
                 AppendEntriesResponse::PartialSuccess(None) => {
                     return Err(Status::internal("no entry of the append was accepted"));
                 }
                 AppendEntriesResponse::Conflict => Reply::Conflict(true),
-                AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_message(&vote)),
+                AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_to_message(&vote)),
             },
         ))
     }
 
-    fn append_reply(&self, result: Reply) -> v1::AppendReply {
+    fn build_append_reply(&self, result: Reply) -> v1::AppendReply {
         let fingerprint =
-            matches!(result, Reply::HigherVote(_)).then(|| self.replica.fingerprint()).flatten();
+            matches!(result, Reply::HigherVote(_)).then(|| self.replica.log_fingerprint()).flatten();
         v1::AppendReply { result: Some(result), fingerprint, leader_unreachable: false }
     }
 
     /// Records that a leader's log conflicts with this node's at `index`, and returns the error for that
     /// leader. `node::comparison` later decides which node has diverged.
-    fn refuse_leader(&self, vote: &Vote<NodeId>, index: u64) -> Status {
-        let vote = Some(convert::vote_message(vote));
+    fn refuse_diverged_leader(&self, vote: &Vote<NodeId>, index: u64) -> Status {
+        let vote = Some(convert::vote_to_message(vote));
         self.refused_leader.send_if_modified(|refused| std::mem::replace(refused, vote) != vote);
         Status::unavailable(format!("this node and the leader have different histories up to entry {index}"))
     }
 
     /// Returns whether the log, from index `from` on, holds a write that a leader may have acknowledged.
-    async fn has_writes_from(&self, from: u64) -> Result<bool, Status> {
+    async fn has_client_writes_from_index(&self, from: u64) -> Result<bool, Status> {
         let entries = self.log.entries(from..u64::MAX).await.map_err(raft_stopped_status)?;
         Ok(entries.iter().any(|entry| {
             let leader = entry.log_id.leader_id;
@@ -182,60 +187,68 @@ impl Core {
     /// this node has applied.
     pub(crate) async fn check_snapshot(&self, chunk: v1::SnapshotChunk) -> Result<CheckedSnapshot, Status> {
         let guard = self.checked_messages.clone().read_owned().await;
-        let replaces_writes = self.compare_snapshot(&chunk).await?;
+        let replaces_writes = self.snapshot_overwrites_local_writes(&chunk).await?;
         Ok(CheckedSnapshot { chunk, replaces_writes, guard })
     }
 
     /// Returns whether installing the snapshot may overwrite local uncommitted writes, or an error if the
     /// leader's log has diverged from this node's.
-    async fn compare_snapshot(&self, message: &v1::SnapshotChunk) -> Result<bool, Status> {
-        if self.is_deposed(&vote_of(message.vote.as_ref())?)? {
+    async fn snapshot_overwrites_local_writes(&self, message: &v1::SnapshotChunk) -> Result<bool, Status> {
+        if self.is_leader_deposed(&parse_required_vote(message.vote.as_ref())?)? {
             return Ok(false);
         }
         let record: convert::SnapshotRecord = decode("a snapshot's description", &message.meta)?;
-        let Some(last) = record.last.map(convert::log_id) else { return Ok(false) };
+        let Some(last) = record.last.map(convert::log_id_from_position) else { return Ok(false) };
         let lineage = match message.lineage.is_empty() {
             true => HashCheckpoints::default(),
             false => decode("a lineage", &message.lineage)?,
         };
-        if let Some(HashAt { index, hash }) = self.replica.hash_checkpoint_at(last.index)
+        if let Some(HashAtIndex { index, hash }) = self.replica.hash_checkpoint_at(last.index)
             && lineage.at(index).is_some_and(|theirs| theirs != hash)
         {
-            return Err(self.refuse_leader(&vote_of(message.vote.as_ref())?, index));
+            return Err(self.refuse_diverged_leader(&parse_required_vote(message.vote.as_ref())?, index));
         }
-        let committed = self.log.committed();
+        let committed = self.log.committed_log_id();
         let uncommitted_from = committed.map_or(0, |id| id.index + 1);
-        if !message.done || Some(last) <= committed || !self.has_writes_from(uncommitted_from).await? {
+        if !message.done
+            || Some(last) <= committed
+            || !self.has_client_writes_from_index(uncommitted_from).await?
+        {
             return Ok(false);
         }
         // If the local log and the snapshot end with entries of different leaders, assume that local writes
         // are overwritten. The snapshot does not record which entries of earlier leaders it contains.
-        let Some(own) = self.log.last().filter(|own| own.leader_id == last.leader_id) else {
+        let Some(own) = self.log.last_log_id().filter(|own| own.leader_id == last.leader_id) else {
             return Ok(true);
         };
         // Compare hashes as well as entry ids, because a node with a restored disk can lead the same term
         // twice and write different entries.
-        let (state, end) =
-            (self.state_of_whole_log().await.map_err(raft_stopped_status)?, own.index.min(last.index));
+        let (state, end) = (
+            self.state_including_uncommitted().await.map_err(raft_stopped_status)?,
+            own.index.min(last.index),
+        );
         Ok(state.lineage().at(end).zip(lineage.at(end)).is_some_and(|(own, theirs)| own != theirs))
     }
 
     /// Receives one chunk of a leader's snapshot.
-    pub(crate) async fn install(&self, checked: CheckedSnapshot) -> Result<v1::SnapshotReply, Status> {
+    pub(crate) async fn install_snapshot_chunk(
+        &self,
+        checked: CheckedSnapshot,
+    ) -> Result<v1::SnapshotReply, Status> {
         let CheckedSnapshot { chunk: message, guard: _guard, .. } = checked;
         let request = InstallSnapshotRequest {
-            vote: vote_of(message.vote.as_ref())?,
-            meta: convert::snapshot_meta(decode("a snapshot's description", &message.meta)?),
+            vote: parse_required_vote(message.vote.as_ref())?,
+            meta: convert::snapshot_meta_from_record(decode("a snapshot's description", &message.meta)?),
             offset: message.offset,
             data: message.data.into(),
             done: message.done,
         };
         if let Some(last) = request.meta.last_log_id.filter(|_| request.done) {
-            self.remove_entries_above(last, request.vote).await?;
+            self.truncate_entries_conflicting_with_snapshot(last, request.vote).await?;
         }
         let response = self.raft.install_snapshot(request).await;
         let response = response.map_err(|error| Status::aborted(error.to_string()))?;
-        Ok(v1::SnapshotReply { vote: Some(convert::vote_message(&response.vote)) })
+        Ok(v1::SnapshotReply { vote: Some(convert::vote_to_message(&response.vote)) })
     }
 
     /// Truncates a deposed leader's uncommitted entries before a snapshot is installed, if they have a higher
@@ -243,9 +256,13 @@ impl Core {
     ///
     /// openraft assumes that no such entries exist, and would leave a log whose last index is below its
     /// first.
-    async fn remove_entries_above(&self, snapshot: LogId<NodeId>, vote: Vote<NodeId>) -> Result<(), Status> {
-        let committed = self.log.committed();
-        if self.log.last().is_none_or(|last| last < snapshot || last.index >= snapshot.index)
+    async fn truncate_entries_conflicting_with_snapshot(
+        &self,
+        snapshot: LogId<NodeId>,
+        vote: Vote<NodeId>,
+    ) -> Result<(), Status> {
+        let committed = self.log.committed_log_id();
+        if self.log.last_log_id().is_none_or(|last| last < snapshot || last.index >= snapshot.index)
             || committed >= Some(snapshot)
         {
             return Ok(());
@@ -271,18 +288,18 @@ impl Core {
         leaves_leader: bool,
     ) -> Result<v1::VoteReply, Status> {
         let request = VoteRequest {
-            vote: vote_of(message.vote.as_ref())?,
-            last_log_id: message.last_log.as_ref().map(convert::message_log_id),
+            vote: parse_required_vote(message.vote.as_ref())?,
+            last_log_id: message.last_log.as_ref().map(convert::log_id_from_message),
         };
         let is_candidate = !request.vote.committed && request.vote.leader_id.node_id != self.id;
-        if leaves_leader && is_candidate && request.last_log_id >= self.log.last() {
-            self.adopt_vote(request.vote).await;
+        if leaves_leader && is_candidate && request.last_log_id >= self.log.last_log_id() {
+            self.save_vote_if_higher(request.vote).await;
         }
         let response = self.raft.vote(request).await.map_err(raft_stopped_status)?;
         Ok(v1::VoteReply {
-            vote: Some(convert::vote_message(&response.vote)),
+            vote: Some(convert::vote_to_message(&response.vote)),
             granted: response.vote_granted,
-            last_log: response.last_log_id.map(convert::log_id_message),
+            last_log: response.last_log_id.map(convert::log_id_to_message),
         })
     }
 
@@ -290,7 +307,7 @@ impl Core {
     pub(crate) async fn step_down(&self, term: u64) {
         // Make openraft step down by giving it a higher vote. Votes are ordered by term and then node id, so
         // `id + 1` is the smallest increase and deposes no other leader.
-        self.adopt_vote(Vote::new(term, self.id + 1)).await;
+        self.save_vote_if_higher(Vote::new(term, self.id + 1)).await;
     }
 
     /// Makes openraft stop leading, or stop following its leader, by saving `vote` if that is higher than its
@@ -299,10 +316,10 @@ impl Core {
     /// openraft has no API for this, but it saves the vote of every `AppendEntries` request. This function
     /// sends it a request that can never match the log, and so has no other effect. Saving a vote does not
     /// grant it, because a candidate counts only the reply to its own request.
-    async fn adopt_vote(&self, vote: Vote<NodeId>) {
-        const UNREACHABLE_INDEX: u64 = u64::MAX >> 1;
+    async fn save_vote_if_higher(&self, vote: Vote<NodeId>) {
+        const NONEXISTENT_LOG_INDEX: u64 = u64::MAX >> 1;
         let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-        let prev_log_id = Some(LogId::new(leader, UNREACHABLE_INDEX));
+        let prev_log_id = Some(LogId::new(leader, NONEXISTENT_LOG_INDEX));
         let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
         // Ignore the error, which only means that Raft has stopped.
         let _ = self.raft.append_entries(request).await;

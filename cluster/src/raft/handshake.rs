@@ -13,7 +13,7 @@
 //! | client | [`HANDSHAKE_PREFACE`] |
 //! | server | a 32-byte nonce |
 //! | client | a 32-byte nonce, the address that it connected to, and a MAC for each of [`CLIENT_MAC_TAGS`] |
-//! | server | 0 and the MAC for [`SERVER_MAC_TAG`], or [`WRONG_SECRET`], or [`WRONG_ADDRESS`] |
+//! | server | 0 and the MAC for [`SERVER_MAC_TAG`], or [`STATUS_WRONG_SECRET`], or [`STATUS_WRONG_ADDRESS`] |
 
 use std::{
     future::poll_fn,
@@ -37,8 +37,8 @@ const HANDSHAKE_PREFACE: &[u8; 16] = b"gogate proof v1\n";
 const CLIENT_MAC_TAGS: [u8; 2] = [1, 2];
 const SERVER_MAC_TAG: u8 = 3;
 
-const WRONG_SECRET: u8 = 1;
-const WRONG_ADDRESS: u8 = 2;
+const STATUS_WRONG_SECRET: u8 = 1;
+const STATUS_WRONG_ADDRESS: u8 = 2;
 
 const NONCE_BYTES: usize = 32;
 const MAC_BYTES: usize = 32;
@@ -86,7 +86,7 @@ pub(super) async fn initiate(
             let verified = hmac::verify(&key, &mac_input(SERVER_MAC_TAG, &nonces, &reached, ""), &reply);
             verified.map_err(|_| HandshakeError::Secret(address.to_owned()).into())
         }
-        WRONG_ADDRESS => Err(HandshakeError::Address(address.to_owned()).into()),
+        STATUS_WRONG_ADDRESS => Err(HandshakeError::Address(address.to_owned()).into()),
         _ => Err(HandshakeError::Secret(address.to_owned()).into()),
     }
 }
@@ -138,10 +138,11 @@ pub(super) async fn respond(
             );
             return stream.write_all(&[&[0], proof.as_ref()].concat()).await.map(|()| true);
         }
-        Some(_) => {
-            (WRONG_ADDRESS, "it expects another node here: configure it with this node's `peer.advertise`")
-        }
-        None => (WRONG_SECRET, "it has another secret: give all nodes the same `peer.secret_file`"),
+        Some(_) => (
+            STATUS_WRONG_ADDRESS,
+            "it expects another node here: configure it with this node's `peer.advertise`",
+        ),
+        None => (STATUS_WRONG_SECRET, "it has another secret: give all nodes the same `peer.secret_file`"),
     };
     stream.write_u8(verdict).await?;
     Err(io::Error::other(problem))
@@ -180,7 +181,7 @@ mod tests {
 
     use super::*;
 
-    struct HandshakeCase {
+    struct HandshakeTestSetup {
         caller: &'static str,
         called: Option<&'static str>,
         /// The server's advertised address, if it differs from the address that the client dials.
@@ -188,7 +189,7 @@ mod tests {
     }
 
     /// Runs one handshake. Returns the client's result and whether the server accepted the client.
-    async fn run_handshake(case: HandshakeCase) -> (Result<(), String>, bool) {
+    async fn run_handshake(case: HandshakeTestSetup) -> (Result<(), String>, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let called = async {
@@ -213,14 +214,15 @@ mod tests {
             ("guess", Some("old"), false),
             ("old", None, false),
         ] {
-            let (result, accepted) = run_handshake(HandshakeCase { caller, called, advertised: None }).await;
+            let (result, accepted) =
+                run_handshake(HandshakeTestSetup { caller, called, advertised: None }).await;
             assert_eq!((result.is_ok(), accepted), (good, good), "{caller:?} {called:?}: {result:?}");
             assert!(good || result.unwrap_err().contains("another secret"));
         }
         // The client may dial another name than the advertised one, if it reaches the server's socket
         // directly.
         assert_eq!(
-            run_handshake(HandshakeCase { caller: "s", called: Some("s"), advertised: Some("n1:7170") })
+            run_handshake(HandshakeTestSetup { caller: "s", called: Some("s"), advertised: Some("n1:7170") })
                 .await,
             (Ok(()), true)
         );

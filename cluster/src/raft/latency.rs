@@ -1,7 +1,8 @@
 //! Measured round trips and disk latency, from which the timeouts of consensus are derived.
 //!
-//! The timeouts in [`Timers`](crate::Timers) suit a local network and a fast disk. Each is extended by the delays that the
-//! awaited step depends on, so that a cluster across regions needs no tuning and a local cluster fails over quickly.
+//! The timeouts in [`Timers`](crate::Timers) suit a local network and a fast disk. Each is extended by the
+//! delays that the awaited step depends on, so that a cluster across regions needs no tuning and a local
+//! cluster fails over quickly.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,27 +17,29 @@ const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// The disk counts as stalled when a write takes longer than twice the median sync time plus this margin.
 const DISK_STALL_MARGIN: Duration = Duration::from_secs(1);
 
-/// Maximum disk latency that extends a timeout, so that one long stall does not delay the next election for minutes.
+/// Maximum disk latency that extends a timeout, so that one long stall does not delay the next election for
+/// minutes.
 const DISK_LATENCY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Latency {
-    measurements: Mutex<Measurements>,
+    measurements: Mutex<LatencyMeasurements>,
 }
 
 #[derive(Debug, Default)]
-struct Measurements {
-    round_trips: BTreeMap<NodeId, (Samples, Instant)>,
-    syncs: Samples,
+struct LatencyMeasurements {
+    round_trips: BTreeMap<NodeId, (LatencySamples, Instant)>,
+    syncs: LatencySamples,
     /// The start of the disk write that is in progress.
     writing_since: Option<Instant>,
 }
 
-/// The last three measurements. Their median ignores one outlier, and follows a lasting change after two samples.
+/// The last three measurements. Their median ignores one outlier, and follows a lasting change after two
+/// samples.
 #[derive(Debug, Default)]
-struct Samples(Option<[Duration; 3]>);
+struct LatencySamples(Option<[Duration; 3]>);
 
-impl Samples {
+impl LatencySamples {
     fn record(&mut self, sample: Duration) {
         self.0 = Some(self.0.map_or([sample; 3], |[_, older, newer]| [older, newer, sample]));
     }
@@ -58,7 +61,7 @@ impl Latency {
             // be an outlier.
             let usual = round_trips.values().map(|(samples, _)| samples.median()).max();
             round_trips.retain(|_, (_, measured)| ended - *measured < SAMPLE_AGE_MAX);
-            round_trips.insert(peer, (Samples(usual.map(|usual| [usual; 3])), started));
+            round_trips.insert(peer, (LatencySamples(usual.map(|usual| [usual; 3])), started));
         }
         if let Some((samples, measured)) =
             round_trips.get_mut(&peer).filter(|(_, measured)| started >= *measured)
@@ -70,11 +73,11 @@ impl Latency {
 
     /// Records when the current disk write began, for stall detection. `None` means that no write is in
     /// progress.
-    pub(super) fn set_writing(&self, since: Option<Instant>) {
+    pub(super) fn set_disk_write_start(&self, since: Option<Instant>) {
         self.measurements.lock().writing_since = since;
     }
 
-    pub(super) fn record_sync(&self, duration: Duration) {
+    pub(super) fn record_disk_sync(&self, duration: Duration) {
         self.measurements.lock().syncs.record(duration);
     }
 
@@ -88,14 +91,14 @@ impl Latency {
     }
 
     /// Returns the round trip to the slowest peer that responded recently.
-    pub(crate) fn round_trip(&self) -> Duration {
+    pub(crate) fn max_round_trip(&self) -> Duration {
         let measurements = self.measurements.lock();
         let recent = measurements.round_trips.values().filter(|(_, at)| at.elapsed() < SAMPLE_AGE_MAX);
         recent.map(|(samples, _)| samples.median()).max().unwrap_or_default()
     }
 
     /// Returns how long a sync of this node's disk takes.
-    pub(crate) fn disk(&self) -> Duration {
+    pub(crate) fn disk_sync_time(&self) -> Duration {
         self.measurements.lock().syncs.median().min(DISK_LATENCY_MAX)
     }
 
@@ -108,8 +111,8 @@ impl Latency {
 
     /// Adds four network round trips and four disk syncs, as currently measured, to `timeout`. That is enough
     /// for an operation such as an election.
-    pub(crate) fn extend(&self, timeout: Duration) -> Duration {
-        timeout + 4 * (self.round_trip() + self.disk())
+    pub(crate) fn extend_timeout(&self, timeout: Duration) -> Duration {
+        timeout + 4 * (self.max_round_trip() + self.disk_sync_time())
     }
 }
 
@@ -120,18 +123,18 @@ mod tests {
     #[test]
     fn timeouts_ignore_one_outlier_and_follow_a_lasting_change() {
         let (latency, ms) = (Latency::default(), Duration::from_millis);
-        assert_eq!(latency.extend(ms(300)), ms(300));
+        assert_eq!(latency.extend_timeout(ms(300)), ms(300));
         let start = Instant::now();
         let call = |peer, from, to| latency.record_round_trip(peer, start + ms(from), start + ms(to));
         call(2, 0, 1);
         call(2, 100, 1000);
-        assert_eq!(latency.round_trip(), ms(1));
+        assert_eq!(latency.max_round_trip(), ms(1));
         call(2, 1000, 1300);
         call(3, 1000, 1002);
         call(3, 1100, 1102);
-        latency.record_sync(ms(100));
+        latency.record_disk_sync(ms(100));
         assert_eq!([2, 3, 4].map(|peer| latency.round_trip_to(peer)), [ms(300), ms(2), ms(0)]);
-        assert_eq!(latency.extend(ms(300)), ms(1900));
+        assert_eq!(latency.extend_timeout(ms(300)), ms(1900));
     }
 
     #[test]
@@ -141,15 +144,15 @@ mod tests {
         for (peer, from) in [(2, 100), (2, 200), (2, 300), (3, 100), (3, 200)] {
             latency.record_round_trip(peer, start + ms(from), start + ms(1900));
         }
-        assert_eq!(latency.round_trip(), ms(1));
+        assert_eq!(latency.max_round_trip(), ms(1));
     }
 
     #[test]
     fn a_disk_is_stalled_only_if_a_write_takes_much_longer_than_usual() {
         let latency = Latency::default();
-        latency.set_writing(Some(Instant::now() - Duration::from_secs(2)));
+        latency.set_disk_write_start(Some(Instant::now() - Duration::from_secs(2)));
         assert!(latency.is_disk_stalled());
-        latency.record_sync(Duration::from_secs(5));
+        latency.record_disk_sync(Duration::from_secs(5));
         assert!(!latency.is_disk_stalled());
     }
 }

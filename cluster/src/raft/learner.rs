@@ -21,18 +21,18 @@ pub(crate) const LEARNER_HEARTBEAT_INTERVAL: Duration =
 
 /// How long the leader delays sending entries to a learner while it waits for their commit. The wait is
 /// bounded, because the commit may depend on a learner that is being promoted.
-const COMMIT_WAIT: Duration = Duration::from_millis(30);
+const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_millis(30);
 
-type Position = Option<LogId<NodeId>>;
+type OptionalLogId = Option<LogId<NodeId>>;
 
 /// The last entry and the commit position that a learner has acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct LearnerProgress {
-    acknowledged: Option<(Position, Position)>,
+    acknowledged: Option<(OptionalLogId, OptionalLogId)>,
 }
 
 /// Returns the last entry that `request` covers, and the commit position that the receiver learns from it.
-fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (Position, Position) {
+fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (OptionalLogId, OptionalLogId) {
     let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     (last, request.leader_commit.min(last))
 }
@@ -40,7 +40,7 @@ fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (Positio
 impl LearnerProgress {
     /// Waits briefly for the entries in `request` to be committed, and then raises its commit index. Returns
     /// false if the request need not be sent, because the learner already has everything in it.
-    pub(super) async fn prepare(
+    pub(super) async fn piggyback_commit_index(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig>,
         replica: &Replica,
@@ -51,7 +51,7 @@ impl LearnerProgress {
             return self.acknowledged.is_none_or(|known| known.0 != last || known.1 < committed);
         }
         if let Some(last) = last.filter(|_| committed < last)
-            && tokio::time::timeout(COMMIT_WAIT, replica.reaches(last.index)).await.is_ok()
+            && tokio::time::timeout(COMMIT_WAIT_TIMEOUT, replica.wait_until_applied(last.index)).await.is_ok()
             && log.has_committed(last)
         {
             request.leader_commit = Some(last);
@@ -59,7 +59,7 @@ impl LearnerProgress {
         true
     }
 
-    pub(super) fn record(
+    pub(super) fn record_append_response(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
         response: &AppendEntriesResponse<NodeId>,

@@ -25,7 +25,7 @@ struct PeerAddresses {
 }
 
 impl LegacyPeers {
-    pub(super) fn set(&self, members: BTreeSet<String>) {
+    pub(super) fn set_member_addresses(&self, members: BTreeSet<String>) {
         self.addresses.lock().members = members;
     }
 
@@ -43,7 +43,7 @@ impl LegacyPeers {
     }
 
     /// Returns whether the node at `address` may be called without a handshake.
-    pub(super) fn allows(&self, address: &str) -> bool {
+    pub(super) fn may_skip_handshake(&self, address: &str) -> bool {
         let addresses = self.addresses.lock();
         addresses.members.contains(address) && !addresses.with_handshake.contains(address)
     }
@@ -93,9 +93,13 @@ mod tests {
     fn a_handshake_disables_legacy_authentication_until_a_legacy_call_arrives() {
         let members = super::LegacyPeers::default();
         members.record_handshake("n1:7170");
-        members.set(["n1:7170".to_owned(), "n2:7170".to_owned()].into());
-        assert!(!members.allows("n1:7170") && members.allows("n2:7170") && !members.allows("n3:7170"));
+        members.set_member_addresses(["n1:7170".to_owned(), "n2:7170".to_owned()].into());
+        assert!(
+            !members.may_skip_handshake("n1:7170")
+                && members.may_skip_handshake("n2:7170")
+                && !members.may_skip_handshake("n3:7170")
+        );
         members.forget_handshakes();
-        assert!(members.allows("n1:7170") && !members.allows("n3:7170"));
+        assert!(members.may_skip_handshake("n1:7170") && !members.may_skip_handshake("n3:7170"));
     }
 }

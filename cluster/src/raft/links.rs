@@ -28,8 +28,9 @@ use super::{
     legacy_peers::LegacyPeers,
     stream::{AuthMethod, Connector, PeerChannel},
     wire::{
-        KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, META_CLUSTER,
-        META_FROM, META_INCARNATION, META_SECRET, META_TARGET, WINDOW_BYTES,
+        CLUSTER_UUID_HEADER, FLOW_CONTROL_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
+        LONG_KEEPALIVE_INTERVAL, MESSAGE_BYTES_MAX, SECRET_HEADER, SENDER_ADDRESS_HEADER,
+        TARGET_DATA_DIR_ID_HEADER, TARGET_NODE_ID_HEADER,
     },
 };
 use crate::{
@@ -48,7 +49,7 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A message above this size gets a dedicated connection, because on a slow network it could delay the shared
 /// connection's keep-alive pings until they time out.
-const SHARED_MESSAGE_BYTES_MAX: usize = 128 << 10;
+const SHARED_CONNECTION_MESSAGE_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum number of distinct errors that are logged when peers refuse this node's calls.
 const LOGGED_REFUSALS_MAX: usize = 64;
@@ -82,12 +83,12 @@ pub(crate) struct Link {
     channel: Channel,
     address: String,
     shared: Arc<ConnectionPool>,
-    target: Option<Target>,
+    target: Option<TargetMember>,
 }
 
 /// The member that a call is addressed to.
 #[derive(Clone)]
-struct Target {
+struct TargetMember {
     id: NodeId,
     cluster: Option<AsciiMetadataValue>,
     id_value: AsciiMetadataValue,
@@ -118,7 +119,7 @@ impl Links {
     }
 
     /// Sets the cluster UUID that is sent with calls to members.
-    pub(crate) fn set_cluster(&self, uuid: &str) {
+    pub(crate) fn set_cluster_uuid(&self, uuid: &str) {
         let value = AsciiMetadataValue::try_from(uuid).ok();
         *self.shared.cluster.write() = value;
     }
@@ -126,12 +127,12 @@ impl Links {
     /// Sets the addresses of the members that may run release 0.1.0, and may therefore skip the shared-secret
     /// handshake.
     pub(crate) fn set_legacy_peers(&self, members: BTreeSet<String>) {
-        self.shared.legacy_peers.set(members);
+        self.shared.legacy_peers.set_member_addresses(members);
     }
 
     /// Records that a member has authenticated without the handshake, which means that release 0.1.0 is still
     /// in use.
-    pub(crate) fn record_legacy_call(&self) {
+    pub(crate) fn record_call_without_handshake(&self) {
         self.shared.legacy_peers.forget_handshakes();
     }
 
@@ -147,38 +148,41 @@ impl Links {
     /// `node`.
     pub(crate) fn member(&self, id: NodeId, node: &NodeRecord) -> Link {
         let cluster = self.shared.cluster.read().clone();
-        let target = Target {
+        let target = TargetMember {
             id,
             cluster,
             id_value: MetadataValue::from(id),
             incarnation: MetadataValue::from(node.incarnation),
         };
-        self.link(self.moved_to(id, &node.peer).as_ref().unwrap_or(&node.peer), Some(target))
+        self.pooled_link(
+            self.confirmed_new_address(id, &node.peer).as_ref().unwrap_or(&node.peer),
+            Some(target),
+        )
     }
 
-    pub(crate) fn set_moves(&self, moves: BTreeMap<NodeId, ConfirmedMove>) {
+    pub(crate) fn set_confirmed_address_changes(&self, moves: BTreeMap<NodeId, ConfirmedMove>) {
         *self.shared.moves.write() = moves;
     }
 
     /// Returns a member's new address if its move away from `address` was confirmed.
-    pub(crate) fn moved_to(&self, id: NodeId, address: &str) -> Option<String> {
+    pub(crate) fn confirmed_new_address(&self, id: NodeId, address: &str) -> Option<String> {
         let moves = self.shared.moves.read();
         moves.get(&id).filter(|moved| moved.from == address).map(|moved| moved.to.clone())
     }
 
     /// Returns the connection to any node that listens at `address`.
     pub(crate) fn for_address(&self, address: &str) -> Link {
-        self.link(address, None)
+        self.pooled_link(address, None)
     }
 
-    fn link(&self, address: &str, target: Option<Target>) -> Link {
+    fn pooled_link(&self, address: &str, target: Option<TargetMember>) -> Link {
         let mut channels = self.shared.channels.lock();
         let channel = match channels.get(address) {
             Some(channel) => channel.clone(),
             None => {
                 let is_learner = self.shared.is_learner.load(Ordering::Acquire);
                 let interval = if is_learner { LONG_KEEPALIVE_INTERVAL } else { KEEPALIVE_INTERVAL };
-                let endpoint = endpoint(address)
+                let endpoint = grpc_endpoint(address)
                     .http2_keep_alive_interval(interval)
                     .keep_alive_timeout(KEEPALIVE_TIMEOUT)
                     .keep_alive_while_idle(true);
@@ -216,17 +220,19 @@ impl ConnectionPool {
     }
 }
 
-fn endpoint(address: &str) -> Endpoint {
+fn grpc_endpoint(address: &str) -> Endpoint {
     // Replace a malformed address with one that always fails to connect, instead of panicking. Configured
     // addresses are validated at startup.
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://0.0.0.0:0"));
-    endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES)
+    endpoint
+        .initial_stream_window_size(FLOW_CONTROL_WINDOW_BYTES)
+        .initial_connection_window_size(FLOW_CONTROL_WINDOW_BYTES)
 }
 
 impl Link {
     /// Returns the id of the target member, or 0 if the link is to an address only.
-    pub(crate) fn id(&self) -> NodeId {
+    pub(crate) fn peer_id(&self) -> NodeId {
         self.target.as_ref().map_or(0, |target| target.id)
     }
 
@@ -263,16 +269,16 @@ impl Link {
         }
         let metadata = request.metadata_mut();
         if let Some(secret) = &self.shared.secret {
-            metadata.insert(META_SECRET, secret.primary());
+            metadata.insert(SECRET_HEADER, secret.primary());
         }
         if let Some(from) = &self.shared.from {
-            metadata.insert(META_FROM, from.clone());
+            metadata.insert(SENDER_ADDRESS_HEADER, from.clone());
         }
         if let Some(target) = &self.target {
-            metadata.insert(META_TARGET, target.id_value.clone());
-            metadata.insert(META_INCARNATION, target.incarnation.clone());
+            metadata.insert(TARGET_NODE_ID_HEADER, target.id_value.clone());
+            metadata.insert(TARGET_DATA_DIR_ID_HEADER, target.incarnation.clone());
             if let Some(cluster) = &target.cluster {
-                metadata.insert(META_CLUSTER, cluster.clone());
+                metadata.insert(CLUSTER_UUID_HEADER, cluster.clone());
             }
         }
         request
@@ -280,21 +286,25 @@ impl Link {
 
     /// Returns a link to the same peer with a connection of its own, which closes when the link is dropped.
     ///
-    /// Large messages use such a link so that heartbeats do not queue behind them. The connection has no keep-alive, because a
-    /// ping would queue behind the message too. The caller must therefore bound every call.
+    /// Large messages use such a link so that heartbeats do not queue behind them. The connection has no
+    /// keep-alive, because a ping would queue behind the message too. The caller must therefore bound every
+    /// call.
     pub(super) fn with_dedicated_connection(&self) -> Self {
-        Self { channel: self.shared.connect_lazily(&self.address, endpoint(&self.address)), ..self.clone() }
+        Self {
+            channel: self.shared.connect_lazily(&self.address, grpc_endpoint(&self.address)),
+            ..self.clone()
+        }
     }
 
     /// Returns a dedicated connection if a message of size `bytes` is large, and the shared connection
     /// otherwise. The caller must set a timeout on the call.
-    pub(crate) fn for_message(self, bytes: usize) -> Self {
-        if bytes > SHARED_MESSAGE_BYTES_MAX { self.with_dedicated_connection() } else { self }
+    pub(crate) fn for_message_size(self, bytes: usize) -> Self {
+        if bytes > SHARED_CONNECTION_MESSAGE_BYTES_MAX { self.with_dedicated_connection() } else { self }
     }
 
     /// Runs a small peer call with [`PROBE_TIMEOUT`], and records its round-trip time. The call must not need
     /// the peer's disk.
-    pub(crate) async fn probe<T>(
+    pub(crate) async fn call_and_measure_round_trip<T>(
         &self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Status> {
@@ -311,7 +321,7 @@ impl Link {
 
 /// Returns whether the peer certainly did not process the call, because connecting failed or the connection
 /// was closed gracefully before the call.
-pub(crate) fn never_sent(status: &Status) -> bool {
+pub(crate) fn was_request_never_sent(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         if error.is::<tonic::ConnectError>()

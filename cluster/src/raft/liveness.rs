@@ -40,7 +40,7 @@ impl Liveness {
 
     /// Adds the given duration to each member's time without a response, and forgets nodes that are not
     /// listed. A new member starts as if it had just responded.
-    pub(crate) fn advance(&self, members: impl Iterator<Item = (NodeId, Duration)>) {
+    pub(crate) fn add_unresponsive_time(&self, members: impl Iterator<Item = (NodeId, Duration)>) {
         let mut record = self.record.lock();
         let mut before = std::mem::take(&mut record.members);
         let aged = |(id, period)| match before.remove(&id) {
@@ -78,7 +78,8 @@ impl Liveness {
         self.record.lock().members.get(&id).map(|last| last.at)
     }
 
-    /// Sets the time at which [`Self::has_quorum`] turns false. A leader that is a majority by itself has no deadline.
+    /// Sets the time at which [`Self::has_quorum`] turns false. A leader that is a majority by itself has no
+    /// deadline.
     pub(crate) fn set_quorum_deadline(&self, deadline: Option<Instant>) {
         self.record.lock().quorum_deadline = deadline;
     }
@@ -102,15 +103,15 @@ mod tests {
     #[test]
     fn silence_grows_until_a_member_responds_or_leaves() {
         let (liveness, second) = (Liveness::default(), Duration::from_secs(1));
-        (0..3).for_each(|_| liveness.advance([2, 3].into_iter().map(|id| (id, second))));
+        (0..3).for_each(|_| liveness.add_unresponsive_time([2, 3].into_iter().map(|id| (id, second))));
         liveness.record_response(2);
-        liveness.advance([2, 3, 4].into_iter().map(|id| (id, second)));
+        liveness.add_unresponsive_time([2, 3, 4].into_iter().map(|id| (id, second)));
         assert_eq!(
             [2, 3, 4].map(|id| liveness.time_since_response(id)),
             [second, 3 * second, Duration::ZERO]
         );
         assert_eq!(liveness.members_unresponsive_for(2 * second), [3].into());
-        liveness.advance([2].into_iter().map(|id| (id, second)));
+        liveness.add_unresponsive_time([2].into_iter().map(|id| (id, second)));
         assert_eq!(liveness.time_since_response(3), Duration::ZERO);
     }
 }

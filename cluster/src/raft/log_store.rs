@@ -21,11 +21,11 @@
 //! run them in parallel (section 10.2.1 of the Raft thesis), the leader reports its own command batches as
 //! flushed immediately. An entry can therefore count towards a majority before it is on the leader's disk.
 //!
-//! This is safe because the commit stays invisible until [`DurableIndex`] reaches the entry. The state machine
-//! waits before it applies the entry, which also delays responses and reads, and `network` waits before it
-//! sends the commit index to a follower. A crash thus loses only commits that were never observed. While the
-//! leader runs, its log contains the entry, so it votes for no candidate that lacks the entry, and any vote
-//! is synced after the entry.
+//! This is safe because the commit stays invisible until [`DurableIndex`] reaches the entry. The state
+//! machine waits before it applies the entry, which also delays responses and reads, and `network` waits
+//! before it sends the commit index to a follower. A crash thus loses only commits that were never observed.
+//! While the leader runs, its log contains the entry, so it votes for no candidate that lacks the entry, and
+//! any vote is synced after the entry.
 //!
 //! Membership entries and the first entry of a term are reported only after their sync, because openraft
 //! proposes the second step of a membership change as soon as the first is committed.
@@ -57,17 +57,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub(super) use self::view::{LogMatch, LogView};
 use self::{
-    tail::{Shared, Tail},
-    writer::{Write, WriteResultSender, Writer, purge},
+    tail::{LogTailCache, SharedLogState},
+    writer::{LogWriter, WriteRequest, WriteResultSender, purge},
 };
 use super::{
-    convert::{self, Failure},
+    convert::{self, RaftStorageError},
     latency::Latency,
     types::TypeConfig,
 };
 use crate::{
     metrics::DurationHistogram,
-    platform::{self, ThreadEnd},
+    platform::{self, ThreadExitReceiver},
     state::NodeId,
     storage::{Formats, LogStore, StorageError, codec},
 };
@@ -77,14 +77,14 @@ use crate::{
 const WRITER_QUEUE_CAPACITY: usize = 256;
 
 /// Maximum size of the entries in one `AppendEntries` call, unless a single entry is larger.
-const READ_BYTES_MAX: usize = 1 << 20;
+const REPLICATION_READ_BYTES_MAX: usize = 1 << 20;
 
 /// The Raft log with the saved vote and the commit index. Clones share the same log, and serve as openraft's
 /// log readers.
 #[derive(Clone)]
 pub(crate) struct RaftLog {
-    shared: Arc<Shared>,
-    writer: mpsc::Sender<Write>,
+    shared: Arc<SharedLogState>,
+    writer: mpsc::Sender<WriteRequest>,
     /// The last index that is in a snapshot on the disk.
     covered: watch::Receiver<Option<u64>>,
     durable: DurableIndex,
@@ -101,7 +101,7 @@ pub(crate) struct DurableIndex {
 /// A handle for persisting the commit index. It does not keep the log open.
 #[derive(Clone)]
 pub(crate) struct CommitIndexWriter {
-    writer: mpsc::WeakSender<Write>,
+    writer: mpsc::WeakSender<WriteRequest>,
 }
 
 impl CommitIndexWriter {
@@ -110,7 +110,7 @@ impl CommitIndexWriter {
     pub(crate) async fn persist(&self) {
         let Some(writer) = self.writer.upgrade() else { return };
         let (done, persisted) = oneshot::channel();
-        if writer.send(Write::SyncCommitIndex { done }).await.is_ok() {
+        if writer.send(WriteRequest::SyncCommitIndex { done }).await.is_ok() {
             drop(writer);
             let _ = persisted.await;
         }
@@ -119,16 +119,16 @@ impl CommitIndexWriter {
 
 impl DurableIndex {
     /// Returns a watcher that treats every index as synced.
-    pub(crate) fn all() -> Self {
+    pub(crate) fn always_durable() -> Self {
         Self { end: watch::channel(Some(u64::MAX)).1 }
     }
 
     /// Returns once the entry of `index` is on the disk.
-    pub(crate) async fn reaches(&mut self, index: u64) -> io::Result<()> {
+    pub(crate) async fn wait_until_durable(&mut self, index: u64) -> io::Result<()> {
         let end = self.end.wait_for(|end| end.is_none_or(|end| end > index)).await;
         match end.map(|end| *end) {
             Ok(Some(_)) => Ok(()),
-            Ok(None) | Err(_) => Err(writer_stopped()),
+            Ok(None) | Err(_) => Err(writer_stopped_error()),
         }
     }
 }
@@ -142,8 +142,8 @@ impl RaftLog {
         fsync: Arc<DurationHistogram>,
         latency: Arc<Latency>,
         covered: watch::Receiver<Option<u64>>,
-    ) -> Result<(Self, ThreadEnd), StorageError> {
-        let tail = Tail::load(store.as_ref())?;
+    ) -> Result<(Self, ThreadExitReceiver), StorageError> {
+        let tail = LogTailCache::load(store.as_ref())?;
         if let Some(purged) = tail.purged {
             if *covered.borrow() < Some(purged.index) {
                 return Err(StorageError::Damaged {
@@ -159,20 +159,24 @@ impl RaftLog {
                 purge(store.as_ref(), purged.index, tail.last == Some(purged))?;
             }
         }
-        let (durable, durable_end) = watch::channel(Some(tail.next()));
+        let (durable, durable_end) = watch::channel(Some(tail.next_index()));
         let (appended_bytes, appended_receiver) = watch::channel(0);
         let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or_default()));
-        let shared =
-            Arc::new(Shared { store, tail: Mutex::new(tail), saved_vote, failure: watch::Sender::new(None) });
+        let shared = Arc::new(SharedLogState {
+            store,
+            tail: Mutex::new(tail),
+            saved_vote,
+            failure: watch::Sender::new(None),
+        });
         let (writer, writes) = mpsc::channel(WRITER_QUEUE_CAPACITY);
-        let own = Writer::new(shared.clone(), formats, fsync, latency, durable, appended_bytes);
+        let own = LogWriter::new(shared.clone(), formats, fsync, latency, durable, appended_bytes);
         let thread = platform::spawn_thread("raft-log", own.run(writes))
             .map_err(|source| StorageError::Io { path: "the log's writer thread".into(), source })?;
         let durable = DurableIndex { end: durable_end };
         Ok((Self { shared, writer, covered, durable, appended_bytes: appended_receiver }, thread))
     }
 
-    pub(crate) fn durable(&self) -> DurableIndex {
+    pub(crate) fn watch_durable_index(&self) -> DurableIndex {
         self.durable.clone()
     }
 
@@ -187,7 +191,7 @@ impl RaftLog {
 
     /// Raises the commit index to `applied`, because the stored commit index is written lazily and may be
     /// older than the snapshot. Must be called before openraft starts.
-    pub(super) fn raise_committed(&self, applied: Option<LogId<NodeId>>) {
+    pub(super) fn raise_commit_index(&self, applied: Option<LogId<NodeId>>) {
         let mut tail = self.shared.tail();
         tail.committed = tail.committed.max(applied);
     }
@@ -201,24 +205,27 @@ impl RaftLog {
     /// openraft would resume the leadership in the same term. Linearizable reads could then miss acknowledged
     /// writes, because the stored commit index may be outdated. The change is made only in memory, because
     /// the next saved vote has a higher term anyway.
-    pub(crate) fn step_down(&self, id: NodeId) {
+    pub(crate) fn restart_as_follower(&self, id: NodeId) {
         let mut tail = self.shared.tail();
         if let Some(vote) = tail.vote.as_mut().filter(|vote| vote.leader_id.node_id == id) {
             vote.committed = false;
         }
     }
 
-    async fn write(&self, write: Write) -> Result<(), Failure> {
-        self.writer.send(write).await.map_err(|_| convert::storage_write_error(&writer_stopped()))
+    async fn send_to_writer(&self, write: WriteRequest) -> Result<(), RaftStorageError> {
+        self.writer.send(write).await.map_err(|_| convert::storage_write_error(&writer_stopped_error()))
     }
 
-    async fn write_and_wait(&self, write: impl FnOnce(WriteResultSender) -> Write) -> Result<(), Failure> {
+    async fn write_and_wait(
+        &self,
+        write: impl FnOnce(WriteResultSender) -> WriteRequest,
+    ) -> Result<(), RaftStorageError> {
         let (done, written) = oneshot::channel();
-        self.write(write(done)).await?;
+        self.send_to_writer(write(done)).await?;
         match written.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(convert::storage_write_error(&error)),
-            Err(_) => Err(convert::storage_write_error(&writer_stopped())),
+            Err(_) => Err(convert::storage_write_error(&writer_stopped_error())),
         }
     }
 }
@@ -227,7 +234,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
+    ) -> Result<Vec<Entry<TypeConfig>>, RaftStorageError> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(before) => before + 1,
@@ -245,15 +252,15 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
-        self.shared.read(start..end, READ_BYTES_MAX).await
+    ) -> Result<Vec<Entry<TypeConfig>>, RaftStorageError> {
+        self.shared.read(start..end, REPLICATION_READ_BYTES_MAX).await
     }
 }
 
 impl RaftLogStorage<TypeConfig> for RaftLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, Failure> {
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, RaftStorageError> {
         let tail = self.shared.tail();
         Ok(LogState { last_purged_log_id: tail.purged, last_log_id: tail.last })
     }
@@ -262,34 +269,38 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Result<(), Failure> {
-        let record = codec::encode(&convert::vote_record(vote));
-        self.write_and_wait(|done| Write::Vote { vote: record, done }).await?;
+    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Result<(), RaftStorageError> {
+        let record = codec::encode(&convert::vote_to_record(vote));
+        self.write_and_wait(|done| WriteRequest::Vote { vote: record, done }).await?;
         self.shared.tail().vote = Some(*vote);
         self.shared.saved_vote.send_modify(|saved| *saved = saved.and(Some(*vote)));
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<NodeId>>, Failure> {
+    async fn read_vote(&mut self) -> Result<Option<Vote<NodeId>>, RaftStorageError> {
         Ok(self.shared.tail().vote)
     }
 
-    async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> Result<(), Failure> {
+    async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> Result<(), RaftStorageError> {
         self.shared.tail().committed = committed;
         match committed {
             None => Ok(()),
             Some(id) => {
-                let position = codec::encode(&convert::position(id));
-                self.write(Write::Committed { position }).await
+                let position = codec::encode(&convert::position_from_log_id(id));
+                self.send_to_writer(WriteRequest::Committed { position }).await
             }
         }
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<NodeId>>, Failure> {
+    async fn read_committed(&mut self) -> Result<Option<LogId<NodeId>>, RaftStorageError> {
         Ok(self.shared.tail().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), Failure>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<TypeConfig>,
+    ) -> Result<(), RaftStorageError>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -313,7 +324,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
                 if let Some(appended) = proposed {
                     appended.store(true, Ordering::Release);
                 }
-                let record = codec::encode(&convert::entry_record(&entry));
+                let record = codec::encode(&convert::entry_to_record(&entry));
                 first.get_or_insert(entry.log_id.index);
                 tail.push(entry, record.len());
                 records.push(record);
@@ -324,14 +335,14 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             return Ok(());
         };
         let (early, flushed) = if early { (Some(callback), None) } else { (None, Some(callback)) };
-        self.write(Write::Append { first, format, records, flushed }).await?;
+        self.send_to_writer(WriteRequest::Append { first, format, records, flushed }).await?;
         if let Some(early) = early {
             early.log_io_completed(Ok(()));
         }
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
+    async fn truncate(&mut self, log_id: LogId<NodeId>) -> Result<(), RaftStorageError> {
         let from = log_id.index;
         if let Some(committed) = self.shared.tail().committed.filter(|committed| from <= committed.index) {
             let problem = format!(
@@ -350,10 +361,10 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             tail.truncate(from);
             tail.last = before.or(tail.purged);
         }
-        self.write_and_wait(|done| Write::Truncate { from, done }).await
+        self.write_and_wait(|done| WriteRequest::Truncate { from, done }).await
     }
 
-    async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<(), Failure> {
+    async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<(), RaftStorageError> {
         // Wait until a snapshot that contains the purged entries is on disk. This cannot deadlock, because
         // the state machine writes it without waiting for the Raft core.
         let mut covered = self.covered.clone();
@@ -362,11 +373,11 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             return Err(convert::storage_write_error(&io::Error::other("the state machine has ended")));
         }
         let all = self.shared.tail().purge(log_id);
-        let position = codec::encode(&convert::position(log_id));
-        self.write_and_wait(|done| Write::Purge { upto: log_id.index, all, position, done }).await
+        let position = codec::encode(&convert::position_from_log_id(log_id));
+        self.write_and_wait(|done| WriteRequest::Purge { upto: log_id.index, all, position, done }).await
     }
 }
 
-fn writer_stopped() -> io::Error {
+fn writer_stopped_error() -> io::Error {
     io::Error::other("the log's writer has ended")
 }

@@ -1,8 +1,8 @@
 //! The adapter for `openraft`. No other module uses that library.
 //!
-//! [`Core`] is the interface for the rest of the crate. `log_store` and `state_machine` implement openraft's
-//! storage, `network` sends its calls, `calls` receives them, and `convert` translates its types. Nothing
-//! here retries a write.
+//! [`RaftHandle`] is the interface for the rest of the crate. `log_store` and `state_machine` implement
+//! openraft's storage, `network` sends its calls, `calls` receives them, and `convert` translates its types.
+//! Nothing here retries a write.
 //!
 //! openraft's timers are off, because they are fixed and tie the timeout of every call to the heartbeat
 //! interval. `consensus::election` and `consensus::leadership` replace them, with timeouts that follow the
@@ -49,14 +49,14 @@ use tokio::sync::{RwLock, watch};
 
 pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
 pub(crate) use self::{
-    convert::message_position,
+    convert::log_position_from_message,
     latency::Latency,
     learner::LEARNER_HEARTBEAT_INTERVAL,
-    links::{Link, Links, PROBE_TIMEOUT, never_sent},
+    links::{Link, Links, PROBE_TIMEOUT, was_request_never_sent},
     liveness::Liveness,
     log_store::{CommitIndexWriter, RaftLog},
     network::{HeartbeatReply, send_heartbeat},
-    recent_hashes::HashAt,
+    recent_hashes::HashAtIndex,
     state_machine::{Replica, StateMachine},
 };
 use self::{
@@ -82,7 +82,7 @@ pub(crate) enum SubmitError {
 
 /// A handle to the running openraft instance.
 #[derive(Clone)]
-pub(crate) struct Core {
+pub(crate) struct RaftHandle {
     id: NodeId,
     raft: openraft::Raft<TypeConfig>,
     log: LogView,
@@ -95,7 +95,7 @@ pub(crate) struct Core {
     /// This node's term when Raft was started.
     term_at_start: u64,
     /// Keeps a sole voter from electing itself while a leader's message is validated and applied. Message
-    /// handlers take the read lock, and [`Core::elect`] takes the write lock.
+    /// handlers take the read lock, and [`RaftHandle::start_election`] takes the write lock.
     checked_messages: Arc<RwLock<()>>,
     membership_cache: Arc<MembershipCache>,
 }
@@ -106,7 +106,7 @@ type MembershipCache = Mutex<(Arc<StoredMembership<NodeId, NodeRecord>>, Arc<Mem
 
 /// Watches this node's view of the leader, the term and the membership.
 #[derive(Clone)]
-pub(crate) struct Roles {
+pub(crate) struct RaftStateWatcher {
     id: NodeId,
     metrics: watch::Receiver<RaftServerMetrics<NodeId, NodeRecord>>,
     liveness: Arc<Liveness>,
@@ -127,7 +127,7 @@ pub(crate) struct Membership {
 
 /// A snapshot of Raft's replication progress, for status reports and metrics.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Progress {
+pub(crate) struct ReplicationProgress {
     pub(crate) term: u64,
     /// The last known leader of this term, which may be down.
     pub(crate) leader: Option<NodeId>,
@@ -155,10 +155,10 @@ const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 const CALL_TIMEOUT_MS: u64 = 120_000;
 
 /// Maximum time for which a sole voter blocks incoming appends and snapshots while it elects itself.
-/// [`Core::elect`] explains why it blocks them.
-const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// [`RaftHandle::start_election`] explains why it blocks them.
+const SINGLE_VOTER_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Core {
+impl RaftHandle {
     /// Starts openraft, which first applies the log up to the last known commit index.
     pub(crate) async fn start(
         id: NodeId,
@@ -169,15 +169,15 @@ impl Core {
         mut machine: StateMachine,
     ) -> Result<Self, String> {
         let config = openraft_config(cluster, timers).validate().map_err(|error| error.to_string())?;
-        log.step_down(id);
-        log.raise_committed(machine.applied());
+        log.restart_as_follower(id);
+        log.raise_commit_index(machine.applied());
         let view = log.view();
-        machine.set_durable_index(log.durable());
+        machine.set_durable_index(log.watch_durable_index());
         let replica = machine.replica();
         let (liveness, transfer_term) = (Arc::<Liveness>::default(), Arc::<AtomicU64>::default());
         let network = Network::new(NetworkContext {
             links,
-            durable: log.durable(),
+            durable: log.watch_durable_index(),
             log: view.clone(),
             replica: replica.clone(),
             liveness: liveness.clone(),
@@ -243,16 +243,16 @@ impl Core {
 
     /// Watches the term and node id of the last leader that this node refused because their logs had
     /// diverged.
-    pub(crate) fn refused_leader(&self) -> watch::Receiver<Option<v1::Vote>> {
+    pub(crate) fn watch_refused_leader(&self) -> watch::Receiver<Option<v1::Vote>> {
         self.refused_leader.subscribe()
     }
 
-    pub(crate) fn roles(&self) -> Roles {
-        Roles {
+    pub(crate) fn roles(&self) -> RaftStateWatcher {
+        RaftStateWatcher {
             id: self.id,
             metrics: self.raft.server_metrics(),
             liveness: self.liveness.clone(),
-            refused_leader: self.refused_leader(),
+            refused_leader: self.watch_refused_leader(),
             membership_cache: self.membership_cache.clone(),
         }
     }
@@ -264,23 +264,24 @@ impl Core {
     }
 
     /// Returns the position of this node's last log entry.
-    pub(crate) fn last_log(&self) -> Option<LogPosition> {
-        self.log.last().map(convert::position)
+    pub(crate) fn last_log_position(&self) -> Option<LogPosition> {
+        self.log.last_log_id().map(convert::position_from_log_id)
     }
 
     /// Returns the term and node id of the current leader, once this node has applied an entry of that
     /// leader.
-    pub(crate) fn followed_vote(&self) -> Option<v1::Vote> {
+    pub(crate) fn followed_leader_vote(&self) -> Option<v1::Vote> {
         let vote = self.log.saved_vote().filter(|vote| vote.committed)?;
         let applied = self.raft.data_metrics().borrow().last_applied?;
         let is_followed =
             applied.leader_id == vote.leader_id && self.roles().leader() == Some(vote.leader_id.node_id);
-        is_followed.then(|| convert::vote_message(&vote))
+        is_followed.then(|| convert::vote_to_message(&vote))
     }
 
-    /// Returns the state that results from the whole log, including the entries that are not known to be committed.
-    pub(crate) async fn state_of_whole_log(&self) -> io::Result<State> {
-        let (frozen, next) = self.replica.freeze();
+    /// Returns the state that results from the whole log, including the entries that are not known to be
+    /// committed.
+    pub(crate) async fn state_including_uncommitted(&self) -> io::Result<State> {
+        let (frozen, next) = self.replica.copy_state();
         let entries = self.log.entries(next..u64::MAX).await?;
         let replay = move || {
             let mut state = codec::decode_state(&codec::encode_state(&frozen))?;
@@ -292,7 +293,7 @@ impl Core {
                         state.apply(command, since_tick_ms, &mut Vec::new());
                     }
                 }
-                let LogPosition { term, node, index } = convert::position(entry.log_id);
+                let LogPosition { term, node, index } = convert::position_from_log_id(entry.log_id);
                 state.extend_log_hash((term, node), index, &convert::entry_digest(&entry));
             }
             Ok::<_, codec::CodecError>(state)
@@ -300,35 +301,39 @@ impl Core {
         platform::spawn_blocking(replay).await?.map_err(io::Error::other)
     }
 
-    /// Stops openraft, and returns the final [`Self::state_of_whole_log`] and the index of the last entry.
+    /// Stops openraft, and returns the final [`Self::state_including_uncommitted`] and the index of the last
+    /// entry.
     pub(crate) async fn shutdown_with_state(&self) -> io::Result<(State, u64)> {
         let _log = self.log.keep_open();
         self.shutdown().await;
-        Ok((self.state_of_whole_log().await?, self.last_log().map_or(0, |last| last.index)))
+        Ok((self.state_including_uncommitted().await?, self.last_log_position().map_or(0, |last| last.index)))
     }
 
     /// Waits until this node's log reaches `position` or Raft stops.
-    pub(crate) async fn log_reaches(&self, position: Option<LogPosition>) {
-        let _ =
-            self.raft.data_metrics().wait_for(|data| data.last_log.map(convert::position) >= position).await;
+    pub(crate) async fn wait_for_log_position(&self, position: Option<LogPosition>) {
+        let _ = self
+            .raft
+            .data_metrics()
+            .wait_for(|data| data.last_log.map(convert::position_from_log_id) >= position)
+            .await;
     }
 
     /// Returns whether this node has neither a vote nor a log, so that it cannot have contributed to any
     /// commit.
-    pub(crate) async fn is_pristine(&self) -> bool {
+    pub(crate) async fn has_no_vote_or_log(&self) -> bool {
         self.raft.is_initialized().await.is_ok_and(|initialized| !initialized)
     }
 
     /// Makes openraft send an append to every member, so that a deposed leader learns of the newer election
     /// from the responses.
-    pub(crate) async fn contact_members(&self) {
+    pub(crate) async fn trigger_heartbeat(&self) {
         // Ignore the error, which only means that Raft has stopped.
         let _ = self.raft.trigger().heartbeat().await;
     }
 
     /// Marks this node's election in `term` as a leadership transfer, so that voters grant their vote
     /// although they have a leader.
-    pub(crate) fn set_transfer_term(&self, term: u64) {
+    pub(crate) fn set_leadership_transfer_term(&self, term: u64) {
         self.transfer_term.store(term, Ordering::Release);
     }
 
@@ -337,7 +342,7 @@ impl Core {
     /// A sole voter wins and commits an entry without contacting any peer. If it runs on a restored disk, the
     /// real leader may be sending it entries at the same time, and the commit would invalidate their
     /// divergence check. Incoming appends and snapshots are therefore blocked until the new entry is applied.
-    pub(crate) async fn elect(&self) {
+    pub(crate) async fn start_election(&self) {
         let is_alone = || self.roles().membership().is_majority(&[self.id].into());
         // Ignore the error, which only means that Raft has stopped.
         let campaign = async || _ = self.raft.trigger().elect().await;
@@ -349,10 +354,10 @@ impl Core {
         // Skip the election if the vote changed while waiting for the lock, because a leader may have
         // contacted this node.
         if self.log.saved_vote() == vote {
-            let (last, mut metrics) = (self.log.last(), self.raft.data_metrics());
+            let (last, mut metrics) = (self.log.last_log_id(), self.raft.data_metrics());
             campaign().await;
             let _ = tokio::time::timeout(
-                SOLE_ELECTION_TIMEOUT,
+                SINGLE_VOTER_ELECTION_TIMEOUT,
                 metrics.wait_for(|data| data.last_applied > last),
             )
             .await;
@@ -360,7 +365,10 @@ impl Core {
     }
 
     /// Writes the first membership. Repeating it is harmless.
-    pub(crate) async fn initialize(&self, nodes: BTreeMap<NodeId, NodeRecord>) -> Result<(), String> {
+    pub(crate) async fn initialize_membership(
+        &self,
+        nodes: BTreeMap<NodeId, NodeRecord>,
+    ) -> Result<(), String> {
         use openraft::error::InitializeError;
         match self.raft.initialize(nodes).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -381,14 +389,14 @@ impl Core {
     }
 
     /// Replaces the set of voters. Former voters become learners.
-    pub(crate) async fn demote_others(&self, voters: BTreeSet<NodeId>) -> Result<(), String> {
+    pub(crate) async fn set_voters_and_demote_others(&self, voters: BTreeSet<NodeId>) -> Result<(), String> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
     }
 
     /// Replaces the membership record of node `id`. A voter's address may change only after the other voters
     /// have confirmed the move.
-    pub(crate) async fn set_node(&self, id: NodeId, node: NodeRecord) -> Result<(), String> {
+    pub(crate) async fn update_node_record(&self, id: NodeId, node: NodeRecord) -> Result<(), String> {
         let change = ChangeMembers::SetNodes([(id, node)].into());
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
     }
@@ -399,10 +407,10 @@ impl Core {
         self.raft.change_membership(change, false).await.map(drop).map_err(|error| error.to_string())
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> ReplicationProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        Progress {
+        ReplicationProgress {
             term: metrics.current_term,
             leader: metrics.current_leader,
             role: role_name(&metrics),
@@ -438,7 +446,7 @@ impl Core {
 
     /// Writes a snapshot of the current state, which lets openraft compact the log. Returns the applied index
     /// that the snapshot covers.
-    pub(crate) async fn snapshot(&self) -> Result<u64, String> {
+    pub(crate) async fn take_snapshot(&self) -> Result<u64, String> {
         /// The interval at which the snapshot request is repeated, because openraft ignores it while another
         /// snapshot is being written.
         const RETRY_PERIOD: Duration = Duration::from_millis(100);
@@ -464,7 +472,7 @@ impl Core {
         let (mut next, mut before) = (step, None);
         while appended_bytes.wait_for(|appended_bytes| *appended_bytes >= next).await.is_ok() {
             next = *appended_bytes.borrow() + step;
-            let Ok(index) = self.snapshot().await else { return };
+            let Ok(index) = self.take_snapshot().await else { return };
             if let Some(upto) = before.replace(index)
                 && self.raft.trigger().purge_log(upto).await.is_err()
             {
@@ -476,7 +484,7 @@ impl Core {
     /// Waits until Raft has stopped or a log write has failed, and returns the reason. Write errors are
     /// watched separately, because a leader's appends are reported to openraft as complete before they reach
     /// the disk.
-    pub(crate) async fn stopped(&self) -> String {
+    pub(crate) async fn wait_until_stopped(&self) -> String {
         // Detect that Raft has stopped by waiting for a metrics channel to close. The server metrics are used
         // because they rarely change.
         let mut roles = self.raft.server_metrics();
@@ -503,7 +511,8 @@ fn openraft_config(cluster: &str, timers: &Timers) -> Config {
     Config {
         cluster_name: cluster.to_owned(),
         // openraft's timers are disabled, but it also uses the next three settings as RPC timeouts, so set
-        // them high. It requires ascending values. `Core::vote` bypasses the long leader lease that results.
+        // them high. It requires ascending values. `RaftHandle::vote` bypasses the long leader lease that
+        // results.
         heartbeat_interval: CALL_TIMEOUT_MS,
         election_timeout_min: CALL_TIMEOUT_MS + 1,
         election_timeout_max: CALL_TIMEOUT_MS + 2,
@@ -531,29 +540,29 @@ fn role_name(metrics: &RaftMetrics<NodeId, NodeRecord>) -> &'static str {
     }
 }
 
-impl fmt::Debug for Core {
+impl fmt::Debug for RaftHandle {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Core").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
-impl Roles {
-    /// Returns the last known leader, which may be dead. Returns `None` for a leader whose history contradicts this node's, and
-    /// for this node while it has no quorum.
+impl RaftStateWatcher {
+    /// Returns the last known leader, which may be dead. Returns `None` for a leader whose history
+    /// contradicts this node's, and for this node while it has no quorum.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let (leader, vote) = {
             let metrics = self.metrics.borrow();
-            (metrics.current_leader?, convert::vote_message(&metrics.vote))
+            (metrics.current_leader?, convert::vote_to_message(&metrics.vote))
         };
         let is_usable = match leader == self.id {
-            true => self.leading().is_some(),
+            true => self.term_if_leader_with_quorum().is_some(),
             false => self.is_running() && *self.refused_leader.borrow() != Some(vote),
         };
         is_usable.then_some(leader)
     }
 
     /// Returns the term in which this node leads, provided that a majority responded to it recently.
-    pub(crate) fn leading(&self) -> Option<u64> {
+    pub(crate) fn term_if_leader_with_quorum(&self) -> Option<u64> {
         (self.is_leader() && self.liveness.has_quorum()).then(|| self.term())
     }
 

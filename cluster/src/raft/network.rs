@@ -29,7 +29,7 @@ use tonic::{Response, Status};
 use super::{
     convert,
     learner::LearnerProgress,
-    links::{Link, Links, never_sent},
+    links::{Link, Links, was_request_never_sent},
     liveness::Liveness,
     log_store::{DurableIndex, LogView},
     state_machine::Replica,
@@ -44,7 +44,8 @@ use crate::{
     },
 };
 
-/// The pause after a failed call. It is short, because a leader must reach a returning voter before that voter campaigns.
+/// The pause after a failed call. It is short, because a leader must reach a returning voter before that
+/// voter campaigns.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum backoff between retries of a call to a learner. The backoff grows because hundreds of learners may
@@ -61,19 +62,20 @@ const LARGE_MESSAGE_BYTES: usize = 32 << 10;
 /// A dedicated connection is closed after it was idle for this long.
 const DEDICATED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of large messages to learners at a time, so that many joining learners leave bandwidth for the voters.
-const LEARNER_TRANSFERS_MAX: usize = 4;
+/// Maximum number of large messages to learners at a time, so that many joining learners leave bandwidth for
+/// the voters.
+const CONCURRENT_LARGE_LEARNER_MESSAGES_MAX: usize = 4;
 
 /// How long a large message to a learner waits for the limit on concurrent transfers. The message is then
 /// sent anyway, so that hung learners cannot block all transfers.
-const LEARNER_TRANSFER_WAIT: Duration = Duration::from_secs(1);
+const LARGE_MESSAGE_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval between the heartbeats that check whether a peer is still alive while a large message is sent
 /// to it.
-const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const LARGE_MESSAGE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sending a large message is abandoned after this many consecutive heartbeats to its receiver have failed.
-const TRANSFER_CHECK_FAILURES_MAX: u32 = 3;
+const LARGE_MESSAGE_HEARTBEAT_FAILURES_MAX: u32 = 3;
 
 /// Maximum number of leadership checks for linearizable reads in flight to one voter. Reads need only a
 /// majority, so calls to an unresponsive voter would pile up.
@@ -130,7 +132,8 @@ type RpcError<E> = RPCError<NodeId, NodeRecord, RaftError<NodeId, E>>;
 /// Sends a Raft heartbeat. `vote` holds the sending leader's term and node id.
 pub(crate) async fn send_heartbeat(link: &Link, vote: v1::Vote) -> Result<HeartbeatReply, Status> {
     let message = v1::AppendRequest { vote: Some(vote), heartbeat: true, ..v1::AppendRequest::default() };
-    let reply = link.probe(link.client().append_entries(link.request(message, None))).await?;
+    let reply =
+        link.call_and_measure_round_trip(link.client().append_entries(link.request(message, None))).await?;
     Ok(match reply.result {
         Some(v1::append_reply::Result::HigherVote(_)) => HeartbeatReply::Superseded,
         _ => HeartbeatReply::Accepted { leader_unreachable: reply.leader_unreachable },
@@ -141,7 +144,7 @@ impl Network {
     pub(super) fn new(context: NetworkContext) -> Self {
         Self {
             context: Arc::new(context),
-            learner_transfers: Arc::new(Semaphore::new(LEARNER_TRANSFERS_MAX)),
+            learner_transfers: Arc::new(Semaphore::new(CONCURRENT_LARGE_LEARNER_MESSAGES_MAX)),
             confirmations: BTreeMap::new(),
         }
     }
@@ -172,7 +175,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 impl PeerNetwork {
     fn is_learner(&self) -> bool {
-        self.context.replica.is_learner(self.link.id())
+        self.context.replica.is_learner(self.link.peer_id())
     }
 
     async fn append(
@@ -185,17 +188,23 @@ impl PeerNetwork {
             permit.transpose().map_err(|_| Status::unavailable("too many reads wait for this peer"))?;
         if let Some(commit) = rpc.leader_commit {
             // A follower must not learn of a commit before the entry is on this node's own disk.
-            let durable = self.context.durable.clone().reaches(commit.index).await;
+            let durable = self.context.durable.clone().wait_until_durable(commit.index).await;
             durable.map_err(|error| Status::unavailable(error.to_string()))?;
         }
-        if self.is_learner() && !self.feed.prepare(&mut rpc, &self.context.replica, &self.context.log).await {
+        if self.is_learner()
+            && !self.feed.piggyback_commit_index(&mut rpc, &self.context.replica, &self.context.log).await
+        {
             return Ok(AppendEntriesResponse::Success);
         }
         let message = v1::AppendRequest {
-            vote: Some(convert::vote_message(&rpc.vote)),
-            previous: rpc.prev_log_id.map(convert::log_id_message),
-            commit: rpc.leader_commit.map(convert::log_id_message),
-            entries: rpc.entries.iter().map(|entry| codec::encode(&convert::entry_record(entry))).collect(),
+            vote: Some(convert::vote_to_message(&rpc.vote)),
+            previous: rpc.prev_log_id.map(convert::log_id_to_message),
+            commit: rpc.leader_commit.map(convert::log_id_to_message),
+            entries: rpc
+                .entries
+                .iter()
+                .map(|entry| codec::encode(&convert::entry_to_record(entry)))
+                .collect(),
             heartbeat: false,
         };
         let reply = if message.entries.iter().map(Bytes::len).sum::<usize>() > LARGE_MESSAGE_BYTES {
@@ -206,43 +215,46 @@ impl PeerNetwork {
             self.dedicated.take_if(|(_, used)| used.elapsed() > DEDICATED_CONNECTION_IDLE_TIMEOUT);
             self.link.client().append_entries(self.link.request(message, None)).await?.into_inner()
         };
-        let response = self.append_response(&reply, &rpc.vote)?;
-        self.feed.record(&rpc, &response);
+        let response = self.handle_append_reply(&reply, &rpc.vote)?;
+        self.feed.record_append_response(&rpc, &response);
         Ok(response)
     }
 
-    fn append_response(
+    fn handle_append_reply(
         &self,
         reply: &v1::AppendReply,
         own: &Vote<NodeId>,
     ) -> Result<AppendEntriesResponse<NodeId>, Status> {
         use v1::append_reply::Result as Reply;
-        let response = match reply
-            .result
-            .ok_or_else(|| Status::internal("a peer's response has no result"))?
-        {
-            Reply::Success(_) => AppendEntriesResponse::Success,
-            Reply::Partial(id) => AppendEntriesResponse::PartialSuccess(Some(convert::message_log_id(&id))),
-            Reply::Conflict(_) => AppendEntriesResponse::Conflict,
-            Reply::HigherVote(_) if self.context.replica.contradicts(reply.fingerprint) => {
-                return Err(Status::unavailable("the peer has applied another history"));
-            }
-            Reply::HigherVote(vote) => {
-                return Ok(AppendEntriesResponse::HigherVote(reported_vote(&vote, own)));
-            }
-        };
-        self.context.liveness.record_response(self.link.id());
+        let response =
+            match reply.result.ok_or_else(|| Status::internal("a peer's response has no result"))? {
+                Reply::Success(_) => AppendEntriesResponse::Success,
+                Reply::Partial(id) => {
+                    AppendEntriesResponse::PartialSuccess(Some(convert::log_id_from_message(&id)))
+                }
+                Reply::Conflict(_) => AppendEntriesResponse::Conflict,
+                Reply::HigherVote(_) if self.context.replica.has_diverged_from(reply.fingerprint) => {
+                    return Err(Status::unavailable("the peer has applied another history"));
+                }
+                Reply::HigherVote(vote) => {
+                    return Ok(AppendEntriesResponse::HigherVote(vote_from_peer_response(&vote, own)));
+                }
+            };
+        self.context.liveness.record_response(self.link.peer_id());
         Ok(response)
     }
 
-    /// Runs `call` on a dedicated connection, for as long as the peer responds to heartbeats on the shared connection.
+    /// Runs `call` on a dedicated connection, for as long as the peer responds to heartbeats on the shared
+    /// connection.
     async fn send_large_message<T, F: Future<Output = Result<Response<T>, Status>>>(
         &mut self,
         vote: &Vote<NodeId>,
         call: impl FnOnce(Link) -> F,
     ) -> Result<T, Status> {
         let _permit = match self.is_learner() {
-            true => tokio::time::timeout(LEARNER_TRANSFER_WAIT, self.learner_transfers.acquire()).await.ok(),
+            true => tokio::time::timeout(LARGE_MESSAGE_PERMIT_TIMEOUT, self.learner_transfers.acquire())
+                .await
+                .ok(),
             false => None,
         };
         // Take the cached connection for large messages, or open one. It is cached again only after a
@@ -251,7 +263,7 @@ impl PeerNetwork {
             self.dedicated.take().map_or_else(|| self.link.with_dedicated_connection(), |(link, _)| link);
         let reply = tokio::select! {
             reply = call(link.clone()) => reply?,
-            failure = self.heartbeat_until_unresponsive(convert::vote_message(vote)) => return Err(failure),
+            failure = self.heartbeat_until_unresponsive(convert::vote_to_message(vote)) => return Err(failure),
         };
         self.dedicated = Some((link, Instant::now()));
         Ok(reply.into_inner())
@@ -261,16 +273,16 @@ impl PeerNetwork {
     async fn heartbeat_until_unresponsive(&self, vote: v1::Vote) -> Status {
         let mut failures = 0;
         loop {
-            tokio::time::sleep(TRANSFER_CHECK_INTERVAL).await;
+            tokio::time::sleep(LARGE_MESSAGE_HEARTBEAT_INTERVAL).await;
             match send_heartbeat(&self.link, vote).await {
                 Ok(HeartbeatReply::Accepted { .. }) => {
                     failures = 0;
-                    self.context.liveness.record_response(self.link.id());
+                    self.context.liveness.record_response(self.link.peer_id());
                 }
                 // The peer has seen a newer election. Keep sending the large message, because its response
                 // will make openraft step down.
                 Ok(HeartbeatReply::Superseded) => {}
-                Err(status) if failures + 1 == TRANSFER_CHECK_FAILURES_MAX => return status,
+                Err(status) if failures + 1 == LARGE_MESSAGE_HEARTBEAT_FAILURES_MAX => return status,
                 Err(_) => failures += 1,
             }
         }
@@ -293,11 +305,11 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         let superseded = self.context.log.wait_for_higher_vote(rpc.vote);
         if bugs::is_enabled("fixed-call-timeout") {
             let timeout = tokio::time::sleep(Duration::from_millis(75));
-            return unless_superseded(timeout, self.append(rpc))
+            return cancel_on_newer_election(timeout, self.append(rpc))
                 .await
                 .map_err(|status| self.rpc_error(&status));
         }
-        unless_superseded(superseded, self.append(rpc)).await.map_err(|status| self.rpc_error(&status))
+        cancel_on_newer_election(superseded, self.append(rpc)).await.map_err(|status| self.rpc_error(&status))
     }
 
     async fn install_snapshot(
@@ -306,8 +318,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<NodeId>, RpcError<InstallSnapshotError>> {
         let message = v1::SnapshotChunk {
-            vote: Some(convert::vote_message(&rpc.vote)),
-            meta: codec::encode(&convert::snapshot_record(&rpc.meta)),
+            vote: Some(convert::vote_to_message(&rpc.vote)),
+            meta: codec::encode(&convert::snapshot_meta_to_record(&rpc.meta)),
             offset: rpc.offset,
             data: rpc.data.into(),
             done: rpc.done,
@@ -320,17 +332,18 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         };
         let call =
             |link: Link| async move { link.client().install_snapshot(link.request(message, None)).await };
-        let reply = unless_superseded(
+        let reply = cancel_on_newer_election(
             self.context.log.wait_for_higher_vote(rpc.vote),
             self.send_large_message(&rpc.vote, call),
         )
         .await;
-        let vote =
-            reply.and_then(|reply| required_vote(reply.vote)).map_err(|status| self.rpc_error(&status))?;
+        let vote = reply
+            .and_then(|reply| require_vote_field(reply.vote))
+            .map_err(|status| self.rpc_error(&status))?;
         if rpc.done {
             self.dedicated = None;
         }
-        Ok(InstallSnapshotResponse { vote: reported_vote(&vote, &rpc.vote) })
+        Ok(InstallSnapshotResponse { vote: vote_from_peer_response(&vote, &rpc.vote) })
     }
 
     async fn vote(
@@ -339,8 +352,8 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError<Infallible>> {
         let message = v1::VoteRequest {
-            vote: Some(convert::vote_message(&rpc.vote)),
-            last_log: rpc.last_log_id.map(convert::log_id_message),
+            vote: Some(convert::vote_to_message(&rpc.vote)),
+            last_log: rpc.last_log_id.map(convert::log_id_to_message),
             transfer: self.context.transfer_term.load(Ordering::Acquire) == rpc.vote.leader_id.term,
             fingerprint: None,
         };
@@ -349,14 +362,18 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             // Retry the vote request once if it was never sent. An idle gRPC channel may return a stale
             // connection error, and openraft does not retry vote requests.
             let reply = match send().await {
-                Err(status) if never_sent(&status) => send().await,
+                Err(status) if was_request_never_sent(&status) => send().await,
                 reply => reply,
             };
             let reply = reply?.into_inner();
-            let last_log = reply.last_log.as_ref().map(convert::message_log_id);
-            Ok(VoteResponse::new(convert::message_vote(&required_vote(reply.vote)?), last_log, reply.granted))
+            let last_log = reply.last_log.as_ref().map(convert::log_id_from_message);
+            Ok(VoteResponse::new(
+                convert::vote_from_message(&require_vote_field(reply.vote)?),
+                last_log,
+                reply.granted,
+            ))
         };
-        unless_superseded(self.context.log.wait_for_higher_vote(rpc.vote), call)
+        cancel_on_newer_election(self.context.log.wait_for_higher_vote(rpc.vote), call)
             .await
             .map_err(|status| self.rpc_error(&status))
     }
@@ -373,7 +390,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
 
 /// Runs `call`, and cancels it if the future `superseded` completes first, which signals a newer election or
 /// a shutdown.
-async fn unless_superseded<T>(
+async fn cancel_on_newer_election<T>(
     superseded: impl Future<Output = ()>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
@@ -390,14 +407,14 @@ async fn unless_superseded<T>(
 /// checked that leader's log for divergence.
 ///
 /// If the vote names this node in a later term, the node id is incremented, because openraft would otherwise
-/// keep leading. Such a vote comes from a peer's `Core::step_down`, or from a campaign that this node forgot
-/// when its disk was restored.
-fn reported_vote(message: &v1::Vote, own: &Vote<NodeId>) -> Vote<NodeId> {
+/// keep leading. Such a vote comes from a peer's `RaftHandle::step_down`, or from a campaign that this node
+/// forgot when its disk was restored.
+fn vote_from_peer_response(message: &v1::Vote, own: &Vote<NodeId>) -> Vote<NodeId> {
     let names_this_node = message.node == own.leader_id.node_id && message.term > own.leader_id.term;
     Vote::new(message.term, message.node + u64::from(names_this_node))
 }
 
-fn required_vote(vote: Option<v1::Vote>) -> Result<v1::Vote, Status> {
+fn require_vote_field(vote: Option<v1::Vote>) -> Result<v1::Vote, Status> {
     vote.ok_or_else(|| Status::internal("a peer's response has no vote"))
 }
 
@@ -408,7 +425,7 @@ mod tests {
     #[test]
     fn a_later_vote_that_names_the_deposed_leader_is_not_taken_as_its_own() {
         let own = Vote::new_committed(5, 2);
-        let reported = |term, node| reported_vote(&v1::Vote { term, node, committed: true }, &own);
+        let reported = |term, node| vote_from_peer_response(&v1::Vote { term, node, committed: true }, &own);
         assert_eq!(reported(7, 2), Vote::new(7, 3));
         assert_eq!(reported(7, 1), Vote::new(7, 1));
         // The response to a snapshot repeats the leader's own vote, which must not depose the leader.

@@ -67,7 +67,7 @@ struct ReplayedDataDir {
 
 /// Summarizes the data directory of a stopped node without changing its data.
 pub fn survivor(data_dir: &Path) -> Result<Survivor, StartError> {
-    Ok(ReplayedDataDir::read(data_dir)?.survivor())
+    Ok(ReplayedDataDir::open_and_replay(data_dir)?.survivor())
 }
 
 /// Checks that `data_dir` holds the data of the named node, so that a process which takes over from that node
@@ -102,7 +102,7 @@ pub fn has_other_members(data_dir: &Path) -> Result<bool, StartError> {
         let record: convert::SnapshotRecord = decode("a snapshot's description", &snapshot.meta)?;
         (covered, membership) = (record.last, Some(record.membership));
     }
-    read_log(&dir, |EntryRecord { position, payload }| {
+    for_each_log_entry(&dir, |EntryRecord { position, payload }| {
         if let PayloadRecord::Membership(record) = payload
             && covered.is_none_or(|covered| position.index > covered.index)
         {
@@ -117,7 +117,7 @@ pub fn has_other_members(data_dir: &Path) -> Result<bool, StartError> {
 
 /// Makes the node in `data_dir` the only voter of a new cluster, and returns a summary of the recovered data.
 pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
-    let mut replayed = ReplayedDataDir::read(data_dir)?;
+    let mut replayed = ReplayedDataDir::open_and_replay(data_dir)?;
     let mut identity = replayed.dir.identity.clone();
     identity.cluster_uuid = Some(new_uuid());
     identity.founders = Vec::new();
@@ -126,9 +126,9 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     identity.moves.clear();
     replayed.dir.save_identity(identity)?;
     let survivor = replayed.survivor();
-    replayed.retire_others();
-    // Advance the state's counters by a safety margin, so that numbers which the lost members may have issued
-    // are not issued again.
+    replayed.mark_other_members_removed();
+    // Skip ahead in the change indexes and configuration versions, so that numbers which the lost members may
+    // have issued are not issued again.
     replayed.state.skip_used_numbers();
 
     let ReplayedDataDir { dir, node, last, state, membership, .. } = replayed;
@@ -159,7 +159,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
 }
 
 impl ReplayedDataDir {
-    fn read(data_dir: &Path) -> Result<Self, StartError> {
+    fn open_and_replay(data_dir: &Path) -> Result<Self, StartError> {
         let refused = |problem: String| StartError::DataDir { path: data_dir.to_owned(), problem };
         let dir = DataDir::open_existing(data_dir)?;
         let Some(node) = dir.identity.node else {
@@ -179,7 +179,7 @@ impl ReplayedDataDir {
         }
         let indexes = dir.log.indexes();
         was_interrupted &= !indexes.is_empty() && last.is_some_and(|last| indexes.start <= last.index);
-        read_log(&dir, |EntryRecord { position, payload }| {
+        for_each_log_entry(&dir, |EntryRecord { position, payload }| {
             if last.is_some_and(|last: LogPosition| position.index <= last.index) {
                 return Ok(());
             }
@@ -234,7 +234,7 @@ impl ReplayedDataDir {
 
     /// Retires the ids of all other members so that they are never reused, including initial members that the
     /// state has not recorded yet.
-    fn retire_others(&mut self) {
+    fn mark_other_members_removed(&mut self) {
         for (id, record) in &self.membership.nodes {
             let admit = NewNode { name: record.name.clone(), incarnation: record.incarnation, id: Some(*id) };
             self.state.apply(Command::AdmitNode(admit), 0, &mut Vec::new());
@@ -247,7 +247,7 @@ impl ReplayedDataDir {
 }
 
 /// Calls `visit` for each log entry, in order.
-fn read_log(
+fn for_each_log_entry(
     dir: &DataDir,
     mut visit: impl FnMut(EntryRecord) -> Result<(), StartError>,
 ) -> Result<(), StartError> {

@@ -24,9 +24,9 @@ use tokio::{
 };
 
 use super::{
-    convert::{self, Failure},
+    convert::{self, RaftStorageError},
     log_store::DurableIndex,
-    recent_hashes::{CHECKPOINT_ENTRIES, HashAt, RecentHashes},
+    recent_hashes::{HashAtIndex, RecentHashes, STATE_HASH_INTERVAL_ENTRIES},
     types::{Outcomes, TypeConfig},
 };
 use crate::{
@@ -80,20 +80,20 @@ pub(crate) struct StateMachine {
 struct SnapshotStore {
     snapshots: Arc<Snapshots>,
     formats: Arc<Formats>,
-    newest: Mutex<Option<Meta>>,
+    newest: Mutex<Option<SnapshotMetadata>>,
     /// The last log index that is in a snapshot on the disk.
     covered: watch::Sender<Option<u64>>,
 }
 
 /// Builds a snapshot from a copy of the state, so that entries can be applied while it is written.
-pub(crate) struct Builder {
+pub(crate) struct StateSnapshotBuilder {
     state: StateSnapshot,
     applied: Option<LogId<NodeId>>,
     membership: StoredMembership<NodeId, NodeRecord>,
     store: Arc<SnapshotStore>,
 }
 
-type Meta = SnapshotMeta<NodeId, NodeRecord>;
+type SnapshotMetadata = SnapshotMeta<NodeId, NodeRecord>;
 
 impl Replica {
     pub(crate) fn new() -> Self {
@@ -120,7 +120,7 @@ impl Replica {
     }
 
     /// Returns once the state has reached `index`.
-    pub(crate) async fn reaches(&self, index: u64) {
+    pub(crate) async fn wait_until_applied(&self, index: u64) {
         let _ = self.applied().wait_for(|applied| *applied >= index).await;
     }
 
@@ -134,39 +134,39 @@ impl Replica {
         self.applied.send_replace(index);
     }
 
-    pub(crate) fn changes(&self) -> broadcast::Receiver<Arc<[Change]>> {
+    pub(crate) fn subscribe_to_changes(&self) -> broadcast::Receiver<Arc<[Change]>> {
         self.changes.subscribe()
     }
 
-    pub(crate) fn sealed_changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn watch_secret_changes(&self) -> watch::Receiver<()> {
         self.sealed.subscribe()
     }
 
     /// Returns the rolling log hash at `index`, or at the last applied entry if that is earlier. Returns
     /// `None` if the hash is no longer retained.
-    pub(crate) fn log_hash_at(&self, index: u64) -> Option<HashAt> {
-        self.recent_hashes.lock().at(index)
+    pub(crate) fn log_hash_at(&self, index: u64) -> Option<HashAtIndex> {
+        self.recent_hashes.lock().hash_at_index(index)
     }
 
     /// Returns the stored checkpoint of the rolling log hash that applies to `index`. Checkpoints cover older
     /// entries than [`Self::log_hash_at`], but are sparse and so can miss a recent divergence.
-    pub(crate) fn hash_checkpoint_at(&self, index: u64) -> Option<HashAt> {
+    pub(crate) fn hash_checkpoint_at(&self, index: u64) -> Option<HashAtIndex> {
         let index = index.min(*self.applied.borrow());
-        self.read(|state| state.lineage().at(index)).map(|hash| HashAt { index, hash })
+        self.read(|state| state.lineage().at(index)).map(|hash| HashAtIndex { index, hash })
     }
 
     /// Returns the last applied index with its log hashes, which peers use to detect divergence. Returns
     /// `None` if no entry was applied.
-    pub(crate) fn fingerprint(&self) -> Option<v1::Fingerprint> {
+    pub(crate) fn log_fingerprint(&self) -> Option<v1::Fingerprint> {
         let applied = *self.applied.borrow();
-        let HashAt { index, hash } = self.log_hash_at(applied)?;
+        let HashAtIndex { index, hash } = self.log_hash_at(applied)?;
         let lineage = self.hash_checkpoint_at(index).map_or(0, |held| held.hash);
         Some(v1::Fingerprint { index, entries: hash, lineage })
     }
 
     /// Returns whether another node's log hash proves that its log has diverged from this node's. Divergence
     /// is detectable only at an index that this node has applied.
-    pub(crate) fn contradicts(&self, other: Option<v1::Fingerprint>) -> bool {
+    pub(crate) fn has_diverged_from(&self, other: Option<v1::Fingerprint>) -> bool {
         let Some(other) = other.filter(|other| other.index <= *self.applied.borrow()) else { return false };
         match self.log_hash_at(other.index) {
             Some(own) => own.index == other.index && own.hash != other.entries,
@@ -178,14 +178,14 @@ impl Replica {
     }
 
     /// Returns a copy of the state, and the index of the first entry that it does not contain.
-    pub(super) fn freeze(&self) -> (StateSnapshot, u64) {
+    pub(super) fn copy_state(&self) -> (StateSnapshot, u64) {
         // Read the last applied index while holding the state's lock, so that the index matches the copied
         // state.
         self.read(|state| (state.freeze(), self.log_hash_at(u64::MAX).map_or(0, |last| last.index + 1)))
     }
 
     /// Returns the latest periodic hash of the whole state.
-    pub(crate) fn checkpoint(&self) -> Option<HashAt> {
+    pub(crate) fn latest_state_hash(&self) -> Option<HashAtIndex> {
         self.recent_hashes.lock().checkpoint
     }
 
@@ -217,8 +217,8 @@ impl Replica {
                     published.push(changes);
                 }
                 state.extend_log_hash((term, node), index, &digest);
-                recent_hashes.push(history_hash(&state, position));
-                if state.chain().is_some() && index.is_multiple_of(CHECKPOINT_ENTRIES) {
+                recent_hashes.push(rolling_log_hash(&state, position));
+                if state.chain().is_some() && index.is_multiple_of(STATE_HASH_INTERVAL_ENTRIES) {
                     checkpoint = Some((index, state.freeze()));
                 }
             }
@@ -234,17 +234,17 @@ impl Replica {
         (outcomes, checkpoint)
     }
 
-    fn record_checkpoint(&self, index: u64, state: &StateSnapshot) {
+    fn record_state_hash(&self, index: u64, state: &StateSnapshot) {
         let hash = state::truncate_digest(&state::digest(&codec::encode_state(state)));
-        self.recent_hashes.lock().checkpoint = Some(HashAt { index, hash });
+        self.recent_hashes.lock().checkpoint = Some(HashAtIndex { index, hash });
     }
 
     /// Replaces the state with that of a snapshot whose last entry is `applied`, and sends a reset to
     /// subscribers.
-    fn replace(&self, state: State, applied: Option<LogPosition>) {
+    fn replace_state(&self, state: State, applied: Option<LogPosition>) {
         let mut recent_hashes = RecentHashes::default();
         if let Some(applied) = applied {
-            recent_hashes.push(history_hash(&state, applied));
+            recent_hashes.push(rolling_log_hash(&state, applied));
         }
         let index = state.index();
         {
@@ -259,10 +259,10 @@ impl Replica {
 
 /// Returns the rolling hash of the log up to `position`, the last entry applied to `state`. Old data formats
 /// have no rolling hash, so the entry's id is hashed instead.
-fn history_hash(state: &State, position: LogPosition) -> HashAt {
+fn rolling_log_hash(state: &State, position: LogPosition) -> HashAtIndex {
     let hash =
         state.chain().unwrap_or_else(|| state::truncate_digest(&state::digest(&codec::encode(&position))));
-    HashAt { index: position.index, hash }
+    HashAtIndex { index: position.index, hash }
 }
 
 impl StateMachine {
@@ -275,7 +275,8 @@ impl StateMachine {
         let (covered, _) = watch::channel(snapshots.newest_index());
         let store = Arc::new(SnapshotStore { snapshots, formats, newest: Mutex::new(None), covered });
         let membership = StoredMembership::default();
-        let mut machine = Self { replica, applied: None, membership, store, log: DurableIndex::all() };
+        let mut machine =
+            Self { replica, applied: None, membership, store, log: DurableIndex::always_durable() };
         if let Some(snapshot) = machine.store.snapshots.newest()? {
             let meta = machine.restore(&snapshot)?;
             *machine.store.newest.lock() = Some(meta);
@@ -311,13 +312,13 @@ impl StateMachine {
         self.membership = membership;
     }
 
-    fn restore(&mut self, snapshot: &storage::Snapshot) -> Result<Meta, StorageError> {
+    fn restore(&mut self, snapshot: &storage::Snapshot) -> Result<SnapshotMetadata, StorageError> {
         let decode_error =
             |error| StorageError::of(format!("the snapshot of index {}", snapshot.index), &error);
         let record = codec::decode("a snapshot's description", &snapshot.meta).map_err(decode_error)?;
         let state = codec::decode_state(&snapshot.state).map_err(decode_error)?;
-        let meta = convert::snapshot_meta(record);
-        self.replica.replace(state, meta.last_log_id.map(convert::position));
+        let meta = convert::snapshot_meta_from_record(record);
+        self.replica.replace_state(state, meta.last_log_id.map(convert::position_from_log_id));
         self.applied = meta.last_log_id;
         self.set_membership(meta.last_membership.clone());
         self.replica.set_applied(snapshot.index);
@@ -326,15 +327,15 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = StateSnapshotBuilder;
 
     async fn applied_state(
         &mut self,
-    ) -> Result<(Option<LogId<NodeId>>, StoredMembership<NodeId, NodeRecord>), Failure> {
+    ) -> Result<(Option<LogId<NodeId>>, StoredMembership<NodeId, NodeRecord>), RaftStorageError> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcomes>, Failure>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcomes>, RaftStorageError>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -357,27 +358,34 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     None
                 }
             };
-            committed.push(CommittedEntry { position: convert::position(entry.log_id), digest, batch });
+            committed.push(CommittedEntry {
+                position: convert::position_from_log_id(entry.log_id),
+                digest,
+                batch,
+            });
             self.applied = Some(entry.log_id);
         }
         if let Some(last) = self.applied {
             // Wait until the entries are on this node's disk. A leader replicates in parallel with its own
             // write, so an entry can be committed before that.
-            self.log.reaches(last.index).await.map_err(|error| convert::storage_write_error(&error))?;
+            self.log
+                .wait_until_durable(last.index)
+                .await
+                .map_err(|error| convert::storage_write_error(&error))?;
         }
         let (outcomes, checkpoint) = self.replica.apply(committed);
         if let Some((index, state)) = checkpoint {
             let replica = self.replica.clone();
             // Hash the state in the background. Until that finishes, divergence checks use the previous state
             // hash.
-            drop(platform::spawn_blocking(move || replica.record_checkpoint(index, &state)));
+            drop(platform::spawn_blocking(move || replica.record_state_hash(index, &state)));
         }
         self.replica.set_applied(self.applied.map_or(0, |id| id.index));
         Ok(outcomes)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
+    async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
+        StateSnapshotBuilder {
             state: self.replica.read(State::freeze),
             applied: self.applied,
             membership: self.membership.clone(),
@@ -385,7 +393,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Box<dyn OpenFile>>, Failure> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Box<dyn OpenFile>>, RaftStorageError> {
         let file =
             self.store.snapshots.begin_receiving().map_err(|error| convert::storage_write_error(&error))?;
         Ok(Box::new(file))
@@ -393,16 +401,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(
         &mut self,
-        _meta: &Meta,
+        _meta: &SnapshotMetadata,
         mut file: Box<Box<dyn OpenFile>>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RaftStorageError> {
         let length =
             file.seek(SeekFrom::End(0)).await.map_err(|error| convert::storage_write_error(&error))?;
         let mut received = Vec::with_capacity(usize::try_from(length).unwrap_or_default());
         file.rewind().await.map_err(|error| convert::storage_write_error(&error))?;
         file.read_to_end(&mut received).await.map_err(|error| convert::storage_read_error(&error))?;
         let store = self.store.clone();
-        let snapshot = blocking(move || {
+        let snapshot = run_blocking_io(move || {
             let _newest = store.newest.lock();
             let snapshot = store.snapshots.install(&received.into(), |snapshot| {
                 store.formats.admit(codec::format_of(&snapshot.state))
@@ -417,16 +425,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Failure> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, RaftStorageError> {
         let store = self.store.clone();
-        blocking(move || store.current()).await
+        run_blocking_io(move || store.open_newest_snapshot()).await
     }
 }
 
 /// Runs blocking disk I/O outside the async worker threads.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, Failure> {
+) -> Result<T, RaftStorageError> {
     platform::spawn_blocking(work)
         .await
         .map_err(|error| convert::storage_read_error(&error))?
@@ -434,14 +442,14 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl SnapshotStore {
-    fn current(&self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
+    fn open_newest_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
         let newest = self.newest.lock();
         let Some(meta) = newest.clone() else { return Ok(None) };
         let Some(file) = self.snapshots.newest_file()? else { return Ok(None) };
         Ok(Some(Snapshot { meta, snapshot: Box::new(file) }))
     }
 
-    fn save(&self, meta: Meta, snapshot: &storage::Snapshot) -> Result<(), StorageError> {
+    fn save(&self, meta: SnapshotMetadata, snapshot: &storage::Snapshot) -> Result<(), StorageError> {
         let mut newest = self.newest.lock();
         self.snapshots.write(snapshot)?;
         self.covered.send_replace(self.snapshots.newest_index());
@@ -453,8 +461,8 @@ impl SnapshotStore {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
+impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, RaftStorageError> {
         let index = self.applied.map_or(0, |id| id.index);
         let meta = SnapshotMeta {
             last_log_id: self.applied,
@@ -462,14 +470,14 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             snapshot_id: format!("{index}-{:08x}", platform::random::<u32>()),
         };
         let (state, store) = (std::mem::take(&mut self.state), self.store.clone());
-        let built = blocking(move || {
+        let built = run_blocking_io(move || {
             let snapshot = storage::Snapshot {
                 index,
-                meta: codec::encode(&convert::snapshot_record(&meta)),
+                meta: codec::encode(&convert::snapshot_meta_to_record(&meta)),
                 state: codec::encode_state(&state),
             };
             store.save(meta, &snapshot)?;
-            store.current()
+            store.open_newest_snapshot()
         })
         .await?;
         built.ok_or_else(|| {

@@ -1,9 +1,9 @@
 //! Accepts and opens peer connections, with or without TLS.
 //!
 //! If TLS is configured, every connection uses it. With only a shared secret, the client first authenticates
-//! the server by the [`handshake`] module's protocol. An accepted connection is unauthenticated until its first
-//! valid call. Such connections are limited in number and lifetime, so that they can neither exhaust the
-//! proxy's file descriptors nor lock out real peers.
+//! the server by the [`handshake`] module's protocol. An accepted connection is unauthenticated until its
+//! first valid call. Such connections are limited in number and lifetime, so that they can neither exhaust
+//! the proxy's file descriptors nor lock out real peers.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -46,7 +46,7 @@ use super::{
 };
 use crate::{
     platform::{self, Listener, Socket},
-    profile::Profile,
+    profile::NodeProfile,
     secret::PeerSecret,
     tls::{PeerTls, certificate_is_for, host_name},
 };
@@ -70,13 +70,13 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 64 << 10;
 const EVICTION_GRACE: Duration = Duration::from_millis(250);
 
 /// The pause after `accept` fails, which usually means that the process is out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);
 
 /// Maximum number of distinct handshake errors that are logged.
 const LOGGED_ERRORS_MAX: usize = 64;
 
 /// A peer connection, which limits time and bytes until the other side has authenticated.
-pub(crate) struct Stream {
+pub(crate) struct PeerStream {
     transport: Transport,
     auth: ConnectionAuth,
     auth_state: AuthState,
@@ -87,13 +87,13 @@ pub(crate) struct Stream {
 enum AuthState {
     /// The client has not authenticated yet. The future completes when the connection times out or is
     /// evicted.
-    Unauthenticated(ExpiryFuture),
+    Unauthenticated(AuthTimeoutFuture),
     /// The connection timed out or was evicted before the client authenticated.
     Expired,
     Authenticated,
 }
 
-type ExpiryFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
+type AuthTimeoutFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 enum Transport {
     Plain(Box<dyn Socket>),
@@ -127,8 +127,8 @@ pub(crate) async fn accept(
     listener: Box<dyn Listener>,
     unauthenticated_max: usize,
     tls: Option<Arc<PeerTls>>,
-    profile: Arc<Profile>,
-    ready: mpsc::Sender<Stream>,
+    profile: Arc<NodeProfile>,
+    ready: mpsc::Sender<PeerStream>,
 ) -> Infallible {
     let mut unauthenticated = UnauthenticatedConnections::default();
     let logged_errors = Arc::new(Mutex::new(BTreeSet::new()));
@@ -138,7 +138,7 @@ pub(crate) async fn accept(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "a peer connection cannot be accepted");
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_ERROR_PAUSE).await;
                 continue;
             }
         };
@@ -171,9 +171,13 @@ pub(crate) async fn accept(
             match established {
                 Ok((transport, handshake_done)) => {
                     // Pass the connection to the gRPC server. Sending fails only if the server has stopped.
-                    let _ = ready.send(Stream::new(transport, handshake_done, expiry)).await;
+                    let _ = ready.send(PeerStream::new(transport, handshake_done, expiry)).await;
                 }
-                Err(error) => log_once(&logged_errors, &format!("refused a peer at {}", peer.ip()), &error),
+                Err(error) => log_handshake_error_once(
+                    &logged_errors,
+                    &format!("refused a peer at {}", peer.ip()),
+                    &error,
+                ),
             }
         });
         while handshakes.try_join_next().is_some() {}
@@ -182,7 +186,7 @@ pub(crate) async fn accept(
 
 /// Logs each kind of error once per peer. Digits are ignored in the comparison, because some errors contain a
 /// timestamp.
-fn log_once(logged_errors: &Mutex<BTreeSet<String>>, what: &str, error: &io::Error) {
+fn log_handshake_error_once(logged_errors: &Mutex<BTreeSet<String>>, what: &str, error: &io::Error) {
     let error = error.to_string();
     let kind = format!("{what}: {}", error.replace(|letter: char| letter.is_ascii_digit(), ""));
     let mut logged_errors = logged_errors.lock();
@@ -194,7 +198,7 @@ fn log_once(logged_errors: &Mutex<BTreeSet<String>>, what: &str, error: &io::Err
 impl UnauthenticatedConnections {
     /// Registers a connection, and returns a future that completes when it times out or is evicted. At the
     /// limit `max`, the oldest connection is evicted first.
-    async fn add(&mut self, max: usize) -> ExpiryFuture {
+    async fn add(&mut self, max: usize) -> AuthTimeoutFuture {
         if self.0.len() >= max {
             self.0.retain(|(_, evict)| !evict.is_closed());
         }
@@ -224,7 +228,7 @@ impl ConnectionAuth {
 
     /// Verifies that the client's certificate is valid for the host of `address`, the client's advertised
     /// address.
-    pub(crate) fn verify_address(&self, address: &str) -> Result<(), String> {
+    pub(crate) fn verify_certificate_for_address(&self, address: &str) -> Result<(), String> {
         let mut verified_address = self.verified_address.lock();
         if verified_address.as_deref() == Some(address) {
             return Ok(());
@@ -236,8 +240,8 @@ impl ConnectionAuth {
     }
 }
 
-impl Stream {
-    fn new(transport: Transport, handshake_done: bool, expiry: ExpiryFuture) -> Self {
+impl PeerStream {
+    fn new(transport: Transport, handshake_done: bool, expiry: AuthTimeoutFuture) -> Self {
         let certificate = match &transport {
             Transport::Plain(_) => None,
             Transport::Tls(stream) => stream.get_ref().1.peer_certificates().and_then(<[_]>::first),
@@ -249,7 +253,7 @@ impl Stream {
 
     /// Returns the underlying socket, or an error if the client did not authenticate in time. Both reads and
     /// writes call this, so that a client cannot avoid the timeout by blocking the server's writes.
-    fn transport(&mut self, context: &mut Context<'_>) -> io::Result<&mut Transport> {
+    fn transport_unless_expired(&mut self, context: &mut Context<'_>) -> io::Result<&mut Transport> {
         if let AuthState::Unauthenticated(expiry) = &mut self.auth_state {
             if self.auth.signal.is_authenticated.load(Ordering::Acquire) {
                 self.auth_state = AuthState::Authenticated;
@@ -264,7 +268,7 @@ impl Stream {
     }
 }
 
-impl Connected for Stream {
+impl Connected for PeerStream {
     type ConnectInfo = ConnectionAuth;
 
     fn connect_info(&self) -> ConnectionAuth {
@@ -272,7 +276,7 @@ impl Connected for Stream {
     }
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for PeerStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -282,7 +286,7 @@ impl AsyncRead for Stream {
         if this.unauthenticated_bytes >= UNAUTHENTICATED_BYTES_MAX {
             this.auth.signal.reader.register(context.waker());
         }
-        this.transport(context)?;
+        this.transport_unless_expired(context)?;
         let is_unauthenticated = !matches!(this.auth_state, AuthState::Authenticated);
         if is_unauthenticated && this.unauthenticated_bytes >= UNAUTHENTICATED_BYTES_MAX {
             return Poll::Pending;
@@ -299,23 +303,23 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for PeerStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut().transport(context)? {
+        match self.get_mut().transport_unless_expired(context)? {
             Transport::Plain(stream) => Pin::new(stream).poll_write(context, buffer),
             Transport::Tls(stream) => Pin::new(stream).poll_write(context, buffer),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut().transport(context)? {
+        match self.get_mut().transport_unless_expired(context)? {
             Transport::Plain(stream) => Pin::new(stream).poll_flush(context),
             Transport::Tls(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut().transport(context)? {
+        match self.get_mut().transport_unless_expired(context)? {
             Transport::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Transport::Tls(stream) => Pin::new(stream).poll_shutdown(context),
         }
@@ -326,7 +330,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match self.get_mut().transport(context)? {
+        match self.get_mut().transport_unless_expired(context)? {
             Transport::Plain(stream) => Pin::new(stream).poll_write_vectored(context, buffers),
             Transport::Tls(stream) => Pin::new(stream).poll_write_vectored(context, buffers),
         }
@@ -376,7 +380,7 @@ impl Connector {
         Self { address: address.to_owned(), method, logged_errors: Arc::downgrade(logged_errors) }
     }
 
-    async fn connect(self) -> Result<TokioIo<Stream>, BoxError> {
+    async fn connect(self) -> Result<TokioIo<PeerStream>, BoxError> {
         let Self { address, method, logged_errors } = self;
         let mut stream = platform::connect(&address, CONNECT_TIMEOUT).await?;
         let transport = match method {
@@ -388,7 +392,9 @@ impl Connector {
                 match handshake_done.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
                 {
                     Ok(()) => legacy_peers.record_handshake(&address),
-                    Err(error) if error.is::<HandshakeError>() || !legacy_peers.allows(&address) => {
+                    Err(error)
+                        if error.is::<HandshakeError>() || !legacy_peers.may_skip_handshake(&address) =>
+                    {
                         return Err(error);
                     }
                     Err(_) => stream = platform::connect(&address, CONNECT_TIMEOUT).await?,
@@ -401,7 +407,7 @@ impl Connector {
                     Ok(stream) => Transport::Tls(Box::new(stream.into())),
                     Err(error) => {
                         if let Some(logged_errors) = logged_errors.upgrade() {
-                            log_once(
+                            log_handshake_error_once(
                                 &logged_errors,
                                 &format!("cannot connect to the peer at {address}"),
                                 &error,
@@ -412,7 +418,7 @@ impl Connector {
                 }
             }
         };
-        Ok(TokioIo::new(Stream {
+        Ok(TokioIo::new(PeerStream {
             transport,
             auth: ConnectionAuth::default(),
             auth_state: AuthState::Authenticated,
@@ -422,7 +428,7 @@ impl Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Stream>;
+    type Response = TokioIo<PeerStream>;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 

@@ -15,11 +15,11 @@ use crate::{
 };
 
 /// Builds a new store for each test, in a temporary directory that lives as long as the returned guard.
-struct Builder {
+struct TestStoreBuilder {
     sled: bool,
 }
 
-impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Builder {
+impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for TestStoreBuilder {
     async fn build(&self) -> Result<(tempfile::TempDir, RaftLog, StateMachine), StorageError<NodeId>> {
         let folder = tempfile::tempdir().map_err(|error| convert::storage_write_error(&error))?;
         let log: Arc<dyn LogStore> = match self.sled {
@@ -46,10 +46,10 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Buil
 
 #[test]
 fn the_memory_log_passes_the_openraft_storage_suite() {
-    Suite::test_all(Builder { sled: false }).unwrap();
+    Suite::test_all(TestStoreBuilder { sled: false }).unwrap();
 }
 
 #[test]
 fn the_sled_log_passes_the_openraft_storage_suite() {
-    Suite::test_all(Builder { sled: true }).unwrap();
+    Suite::test_all(TestStoreBuilder { sled: true }).unwrap();
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-pub(crate) const META_SECRET: &str = "gogate-secret";
-pub(crate) const META_CLUSTER: &str = "gogate-cluster";
-pub(crate) const META_TARGET: &str = "gogate-target";
-pub(crate) const META_INCARNATION: &str = "gogate-incarnation";
+pub(crate) const SECRET_HEADER: &str = "gogate-secret";
+pub(crate) const CLUSTER_UUID_HEADER: &str = "gogate-cluster";
+pub(crate) const TARGET_NODE_ID_HEADER: &str = "gogate-target";
+pub(crate) const TARGET_DATA_DIR_ID_HEADER: &str = "gogate-incarnation";
 /// The caller's advertised address. With TLS, the caller's certificate must be valid for it.
-pub(crate) const META_FROM: &str = "gogate-from";
+pub(crate) const SENDER_ADDRESS_HEADER: &str = "gogate-from";
 
 /// Maximum size of a gRPC message, enough for the largest batch of commands with its framing.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -21,4 +21,4 @@ pub(crate) const LONG_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(12);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP/2 flow-control window of a peer connection and of each stream.
-pub(crate) const WINDOW_BYTES: u32 = 8 << 20;
+pub(crate) const FLOW_CONTROL_WINDOW_BYTES: u32 = 8 << 20;

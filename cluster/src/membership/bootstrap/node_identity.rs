@@ -14,7 +14,7 @@ use crate::{
     error::StartError,
     node::Node,
     platform,
-    profile::{NodeSettings, Profile, role_name},
+    profile::{NodeProfile, NodeSettings, role_name},
     raft::Links,
     state::NodeId,
     storage::{DataDir, Identity, codec::NodeRecord},
@@ -27,7 +27,7 @@ const STOPPED_MESSAGE: &str = "this node has stopped";
 const OPERATOR_CONFIRMATION_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) struct NodeIdentity {
-    pub(crate) profile: Arc<Profile>,
+    pub(crate) profile: Arc<NodeProfile>,
     pub(crate) links: Links,
     /// The open data directory, or `None` once the node has stopped.
     dir: Mutex<Option<DataDir>>,
@@ -42,11 +42,11 @@ pub(crate) struct NodeIdentity {
 
 impl NodeIdentity {
     pub(crate) fn new(configured: NodeSettings, links: Links, dir: DataDir) -> Self {
-        let profile = Arc::new(Profile::new(configured, &dir.identity));
+        let profile = Arc::new(NodeProfile::new(configured, &dir.identity));
         if let Some(uuid) = &dir.identity.cluster_uuid {
-            links.set_cluster(uuid);
+            links.set_cluster_uuid(uuid);
         }
-        links.set_moves(dir.identity.moves.clone());
+        links.set_confirmed_address_changes(dir.identity.moves.clone());
         let (changes, _) = watch::channel(0);
         Self {
             profile,
@@ -64,7 +64,7 @@ impl NodeIdentity {
         self.node.read().clone()
     }
 
-    pub(crate) fn open(&self, node: Arc<Node>) {
+    pub(crate) fn set_running_node(&self, node: Arc<Node>) {
         *self.node.write() = Some(node);
     }
 
@@ -84,16 +84,16 @@ impl NodeIdentity {
         }
         // Refresh the in-memory identity, because `gogate cluster recover` may have changed the cluster UUID
         // while the directory was closed.
-        self.publish(&dir.identity);
+        self.update_cached_identity(&dir.identity);
         *self.dir.lock() = Some(dir);
         Ok(())
     }
 
     /// Returns whether this node has neither a vote nor a log. Before Raft runs, the answer comes from the
     /// data directory.
-    async fn is_pristine(&self) -> Result<bool, String> {
+    async fn has_no_vote_or_log(&self) -> Result<bool, String> {
         if let Some(node) = self.node() {
-            return Ok(node.group.core.is_pristine().await);
+            return Ok(node.group.core.has_no_vote_or_log().await);
         }
         match self.dir.lock().as_ref() {
             Some(dir) => Ok(!dir.used),
@@ -102,7 +102,7 @@ impl NodeIdentity {
     }
 
     /// Returns the identity that is stored on disk, or `None` if the node has stopped.
-    pub(crate) fn stored(&self) -> Option<Identity> {
+    pub(crate) fn stored_identity(&self) -> Option<Identity> {
         self.dir.lock().as_ref().map(|dir| dir.identity.clone())
     }
 
@@ -119,13 +119,13 @@ impl NodeIdentity {
             return Ok(());
         }
         dir.save_identity(identity).map_err(|error| error.to_string())?;
-        self.publish(&dir.identity);
+        self.update_cached_identity(&dir.identity);
         self.changes.send_modify(|changes| *changes += 1);
         Ok(())
     }
 
     /// Persists whether this node blocks upgrades of the cluster's data format.
-    pub(crate) fn hold_format(&self, hold: bool) -> Result<(), String> {
+    pub(crate) fn set_format_upgrade_blocked(&self, hold: bool) -> Result<(), String> {
         self.update(|identity| {
             identity.holds_format = hold;
             Ok(())
@@ -133,7 +133,7 @@ impl NodeIdentity {
     }
 
     /// Persists the log index that this node must reach before it may vote.
-    pub(crate) fn save_votes_from(&self, index: u64) -> Result<(), String> {
+    pub(crate) fn save_log_index_required_to_vote(&self, index: u64) -> Result<(), String> {
         self.update(|identity| {
             identity.votes_from = index;
             Ok(())
@@ -141,17 +141,17 @@ impl NodeIdentity {
     }
 
     /// Updates the in-memory copies of the identity that incoming and outgoing peer calls use.
-    fn publish(&self, identity: &Identity) {
+    fn update_cached_identity(&self, identity: &Identity) {
         if let Some(uuid) = &identity.cluster_uuid {
-            self.links.set_cluster(uuid);
+            self.links.set_cluster_uuid(uuid);
         }
-        self.links.set_moves(identity.moves.clone());
-        self.profile.publish(identity);
+        self.links.set_confirmed_address_changes(identity.moves.clone());
+        self.profile.set_identity(identity);
     }
 
     /// Handles a peer's `Identify` request. Fails once this node has stopped.
-    pub(crate) async fn identify(&self) -> Result<v1::IdentifyReply, Status> {
-        let pristine = self.is_pristine().await.map_err(Status::unavailable)?;
+    pub(crate) async fn handle_identify_request(&self) -> Result<v1::IdentifyReply, Status> {
+        let pristine = self.has_no_vote_or_log().await.map_err(Status::unavailable)?;
         let current = self.profile.identity();
         Ok(v1::IdentifyReply {
             name: self.profile.configured.name.clone(),
@@ -168,8 +168,8 @@ impl NodeIdentity {
     }
 
     /// Validates and persists the cluster UUID and node id that the bootstrap coordinator has assigned.
-    pub(crate) async fn adopt(&self, request: v1::AdoptRequest) -> Result<(), String> {
-        let pristine = self.is_pristine().await?;
+    pub(crate) async fn adopt_cluster_identity(&self, request: v1::AdoptRequest) -> Result<(), String> {
+        let pristine = self.has_no_vote_or_log().await?;
         let name = &self.profile.configured.name;
         if request.cluster_name != self.profile.configured.cluster_name {
             return Err(format!(
@@ -177,7 +177,7 @@ impl NodeIdentity {
                 self.profile.configured.cluster_name, request.cluster_name
             ));
         }
-        let founders: Vec<_> = request.founders.into_iter().map(founder_record).collect();
+        let founders: Vec<_> = request.founders.into_iter().map(initial_member_from_message).collect();
         let in_order = founders.iter().zip(1..).all(|((id, _), expected)| *id == expected)
             && founders.windows(2).all(|pair| pair[0].1.peer < pair[1].1.peer);
         if founders.len() != self.profile.configured.expect || !in_order {
@@ -219,7 +219,7 @@ impl NodeIdentity {
 
     /// Handles an invitation to join a cluster. This node then contacts the inviting member in addition to
     /// the configured peers.
-    pub(crate) fn invite(&self, request: v1::InviteRequest) -> Result<(), String> {
+    pub(crate) fn handle_invitation(&self, request: v1::InviteRequest) -> Result<(), String> {
         let name = &self.profile.configured.name;
         if request.cluster_name != self.profile.configured.cluster_name {
             return Err(format!(
@@ -236,7 +236,7 @@ impl NodeIdentity {
     }
 
     /// Returns whether the operator has recently confirmed that this node has moved.
-    pub(crate) fn is_move_confirmed_by_operator(&self) -> bool {
+    pub(crate) fn is_new_address_confirmed_by_operator(&self) -> bool {
         let confirmed_at = *self.move_confirmed_at.lock();
         confirmed_at.is_some_and(|at| at.elapsed() < OPERATOR_CONFIRMATION_TTL)
     }
@@ -257,17 +257,17 @@ impl NodeIdentity {
         others.get(platform::random_range(0..others.len().max(1))).map(|peer| (*peer).clone())
     }
 
-    pub(super) fn error(&self, problem: String) -> StartError {
+    pub(super) fn bootstrap_error(&self, problem: String) -> StartError {
         StartError::Bootstrap { cluster: self.profile.configured.cluster_name.clone(), problem }
     }
 }
 
-fn founder_record(message: v1::Founder) -> (NodeId, NodeRecord) {
+fn initial_member_from_message(message: v1::Founder) -> (NodeId, NodeRecord) {
     let v1::Founder { node, name, peer, admin, incarnation } = message;
     (node, NodeRecord { name, peer, admin, incarnation })
 }
 
-pub(super) fn message((id, record): &(NodeId, NodeRecord)) -> v1::Founder {
+pub(super) fn initial_member_to_message((id, record): &(NodeId, NodeRecord)) -> v1::Founder {
     let NodeRecord { name, peer, admin, incarnation } = record.clone();
     v1::Founder { node: *id, name, peer, admin, incarnation }
 }
@@ -282,7 +282,7 @@ mod tests {
         storage::{Meta, Owner},
     };
 
-    fn dir(folder: &tempfile::TempDir) -> DataDir {
+    fn open_data_dir(folder: &tempfile::TempDir) -> DataDir {
         let owner =
             Owner { cluster_name: "demo", name: "n2", learner: false, temporary: false, format: FORMAT };
         DataDir::open(folder.path(), owner).unwrap()
@@ -304,7 +304,7 @@ mod tests {
     }
 
     fn adopt_request(uuid: &str, own: u64) -> v1::AdoptRequest {
-        let founder_record = |node, peer: &str, incarnation| v1::Founder {
+        let member = |node, peer: &str, incarnation| v1::Founder {
             node,
             peer: peer.to_owned(),
             incarnation,
@@ -313,58 +313,58 @@ mod tests {
         v1::AdoptRequest {
             cluster_name: "demo".to_owned(),
             cluster_uuid: uuid.to_owned(),
-            founders: vec![founder_record(1, "a:1", 77), founder_record(2, "b:1", own)],
+            founders: vec![member(1, "a:1", 77), member(2, "b:1", own)],
         }
     }
 
     #[tokio::test]
     async fn a_restarting_node_with_a_saved_vote_refuses_a_new_bootstrap() {
         let folder = tempfile::tempdir().unwrap();
-        let fresh = node_identity(dir(&folder));
-        assert!(fresh.identify().await.unwrap().pristine);
+        let fresh = node_identity(open_data_dir(&folder));
+        assert!(fresh.handle_identify_request().await.unwrap().pristine);
         let own = fresh.profile.identity().incarnation;
-        fresh.adopt(adopt_request("5eed", own)).await.unwrap();
+        fresh.adopt_cluster_identity(adopt_request("5eed", own)).await.unwrap();
         let closed = fresh.close().unwrap();
         // Simulate a node that votes and is then killed.
         closed.log.put(Meta::Vote, Some(b"a vote")).unwrap();
         closed.log.barrier().unwrap();
         drop(closed);
 
-        let member = node_identity(dir(&folder));
-        let reply = member.identify().await.unwrap();
+        let member = node_identity(open_data_dir(&folder));
+        let reply = member.handle_identify_request().await.unwrap();
         assert_eq!((reply.node, reply.pristine), (2, false));
-        let refusal = member.adopt(adopt_request("other", own)).await.unwrap_err();
+        let refusal = member.adopt_cluster_identity(adopt_request("other", own)).await.unwrap_err();
         assert!(refusal.contains("already part of a cluster"), "{refusal}");
-        assert_eq!(member.stored().unwrap().cluster_uuid.as_deref(), Some("5eed"));
+        assert_eq!(member.stored_identity().unwrap().cluster_uuid.as_deref(), Some("5eed"));
     }
 
     #[tokio::test]
     async fn a_new_uuid_is_accepted_only_from_a_coordinator_that_lost_its_disk() {
         let folder = tempfile::tempdir().unwrap();
-        let adopted = node_identity(dir(&folder));
+        let adopted = node_identity(open_data_dir(&folder));
         let own = adopted.profile.identity().incarnation;
-        adopted.adopt(adopt_request("5eed", own)).await.unwrap();
-        adopted.adopt(adopt_request("5eed", own)).await.unwrap();
-        let uuid = || adopted.stored().unwrap().cluster_uuid.unwrap();
+        adopted.adopt_cluster_identity(adopt_request("5eed", own)).await.unwrap();
+        adopted.adopt_cluster_identity(adopt_request("5eed", own)).await.unwrap();
+        let uuid = || adopted.stored_identity().unwrap().cluster_uuid.unwrap();
         // A different coordinator, with another peer list, is refused.
         let mut other = adopt_request("other", own);
         other.founders[0].peer = "0:1".to_owned();
-        adopted.adopt(other).await.unwrap_err();
+        adopted.adopt_cluster_identity(other).await.unwrap_err();
         // The same coordinator cannot change the UUID unless it has a new data directory.
-        adopted.adopt(adopt_request("other", own)).await.unwrap_err();
+        adopted.adopt_cluster_identity(adopt_request("other", own)).await.unwrap_err();
         assert_eq!(uuid(), "5eed");
         let mut anew = adopt_request("anew", own);
         anew.founders[0].incarnation += 1;
-        adopted.adopt(anew).await.unwrap();
+        adopted.adopt_cluster_identity(anew).await.unwrap();
         assert_eq!(uuid(), "anew");
     }
 
     #[tokio::test]
     async fn reopening_a_recovered_directory_publishes_its_new_cluster_uuid() {
         let folder = tempfile::tempdir().unwrap();
-        let node_identity = node_identity(dir(&folder));
+        let node_identity = node_identity(open_data_dir(&folder));
         node_identity
-            .adopt(adopt_request("5eed", node_identity.profile.identity().incarnation))
+            .adopt_cluster_identity(adopt_request("5eed", node_identity.profile.identity().incarnation))
             .await
             .unwrap();
         let mut closed = node_identity.close().unwrap();
@@ -376,16 +376,16 @@ mod tests {
             ("anew", 2)
         );
         let another = tempfile::tempdir().unwrap();
-        node_identity.reopen(dir(&another)).unwrap_err();
+        node_identity.reopen(open_data_dir(&another)).unwrap_err();
     }
 
     #[tokio::test]
     async fn a_stopped_node_refuses_identify_and_adopt() {
         let folder = tempfile::tempdir().unwrap();
-        let stopped = node_identity(dir(&folder));
+        let stopped = node_identity(open_data_dir(&folder));
         let own = stopped.profile.identity().incarnation;
         stopped.close();
-        assert_eq!(stopped.identify().await.unwrap_err().code(), Code::Unavailable);
-        stopped.adopt(adopt_request("5eed", own)).await.unwrap_err();
+        assert_eq!(stopped.handle_identify_request().await.unwrap_err().code(), Code::Unavailable);
+        stopped.adopt_cluster_identity(adopt_request("5eed", own)).await.unwrap_err();
     }
 }

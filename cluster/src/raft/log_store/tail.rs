@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::{
     platform,
     raft::{
-        convert::{self, Failure},
+        convert::{self, RaftStorageError},
         types::TypeConfig,
     },
     state::NodeId,
@@ -24,9 +24,9 @@ const TAIL_ENTRIES_MAX: usize = 4096;
 const TAIL_BYTES_MAX: usize = 32 << 20;
 
 /// The log state that is shared by openraft, the writer thread and each `LogView`.
-pub(super) struct Shared {
+pub(super) struct SharedLogState {
     pub(super) store: Arc<dyn LogStore>,
-    pub(super) tail: Mutex<Tail>,
+    pub(super) tail: Mutex<LogTailCache>,
     /// The vote that is on the disk. Its value is `None` once the node has stopped.
     pub(super) saved_vote: watch::Sender<Option<Vote<NodeId>>>,
     /// The error of the first write that failed.
@@ -34,7 +34,7 @@ pub(super) struct Shared {
 }
 
 /// The newest log entries and the log's metadata, cached in memory.
-pub(super) struct Tail {
+pub(super) struct LogTailCache {
     /// The newest entries with their encoded sizes, without gaps.
     entries: VecDeque<(Entry<TypeConfig>, usize)>,
     bytes: usize,
@@ -44,8 +44,8 @@ pub(super) struct Tail {
     pub(super) vote: Option<Vote<NodeId>>,
 }
 
-impl Shared {
-    pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
+impl SharedLogState {
+    pub(super) fn tail(&self) -> MutexGuard<'_, LogTailCache> {
         self.tail.lock()
     }
 
@@ -54,15 +54,15 @@ impl Shared {
         self: &Arc<Self>,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
+    ) -> Result<Vec<Entry<TypeConfig>>, RaftStorageError> {
         let on_disk = {
             let tail = self.tail();
             let start = range.start.max(tail.purged.map_or(0, |purged| purged.index + 1));
-            let end = range.end.min(tail.next());
+            let end = range.end.min(tail.next_index());
             if start >= end {
                 return Ok(Vec::new());
             }
-            match tail.first() {
+            match tail.first_cached_index() {
                 Some(first) if first <= start => return Ok(tail.read(start..end, bytes_max)),
                 first => start..end.min(first.unwrap_or(end)),
             }
@@ -77,8 +77,8 @@ impl Shared {
         let next = entries.last().map_or(range.start, |entry| entry.log_id.index + 1);
         if entries.is_empty() || (next == on_disk_end && bytes_max == usize::MAX) {
             let tail = self.tail();
-            let start = next.max(tail.first().unwrap_or(u64::MAX));
-            let end = range.end.min(tail.next());
+            let start = next.max(tail.first_cached_index().unwrap_or(u64::MAX));
+            let end = range.end.min(tail.next_index());
             if start < end && (entries.is_empty() || start == next) {
                 entries.extend(tail.read(start..end, bytes_max));
             }
@@ -105,21 +105,21 @@ impl Shared {
                     break;
                 }
                 bytes += record.len();
-                entries.push(convert::entry(decode_record(&record)?));
+                entries.push(convert::entry_from_record(decode_record(&record)?));
             }
         }
         Ok(entries)
     }
 }
 
-impl Tail {
+impl LogTailCache {
     pub(super) fn load(store: &dyn LogStore) -> Result<Self, StorageError> {
         let position = |meta| -> Result<Option<LogId<NodeId>>, StorageError> {
             let Some(bytes) = store.get(meta)? else { return Ok(None) };
-            Ok(Some(convert::log_id(decode_record::<LogPosition>(&bytes)?)))
+            Ok(Some(convert::log_id_from_position(decode_record::<LogPosition>(&bytes)?)))
         };
         let vote = match store.get(Meta::Vote)? {
-            Some(bytes) => Some(convert::vote(decode_record::<VoteRecord>(&bytes)?)),
+            Some(bytes) => Some(convert::vote_from_record(decode_record::<VoteRecord>(&bytes)?)),
             None => None,
         };
         let purged = position(Meta::Purged)?;
@@ -129,7 +129,9 @@ impl Tail {
             None => None,
         };
         let last = match last {
-            Some(record) => Some(convert::log_id(decode_record::<EntryRecord>(&record)?.position)),
+            Some(record) => {
+                Some(convert::log_id_from_position(decode_record::<EntryRecord>(&record)?.position))
+            }
             None => None,
         };
         let last = last.max(purged);
@@ -137,11 +139,11 @@ impl Tail {
         Ok(Self { entries: VecDeque::new(), bytes: 0, last, purged, committed, vote })
     }
 
-    fn first(&self) -> Option<u64> {
+    fn first_cached_index(&self) -> Option<u64> {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    pub(super) fn next(&self) -> u64 {
+    pub(super) fn next_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index + 1)
     }
 
@@ -152,7 +154,7 @@ impl Tail {
     }
 
     fn read(&self, range: Range<u64>, bytes_max: usize) -> Vec<Entry<TypeConfig>> {
-        let Some(first) = self.first() else { return Vec::new() };
+        let Some(first) = self.first_cached_index() else { return Vec::new() };
         let from = usize::try_from(range.start - first).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
         let mut bytes = 0;

@@ -9,51 +9,63 @@ use openraft::{CommittedLeaderId, Membership, raft::AppendEntriesRequest, storag
 use super::{super::Proposal, *};
 use crate::storage::{MemoryLog, Meta};
 
-fn id(term: u64, index: u64) -> LogId<NodeId> {
+fn log_id(term: u64, index: u64) -> LogId<NodeId> {
     LogId::new(CommittedLeaderId::new(term, 1), index)
 }
 
-fn entries(term: u64, range: Range<u64>) -> Vec<Entry<TypeConfig>> {
-    let entry = |index| Entry { log_id: id(term, index), payload: EntryPayload::Blank };
+fn blank_entries(term: u64, range: Range<u64>) -> Vec<Entry<TypeConfig>> {
+    let entry = |index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank };
     range.map(entry).collect()
 }
 
 /// Builds a command entry, which is this leader's own proposal if `proposed` is set, and a replicated entry
 /// otherwise.
-fn batch(index: u64, proposed: bool) -> Entry<TypeConfig> {
+fn command_entry(index: u64, proposed: bool) -> Entry<TypeConfig> {
     let appended = proposed.then(|| Arc::new(AtomicBool::new(false)));
     let payload = EntryPayload::Normal(Proposal { batch: codec::encode(&0_u8), appended });
-    Entry { log_id: id(1, index), payload }
+    Entry { log_id: log_id(1, index), payload }
 }
 
 /// Returns a data format tracker without a directory. None is needed, because entries in the oldest format do
 /// not create a version file.
-fn formats() -> Arc<Formats> {
+fn in_memory_format_tracker() -> Arc<Formats> {
     Arc::new(Formats::open(Path::new(""), codec::FORMAT).unwrap())
 }
 
 fn open(store: &Arc<MemoryLog>, covered: &watch::Sender<Option<u64>>) -> RaftLog {
-    let log = RaftLog::open(store.clone(), formats(), Arc::default(), Arc::default(), covered.subscribe());
+    let log = RaftLog::open(
+        store.clone(),
+        in_memory_format_tracker(),
+        Arc::default(),
+        Arc::default(),
+        covered.subscribe(),
+    );
     log.unwrap().0
 }
 
 /// A log store whose syncs block until the test sends their result.
-struct SlowDisk {
+struct ManualSyncLogStore {
     log: MemoryLog,
     barriers: Mutex<std::sync::mpsc::Receiver<bool>>,
 }
 
-impl SlowDisk {
+impl ManualSyncLogStore {
     fn open() -> (RaftLog, std::sync::mpsc::Sender<bool>) {
         let (end, barriers) = std::sync::mpsc::channel();
         let disk = Self { log: MemoryLog::default(), barriers: Mutex::new(barriers) };
         let covered = watch::channel(Some(u64::MAX)).1;
-        let log = RaftLog::open(Arc::new(disk), formats(), Arc::default(), Arc::default(), covered);
+        let log = RaftLog::open(
+            Arc::new(disk),
+            in_memory_format_tracker(),
+            Arc::default(),
+            Arc::default(),
+            covered,
+        );
         (log.unwrap().0, end)
     }
 }
 
-impl LogStore for SlowDisk {
+impl LogStore for ManualSyncLogStore {
     fn indexes(&self) -> Range<u64> {
         self.log.indexes()
     }
@@ -87,9 +99,9 @@ impl LogStore for SlowDisk {
 
 #[tokio::test]
 async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
-    let (mut log, barrier) = SlowDisk::open();
+    let (mut log, barrier) = ManualSyncLogStore::open();
     let view = log.view();
-    log.blocking_append([batch(0, true)]).await.unwrap();
+    log.blocking_append([command_entry(0, true)]).await.unwrap();
     let mut failed = std::pin::pin!(view.wait_for_write_error());
     assert!(poll!(&mut failed).is_pending());
     barrier.send(false).unwrap();
@@ -98,16 +110,17 @@ async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
 
 #[tokio::test]
 async fn a_leaders_proposal_is_readable_immediately_and_durable_after_the_sync() {
-    let (mut log, barrier) = SlowDisk::open();
-    let (mut first, mut second) = (log.durable(), log.durable());
-    log.blocking_append([batch(0, true)]).await.unwrap();
-    log.blocking_append([batch(1, true)]).await.unwrap();
+    let (mut log, barrier) = ManualSyncLogStore::open();
+    let (mut first, mut second) = (log.watch_durable_index(), log.watch_durable_index());
+    log.blocking_append([command_entry(0, true)]).await.unwrap();
+    log.blocking_append([command_entry(1, true)]).await.unwrap();
     assert_eq!(
         log.shared.read(0..2, usize::MAX).await.unwrap().len(),
         2,
         "replication must see unsynced entries"
     );
-    let (mut first, mut second) = (std::pin::pin!(first.reaches(0)), std::pin::pin!(second.reaches(1)));
+    let (mut first, mut second) =
+        (std::pin::pin!(first.wait_until_durable(0)), std::pin::pin!(second.wait_until_durable(1)));
     assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
     barrier.send(true).unwrap();
     first.await.unwrap();
@@ -119,37 +132,39 @@ async fn a_leaders_proposal_is_readable_immediately_and_durable_after_the_sync()
 #[tokio::test]
 async fn membership_and_replicated_entries_wait_for_the_sync() {
     let membership = EntryPayload::Membership(Membership::default());
-    for entry in [Entry { log_id: id(1, 0), payload: membership }, batch(0, false)] {
-        let (mut log, barrier) = SlowDisk::open();
-        let mut durable = log.durable();
+    for entry in [Entry { log_id: log_id(1, 0), payload: membership }, command_entry(0, false)] {
+        let (mut log, barrier) = ManualSyncLogStore::open();
+        let mut durable = log.watch_durable_index();
         let mut append = std::pin::pin!(log.blocking_append([entry]));
         assert!(poll!(&mut append).is_pending());
         barrier.send(true).unwrap();
         append.await.unwrap();
-        assert!(poll!(std::pin::pin!(durable.reaches(0))).is_ready());
+        assert!(poll!(std::pin::pin!(durable.wait_until_durable(0))).is_ready());
     }
 }
 
 #[tokio::test]
 async fn an_entry_is_never_durable_after_a_failed_sync() {
-    let (mut log, barrier) = SlowDisk::open();
-    let mut durable = log.durable();
-    log.blocking_append([batch(0, true)]).await.unwrap();
+    let (mut log, barrier) = ManualSyncLogStore::open();
+    let mut durable = log.watch_durable_index();
+    log.blocking_append([command_entry(0, true)]).await.unwrap();
     barrier.send(false).unwrap();
-    durable.reaches(0).await.unwrap_err();
+    durable.wait_until_durable(0).await.unwrap_err();
     log.save_vote(&Vote::new(2, 2)).await.unwrap_err();
 }
 
 #[tokio::test]
 async fn an_entry_appended_after_truncation_needs_its_own_sync() {
-    let (mut log, barrier) = SlowDisk::open();
+    let (mut log, barrier) = ManualSyncLogStore::open();
     barrier.send(true).unwrap();
-    log.blocking_append([batch(0, false), batch(1, false), batch(2, false)]).await.unwrap();
-    log.truncate(id(1, 1)).await.unwrap();
-    let mut durable = log.durable();
-    durable.reaches(0).await.unwrap();
-    log.blocking_append([batch(1, true)]).await.unwrap();
-    let mut again = std::pin::pin!(durable.reaches(1));
+    log.blocking_append([command_entry(0, false), command_entry(1, false), command_entry(2, false)])
+        .await
+        .unwrap();
+    log.truncate(log_id(1, 1)).await.unwrap();
+    let mut durable = log.watch_durable_index();
+    durable.wait_until_durable(0).await.unwrap();
+    log.blocking_append([command_entry(1, true)]).await.unwrap();
+    let mut again = std::pin::pin!(durable.wait_until_durable(1));
     assert!(poll!(&mut again).is_pending());
     barrier.send(true).unwrap();
     again.await.unwrap();
@@ -161,9 +176,9 @@ async fn nothing_is_purged_before_its_snapshot_is_on_the_disk() {
     let store = Arc::new(MemoryLog::default());
     let mut log = open(&store, &snapshots);
     let mut other = log.clone();
-    log.blocking_append(entries(1, 0..6)).await.unwrap();
+    log.blocking_append(blank_entries(1, 0..6)).await.unwrap();
     {
-        let mut purge = std::pin::pin!(log.purge(id(1, 3)));
+        let mut purge = std::pin::pin!(log.purge(log_id(1, 3)));
         assert!(poll!(&mut purge).is_pending());
         // Save a vote only to wait until the writer thread has processed all earlier requests.
         other.save_vote(&Vote::new(1, 1)).await.unwrap();
@@ -179,7 +194,7 @@ async fn nothing_is_purged_before_its_snapshot_is_on_the_disk() {
     };
     tokio::time::timeout(Duration::from_secs(10), removed).await.unwrap();
     drop(snapshots);
-    log.purge(id(1, 4)).await.unwrap_err();
+    log.purge(log_id(1, 4)).await.unwrap_err();
     assert_eq!(store.indexes(), 4..6);
 }
 
@@ -194,7 +209,7 @@ async fn an_entry_in_an_unsupported_format_is_not_written() {
     let entry = |index, format| {
         let batch = codec::encode_in(format, &0_u8);
         let payload = EntryPayload::Normal(Proposal { batch, appended: None });
-        [Entry { log_id: id(1, index), payload }]
+        [Entry { log_id: log_id(1, index), payload }]
     };
     log.blocking_append(entry(0, 5)).await.unwrap();
     // The append recorded format 5 in the directory, so a build that supports only format 4 must refuse to
@@ -211,22 +226,22 @@ async fn entries_replaced_by_a_snapshot_are_deleted_even_after_a_crash() {
     let (snapshots, _) = watch::channel(Some(9));
     let store = Arc::new(MemoryLog::default());
     let mut log = open(&store, &snapshots);
-    log.blocking_append(entries(1, 0..20)).await.unwrap();
+    log.blocking_append(blank_entries(1, 0..20)).await.unwrap();
     // A snapshot of a later term ends in the middle of this node's uncommitted entries.
-    log.purge(id(2, 9)).await.unwrap();
+    log.purge(log_id(2, 9)).await.unwrap();
     assert_eq!(store.indexes(), 0..0);
-    log.blocking_append(entries(2, 10..12)).await.unwrap();
+    log.blocking_append(blank_entries(2, 10..12)).await.unwrap();
     assert_eq!(store.indexes(), 10..12);
 
     // Repeat the case with a crash after the purge was recorded but before the entries were deleted.
     let store = Arc::new(MemoryLog::default());
     let mut log = open(&store, &snapshots);
-    log.blocking_append(entries(1, 0..20)).await.unwrap();
-    store.put(Meta::Purged, Some(&codec::encode(&convert::position(id(2, 9))))).unwrap();
+    log.blocking_append(blank_entries(1, 0..20)).await.unwrap();
+    store.put(Meta::Purged, Some(&codec::encode(&convert::position_from_log_id(log_id(2, 9))))).unwrap();
     let mut log = open(&store, &snapshots);
     assert_eq!(store.indexes(), 0..0);
-    log.blocking_append(entries(2, 10..12)).await.unwrap();
-    assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(id(2, 11)));
+    log.blocking_append(blank_entries(2, 10..12)).await.unwrap();
+    assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(log_id(2, 11)));
 }
 
 #[tokio::test]
@@ -234,13 +249,13 @@ async fn the_view_of_a_closed_log_has_no_last_entry() {
     let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
     let mut log = open(&store, &covered);
     let view = log.view();
-    assert_eq!(view.last(), None);
-    log.blocking_append(entries(1, 0..3)).await.unwrap();
-    assert_eq!(view.last(), Some(id(1, 2)));
+    assert_eq!(view.last_log_id(), None);
+    log.blocking_append(blank_entries(1, 0..3)).await.unwrap();
+    assert_eq!(view.last_log_id(), Some(log_id(1, 2)));
     drop(log);
     // The writer thread exits asynchronously after the log is dropped.
     let closed = async {
-        while view.last().is_some() {
+        while view.last_log_id().is_some() {
             tokio::task::yield_now().await;
         }
     };
@@ -251,8 +266,8 @@ async fn the_view_of_a_closed_log_has_no_last_entry() {
 async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
     let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
     let mut log = open(&store, &covered);
-    log.blocking_append(entries(1, 0..10)).await.unwrap();
-    log.save_committed(Some(id(1, 4))).await.unwrap();
+    log.blocking_append(blank_entries(1, 0..10)).await.unwrap();
+    log.save_committed(Some(log_id(1, 4))).await.unwrap();
     let view = log.view();
     let compare = async |previous, entries, leader_commit| {
         let vote = Vote::new_committed(3, 1);
@@ -265,19 +280,19 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
         .await
         .unwrap()
     };
-    assert_eq!(compare(id(1, 9), entries(3, 10..12), None).await, LogMatch::Continues);
-    assert_eq!(compare(id(1, 2), entries(1, 3..12), None).await, LogMatch::Continues);
-    assert_eq!(compare(id(3, 20), Vec::new(), None).await, LogMatch::Mismatch);
-    assert_eq!(compare(id(3, 7), entries(3, 8..9), None).await, LogMatch::Mismatch);
+    assert_eq!(compare(log_id(1, 9), blank_entries(3, 10..12), None).await, LogMatch::Continues);
+    assert_eq!(compare(log_id(1, 2), blank_entries(1, 3..12), None).await, LogMatch::Continues);
+    assert_eq!(compare(log_id(3, 20), Vec::new(), None).await, LogMatch::Mismatch);
+    assert_eq!(compare(log_id(3, 7), blank_entries(3, 8..9), None).await, LogMatch::Mismatch);
     assert_eq!(
-        compare(id(1, 2), [entries(1, 3..6), entries(3, 6..8)].concat(), None).await,
+        compare(log_id(1, 2), [blank_entries(1, 3..6), blank_entries(3, 6..8)].concat(), None).await,
         LogMatch::Replaces(6)
     );
-    assert_eq!(compare(id(3, 4), Vec::new(), None).await, LogMatch::Contradicts(4));
-    assert_eq!(compare(id(1, 2), entries(3, 3..8), None).await, LogMatch::Contradicts(3));
-    assert_eq!(compare(id(1, 1), Vec::new(), Some(id(3, 2))).await, LogMatch::Contradicts(2));
+    assert_eq!(compare(log_id(3, 4), Vec::new(), None).await, LogMatch::Contradicts(4));
+    assert_eq!(compare(log_id(1, 2), blank_entries(3, 3..8), None).await, LogMatch::Contradicts(3));
+    assert_eq!(compare(log_id(1, 1), Vec::new(), Some(log_id(3, 2))).await, LogMatch::Contradicts(2));
     assert_eq!(
-        compare(id(1, 6), vec![batch(7, false)], None).await,
+        compare(log_id(1, 6), vec![command_entry(7, false)], None).await,
         LogMatch::Contradicts(7),
         "same id, other content"
     );
@@ -286,14 +301,14 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
 #[tokio::test]
 async fn a_committed_entry_that_is_purged_during_the_comparison_is_no_contradiction() {
     let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
-    open(&store, &covered).blocking_append(entries(1, 0..10)).await.unwrap();
+    open(&store, &covered).blocking_append(blank_entries(1, 0..10)).await.unwrap();
     // Reopen the log to empty its cache, so that `compare_append` has to read from the store.
     let mut log = open(&store, &covered);
-    log.save_committed(Some(id(1, 9))).await.unwrap();
+    log.save_committed(Some(log_id(1, 9))).await.unwrap();
     store.purge(7).unwrap();
     let delayed = AppendEntriesRequest {
         vote: Vote::new_committed(1, 1),
-        prev_log_id: Some(id(1, 4)),
+        prev_log_id: Some(log_id(1, 4)),
         entries: Vec::new(),
         leader_commit: None,
     };

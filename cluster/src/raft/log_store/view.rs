@@ -10,7 +10,7 @@ use std::{
 use openraft::{Entry, LogId, Vote, raft::AppendEntriesRequest};
 use tokio::sync::watch;
 
-use super::tail::Shared;
+use super::tail::SharedLogState;
 use crate::{
     raft::{convert, types::TypeConfig},
     state::NodeId,
@@ -19,7 +19,7 @@ use crate::{
 /// A weak handle to the log.
 #[derive(Clone)]
 pub(in crate::raft) struct LogView {
-    shared: Weak<Shared>,
+    shared: Weak<SharedLogState>,
     saved_vote: watch::Sender<Option<Vote<NodeId>>>,
     failure: watch::Sender<Option<String>>,
 }
@@ -39,7 +39,7 @@ pub(in crate::raft) enum LogMatch {
 }
 
 impl LogView {
-    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+    pub(super) fn new(shared: &Arc<SharedLogState>) -> Self {
         Self {
             shared: Arc::downgrade(shared),
             saved_vote: shared.saved_vote.clone(),
@@ -47,7 +47,7 @@ impl LogView {
         }
     }
 
-    fn shared(&self) -> io::Result<Arc<Shared>> {
+    fn upgrade_shared_state(&self) -> io::Result<Arc<SharedLogState>> {
         self.shared.upgrade().ok_or_else(|| io::Error::other("the log is closed"))
     }
 
@@ -85,23 +85,24 @@ impl LogView {
     }
 
     /// Returns the id of the last entry.
-    pub(in crate::raft) fn last(&self) -> Option<LogId<NodeId>> {
+    pub(in crate::raft) fn last_log_id(&self) -> Option<LogId<NodeId>> {
         self.shared.upgrade()?.tail().last
     }
 
     /// Returns the id of the last entry that is known to be committed.
-    pub(in crate::raft) fn committed(&self) -> Option<LogId<NodeId>> {
+    pub(in crate::raft) fn committed_log_id(&self) -> Option<LogId<NodeId>> {
         self.shared.upgrade()?.tail().committed
     }
 
     /// Returns whether `entry`, or a later entry of the same leader, is committed.
     pub(in crate::raft) fn has_committed(&self, entry: LogId<NodeId>) -> bool {
-        self.committed().is_some_and(|last| last.leader_id == entry.leader_id && last.index >= entry.index)
+        self.committed_log_id()
+            .is_some_and(|last| last.leader_id == entry.leader_id && last.index >= entry.index)
     }
 
     /// Returns the entries of `range` that the log contains.
     pub(in crate::raft) async fn entries(&self, range: Range<u64>) -> io::Result<Vec<Entry<TypeConfig>>> {
-        self.shared()?.read(range, usize::MAX).await.map_err(io::Error::other)
+        self.upgrade_shared_state()?.read(range, usize::MAX).await.map_err(io::Error::other)
     }
 
     /// Compares a leader's `AppendEntries` request with this node's log.
@@ -113,7 +114,7 @@ impl LogView {
         sent: &AppendEntriesRequest<TypeConfig>,
     ) -> io::Result<LogMatch> {
         let (last, committed, purged) = {
-            let shared = self.shared()?;
+            let shared = self.upgrade_shared_state()?;
             let tail = shared.tail();
             (tail.last, tail.committed, tail.purged)
         };
@@ -144,7 +145,7 @@ impl LogView {
         }
         let present =
             sent.entries.partition_point(|entry| last.is_some_and(|last| entry.log_id.index <= last.index));
-        Ok(match self.first_difference(&sent.entries[..present]).await? {
+        Ok(match self.first_differing_entry(&sent.entries[..present]).await? {
             None => LogMatch::Continues,
             // The logs have diverged if a committed entry differs, or if entries with the same id differ. The
             // latter happens when a node with a restored disk leads the same term twice.
@@ -159,13 +160,15 @@ impl LogView {
         Ok(self.entries(index..index.saturating_add(1)).await?.pop())
     }
 
-    /// Returns the ids of this node's entry and the sent entry, at the first index where their ids or contents differ.
-    async fn first_difference(
+    /// Returns the ids of this node's entry and the sent entry, at the first index where their ids or
+    /// contents differ.
+    async fn first_differing_entry(
         &self,
         sent: &[Entry<TypeConfig>],
     ) -> io::Result<Option<(LogId<NodeId>, LogId<NodeId>)>> {
-        let is_same =
-            |own: &Entry<TypeConfig>, theirs| convert::entry_record(own) == convert::entry_record(theirs);
+        let is_same = |own: &Entry<TypeConfig>, theirs| {
+            convert::entry_to_record(own) == convert::entry_to_record(theirs)
+        };
         let (Some(first), Some(last)) = (sent.first(), sent.last()) else { return Ok(None) };
         // Compare the last entry first. If it matches, Raft's log matching property guarantees that all
         // earlier entries match too.

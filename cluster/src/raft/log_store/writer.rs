@@ -9,7 +9,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::tail::Shared;
+use super::tail::SharedLogState;
 use crate::{
     bugs,
     metrics::DurationHistogram,
@@ -20,14 +20,14 @@ use crate::{
 /// Minimum interval between two writes of the commit index, because writing it for every entry would double
 /// the cost. The stored index stays recent even in an idle cluster, because the leader commits an entry every
 /// second.
-const COMMIT_HINT_PERIOD: Duration = Duration::from_millis(100);
+const COMMIT_INDEX_WRITE_PERIOD: Duration = Duration::from_millis(100);
 
 /// Maximum number of entries that log compaction deletes in one step. It is small, because an entry may be a
 /// MiB in size and appends wait for the step.
 const PURGE_BATCH_ENTRIES: u64 = 8;
 
 /// A request to the writer thread.
-pub(super) enum Write {
+pub(super) enum WriteRequest {
     Append {
         first: u64,
         /// The newest data format among the appended entries.
@@ -64,8 +64,8 @@ pub(super) enum Write {
 pub(super) type WriteResultSender = oneshot::Sender<Result<(), StorageError>>;
 
 /// The state of the log writer thread.
-pub(super) struct Writer {
-    shared: Arc<Shared>,
+pub(super) struct LogWriter {
+    shared: Arc<SharedLogState>,
     formats: Arc<Formats>,
     fsync: Arc<DurationHistogram>,
     latency: Arc<Latency>,
@@ -83,16 +83,16 @@ pub(super) struct Writer {
     broken: bool,
 }
 
-impl Writer {
+impl LogWriter {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedLogState>,
         formats: Arc<Formats>,
         fsync: Arc<DurationHistogram>,
         latency: Arc<Latency>,
         durable: watch::Sender<Option<u64>>,
         appended_bytes: watch::Sender<u64>,
     ) -> Self {
-        let end = shared.tail().next();
+        let end = shared.tail().next_index();
         let hint_written_at = Instant::now();
         Self {
             shared,
@@ -109,7 +109,7 @@ impl Writer {
         }
     }
 
-    pub(super) async fn run(mut self, mut writes: mpsc::Receiver<Write>) {
+    pub(super) async fn run(mut self, mut writes: mpsc::Receiver<WriteRequest>) {
         let mut appended = Vec::new();
         loop {
             let write = match writes.try_recv() {
@@ -118,22 +118,22 @@ impl Writer {
                 Err(_) => writes.recv().await,
             };
             let Some(write) = write else { break };
-            self.write(write, &mut appended).await;
+            self.handle_request(write, &mut appended).await;
             while let Ok(write) = writes.try_recv() {
-                self.write(write, &mut appended).await;
+                self.handle_request(write, &mut appended).await;
             }
-            self.flush(&mut appended).await;
+            self.sync_and_complete_appends(&mut appended).await;
             self.purge_next_batch();
-            if self.hint_written_at.elapsed() >= COMMIT_HINT_PERIOD {
-                self.write_commit_hint();
+            if self.hint_written_at.elapsed() >= COMMIT_INDEX_WRITE_PERIOD {
+                self.write_pending_commit_index();
             }
         }
-        self.write_commit_hint();
+        self.write_pending_commit_index();
     }
 
     /// Writes the pending commit index without a sync. A disk error is not returned, because it is already
     /// logged and stops Raft.
-    fn write_commit_hint(&mut self) {
+    fn write_pending_commit_index(&mut self) {
         if let Some(position) = self.commit_hint.take() {
             let _ = self.try_write(|store| store.put(Meta::Committed, Some(&position)));
             self.hint_written_at = Instant::now();
@@ -142,9 +142,9 @@ impl Writer {
 
     /// Executes one request to the writer thread. An append's callback is added to `appended`, and runs after
     /// the next disk sync.
-    async fn write(&mut self, write: Write, appended: &mut Vec<LogFlushed<TypeConfig>>) {
+    async fn handle_request(&mut self, write: WriteRequest, appended: &mut Vec<LogFlushed<TypeConfig>>) {
         match write {
-            Write::Append { first, format, records, flushed } => {
+            WriteRequest::Append { first, format, records, flushed } => {
                 let formats = self.formats.clone();
                 let append =
                     |store: &dyn LogStore| formats.admit(format).and_then(|()| store.append(first, &records));
@@ -166,37 +166,37 @@ impl Writer {
                     }
                 }
             }
-            Write::Vote { vote, done } => {
+            WriteRequest::Vote { vote, done } => {
                 let put = match bugs::is_enabled("vote-forgotten") {
                     true => Ok(()),
                     false => self.try_write(|store| store.put(Meta::Vote, Some(&vote))),
                 };
-                let result = if put.is_ok() { self.barrier().await } else { put };
+                let result = if put.is_ok() { self.sync_to_disk().await } else { put };
                 // Complete the callbacks of the earlier appends before replying, because syncing the vote has
                 // synced those entries too.
                 match &result {
                     Ok(()) => appended.drain(..).for_each(|flushed| flushed.log_io_completed(Ok(()))),
-                    Err(_) => self.flush(appended).await,
+                    Err(_) => self.sync_and_complete_appends(appended).await,
                 }
-                report_result(done, result);
+                send_write_result(done, result);
             }
-            Write::Committed { position } => self.commit_hint = Some(position),
-            Write::SyncCommitIndex { done } => {
-                self.write_commit_hint();
-                report_result(done, self.barrier().await);
+            WriteRequest::Committed { position } => self.commit_hint = Some(position),
+            WriteRequest::SyncCommitIndex { done } => {
+                self.write_pending_commit_index();
+                send_write_result(done, self.sync_to_disk().await);
             }
-            Write::Truncate { from, done } => {
-                self.set_end(self.end.min(from));
-                report_result(done, self.try_write(|store| store.truncate(from)));
+            WriteRequest::Truncate { from, done } => {
+                self.set_log_end_index(self.end.min(from));
+                send_write_result(done, self.try_write(|store| store.truncate(from)));
             }
-            Write::Purge { upto, all, position, done } => {
+            WriteRequest::Purge { upto, all, position, done } => {
                 let end = if all { upto + 1 } else { self.end.max(upto + 1) };
-                self.set_end(end);
+                self.set_log_end_index(end);
                 // Store the last purged index before deleting entries. Otherwise a crash in between would
                 // leave a log that appears to have lost its first entries and cannot be opened.
                 let noted = self.try_write(|store| store.put(Meta::Purged, Some(&position)));
                 self.pending_purge = Some(upto).filter(|_| !all);
-                report_result(
+                send_write_result(
                     done,
                     noted.and_then(|()| match all {
                         true => self.try_write(|store| purge(store, upto, all)),
@@ -219,35 +219,35 @@ impl Writer {
 
     /// Sets the end of the log after entries were removed. The durable index is lowered too, because
     /// replacement entries need their own sync.
-    fn set_end(&mut self, end: u64) {
+    fn set_log_end_index(&mut self, end: u64) {
         self.end = end;
         self.durable.send_modify(|durable| *durable = durable.map(|durable| durable.min(end)));
     }
 
-    async fn flush(&mut self, appended: &mut Vec<LogFlushed<TypeConfig>>) {
+    async fn sync_and_complete_appends(&mut self, appended: &mut Vec<LogFlushed<TypeConfig>>) {
         if appended.is_empty() && *self.durable.borrow() == Some(self.end) {
             return;
         }
-        let result = self.barrier().await.map_err(|error| error.to_string());
+        let result = self.sync_to_disk().await.map_err(|error| error.to_string());
         for flushed in appended.drain(..) {
             flushed.log_io_completed(result.clone().map_err(io::Error::other));
         }
     }
 
-    async fn barrier(&mut self) -> Result<(), StorageError> {
+    async fn sync_to_disk(&mut self) -> Result<(), StorageError> {
         if bugs::is_enabled("barrier-skipped") {
             self.durable.send_replace(Some(self.end));
             return Ok(());
         }
         let begun = Instant::now();
         if let Some(delay) = self.shared.store.barrier_delay() {
-            self.latency.set_writing(Some(begun));
+            self.latency.set_disk_write_start(Some(begun));
             tokio::time::sleep(delay).await;
-            self.latency.set_writing(None);
+            self.latency.set_disk_write_start(None);
         }
         let result = self.try_write(LogStore::barrier);
         self.fsync.record(begun.elapsed());
-        self.latency.record_sync(begun.elapsed());
+        self.latency.record_disk_sync(begun.elapsed());
         if result.is_ok() {
             self.durable.send_replace(Some(self.end));
         }
@@ -262,9 +262,9 @@ impl Writer {
             let source = io::Error::other("an earlier write failed, nothing is written after it");
             return Err(StorageError::Io { path: "log".into(), source });
         }
-        self.latency.set_writing(Some(Instant::now()));
+        self.latency.set_disk_write_start(Some(Instant::now()));
         let result = write(self.shared.store.as_ref());
-        self.latency.set_writing(None);
+        self.latency.set_disk_write_start(None);
         if let Err(error) = &result {
             tracing::error!(%error, "the log cannot be written: this node leaves the consensus");
             self.broken = true;
@@ -282,6 +282,6 @@ pub(super) fn purge(store: &dyn LogStore, upto: u64, all: bool) -> Result<(), St
     store.purge(upto)
 }
 
-fn report_result(done: WriteResultSender, result: Result<(), StorageError>) {
+fn send_write_result(done: WriteResultSender, result: Result<(), StorageError>) {
     let _ = done.send(result);
 }
