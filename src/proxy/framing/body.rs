@@ -6,35 +6,36 @@ use http::HeaderMap;
 use http_body::Frame;
 
 use crate::proxy::framing::line::{
-    Lines, ParseError, field, parse_name, parse_value, shared, strip_line_ending,
+    LineSplitter, ParseError, parse_header_line, parse_header_name, parse_header_value, slice_or_copy,
+    strip_line_ending,
 };
 
 /// Splits the bytes of a body into data and trailer frames.
 #[derive(Debug, Default)]
 pub(super) struct BodyReader {
-    body: Body,
+    body: BodyValidator,
     /// The trailer lines received so far.
     trailers: Vec<u8>,
-    /// Whether the body still has data or trailer frames that have not been returned to the caller.
+    /// Whether [`BodyReader::next_frame`] has more data or trailers to return.
     open: bool,
 }
 
 /// A state machine that validates the framing of a body and finds its end.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Body {
-    left: Remaining,
+pub(super) struct BodyValidator {
+    left: RemainingBody,
     /// The total size of the chunk extensions in this body.
     extension_bytes: usize,
     /// The size of the current chunk's extension.
     chunk_extension_bytes: usize,
     trailers: usize,
-    lines: Lines,
+    lines: LineSplitter,
     /// Whether spaces may follow a chunk size. Some servers pad the size.
     allows_padding: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ByteKind {
+enum BodyByteKind {
     Data,
     Trailers,
     /// Chunk sizes, extensions and line endings.
@@ -43,16 +44,16 @@ enum ByteKind {
 
 /// The unread remainder of a body, and how it is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Remaining {
+pub(super) enum RemainingBody {
     #[default]
     Nothing,
     Length(u64),
-    Chunk(Chunk),
+    Chunk(ChunkParserState),
     UntilClose,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Chunk {
+pub(super) enum ChunkParserState {
     Size {
         value: u64,
         digits: u8,
@@ -75,11 +76,11 @@ pub(super) enum Chunk {
 /// Maximum number of spaces after a chunk size, enough for servers that pad sizes to a fixed width.
 const CHUNK_SIZE_PADDING_MAX: u8 = 32;
 /// Maximum size of one chunk's extension. Extensions are rare, and long ones only waste CPU time.
-const EXTENSION_BYTES_MAX: usize = 256;
+const CHUNK_EXTENSION_BYTES_MAX: usize = 256;
 /// Maximum total size of the chunk extensions in a body.
 const TOTAL_EXTENSION_BYTES_MAX: usize = 8 << 10;
 const TRAILERS_BYTES_MAX: usize = 8 << 10;
-const TRAILERS_MAX: usize = 64;
+const TRAILER_COUNT_MAX: usize = 64;
 
 /// The length of the CRLF that ends the trailer section.
 const FINAL_CRLF_BYTES: usize = 2;
@@ -87,18 +88,18 @@ const FINAL_CRLF_BYTES: usize = 2;
 const MALFORMED_CHUNK: ParseError = ParseError::Malformed("a chunk of the body is malformed");
 
 impl BodyReader {
-    pub(super) fn begin(&mut self, left: Remaining) {
-        self.body.begin(left);
+    pub(super) fn start_body(&mut self, left: RemainingBody) {
+        self.body.start_body(left);
         self.open = !self.body.has_ended();
     }
 
     /// Starts a response body. Unlike requests, responses may pad their chunk sizes with spaces.
-    pub(super) fn begin_response(&mut self, left: Remaining) {
+    pub(super) fn begin_response(&mut self, left: RemainingBody) {
         self.body.allows_padding = true;
-        self.begin(left);
+        self.start_body(left);
     }
 
-    /// Returns whether every frame has been returned to the caller.
+    /// Returns whether the caller has received all of the body's data and trailers.
     pub(super) fn has_ended(&self) -> bool {
         !self.open
     }
@@ -106,7 +107,8 @@ impl BodyReader {
     /// Returns the number of remaining data bytes, if known. Zero also means that no trailers follow.
     pub(super) fn data_left(&self) -> Option<u64> {
         match self.body.data_left() {
-            // The data is complete, but the trailers have not been returned yet.
+            // Report an unknown length while trailers remain to be read, because 0 means that the body is
+            // complete.
             Some(0) if self.open => None,
             left => left,
         }
@@ -115,7 +117,7 @@ impl BodyReader {
     /// Validates the body bytes that arrived with the head, without consuming them, so that a malformed
     /// message can be rejected before any of it is forwarded.
     pub(super) fn validate_buffered(&self, bytes: &[u8]) -> Result<(), ParseError> {
-        if matches!(self.body.left, Remaining::Chunk(_)) {
+        if matches!(self.body.left, RemainingBody::Chunk(_)) {
             let (mut trial, mut rest) = (self.body.clone(), bytes);
             while !rest.is_empty() && !trial.has_ended() {
                 rest = trial.consume(rest)?;
@@ -125,31 +127,31 @@ impl BodyReader {
     }
 
     /// Handles EOF, which completes the body only if it has neither a length nor chunked encoding.
-    pub(super) fn end(&mut self) {
-        self.open &= self.body.left != Remaining::UntilClose;
+    pub(super) fn handle_eof(&mut self) {
+        self.open &= self.body.left != RemainingBody::UntilClose;
     }
 
     /// Consumes and returns the next frame. Returns `None` if the body has ended or more input is needed.
-    pub(super) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ParseError> {
-        if self.body.left == Remaining::Length(bytes.len() as u64) {
+    pub(super) fn next_frame(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ParseError> {
+        if self.body.left == RemainingBody::Length(bytes.len() as u64) {
             // The buffer holds exactly the rest of the body. Move it out, because slicing it would cost an
             // allocation.
-            self.begin(Remaining::Nothing);
+            self.start_body(RemainingBody::Nothing);
             return Ok(Some(Frame::data(std::mem::take(bytes))));
         }
         let mut data = None;
         let mut rest = &bytes[..];
         while !rest.is_empty() && !self.body.has_ended() {
             let next_byte_kind = self.body.next_byte_kind();
-            if next_byte_kind == ByteKind::Data && data.is_some() {
+            if next_byte_kind == BodyByteKind::Data && data.is_some() {
                 break;
             }
             let after = self.body.consume(rest)?;
             let taken = &rest[..rest.len() - after.len()];
             match next_byte_kind {
-                ByteKind::Data => data = Some(bytes.slice_ref(taken)),
-                ByteKind::Trailers => self.trailers.extend_from_slice(taken),
-                ByteKind::Framing => {}
+                BodyByteKind::Data => data = Some(bytes.slice_ref(taken)),
+                BodyByteKind::Trailers => self.trailers.extend_from_slice(taken),
+                BodyByteKind::Framing => {}
             }
             rest = after;
         }
@@ -172,114 +174,126 @@ impl BodyReader {
         for line in trailers.split_inclusive(|byte| *byte == b'\n') {
             let line = strip_line_ending(line)?;
             if !line.is_empty() {
-                let (name, value) = field(line)?;
-                fields.append(parse_name(name)?, parse_value(shared(value, &trailers))?);
+                let (name, value) = parse_header_line(line)?;
+                fields.append(parse_header_name(name)?, parse_header_value(slice_or_copy(value, &trailers))?);
             }
         }
         Ok(Some(Frame::trailers(fields)))
     }
 }
 
-impl Remaining {
-    /// The state at the start of a chunked body.
-    pub(super) const CHUNKS: Remaining = Remaining::Chunk(Chunk::Size { value: 0, digits: 0 });
+impl RemainingBody {
+    pub(super) const CHUNKED_START: RemainingBody =
+        RemainingBody::Chunk(ChunkParserState::Size { value: 0, digits: 0 });
 
-    pub(super) fn length(length: u64) -> Remaining {
-        if length == 0 { Remaining::Nothing } else { Remaining::Length(length) }
+    pub(super) fn from_content_length(length: u64) -> RemainingBody {
+        if length == 0 { RemainingBody::Nothing } else { RemainingBody::Length(length) }
     }
 }
 
-impl Body {
-    pub(super) fn begin(&mut self, left: Remaining) {
+impl BodyValidator {
+    pub(super) fn start_body(&mut self, left: RemainingBody) {
         self.left = left;
         self.extension_bytes = 0;
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.left == Remaining::Nothing
+        self.left == RemainingBody::Nothing
     }
 
-    fn next_byte_kind(&self) -> ByteKind {
+    fn next_byte_kind(&self) -> BodyByteKind {
         match self.left {
-            Remaining::Length(_) | Remaining::UntilClose | Remaining::Chunk(Chunk::Data(_)) => ByteKind::Data,
-            Remaining::Chunk(Chunk::Trailers) => ByteKind::Trailers,
-            Remaining::Nothing | Remaining::Chunk(_) => ByteKind::Framing,
+            RemainingBody::Length(_)
+            | RemainingBody::UntilClose
+            | RemainingBody::Chunk(ChunkParserState::Data(_)) => BodyByteKind::Data,
+            RemainingBody::Chunk(ChunkParserState::Trailers) => BodyByteKind::Trailers,
+            RemainingBody::Nothing | RemainingBody::Chunk(_) => BodyByteKind::Framing,
         }
     }
 
-    /// Returns the number of remaining data bytes, if known.
     fn data_left(&self) -> Option<u64> {
         match self.left {
-            Remaining::Nothing => Some(0),
-            Remaining::Length(left) => Some(left),
-            Remaining::Chunk(_) | Remaining::UntilClose => None,
+            RemainingBody::Nothing => Some(0),
+            RemainingBody::Length(left) => Some(left),
+            RemainingBody::Chunk(_) | RemainingBody::UntilClose => None,
         }
     }
 
-    /// Validates a prefix of `bytes` as part of the body, and returns the unconsumed rest. `bytes` must not
-    /// be empty.
+    /// Advances the body parser over the start of `bytes`, and returns the input that it has not consumed.
+    /// `bytes` must not be empty.
     pub(super) fn consume<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
         match self.left {
-            Remaining::Nothing => Ok(bytes),
-            Remaining::UntilClose => Ok(&[]),
-            Remaining::Length(left) => {
+            RemainingBody::Nothing => Ok(bytes),
+            RemainingBody::UntilClose => Ok(&[]),
+            RemainingBody::Length(left) => {
                 let (left, rest) = skip_data(left, bytes);
-                self.left = Remaining::length(left);
+                self.left = RemainingBody::from_content_length(left);
                 Ok(rest)
             }
-            Remaining::Chunk(chunk) => self.consume_chunked_bytes(chunk, bytes),
+            RemainingBody::Chunk(chunk) => self.consume_chunked_bytes(chunk, bytes),
         }
     }
 
-    fn consume_chunked_bytes<'a>(&mut self, chunk: Chunk, bytes: &'a [u8]) -> Result<&'a [u8], ParseError> {
+    fn consume_chunked_bytes<'a>(
+        &mut self,
+        chunk: ChunkParserState,
+        bytes: &'a [u8],
+    ) -> Result<&'a [u8], ParseError> {
         let (byte, rest) = (bytes[0], &bytes[1..]);
         let next = match (chunk, byte) {
-            (Chunk::Size { value, digits }, _) if byte.is_ascii_hexdigit() && digits < 15 => {
+            (ChunkParserState::Size { value, digits }, _) if byte.is_ascii_hexdigit() && digits < 15 => {
                 let digit = (byte as char).to_digit(16).unwrap_or(0);
-                Chunk::Size { value: value << 4 | u64::from(digit), digits: digits + 1 }
+                ChunkParserState::Size { value: value << 4 | u64::from(digit), digits: digits + 1 }
             }
-            (Chunk::Size { value, digits: 1.. } | Chunk::Padding { value, .. }, b'\r') => {
-                Chunk::SizeLineFeed(value)
+            (
+                ChunkParserState::Size { value, digits: 1.. } | ChunkParserState::Padding { value, .. },
+                b'\r',
+            ) => ChunkParserState::SizeLineFeed(value),
+            (ChunkParserState::Size { value, digits: 1.. }, b' ') if self.allows_padding => {
+                ChunkParserState::Padding { value, spaces: 1 }
             }
-            (Chunk::Size { value, digits: 1.. }, b' ') if self.allows_padding => {
-                Chunk::Padding { value, spaces: 1 }
+            (ChunkParserState::Padding { value, spaces: spaces @ ..CHUNK_SIZE_PADDING_MAX }, b' ') => {
+                ChunkParserState::Padding { value, spaces: spaces + 1 }
             }
-            (Chunk::Padding { value, spaces: spaces @ ..CHUNK_SIZE_PADDING_MAX }, b' ') => {
-                Chunk::Padding { value, spaces: spaces + 1 }
-            }
-            (Chunk::Size { value, digits: 1.. } | Chunk::Padding { value, .. }, b';') => {
+            (
+                ChunkParserState::Size { value, digits: 1.. } | ChunkParserState::Padding { value, .. },
+                b';',
+            ) => {
                 self.chunk_extension_bytes = 0;
-                Chunk::Extension(value)
+                ChunkParserState::Extension(value)
             }
-            (Chunk::Extension(size), b'\r') => Chunk::SizeLineFeed(size),
-            (Chunk::Extension(size), b'\t' | b' '..=0x7e | 0x80..) => {
+            (ChunkParserState::Extension(size), b'\r') => ChunkParserState::SizeLineFeed(size),
+            (ChunkParserState::Extension(size), b'\t' | b' '..=0x7e | 0x80..) => {
                 self.extension_bytes += 1;
                 self.chunk_extension_bytes += 1;
-                if self.chunk_extension_bytes > EXTENSION_BYTES_MAX
+                if self.chunk_extension_bytes > CHUNK_EXTENSION_BYTES_MAX
                     || self.extension_bytes > TOTAL_EXTENSION_BYTES_MAX
                 {
                     return Err(ParseError::Malformed("the chunk extensions are too long"));
                 }
-                Chunk::Extension(size)
+                ChunkParserState::Extension(size)
             }
-            (Chunk::SizeLineFeed(0), b'\n') => {
+            (ChunkParserState::SizeLineFeed(0), b'\n') => {
                 self.trailers = 0;
-                self.lines.restart();
-                Chunk::Trailers
+                self.lines.reset_byte_count();
+                ChunkParserState::Trailers
             }
-            (Chunk::SizeLineFeed(size), b'\n') => Chunk::Data(size),
-            (Chunk::Data(left), _) => {
+            (ChunkParserState::SizeLineFeed(size), b'\n') => ChunkParserState::Data(size),
+            (ChunkParserState::Data(left), _) => {
                 let (left, rest) = skip_data(left, bytes);
-                self.left =
-                    Remaining::Chunk(if left == 0 { Chunk::DataCarriageReturn } else { Chunk::Data(left) });
+                self.left = RemainingBody::Chunk(if left == 0 {
+                    ChunkParserState::DataCarriageReturn
+                } else {
+                    ChunkParserState::Data(left)
+                });
                 return Ok(rest);
             }
-            (Chunk::DataCarriageReturn, b'\r') => Chunk::DataLineFeed,
-            (Chunk::DataLineFeed, b'\n') => Chunk::Size { value: 0, digits: 0 },
-            (Chunk::Trailers, _) => return self.consume_trailers(bytes),
+            (ChunkParserState::DataCarriageReturn, b'\r') => ChunkParserState::DataLineFeed,
+            (ChunkParserState::DataLineFeed, b'\n') => ChunkParserState::Size { value: 0, digits: 0 },
+            (ChunkParserState::Trailers, _) => return self.consume_trailers(bytes),
             _ => return Err(MALFORMED_CHUNK),
         };
-        self.left = Remaining::Chunk(next);
+        self.left = RemainingBody::Chunk(next);
         Ok(rest)
     }
 
@@ -287,11 +301,11 @@ impl Body {
         if let Some(line) = self.lines.next(&mut bytes, TRAILERS_BYTES_MAX)? {
             let line = strip_line_ending(line)?;
             if line.is_empty() {
-                self.left = Remaining::Nothing;
+                self.left = RemainingBody::Nothing;
             } else {
-                field(line)?;
+                parse_header_line(line)?;
                 self.trailers += 1;
-                if self.trailers > TRAILERS_MAX {
+                if self.trailers > TRAILER_COUNT_MAX {
                     return Err(ParseError::TooLarge);
                 }
             }

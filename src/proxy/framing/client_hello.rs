@@ -19,7 +19,7 @@ pub(crate) enum ClientHelloResult {
 
 /// The size of a TLS record header: type, version and length.
 const RECORD_HEADER_BYTES: usize = 5;
-const RECORD_HANDSHAKE: u8 = 22;
+const RECORD_TYPE_HANDSHAKE: u8 = 22;
 /// Maximum size of a TLS record's content (RFC 8446, section 5.1).
 const RECORD_BYTES_MAX: usize = 1 << 14;
 /// The size of a handshake message header: type and length.
@@ -28,16 +28,15 @@ const MESSAGE_CLIENT_HELLO: u8 = 1;
 const EXTENSION_SERVER_NAME: u16 = 0;
 const NAME_TYPE_HOST: u8 = 0;
 
-/// A cursor over a byte slice.
-struct Reader<'a>(&'a [u8]);
+struct ByteCursor<'a>(&'a [u8]);
 
 /// Parses a ClientHello that may be incomplete.
 pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
-    // The handshake message may be fragmented across records at any byte.
+    // Reassemble the ClientHello, which may be split across several TLS records.
     let mut message: Vec<u8> = Vec::new();
     let mut rest = bytes;
     loop {
-        if !begins_like_a_record(rest) {
+        if !may_be_handshake_record(rest) {
             return ClientHelloResult::NotTls;
         }
         let Some((head, content)) = rest.split_at_checked(RECORD_HEADER_BYTES) else {
@@ -49,12 +48,12 @@ pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
         }
         let (content, after) = content.split_at(length.min(content.len()));
         message.extend_from_slice(content);
-        let whole = match message_length(&message) {
+        let whole = match handshake_message_length(&message) {
             Ok(whole) => whole,
             Err(()) => return ClientHelloResult::NotTls,
         };
         if message.len() >= whole && whole > MESSAGE_HEADER_BYTES {
-            return match server_name(&message[MESSAGE_HEADER_BYTES..whole]) {
+            return match parse_sni_host_name(&message[MESSAGE_HEADER_BYTES..whole]) {
                 Ok(name) => ClientHelloResult::Name(name),
                 Err(()) => ClientHelloResult::NotTls,
             };
@@ -68,12 +67,13 @@ pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
     }
 }
 
-fn begins_like_a_record(bytes: &[u8]) -> bool {
-    bytes.first().is_none_or(|kind| *kind == RECORD_HANDSHAKE) && bytes.get(1).is_none_or(|major| *major == 3)
+fn may_be_handshake_record(bytes: &[u8]) -> bool {
+    bytes.first().is_none_or(|kind| *kind == RECORD_TYPE_HANDSHAKE)
+        && bytes.get(1).is_none_or(|major| *major == 3)
 }
 
 /// Returns the total length of the handshake message, or only its header size while the header is incomplete.
-fn message_length(message: &[u8]) -> Result<usize, ()> {
+fn handshake_message_length(message: &[u8]) -> Result<usize, ()> {
     if message.first().is_some_and(|kind| *kind != MESSAGE_CLIENT_HELLO) {
         return Err(());
     }
@@ -83,8 +83,8 @@ fn message_length(message: &[u8]) -> Result<usize, ()> {
 }
 
 /// Returns the host name in the SNI extension, if the ClientHello has that extension.
-fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
-    let mut hello = Reader(hello);
+fn parse_sni_host_name(hello: &[u8]) -> Result<Option<String>, ()> {
+    let mut hello = ByteCursor(hello);
     // Skip the version and the client random.
     hello.read_bytes(2 + 32)?;
     // Skip the session id, cipher suites and compression methods.
@@ -94,7 +94,7 @@ fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
     if hello.0.is_empty() {
         return Ok(None);
     }
-    let mut extensions = Reader(hello.read_length_prefixed(2)?);
+    let mut extensions = ByteCursor(hello.read_length_prefixed(2)?);
     if !hello.0.is_empty() {
         return Err(());
     }
@@ -115,11 +115,12 @@ fn server_name(hello: &[u8]) -> Result<Option<String>, ()> {
 
 /// Parses a server name list, which must contain exactly one host name.
 fn parse_server_name_list(list: &[u8]) -> Result<String, ()> {
-    let mut whole = Reader(list);
-    let mut names = Reader(whole.read_length_prefixed(2)?);
+    let mut whole = ByteCursor(list);
+    let mut names = ByteCursor(whole.read_length_prefixed(2)?);
     let kind = names.read_integer(1)?;
     let name = names.read_length_prefixed(2)?;
-    // RFC 6066 allows one name per type, and defines only the type `host_name`.
+    // Require exactly one `host_name` entry, because RFC 6066 defines no other name type and allows one name
+    // per type.
     if kind != usize::from(NAME_TYPE_HOST) || !names.0.is_empty() || !whole.0.is_empty() {
         return Err(());
     }
@@ -131,7 +132,7 @@ fn parse_server_name_list(list: &[u8]) -> Result<String, ()> {
     Ok(name.iter().map(|byte| byte.to_ascii_lowercase() as char).collect())
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ByteCursor<'a> {
     fn read_bytes(&mut self, count: usize) -> Result<&'a [u8], ()> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(())?;
         self.0 = rest;

@@ -4,7 +4,7 @@
 //! third of a request's instructions. The lines are validated, and identical to what [`write_field`] would
 //! produce.
 
-use crate::proxy::{framing::line::is_token, net::sending::write_field};
+use crate::proxy::{framing::line::is_token_byte, net::sending::write_field};
 
 /// The initial buffer capacity, enough for the headers of a typical response.
 const INITIAL_CAPACITY: usize = 512;
@@ -17,15 +17,16 @@ pub(crate) struct FieldLines {
 }
 
 impl FieldLines {
-    /// Parses header lines up to the blank line and copies those that `filter` accepts. Returns `None` if
-    /// `filter` does, if the input is incomplete, or if a line is not exactly `name: value\r\n`.
+    /// Parses header lines up to the blank line, and copies each line for which `filter` returns
+    /// `Some(true)`. Returns `None` if `filter` returns `None`, the input is incomplete, or a line is not
+    /// exactly `name: value\r\n`.
     pub(super) fn parse<'a>(
         bytes: &mut &'a [u8],
         mut filter: impl FnMut(&[u8], &'a [u8]) -> Option<bool>,
     ) -> Option<Self> {
         let (mut lines, mut has_date) = (Vec::with_capacity(INITIAL_CAPACITY), false);
         loop {
-            let colon = bytes.iter().position(|byte| !is_token(*byte))?;
+            let colon = bytes.iter().position(|byte| !is_token_byte(*byte))?;
             if colon == 0 {
                 *bytes = bytes.strip_prefix(b"\r\n")?;
                 return Some(Self { bytes: lines, has_date });
@@ -98,7 +99,7 @@ mod tests {
     }
 
     /// Returns whether the fast path handles `response`, and if so asserts that the general parser agrees.
-    fn check_fast_path(response: &[u8]) -> bool {
+    fn compare_fast_path_with_full_parser(response: &[u8]) -> bool {
         let [(mut quick, mut rest), (mut usual, mut usual_rest)] = [(); 2].map(|()| {
             let mut framing = ResponseFraming::default();
             framing.begin(ResponseKind::Response);
@@ -155,7 +156,7 @@ mod tests {
             ("X: 1\r\n", false),
         ] {
             assert_eq!(
-                check_fast_path(format!("HTTP/1.1 200 OK\r\n{fields}").as_bytes()),
+                compare_fast_path_with_full_parser(format!("HTTP/1.1 200 OK\r\n{fields}").as_bytes()),
                 expected,
                 "{fields:?}"
             );
@@ -181,10 +182,10 @@ mod tests {
                 );
             }
             let mut response = (response + "\r\n1\r\nx").into_bytes();
-            check_fast_path(&response);
+            compare_fast_path_with_full_parser(&response);
             let index = usize::from(*index) % response.len();
             response[index] = *byte;
-            check_fast_path(&response);
+            compare_fast_path_with_full_parser(&response);
         });
     }
 }

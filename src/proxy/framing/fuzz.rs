@@ -22,7 +22,7 @@ use crate::{
     config::document::Limits,
     proxy::framing::{
         request,
-        response::{ResponseKind, read},
+        response::{ResponseKind, parse_response_body},
     },
 };
 
@@ -66,10 +66,10 @@ impl rt::Write for MockSocket {
 // === Fuzzing the request parser ===
 
 fn parse_requests(pieces: &mut dyn Iterator<Item = &[u8]>) -> Result<(u64, bool), u16> {
-    request::read(pieces, Limits { headers: 20, ..Limits::default() })
+    request::count_parsed_requests(pieces, Limits { headers: 20, ..Limits::default() })
 }
 
-fn check_requests(bytes: &[u8]) {
+fn assert_requests_parse_like_hyper(bytes: &[u8]) {
     let whole = parse_requests(&mut [bytes].into_iter());
     assert_eq!(whole, parse_requests(&mut bytes.chunks(1)), "whole or byte by byte");
     assert_eq!(whole, parse_requests(&mut bytes.chunks(7)), "whole or in pieces");
@@ -102,7 +102,7 @@ fn check_requests(bytes: &[u8]) {
     }
 }
 
-const HTTP_TOKENS: [&str; 48] = [
+const HTTP_FRAGMENTS: [&str; 48] = [
     "GET / HTTP/1.1\r\n",
     "POST /a?b HTTP/1.1\r\n",
     "PUT http://a/ HTTP/1.1\r\n",
@@ -153,27 +153,33 @@ const HTTP_TOKENS: [&str; 48] = [
     "200",
 ];
 
-/// Maps each byte to an HTTP token and concatenates the tokens.
-fn token_sequence(choices: &[u8]) -> Vec<u8> {
-    choices.iter().flat_map(|choice| HTTP_TOKENS[usize::from(*choice) % HTTP_TOKENS.len()].bytes()).collect()
+/// Builds fuzz input from fragments of HTTP messages. Each byte of `choices` selects one fragment.
+fn join_http_fragments(choices: &[u8]) -> Vec<u8> {
+    choices
+        .iter()
+        .flat_map(|choice| HTTP_FRAGMENTS[usize::from(*choice) % HTTP_FRAGMENTS.len()].bytes())
+        .collect()
 }
 
 #[test]
 fn requests_parse_consistently() {
-    bolero::check!().with_iterations(2000).for_each(check_requests);
+    bolero::check!().with_iterations(2000).for_each(assert_requests_parse_like_hyper);
 }
 
 #[test]
 fn request_tokens_parse_consistently() {
     bolero::check!().with_iterations(5000).for_each(|choices: &[u8]| {
         let choices = &choices[..choices.len().min(24)];
-        check_requests(&token_sequence(choices));
-        // Most token sequences fail on the first line, so also try them after a valid prefix.
-        check_requests(&[b"POST / HTTP/1.1\r\nHost: a\r\n", &token_sequence(choices)[..]].concat());
-        check_requests(
+        assert_requests_parse_like_hyper(&join_http_fragments(choices));
+        // Also test the random fragments after a valid request line, because most random input is rejected on
+        // its first line.
+        assert_requests_parse_like_hyper(
+            &[b"POST / HTTP/1.1\r\nHost: a\r\n", &join_http_fragments(choices)[..]].concat(),
+        );
+        assert_requests_parse_like_hyper(
             &[
                 b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n",
-                &token_sequence(choices)[..],
+                &join_http_fragments(choices)[..],
             ]
             .concat(),
         );
@@ -182,10 +188,11 @@ fn request_tokens_parse_consistently() {
 
 // === Fuzzing the response parser ===
 
-fn check_responses(bytes: &[u8], due: ResponseKind) {
-    let whole = read(&mut [bytes].into_iter(), due);
-    // Ignore the kind of error, because with two defects it depends on how the input is split.
-    let found = |pieces: &mut dyn Iterator<Item = &[u8]>| read(pieces, due).map_err(drop);
+fn assert_response_parses_like_hyper(bytes: &[u8], kind: ResponseKind) {
+    let whole = parse_response_body(&mut [bytes].into_iter(), kind);
+    // Compare the parse results without their error values. If a response has two defects, the one reported
+    // depends on how the input is split.
+    let found = |pieces: &mut dyn Iterator<Item = &[u8]>| parse_response_body(pieces, kind).map_err(drop);
     let expected = whole.clone().map_err(drop);
     assert_eq!(expected, found(&mut bytes.chunks(1)), "whole or byte by byte");
     assert_eq!(expected, found(&mut bytes.chunks(7)), "whole or in pieces");
@@ -201,7 +208,7 @@ fn check_responses(bytes: &[u8], due: ResponseKind) {
         panic!("the handshake waits")
     };
     let mut request = Request::new(Empty::new());
-    if due == ResponseKind::ResponseToHead {
+    if kind == ResponseKind::ResponseToHead {
         *request.method_mut() = Method::HEAD;
     }
     let mut response = pin!(async { sender.send_request(request).await?.into_body().collect().await });
@@ -222,8 +229,8 @@ fn check_responses(bytes: &[u8], due: ResponseKind) {
 #[test]
 fn responses_parse_consistently() {
     bolero::check!().with_iterations(2000).for_each(|bytes: &[u8]| {
-        check_responses(bytes, ResponseKind::Response);
-        check_responses(bytes, ResponseKind::ResponseToHead);
+        assert_response_parses_like_hyper(bytes, ResponseKind::Response);
+        assert_response_parses_like_hyper(bytes, ResponseKind::ResponseToHead);
     });
 }
 
@@ -231,11 +238,14 @@ fn responses_parse_consistently() {
 fn response_tokens_parse_consistently() {
     bolero::check!().with_iterations(5000).for_each(|choices: &[u8]| {
         let choices = &choices[..choices.len().min(24)];
-        for due in [ResponseKind::Response, ResponseKind::ResponseToHead] {
-            check_responses(&token_sequence(choices), due);
-            check_responses(&[b"HTTP/1.1 200 OK\r\n", &token_sequence(choices)[..]].concat(), due);
+        for kind in [ResponseKind::Response, ResponseKind::ResponseToHead] {
+            assert_response_parses_like_hyper(&join_http_fragments(choices), kind);
+            assert_response_parses_like_hyper(
+                &[b"HTTP/1.1 200 OK\r\n", &join_http_fragments(choices)[..]].concat(),
+                kind,
+            );
             let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
-            check_responses(&[chunked, &token_sequence(choices)[..]].concat(), due);
+            assert_response_parses_like_hyper(&[chunked, &join_http_fragments(choices)[..]].concat(), kind);
         }
     });
 }

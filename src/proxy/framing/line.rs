@@ -10,18 +10,18 @@ use crate::proxy::worker::error::ProxyError;
 pub(crate) enum ParseError {
     Malformed(&'static str),
     TooLarge,
-    /// The peer uses TLS or HTTP/2. The text suggests the configuration change.
+    /// The peer sent TLS or HTTP/2 instead of HTTP/1. The string is a hint on how to fix the configuration.
     OtherProtocol(&'static str),
 }
 
 /// Splits input into lines. Only a line that spans several reads is copied.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lines {
+pub(super) struct LineSplitter {
     /// The buffer for a line that spans several reads.
     partial: Vec<u8>,
     /// Whether `partial` was returned as a complete line, and must be cleared before reuse.
     taken: bool,
-    /// The number of bytes consumed since [`Lines::restart`].
+    /// The number of bytes consumed since [`LineSplitter::reset_byte_count`].
     pub(super) bytes: usize,
 }
 
@@ -34,7 +34,7 @@ impl From<ParseError> for ProxyError {
     }
 }
 
-impl Lines {
+impl LineSplitter {
     /// Returns the next line including its LF, or `None` if the line is incomplete. Fails if all lines
     /// together exceed `bytes_max`.
     pub(super) fn next<'a, 'b: 'a>(
@@ -61,28 +61,28 @@ impl Lines {
     }
 
     /// Returns the buffered start of an incomplete line.
-    pub(super) fn unfinished(&self) -> &[u8] {
+    pub(super) fn partial_line(&self) -> &[u8] {
         if self.taken { &[] } else { &self.partial }
     }
 
-    /// Resets the byte count for the size limit.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn reset_byte_count(&mut self) {
         self.bytes = 0;
     }
 }
 
-pub(super) const BAD_FIELD: ParseError = ParseError::Malformed("a header's name or value is invalid");
+pub(super) const INVALID_HEADER_ERROR: ParseError =
+    ParseError::Malformed("a header's name or value is invalid");
 
-pub(super) fn parse_name(name: &[u8]) -> Result<HeaderName, ParseError> {
-    HeaderName::from_bytes(name).map_err(|_| BAD_FIELD)
+pub(super) fn parse_header_name(name: &[u8]) -> Result<HeaderName, ParseError> {
+    HeaderName::from_bytes(name).map_err(|_| INVALID_HEADER_ERROR)
 }
 
-pub(super) fn parse_value(value: Bytes) -> Result<HeaderValue, ParseError> {
-    HeaderValue::from_maybe_shared(value).map_err(|_| BAD_FIELD)
+pub(super) fn parse_header_value(value: Bytes) -> Result<HeaderValue, ParseError> {
+    HeaderValue::from_maybe_shared(value).map_err(|_| INVALID_HEADER_ERROR)
 }
 
 /// Returns `part` as a zero-copy slice of `whole`, or as a copy if it lies in another buffer.
-pub(super) fn shared(part: &[u8], whole: &Bytes) -> Bytes {
+pub(super) fn slice_or_copy(part: &[u8], whole: &Bytes) -> Bytes {
     let (inner, outer) = (part.as_ptr_range(), whole.as_ptr_range());
     let inside = outer.start <= inner.start && inner.end <= outer.end;
     if inside { whole.slice_ref(part) } else { Bytes::copy_from_slice(part) }
@@ -95,9 +95,9 @@ pub(super) fn strip_line_ending(line: &[u8]) -> Result<&[u8], ParseError> {
 }
 
 /// Validates a header line and returns its name and trimmed value.
-pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
-    let (name, value) = split_field(line)?;
-    if name.is_empty() || !name.iter().all(|byte| is_token(*byte)) {
+pub(super) fn parse_header_line(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
+    let (name, value) = split_header_line(line)?;
+    if name.is_empty() || !name.iter().all(|byte| is_token_byte(*byte)) {
         return Err(ParseError::Malformed("a field's name is not a token"));
     }
     // Search for control characters with `fold` instead of `any`, because a loop without an early exit can be
@@ -110,8 +110,8 @@ pub(super) fn field(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
     Ok((name, value))
 }
 
-/// Splits a header line at its colon. The caller must validate the results with [`parse_name`] and [`parse_value`].
-pub(super) fn split_field(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
+/// Splits a header line at its colon. The caller must validate the results with [`parse_header_name`] and [`parse_header_value`].
+pub(super) fn split_header_line(line: &[u8]) -> Result<(&[u8], &[u8]), ParseError> {
     if matches!(line.first(), Some(b' ' | b'\t')) {
         return Err(ParseError::Malformed("a field is folded over more than one line"));
     }
@@ -130,7 +130,7 @@ fn trim_whitespace(mut value: &[u8]) -> &[u8] {
 }
 
 /// Returns whether a byte is allowed in a token (RFC 9110, section 5.6.2).
-pub(super) fn is_token(byte: u8) -> bool {
+pub(super) fn is_token_byte(byte: u8) -> bool {
     IS_TOKEN_BYTE[usize::from(byte)]
 }
 
@@ -149,7 +149,7 @@ const IS_TOKEN_BYTE: [bool; 256] = {
 
 /// Parses a Content-Length of at most 15 digits. Signs, leading zeros, lists and longer numbers are rejected,
 /// because another parser could read them differently.
-pub(super) fn content_length(value: &[u8]) -> Result<u64, ParseError> {
+pub(super) fn parse_content_length(value: &[u8]) -> Result<u64, ParseError> {
     let plain = (1..=15).contains(&value.len())
         && value.iter().all(u8::is_ascii_digit)
         && (value.len() == 1 || value[0] != b'0');

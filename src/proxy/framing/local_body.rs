@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 
-/// A response that a route action or a policy generates, without an endpoint.
+/// A response that the gateway generates itself, such as a redirect, without contacting a backend.
 pub(crate) type LocalResponse = http::Response<LocalBody>;
 
 #[derive(Debug)]
 pub(crate) enum LocalBody {
     Full(Bytes),
-    /// A body that is polled only as fast as the client reads. An exact size hint becomes `Content-Length`, and an error
-    /// aborts the response. A stream that waits for its source must enforce its own timeout.
+    /// A streamed body, polled only as fast as the client reads. An exact size hint becomes `Content-Length`,
+    /// and an error aborts the response. The gateway sets no timeout on the stream, so the stream must
+    /// enforce its own.
     Stream(UnsyncBoxBody<Bytes, std::io::Error>),
 }

@@ -26,25 +26,26 @@ mod target;
 use std::sync::Arc;
 
 use self::{
-    body::{Body, Remaining},
-    line::{Lines, ParseError, field, is_token, strip_line_ending},
+    body::{BodyValidator, RemainingBody},
+    line::{LineSplitter, ParseError, is_token_byte, parse_header_line, strip_line_ending},
     target::Authority,
 };
 use crate::{config::document::Limits, proxy::worker::error::ProxyError};
 
-/// Validates a stream of HTTP/1 requests for a server that parses them with another library.
+/// Checks raw HTTP/1 request bytes for request smuggling and size limits, before another HTTP library parses
+/// them.
 #[derive(Debug)]
 pub struct Framing {
-    head: Head,
+    head: RequestHeadValidator,
     /// The framing state of the current request body.
-    body: Body,
+    body: BodyValidator,
     limits: Arc<Limits>,
 }
 
 /// The validation state of the request head being parsed.
 #[derive(Debug, Default)]
-struct Head {
-    bytes: Lines,
+struct RequestHeadValidator {
+    bytes: LineSplitter,
     lines: usize,
     fields: usize,
     empty_lines: usize,
@@ -61,7 +62,7 @@ struct Head {
 }
 
 /// A validated line of a request head.
-enum Line<'a> {
+enum RequestHeadLine<'a> {
     Request { method: &'a [u8], target: &'a [u8] },
     Field { name: &'a [u8], value: &'a [u8] },
 }
@@ -70,7 +71,7 @@ impl Framing {
     /// Creates a validator for a new connection.
     #[must_use]
     pub fn new(limits: Arc<Limits>) -> Self {
-        Self { head: Head::default(), body: Body::default(), limits }
+        Self { head: RequestHeadValidator::default(), body: BodyValidator::default(), limits }
     }
 
     /// Validates the next bytes from the client.
@@ -88,8 +89,8 @@ impl Framing {
                 .consume_lines(&mut rest, &self.limits, |_| Ok(()))
                 .map_err(|error| error.row().detail)?
             {
-                self.body.begin(left);
-                self.head = Head::default();
+                self.body.start_body(left);
+                self.head = RequestHeadValidator::default();
             }
         }
         Ok(())
@@ -102,21 +103,22 @@ const METHOD_BYTES_MAX: usize = 32;
 const REQUEST_LINE_OVERHEAD_BYTES: usize = 12;
 /// Maximum number of blank lines ignored before a request (RFC 9112, section 2.2). Old clients send one after
 /// a body.
-const EMPTY_LINES_MAX: usize = 2;
+const LEADING_EMPTY_LINES_MAX: usize = 2;
 
-impl Head {
+impl RequestHeadValidator {
     /// Returns whether any byte of the head has arrived.
     fn has_begun(&self) -> bool {
         self.bytes.bytes > 0
     }
 
-    /// Validates lines and passes each to `read`. Returns the body's framing once the head is complete.
+    /// Validates the lines of a request head and passes each line to the `read` callback. Returns how the
+    /// body is delimited, or `None` while the head is incomplete.
     fn consume_lines(
         &mut self,
         bytes: &mut &[u8],
         limits: &Limits,
-        mut read: impl FnMut(Line<'_>) -> Result<(), ParseError>,
-    ) -> Result<Option<Remaining>, ProxyError> {
+        mut read: impl FnMut(RequestHeadLine<'_>) -> Result<(), ParseError>,
+    ) -> Result<Option<RemainingBody>, ProxyError> {
         let mut lines = std::mem::take(&mut self.bytes);
         while let Some(line) = lines.next(bytes, limits.header_bytes)? {
             let line = strip_line_ending(line)?;
@@ -129,13 +131,13 @@ impl Head {
             }
         }
         if self.lines == 0 {
-            let unfinished = lines.unfinished();
+            let unfinished = lines.partial_line();
             if unfinished.len() > limits.uri_bytes + METHOD_BYTES_MAX + REQUEST_LINE_OVERHEAD_BYTES {
                 return Err(ProxyError::UriTooLong);
             }
             // Reject other protocols, such as TLS, on the first byte, because such a client waits for a reply
             // and may never send a line feed.
-            if unfinished.first().is_some_and(|first| !is_token(*first) && *first != b'\r') {
+            if unfinished.first().is_some_and(|first| !is_token_byte(*first) && *first != b'\r') {
                 return Err(INVALID_METHOD);
             }
         }
@@ -145,24 +147,25 @@ impl Head {
 
     fn skip_empty_line(&mut self) -> Result<(), ProxyError> {
         self.empty_lines += 1;
-        if self.empty_lines > EMPTY_LINES_MAX {
+        if self.empty_lines > LEADING_EMPTY_LINES_MAX {
             return Err(ProxyError::Malformed("too many empty lines come before the request"));
         }
         Ok(())
     }
 
-    /// Validates one line, given without its CRLF.
-    fn parse_line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
+    /// Parses the request line or a header line, given without its CRLF.
+    fn parse_line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<RequestHeadLine<'a>, ProxyError> {
         self.lines += 1;
         if self.lines == 1 {
             return self.parse_request_line(line, limits);
         }
-        let (name, value) = field(line)?;
+        let (name, value) = parse_header_line(line)?;
         self.validate_header(name, value, limits.headers)?;
-        Ok(Line::Field { name, value })
+        Ok(RequestHeadLine::Field { name, value })
     }
 
-    /// Applies the count limit and the header-specific rules to a syntactically valid header.
+    /// Enforces the maximum number of headers, and checks the headers with special rules, such as Host and
+    /// Content-Length.
     fn validate_header(&mut self, name: &[u8], value: &[u8], fields_max: usize) -> Result<(), ProxyError> {
         self.fields += 1;
         if self.fields > fields_max {
@@ -187,7 +190,11 @@ impl Head {
         Ok(())
     }
 
-    fn parse_request_line<'a>(&mut self, line: &'a [u8], limits: &Limits) -> Result<Line<'a>, ProxyError> {
+    fn parse_request_line<'a>(
+        &mut self,
+        line: &'a [u8],
+        limits: &Limits,
+    ) -> Result<RequestHeadLine<'a>, ProxyError> {
         let mut parts = line.split(|byte| *byte == b' ');
         let (Some(method), Some(target), Some(version), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -200,7 +207,7 @@ impl Head {
             _ => return Err(ProxyError::Malformed("the version is not HTTP/1.1 or HTTP/1.0")),
         };
         self.validate_target(method, target, limits)?;
-        Ok(Line::Request { method, target })
+        Ok(RequestHeadLine::Request { method, target })
     }
 
     /// Validates the method and the request target.
@@ -208,17 +215,19 @@ impl Head {
         if target.len() > limits.uri_bytes {
             return Err(ProxyError::UriTooLong);
         }
-        if method.is_empty() || method.len() > METHOD_BYTES_MAX || !method.iter().all(|byte| is_token(*byte))
+        if method.is_empty()
+            || method.len() > METHOD_BYTES_MAX
+            || !method.iter().all(|byte| is_token_byte(*byte))
         {
             return Err(INVALID_METHOD);
         }
         match method {
             b"CONNECT" => return Err(ProxyError::NotImplemented("CONNECT is for forward proxies")),
-            // TRACE would reveal to the client the headers that the gateway adds.
+            // Reject TRACE, because its echo would show the client the headers that the gateway adds.
             b"TRACE" => return Err(ProxyError::NotImplemented("TRACE is not forwarded")),
             _ => {}
         }
-        self.authority = target::target(method, target)?;
+        self.authority = target::validate_request_target(method, target)?;
         Ok(())
     }
 
@@ -226,7 +235,7 @@ impl Head {
         if std::mem::replace(&mut self.has_host, true) {
             return Err(ProxyError::Malformed("there is more than one Host"));
         }
-        if !target::is_host(value) {
+        if !target::is_valid_host(value) {
             return Err(ProxyError::Malformed("Host is malformed"));
         }
         if self.authority.as_ref().is_some_and(|authority| !authority.matches_host(value)) {
@@ -257,7 +266,7 @@ impl Head {
         if self.content_length.is_some() {
             return Err(ProxyError::Malformed("there is more than one Content-Length"));
         }
-        self.content_length = Some(line::content_length(value)?);
+        self.content_length = Some(line::parse_content_length(value)?);
         Ok(())
     }
 
@@ -281,7 +290,7 @@ impl Head {
     }
 
     /// Validates the complete head and returns how the body is delimited.
-    fn body_framing(&self) -> Result<Remaining, ProxyError> {
+    fn body_framing(&self) -> Result<RemainingBody, ProxyError> {
         if self.http_11 && !self.has_host {
             return Err(ProxyError::Malformed("there is no Host"));
         }
@@ -289,8 +298,8 @@ impl Head {
             (Some(_), true) => {
                 Err(ProxyError::Malformed("there are both Content-Length and Transfer-Encoding"))
             }
-            (None, true) => Ok(Remaining::CHUNKS),
-            (length, false) => Ok(Remaining::length(length.unwrap_or(0))),
+            (None, true) => Ok(RemainingBody::CHUNKED_START),
+            (length, false) => Ok(RemainingBody::from_content_length(length.unwrap_or(0))),
         }
     }
 }

@@ -17,13 +17,15 @@ pub(crate) const BYTES_MAX: usize = 4096;
 /// The result of parsing a PROXY protocol header.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Header {
-    /// The header is incomplete, and all bytes so far belong to it.
+    /// The PROXY header is incomplete, so the caller must read more. The input contains no application data
+    /// yet.
     More,
     /// A complete header.
     Whole {
         /// The size of the header. Later bytes are application data.
         length: usize,
-        /// `None` if the header names no TCP client, as in a proxy's own health check.
+        /// The original connection's addresses. `None` if the header has no TCP addresses, as in a load
+        /// balancer's health check.
         addresses: Option<Addresses>,
     },
     /// The header is missing or invalid.
@@ -42,10 +44,10 @@ const V1_SIGNATURE: &[u8] = b"PROXY ";
 const V1_HEADER_BYTES_MAX: usize = 107;
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const V2_FIXED_HEADER_BYTES: usize = 16;
-const V2_LOCAL: u8 = 0x20;
-const V2_PROXY: u8 = 0x21;
-const V2_TCP4: u8 = 0x11;
-const V2_TCP6: u8 = 0x21;
+const V2_COMMAND_LOCAL: u8 = 0x20;
+const V2_COMMAND_PROXY: u8 = 0x21;
+const V2_FAMILY_TCP4: u8 = 0x11;
+const V2_FAMILY_TCP6: u8 = 0x21;
 /// The address families other than TCP: UDP over IPv4 and IPv6, and UNIX sockets.
 const V2_NON_TCP_FAMILIES: [u8; 4] = [0x12, 0x22, 0x31, 0x32];
 
@@ -77,14 +79,14 @@ fn read_v1(bytes: &[u8]) -> Header {
     if fields == "UNKNOWN" || fields.starts_with("UNKNOWN ") {
         return Header::Whole { length, addresses: None };
     }
-    match v1_addresses(fields) {
+    match parse_v1_addresses(fields) {
         Some(addresses) => Header::Whole { length, addresses: Some(addresses) },
         None => Header::Malformed,
     }
 }
 
 /// Parses text such as `TCP4 192.0.2.1 192.0.2.2 1234 80`.
-fn v1_addresses(fields: &str) -> Option<Addresses> {
+fn parse_v1_addresses(fields: &str) -> Option<Addresses> {
     let mut fields = fields.splitn(5, ' ');
     let family = fields.next()?;
     let ip = |fields: &mut SplitN<'_, char>| -> Option<IpAddr> {
@@ -112,17 +114,18 @@ fn read_v2(bytes: &[u8]) -> Header {
     let (command, family) = (head[12], head[13]);
     let content_length = usize::from(u16::from_be_bytes([head[14], head[15]]));
     let length = V2_FIXED_HEADER_BYTES + content_length;
-    if length > BYTES_MAX || !matches!(command, V2_LOCAL | V2_PROXY) {
+    if length > BYTES_MAX || !matches!(command, V2_COMMAND_LOCAL | V2_COMMAND_PROXY) {
         return Header::Malformed;
     }
     let Some(content) = content.get(..content_length) else { return Header::More };
-    // LOCAL marks the proxy's own connections, such as health checks. Non-TCP addresses are ignored too.
-    if command == V2_LOCAL || family == 0 || V2_NON_TCP_FAMILIES.contains(&family) {
+    // Accept the header without client addresses if it is not for TCP, or has the LOCAL command that load
+    // balancers use for health checks.
+    if command == V2_COMMAND_LOCAL || family == 0 || V2_NON_TCP_FAMILIES.contains(&family) {
         return Header::Whole { length, addresses: None };
     }
     let addresses = match family {
-        V2_TCP4 => v2_addresses::<4>(content),
-        V2_TCP6 => v2_addresses::<16>(content),
+        V2_FAMILY_TCP4 => parse_v2_addresses::<4>(content),
+        V2_FAMILY_TCP6 => parse_v2_addresses::<16>(content),
         _ => None,
     };
     match addresses {
@@ -131,8 +134,9 @@ fn read_v2(bytes: &[u8]) -> Header {
     }
 }
 
-/// Parses two addresses of `IP` bytes each and two ports. Trailing extensions are ignored.
-fn v2_addresses<const IP: usize>(content: &[u8]) -> Option<Addresses>
+/// Parses the source and destination of a version 2 header, ignoring any extensions. `IP` is the address
+/// length in bytes.
+fn parse_v2_addresses<const IP: usize>(content: &[u8]) -> Option<Addresses>
 where
     IpAddr: From<[u8; IP]>,
 {
@@ -164,17 +168,17 @@ pub(crate) fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {
             format!("PROXY TCP6 {from} {to} {} {}\r\n", source.port(), destination.port()).into_bytes()
         }
         (ProxyProtocol::V2, (IpAddr::V4(from), IpAddr::V4(to))) => {
-            write_v2(V2_TCP4, &[&from.octets()[..], &to.octets(), &ports].concat())
+            write_v2(V2_FAMILY_TCP4, &[&from.octets()[..], &to.octets(), &ports].concat())
         }
         (ProxyProtocol::V2, (from, to)) => {
-            write_v2(V2_TCP6, &[&to_ipv6(from).octets()[..], &to_ipv6(to).octets(), &ports].concat())
+            write_v2(V2_FAMILY_TCP6, &[&to_ipv6(from).octets()[..], &to_ipv6(to).octets(), &ports].concat())
         }
     }
 }
 
 fn write_v2(family: u8, content: &[u8]) -> Vec<u8> {
     let length = u16::try_from(content.len()).unwrap_or(u16::MAX).to_be_bytes();
-    [V2_SIGNATURE, &[V2_PROXY, family], &length, content].concat()
+    [V2_SIGNATURE, &[V2_COMMAND_PROXY, family], &length, content].concat()
 }
 
 /// Maps an address to IPv6, because source and destination must have the same family.
@@ -201,7 +205,7 @@ mod tests {
     }
 
     /// Parses a complete header, and asserts that each shorter prefix is reported as incomplete.
-    fn parse_complete(header: &[u8]) -> Header {
+    fn parse_header_and_check_prefixes(header: &[u8]) -> Header {
         for end in 0..header.len() {
             assert_eq!(read(&header[..end]), Header::More, "{end} bytes of {header:?}");
         }
@@ -213,16 +217,16 @@ mod tests {
     #[test]
     fn v1_headers_are_parsed() {
         assert_eq!(
-            parse_complete(b"PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\r\n"),
+            parse_header_and_check_prefixes(b"PROXY TCP4 192.0.2.1 198.51.100.2 56324 443\r\n"),
             expected_header("192.0.2.1:56324", "198.51.100.2:443", 45)
         );
         assert_eq!(
-            parse_complete(b"PROXY TCP6 2001:db8::1 2001:db8::2 0 65535\r\n"),
+            parse_header_and_check_prefixes(b"PROXY TCP6 2001:db8::1 2001:db8::2 0 65535\r\n"),
             expected_header("[2001:db8::1]:0", "[2001:db8::2]:65535", 44)
         );
         for unknown in ["PROXY UNKNOWN\r\n", "PROXY UNKNOWN ffff:: whatever\r\n"] {
             assert_eq!(
-                parse_complete(unknown.as_bytes()),
+                parse_header_and_check_prefixes(unknown.as_bytes()),
                 Header::Whole { length: unknown.len(), addresses: None }
             );
         }
@@ -257,18 +261,18 @@ mod tests {
     fn v2_headers_are_parsed_and_extensions_ignored() {
         let v4 = [192, 0, 2, 1, 198, 51, 100, 2, 0xdc, 4, 1, 187];
         assert_eq!(
-            parse_complete(&encode_v2_header(0x21, 0x11, &v4)),
+            parse_header_and_check_prefixes(&encode_v2_header(0x21, 0x11, &v4)),
             expected_header("192.0.2.1:56324", "198.51.100.2:443", 28)
         );
         let extras = [&v4[..], &[3, 0, 4, 1, 2, 3, 4]].concat();
         assert_eq!(
-            parse_complete(&encode_v2_header(0x21, 0x11, &extras)),
+            parse_header_and_check_prefixes(&encode_v2_header(0x21, 0x11, &extras)),
             expected_header("192.0.2.1:56324", "198.51.100.2:443", 35)
         );
         let mut v6 = [0; 36];
         (v6[15], v6[31], v6[33], v6[35]) = (1, 2, 7, 8);
         assert_eq!(
-            parse_complete(&encode_v2_header(0x21, 0x21, &v6)),
+            parse_header_and_check_prefixes(&encode_v2_header(0x21, 0x21, &v6)),
             expected_header("[::1]:7", "[::2]:8", 52)
         );
         for (command, family, content) in [
@@ -280,7 +284,10 @@ mod tests {
             (0x21, 0x31, &[1; 216][..]),
         ] {
             let header = encode_v2_header(command, family, content);
-            assert_eq!(parse_complete(&header), Header::Whole { length: header.len(), addresses: None });
+            assert_eq!(
+                parse_header_and_check_prefixes(&header),
+                Header::Whole { length: header.len(), addresses: None }
+            );
         }
     }
 
@@ -311,7 +318,9 @@ mod tests {
                 Addresses { source: source.parse().unwrap(), destination: destination.parse().unwrap() };
             for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
                 let header = write(version, &addresses);
-                let Header::Whole { length, addresses: Some(read) } = parse_complete(&header) else {
+                let Header::Whole { length, addresses: Some(read) } =
+                    parse_header_and_check_prefixes(&header)
+                else {
                     panic!("{header:?}")
                 };
                 assert_eq!(length, header.len());

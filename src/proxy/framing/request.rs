@@ -13,9 +13,9 @@ use crate::{
     config::document::Limits,
     proxy::{
         framing::{
-            Head, Line,
+            RequestHeadLine, RequestHeadValidator,
             body::BodyReader,
-            line::{BAD_FIELD, ParseError, parse_name, parse_value, shared},
+            line::{INVALID_HEADER_ERROR, ParseError, parse_header_name, parse_header_value, slice_or_copy},
         },
         worker::error::ProxyError,
     },
@@ -38,7 +38,7 @@ pub(crate) struct RequestFraming {
 
 #[derive(Debug, Default)]
 struct PartialHead {
-    head: Head,
+    head: RequestHeadValidator,
     method: Method,
     target: Uri,
     headers: HeaderMap,
@@ -81,14 +81,15 @@ impl RequestFraming {
         let PartialHead { head, method, target, headers } = &mut read;
         let left = head.consume_lines(&mut rest, &self.limits, |line| {
             match line {
-                Line::Request { method: name, target: text } => {
-                    *method = Method::from_bytes(name).map_err(|_| BAD_FIELD)?;
-                    *target = Uri::from_maybe_shared(shared(text, bytes))
+                RequestHeadLine::Request { method: name, target: text } => {
+                    *method = Method::from_bytes(name).map_err(|_| INVALID_HEADER_ERROR)?;
+                    *target = Uri::from_maybe_shared(slice_or_copy(text, bytes))
                         .map_err(|_| ParseError::Malformed("the request target is malformed"))?;
                     headers.reserve((bytes.len() / ESTIMATED_HEADER_LINE_BYTES).min(TYPICAL_HEADER_COUNT));
                 }
-                Line::Field { name, value } => {
-                    headers.append(parse_name(name)?, parse_value(shared(value, bytes))?);
+                RequestHeadLine::Field { name, value } => {
+                    headers
+                        .append(parse_header_name(name)?, parse_header_value(slice_or_copy(value, bytes))?);
                 }
             }
             Ok(())
@@ -100,7 +101,7 @@ impl RequestFraming {
             return Ok(None);
         };
         let PartialHead { head, method, target, headers } = read;
-        self.body.begin(left);
+        self.body.start_body(left);
         self.body.validate_buffered(bytes)?;
         let (mut parts, ()) = Request::new(()).into_parts();
         (parts.method, parts.uri, parts.headers) = (method, target, headers);
@@ -115,14 +116,17 @@ impl RequestFraming {
     /// Consumes and returns the next body frame. Returns `None` if the body has ended or more input is
     /// needed.
     pub(crate) fn next_body_frame(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
-        self.body.next(bytes).map_err(ProxyError::from)
+        self.body.next_frame(bytes).map_err(ProxyError::from)
     }
 }
 
 #[cfg(test)]
 /// Parses `pieces` and returns the number of requests and whether the last request is complete. The error is
 /// the rejection status.
-pub(super) fn read(pieces: &mut dyn Iterator<Item = &[u8]>, limits: Limits) -> Result<(u64, bool), u16> {
+pub(super) fn count_parsed_requests(
+    pieces: &mut dyn Iterator<Item = &[u8]>,
+    limits: Limits,
+) -> Result<(u64, bool), u16> {
     let mut framing = RequestFraming::new(Arc::new(limits));
     let mut requests = 0;
     for piece in pieces {
@@ -147,7 +151,7 @@ mod tests {
     use super::*;
     use crate::proxy::framing::Framing;
 
-    fn limits() -> Limits {
+    fn small_limits() -> Limits {
         Limits { header_bytes: 500, headers: 5, uri_bytes: 100, ..Limits::default() }
     }
 
@@ -155,12 +159,13 @@ mod tests {
     /// is complete.
     #[track_caller]
     fn assert_parse_result(bytes: &str, expected: Result<bool, u16>) {
-        let outcome =
-            |pieces: &mut dyn Iterator<Item = &[u8]>| read(pieces, limits()).map(|(_, ended)| ended);
+        let outcome = |pieces: &mut dyn Iterator<Item = &[u8]>| {
+            count_parsed_requests(pieces, small_limits()).map(|(_, ended)| ended)
+        };
         assert_eq!(outcome(&mut [bytes.as_bytes()].into_iter()), expected, "whole: {bytes:?}");
         assert_eq!(outcome(&mut bytes.as_bytes().chunks(1)), expected, "byte by byte: {bytes:?}");
-        // The standalone validator must agree with the parser.
-        let checked = Framing::new(Arc::new(limits())).check(bytes.as_bytes());
+        // Check that the `Framing` validator accepts exactly the input that the request parser accepts.
+        let checked = Framing::new(Arc::new(small_limits())).check(bytes.as_bytes());
         assert_eq!(checked.is_ok(), expected.is_ok(), "checked: {bytes:?}");
     }
 
@@ -280,7 +285,7 @@ mod tests {
             ("GET / HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\n", true, false),
             ("PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n", true, true),
         ] {
-            let mut framing = RequestFraming::new(Arc::new(limits()));
+            let mut framing = RequestFraming::new(Arc::new(small_limits()));
             let head = framing.next_head(&mut Bytes::from_static(head.as_bytes())).unwrap().unwrap();
             assert_eq!((head.keep_alive, head.expects_continue), (keep_alive, expects_continue), "{head:?}");
         }
@@ -288,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_malformed_pipelined_request_does_not_fail_the_previous_request() {
-        let mut framing = RequestFraming::new(Arc::new(limits()));
+        let mut framing = RequestFraming::new(Arc::new(small_limits()));
         let mut bytes = Bytes::from_static(b"GET /a HTTP/1.1\r\nHost: a\r\n\r\nGET / HTTP/1.1\n");
         assert_eq!(framing.next_head(&mut bytes).unwrap().unwrap().parts.uri, "/a");
         assert!(framing.next_head(&mut bytes).is_err());

@@ -11,17 +11,20 @@ use http_body::Frame;
 use hyper::ext::ReasonPhrase;
 
 use crate::proxy::framing::{
-    body::{BodyReader, Remaining},
+    body::{BodyReader, RemainingBody},
     field_lines::FieldLines,
-    line::{self, Lines, ParseError, parse_name, parse_value, shared, split_field},
+    line::{
+        self, LineSplitter, ParseError, parse_header_name, parse_header_value, slice_or_copy,
+        split_header_line,
+    },
 };
 
 /// The response parser state of one endpoint connection.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseFraming {
     state: ResponseState,
-    head: Head,
-    lines: Lines,
+    head: ResponseHeadParser,
+    lines: LineSplitter,
     body: BodyReader,
     /// Whether the endpoint keeps the connection open for another request.
     persistent: bool,
@@ -57,7 +60,7 @@ enum ResponseState {
 }
 
 #[derive(Debug, Default)]
-struct Head {
+struct ResponseHeadParser {
     lines: usize,
     http_11: bool,
     status: u16,
@@ -85,9 +88,9 @@ const TYPICAL_HEADER_COUNT: usize = 12;
 
 impl ResponseFraming {
     /// Prepares to parse the response to a new request.
-    pub(crate) fn begin(&mut self, due: ResponseKind) {
-        self.state = ResponseState::Head(due);
-        self.lines.restart();
+    pub(crate) fn begin(&mut self, kind: ResponseKind) {
+        self.state = ResponseState::Head(kind);
+        self.lines.reset_byte_count();
     }
 
     /// Returns whether the response is complete.
@@ -115,9 +118,9 @@ impl ResponseFraming {
     pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<ResponsePart>, ParseError> {
         match self.state {
             ResponseState::Idle | ResponseState::Switched => Ok(None),
-            ResponseState::Head(due) => self.next_head(bytes, due),
+            ResponseState::Head(kind) => self.next_head(bytes, kind),
             ResponseState::Body => {
-                let part = self.body.next(bytes);
+                let part = self.body.next_frame(bytes);
                 self.finish_if_body_ended();
                 part.map(|part| part.map(ResponsePart::Body))
             }
@@ -125,8 +128,8 @@ impl ResponseFraming {
     }
 
     /// Handles EOF, and returns whether the response is complete.
-    pub(crate) fn end(&mut self) -> bool {
-        self.body.end();
+    pub(crate) fn handle_eof(&mut self) -> bool {
+        self.body.handle_eof();
         self.finish_if_body_ended();
         self.has_ended()
     }
@@ -134,7 +137,7 @@ impl ResponseFraming {
     fn next_head(
         &mut self,
         bytes: &mut Bytes,
-        due: ResponseKind,
+        kind: ResponseKind,
     ) -> Result<Option<ResponsePart>, ParseError> {
         let mut rest = &bytes[..];
         let mut head = None;
@@ -161,14 +164,15 @@ impl ResponseFraming {
         let taken = bytes.len() - rest.len();
         bytes.advance(taken);
         let Some(head) = head else {
-            // Detect TLS and HTTP/2 now, because such an endpoint may never send a line feed.
+            // While the status line is incomplete, check whether the backend is sending TLS or HTTP/2,
+            // because it may then never send a line feed.
             return if self.head.lines == 0 {
-                reject_other_protocol(self.lines.unfinished()).map(|()| None)
+                reject_other_protocol(self.lines.partial_line()).map(|()| None)
             } else {
                 Ok(None)
             };
         };
-        Ok(Some(ResponsePart::Head(self.end_head(head, bytes, due)?)))
+        Ok(Some(ResponsePart::Head(self.finish_head_and_start_body(head, bytes, kind)?)))
     }
 
     /// The fast path of [`Self::next`], for a complete, conventionally formatted 2xx or 3xx head with a body.
@@ -186,7 +190,7 @@ impl ResponseFraming {
         }
         let all = &bytes[..bytes.len().min(HEAD_BYTES_MAX)];
         let (status_line, mut rest) = all.split_at(memchr::memchr(b'\n', all)? + 1);
-        let mut head = Head::default();
+        let mut head = ResponseHeadParser::default();
         head.parse_status_line(status_line.strip_suffix(b"\r\n")?).ok()?;
         if !head.http_11 || !(200..400).contains(&head.status) || matches!(head.status, 204 | 304) {
             return None;
@@ -194,14 +198,17 @@ impl ResponseFraming {
         let lines = FieldLines::parse(&mut rest, |name, value| {
             match name {
                 b"content-length" if head.content_length.is_none() => {
-                    head.content_length = Some(line::content_length(value).ok()?);
+                    head.content_length = Some(line::parse_content_length(value).ok()?);
                 }
                 b"transfer-encoding" if !head.chunked && value == b"chunked" => head.chunked = true,
                 b"connection" if value.eq_ignore_ascii_case(b"close") => head.close = true,
                 b"connection" if value.eq_ignore_ascii_case(b"keep-alive") => {}
                 b"content-length" | b"transfer-encoding" | b"connection" => return None,
                 _ if is_read(name, value) => {
-                    let (name, value) = (parse_name(name).ok()?, parse_value(shared(value, bytes)).ok()?);
+                    let (name, value) = (
+                        parse_header_name(name).ok()?,
+                        parse_header_value(slice_or_copy(value, bytes)).ok()?,
+                    );
                     head.headers.try_append(name, value).ok()?;
                 }
                 _ => return Some(true),
@@ -209,17 +216,18 @@ impl ResponseFraming {
             Some(false)
         })?;
         bytes.advance(all.len() - rest.len());
-        Some(self.end_head(head, bytes, ResponseKind::Response).map(|head| (head, lines)))
+        Some(self.finish_head_and_start_body(head, bytes, ResponseKind::Response).map(|head| (head, lines)))
     }
 
-    /// Completes a head and starts the body. `bytes` is the input that has arrived after the head.
-    fn end_head(
+    /// Prepares the body parser after a complete response head, and returns the head. `bytes` is the input
+    /// received after the head.
+    fn finish_head_and_start_body(
         &mut self,
-        head: Head,
+        head: ResponseHeadParser,
         bytes: &[u8],
-        due: ResponseKind,
+        kind: ResponseKind,
     ) -> Result<response::Parts, ParseError> {
-        self.body.begin_response(head.body_framing(due)?);
+        self.body.begin_response(head.body_framing(kind)?);
         self.persistent = head.is_persistent();
         self.state = match head.status {
             101 => ResponseState::Switched,
@@ -239,14 +247,14 @@ impl ResponseFraming {
     }
 }
 
-impl Head {
+impl ResponseHeadParser {
     /// Parses a line without its line ending. The header value shares memory with `source` where possible.
     fn parse_line(&mut self, line: &[u8], source: &Bytes) -> Result<(), ParseError> {
         self.lines += 1;
         if self.lines == 1 {
             return self.parse_status_line(line);
         }
-        let (mut name, value) = split_field(line)?;
+        let (mut name, value) = split_header_line(line)?;
         // A proxy must remove whitespace before the colon from responses (RFC 9112, section 5.1).
         while let [rest @ .., b' ' | b'\t'] = name {
             name = rest;
@@ -259,7 +267,7 @@ impl Head {
                 }
             }
             14 if name.eq_ignore_ascii_case(b"content-length") => {
-                let length = parse_length_list(value)?;
+                let length = parse_content_length_list(value)?;
                 match self.content_length.replace(length) {
                     Some(previous) if previous != length => return Err(CONFLICTING_CONTENT_LENGTHS),
                     // Drop the duplicate Content-Length.
@@ -284,13 +292,15 @@ impl Head {
         if self.headers.is_empty() {
             self.headers.reserve(TYPICAL_HEADER_COUNT);
         }
-        let added = self.headers.try_append(parse_name(name)?, parse_value(shared(value, source))?);
+        let added = self
+            .headers
+            .try_append(parse_header_name(name)?, parse_header_value(slice_or_copy(value, source))?);
         added.map(drop).map_err(|_| ParseError::TooLarge)
     }
 
-    /// Strips CRLF or a bare LF (RFC 9112, section 2.2). All header lines must end the same way, because a
-    /// lone LF may have been injected into a value. The status line is exempt, as a different program often
-    /// writes it.
+    /// Strips CRLF or a bare LF (RFC 9112, section 2.2). Mixed endings among header lines are rejected,
+    /// because they suggest header injection. The status line may differ, because a server often writes it
+    /// while a script writes the headers.
     fn strip_line_ending<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], ParseError> {
         let (line, ends_with_lf) = match line {
             [line @ .., b'\r', b'\n'] => (line, false),
@@ -333,17 +343,17 @@ impl Head {
     }
 
     /// Determines how the body is delimited (RFC 9112, section 6.3).
-    fn body_framing(&self, due: ResponseKind) -> Result<Remaining, ParseError> {
+    fn body_framing(&self, kind: ResponseKind) -> Result<RemainingBody, ParseError> {
         if self.content_length.is_some() && self.chunked {
             return Err(ParseError::Malformed("there are both Content-Length and Transfer-Encoding"));
         }
         Ok(match (self.content_length, self.chunked) {
-            _ if due == ResponseKind::ResponseToHead || matches!(self.status, 101 | 204 | 304) => {
-                Remaining::Nothing
+            _ if kind == ResponseKind::ResponseToHead || matches!(self.status, 101 | 204 | 304) => {
+                RemainingBody::Nothing
             }
-            (_, true) => Remaining::CHUNKS,
-            (Some(length), false) => Remaining::length(length),
-            (None, false) => Remaining::UntilClose,
+            (_, true) => RemainingBody::CHUNKED_START,
+            (Some(length), false) => RemainingBody::from_content_length(length),
+            (None, false) => RemainingBody::UntilClose,
         })
     }
 
@@ -366,9 +376,9 @@ impl Head {
 }
 
 /// Parses a Content-Length that may be a list of identical values (RFC 9110, section 8.6).
-fn parse_length_list(value: &[u8]) -> Result<u64, ParseError> {
+fn parse_content_length_list(value: &[u8]) -> Result<u64, ParseError> {
     let mut lengths =
-        value.split(|byte| *byte == b',').map(|length| line::content_length(length.trim_ascii()));
+        value.split(|byte| *byte == b',').map(|length| line::parse_content_length(length.trim_ascii()));
     let first = lengths.next().unwrap_or(Err(CONFLICTING_CONTENT_LENGTHS))?;
     if lengths.all(|length| length == Ok(first)) { Ok(first) } else { Err(CONFLICTING_CONTENT_LENGTHS) }
 }
@@ -386,12 +396,12 @@ fn reject_other_protocol(beginning: &[u8]) -> Result<(), ParseError> {
 
 #[cfg(test)]
 /// Parses a response from `pieces`. Returns its body, or `None` if the response is incomplete.
-pub(super) fn read(
+pub(super) fn parse_response_body(
     pieces: &mut dyn Iterator<Item = &[u8]>,
-    due: ResponseKind,
+    kind: ResponseKind,
 ) -> Result<Option<Vec<u8>>, ParseError> {
     let mut framing = ResponseFraming::default();
-    framing.begin(due);
+    framing.begin(kind);
     let mut data = Vec::new();
     for piece in pieces {
         let mut bytes = Bytes::copy_from_slice(piece);
@@ -415,12 +425,16 @@ mod tests {
 
     /// Asserts the same result for input fed whole and byte by byte. `Ok(None)` means an incomplete response.
     #[track_caller]
-    fn assert_parse_result(bytes: &[u8], due: ResponseKind, expected: Result<Option<&str>, ()>) {
+    fn assert_parse_result(bytes: &[u8], kind: ResponseKind, expected: Result<Option<&str>, ()>) {
         let expected = expected.map(|data| data.map(|data| data.as_bytes().to_vec()));
         let text = String::from_utf8_lossy(bytes);
-        let whole = read(&mut [bytes].into_iter(), due).map_err(drop);
+        let whole = parse_response_body(&mut [bytes].into_iter(), kind).map_err(drop);
         assert_eq!(whole, expected, "whole: {text:?}");
-        assert_eq!(read(&mut bytes.chunks(1), due).map_err(drop), expected, "byte by byte: {text:?}");
+        assert_eq!(
+            parse_response_body(&mut bytes.chunks(1), kind).map_err(drop),
+            expected,
+            "byte by byte: {text:?}"
+        );
     }
 
     #[test]
@@ -610,7 +624,7 @@ mod tests {
             framing.begin(ResponseKind::Response);
             let mut bytes = Bytes::from_static(response.as_bytes());
             while framing.next(&mut bytes).unwrap().is_some() {}
-            assert_eq!(framing.end(), expected, "{response}");
+            assert_eq!(framing.handle_eof(), expected, "{response}");
         }
     }
 

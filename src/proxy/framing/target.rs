@@ -14,7 +14,7 @@ pub(super) struct Authority {
 const MALFORMED_TARGET: ParseError = ParseError::Malformed("the request target is malformed");
 
 /// Validates a request target (RFC 9112, section 3.2) and returns its authority, if any.
-pub(super) fn target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, ParseError> {
+pub(super) fn validate_request_target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, ParseError> {
     let query = memchr::memchr(b'?', target).unwrap_or(target.len());
     let is_plain = |byte: &u8| IS_TARGET_BYTE[usize::from(*byte)];
     if !target[..query].iter().all(is_plain)
@@ -45,7 +45,7 @@ fn parse_absolute_form(target: &[u8]) -> Result<Authority, ParseError> {
 
 /// Returns whether `host` is a name or IP address with an optional port. Userinfo and percent-encoding are
 /// rejected, because parsers disagree about them.
-pub(super) fn is_host(host: &[u8]) -> bool {
+pub(super) fn is_valid_host(host: &[u8]) -> bool {
     let (name, rest) = match host {
         [b'[', literal @ ..] => {
             let Some(end) = memchr::memchr(b']', literal) else { return false };
@@ -74,7 +74,7 @@ fn is_host_byte(byte: u8) -> bool {
 
 impl Authority {
     pub(super) fn new(host: &[u8], is_secure: bool) -> Result<Self, ParseError> {
-        if !is_host(host) {
+        if !is_valid_host(host) {
             return Err(ParseError::Malformed("the host of the request target is malformed"));
         }
         Ok(Self { host: host.into(), default_port: if is_secure { b":443" } else { b":80" } })

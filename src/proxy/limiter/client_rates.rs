@@ -12,16 +12,15 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The number of clients in one group of the hash table.
-const CLIENTS_PER_GROUP: usize = 8;
+const CLIENTS_PER_SHARD: usize = 8;
 
 /// A fixed-size table of token buckets, one per client.
 #[derive(Debug)]
 pub(crate) struct ClientRates {
     started: Instant,
     hash: RandomState,
-    /// The hash table of clients, divided into groups that each have their own lock.
-    groups: Box<[Mutex<[ClientBucket; CLIENTS_PER_GROUP]>]>,
+    /// The hash table of clients, divided into shards that each have their own lock.
+    shards: Box<[Mutex<[ClientBucket; CLIENTS_PER_SHARD]>]>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -33,10 +32,10 @@ struct ClientBucket {
 }
 
 impl ClientRates {
-    /// Creates a table for `clients_max` clients, and at least 8.
+    /// Creates a rate limit table with capacity for `clients_max` clients. The minimum capacity is 8.
     pub(crate) fn new(clients_max: usize, now: Instant) -> Self {
-        let groups = (0..(clients_max / CLIENTS_PER_GROUP).max(1)).map(|_| Mutex::default()).collect();
-        Self { started: now, hash: RandomState::new(), groups }
+        let shards = (0..(clients_max / CLIENTS_PER_SHARD).max(1)).map(|_| Mutex::default()).collect();
+        Self { started: now, hash: RandomState::new(), shards }
     }
 
     /// Takes a token from the client's bucket, which holds `burst` tokens and gains `rate` per second.
@@ -54,18 +53,18 @@ impl ClientRates {
         let now_ns =
             u64::try_from(now.saturating_duration_since(self.started).as_nanos()).unwrap_or(u64::MAX);
         let token_ns = 1_000_000_000 / u64::from(rate.max(1));
-        let group = &self.groups[id as usize % self.groups.len()];
-        let mut group = group.lock();
-        let longest_idle = || group.iter().enumerate().min_by_key(|(_, client)| client.full_at_ns);
-        let index = group.iter().position(|client| client.id == id);
+        let shard = &self.shards[id as usize % self.shards.len()];
+        let mut shard = shard.lock();
+        let longest_idle = || shard.iter().enumerate().min_by_key(|(_, client)| client.full_at_ns);
+        let index = shard.iter().position(|client| client.id == id);
         let index = index.or_else(|| longest_idle().map(|(index, _)| index)).unwrap_or(0);
-        let previous_ns = if group[index].id == id { group[index].full_at_ns } else { 0 };
+        let previous_ns = if shard[index].id == id { shard[index].full_at_ns } else { 0 };
         let full_at_ns = previous_ns.max(now_ns) + token_ns;
         let wait_ns = (full_at_ns - now_ns).saturating_sub(token_ns * u64::from(burst));
         if wait_ns > 0 {
             return Err(Duration::from_nanos(wait_ns));
         }
-        group[index] = ClientBucket { id, full_at_ns };
+        shard[index] = ClientBucket { id, full_at_ns };
         Ok(())
     }
 }

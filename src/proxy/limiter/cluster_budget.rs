@@ -8,18 +8,19 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use super::{BudgetShare, FULL_BUDGET_SHARE, Limiter, OwnerQuestion, Usage};
+use super::{BudgetShare, FULL_BUDGET_SHARE, Limiter, LimiterUsage, OwnerQuestion};
 use crate::config::document::Budget;
 
-/// A handle to this node's limiter for a cluster-wide budget.
+/// A handle to this node's limiter for one cluster-wide rate or concurrency limit (a budget).
 #[derive(Debug, Clone)]
 pub struct ClusterBudget {
-    /// The configured name of the budget, or `budget@route` for a per-route budget.
+    /// The rate limit's configured name, followed by `@` and the route name if each route is limited
+    /// separately.
     pub name: Arc<str>,
     pub(super) limiter: Arc<Limiter>,
 }
 
-/// The cluster-wide budgets of one gateway document, indexed by name.
+/// The cluster-wide rate and concurrency limits of one gateway configuration, indexed by name.
 #[derive(Debug, Default)]
 pub struct ClusterBudgets {
     all: Vec<ClusterBudget>,
@@ -32,25 +33,25 @@ impl ClusterBudgets {
         Self { by_key: all.iter().filter(|budget| budget.is_by_key()).cloned().collect(), all }
     }
 
-    /// Returns all budgets, sorted by name.
+    /// Returns all cluster-wide limits, sorted by name.
     #[must_use]
     pub fn all(&self) -> &[ClusterBudget] {
         &self.all
     }
 
-    /// Returns the budgets that limit each key separately.
+    /// Returns the rate limits that have a separate token bucket per key, such as a client address.
     #[must_use]
     pub fn by_key(&self) -> &[ClusterBudget] {
         &self.by_key
     }
 
-    /// Looks up a budget by its [`ClusterBudget::name`].
+    /// Looks up a cluster-wide limit by its [`ClusterBudget::name`].
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&ClusterBudget> {
         self.all.binary_search_by(|budget| (*budget.name).cmp(name)).ok().map(|index| &self.all[index])
     }
 
-    /// Returns whether this set has a budget with the same name and limiter as `budget`.
+    /// Returns whether this set contains `budget`, with the same name and the same limiter instance.
     #[must_use]
     pub fn contains(&self, budget: &ClusterBudget) -> bool {
         self.get(&budget.name).is_some_and(|own| Arc::ptr_eq(&own.limiter, &budget.limiter))
@@ -63,33 +64,34 @@ impl ClusterBudget {
         Self { name, limiter: Arc::clone(limiter) }
     }
 
-    /// Returns the budget's configuration.
+    /// Returns the configuration of this rate or concurrency limit.
     #[must_use]
     pub fn budget(&self) -> &Budget {
         self.limiter.budget()
     }
 
-    /// Applies this node's share of the budget, starting at `now`.
+    /// Sets the fraction of the cluster-wide limit that this node may use from `now` on.
     pub fn share(&self, share: BudgetShare, now: Instant) {
-        self.limiter.share(share, now);
+        self.limiter.set_node_share(share, now);
     }
 
-    /// Returns whether the budget limits each key separately.
+    /// Returns whether the rate limit has a separate token bucket per key, such as a client address.
     #[must_use]
     pub fn is_by_key(&self) -> bool {
-        matches!(self.limiter.spent, Usage::ByKey(_))
+        matches!(self.limiter.spent, LimiterUsage::ByKey(_))
     }
 
-    /// Sets the channel for admission queries to the owner node, if the budget is too small to divide among
-    /// nodes.
+    /// Sets the channel to the node that enforces this rate limit for the whole cluster. Does nothing unless
+    /// the limit is too small to divide among nodes.
     pub fn ask_at(&self, owner: &mpsc::Sender<OwnerQuestion>) {
         if self.budget().is_small() {
             self.limiter.owner.get_or_init(|| (Arc::clone(&self.name), owner.clone()));
         }
     }
 
-    /// Admits up to `requests` requests as the owner node of an undivided budget, and returns the number
-    /// admitted. Returns `None` if this node's lease has expired, as in a partition.
+    /// Decides on `requests` requests for a rate limit that this node enforces for the whole cluster, and
+    /// returns how many are allowed. Returns `None` if this node's rate limit lease has expired, as in a
+    /// network partition.
     #[must_use]
     pub fn admit(&self, requests: u32, now: Instant) -> Option<u32> {
         let (schedule, now_ns) =
@@ -97,20 +99,20 @@ impl ClusterBudget {
         if now_ns > schedule.until_ns {
             return None;
         }
-        let credit = schedule.credit_at(now_ns);
-        let admitted = (0..requests).take_while(|_| self.limiter.spend_credit((), credit).allowed).count();
+        let credit = schedule.bucket_snapshot_at(now_ns);
+        let admitted = (0..requests).take_while(|_| self.limiter.try_take_token((), credit).allowed).count();
         Some(u32::try_from(admitted).unwrap_or(requests))
     }
 
-    /// Returns a concurrency budget's peak demand since the last call and its current usage, as shares out of
-    /// 2^24. Returns `None` for a rate budget.
+    /// Returns the peak demand on a concurrency limit since the last call, and its current usage. Both are
+    /// fractions of the limit, where 2^24 is 100 %. Returns `None` for a rate limit.
     #[must_use]
     pub fn under_way(&self, places: u32) -> Option<(u32, u32)> {
-        let Usage::InFlight(slots) = &self.limiter.spent else { return None };
+        let LimiterUsage::InFlight(slots) = &self.limiter.spent else { return None };
         let now = slots.now.load(Ordering::Acquire);
         let peak = slots.peak.swap(now, Ordering::Relaxed) + slots.rejected.swap(0, Ordering::Relaxed);
-        // Exclude the one concurrent request that is reserved for each node, because only the rest of the
-        // limit is leased.
+        // Compute the portion of the concurrency limit that is distributed by demand. It excludes the one
+        // request that each node is always allowed.
         let shared = self.limiter.burst_ns.saturating_sub(u64::from(places)).max(1);
         let part = |requests: u64| {
             let part = u128::from(requests.saturating_sub(1)) * u128::from(FULL_BUDGET_SHARE);
@@ -123,13 +125,14 @@ impl ClusterBudget {
     #[must_use]
     pub fn take_recent(&self) -> Vec<(u64, u32)> {
         match &self.limiter.spent {
-            Usage::ByKey(keys) => keys.take_recent(),
-            Usage::One(_) | Usage::InFlight(_) => Vec::new(),
+            LimiterUsage::ByKey(keys) => keys.take_recent_admissions(),
+            LimiterUsage::One(_) | LimiterUsage::InFlight(_) => Vec::new(),
         }
     }
 
-    /// Charges a key for requests that another node admitted. Returns the key's used burst, in nanoseconds at
-    /// the budget's rate. The result exceeds the burst if the nodes together admitted too many requests.
+    /// Charges a key's token bucket for requests that another node admitted. Returns the bucket's usage, as
+    /// the nanoseconds needed to refill it. The usage exceeds the bucket size if the nodes together admitted
+    /// too many requests.
     #[must_use]
     pub fn count(&self, key: u64, requests: u32, now: Instant) -> u64 {
         let more = self.limiter.interval_ns.saturating_mul(u64::from(requests));
@@ -147,7 +150,7 @@ impl ClusterBudget {
         self.limiter.is_unspent.store(is_unspent, Ordering::Relaxed);
     }
 
-    /// Returns whether this node has ever held a lease of the budget.
+    /// Returns whether this node has ever been granted a share of this cluster-wide limit.
     #[must_use]
     pub fn was_leased(&self) -> bool {
         self.limiter.schedule.as_ref().is_none_or(|schedule| schedule.load().was_leased)
@@ -159,8 +162,8 @@ impl ClusterBudget {
         (self.limiter.admitted.load(Ordering::Relaxed), self.limiter.refused.load(Ordering::Relaxed))
     }
 
-    /// Converts `requests` per `time` to a share of the budget, where 2^24 is the whole. The result may
-    /// exceed the whole.
+    /// Expresses a rate of `requests` per `time` as a fraction of the rate limit, where 2^24 is 100 %. The
+    /// result may exceed 100 %.
     #[must_use]
     pub fn part_of(&self, requests: u64, time: Duration) -> u32 {
         let credit =
@@ -168,8 +171,8 @@ impl ClusterBudget {
         u32::try_from(credit / time.as_nanos().max(1)).unwrap_or(u32::MAX)
     }
 
-    /// Converts a share of the budget to requests per second, or to concurrent requests for a concurrency
-    /// budget.
+    /// Converts a fraction of the limit (2^24 is 100 %) to requests per second, or to concurrent requests for
+    /// a concurrency limit.
     #[must_use]
     pub fn rate_of(&self, part: u32) -> f64 {
         let whole = match self.budget().in_flight {
@@ -179,18 +182,20 @@ impl ClusterBudget {
         f64::from(part) / f64::from(FULL_BUDGET_SHARE) * whole
     }
 
-    /// Returns this node's current share, out of 2^24. For a keyed budget, the share applies to each key.
+    /// Returns the fraction of the cluster-wide limit that this node may use at `now`, where 2^24 is 100 %.
+    /// For a per-key rate limit, the fraction applies to each key.
     #[must_use]
     pub fn part(&self, now: Instant) -> u32 {
         let schedule = self
             .limiter
             .schedule
             .as_ref()
-            .map(|schedule| schedule.load().credit_at(self.limiter.nanos_since_epoch(now)));
+            .map(|schedule| schedule.load().bucket_snapshot_at(self.limiter.nanos_since_epoch(now)));
         schedule.map_or(FULL_BUDGET_SHARE, |credit| credit.refill.part)
     }
 
-    /// Returns whether this node has no valid lease, so that `on_partition` applies.
+    /// Returns whether this node's rate limit lease is missing or expired, in which case the `on_partition`
+    /// setting decides about requests.
     #[must_use]
     pub fn is_on_floor(&self, now: Instant) -> bool {
         self.limiter

@@ -17,19 +17,19 @@ use std::{
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-/// The number of keys in one set of the table.
+/// The associativity of the rate limit key table: the number of slots in which a given key can be stored.
 const KEYS_PER_SET: usize = 16;
-/// The number of sets that are allocated together, about one memory page.
+/// The number of hash table buckets (`KeyCounterSet`s) that are allocated together, about one memory page.
 const SETS_PER_PAGE: usize = 16;
-/// The table has two million slots, so that a million keys fit despite uneven hashing.
+/// The size of the rate limit key table in pages. It gives two million slots, so that a million keys fit
+/// despite uneven hashing.
 pub(super) const KEY_TABLE_PAGES: usize = (2 << 20) / KEYS_PER_SET / SETS_PER_PAGE;
 /// A sentinel counter value that marks an entry whose key is being replaced.
-const BEING_REPLACED: u64 = u64::MAX;
-/// How many times a worker spins on a locked set before it yields its thread.
+const SLOT_BEING_REPLACED: u64 = u64::MAX;
 const SPINS_BEFORE_YIELD: u32 = 64;
-/// Maximum number of keys in one report to other nodes. Further keys are counted only locally during that
-/// interval.
-const RECENT_KEYS_MAX: usize = 4096;
+/// Maximum number of rate limit keys whose request counts are sent to other nodes per interval. Further keys
+/// are counted only on this node.
+const KEYS_PER_USAGE_REPORT_MAX: usize = 4096;
 /// Maximum number of slots to probe when recording a recently admitted key.
 const LINEAR_PROBES_MAX: usize = 8;
 
@@ -46,9 +46,10 @@ pub(super) struct KeyedBuckets {
 /// Maps key hashes to counters.
 #[derive(Debug)]
 struct KeyCounterTable {
-    /// `None` selects a fixed hasher, so that a key has the same hash on every node.
+    /// The randomly seeded hasher of a node-local rate limit. `None` for a cluster-wide limit, whose keys
+    /// must hash equally on every node.
     hasher: Option<RandomState>,
-    /// Pages are allocated on first use.
+    /// The table's storage, in pages that are allocated on first use.
     pages: Box<[OnceLock<Box<[KeyCounterSet; SETS_PER_PAGE]>>]>,
 }
 
@@ -61,12 +62,12 @@ struct KeyCounterSet {
     numbers: [AtomicU64; KEYS_PER_SET],
 }
 
-/// Per-key counts of admitted requests that have not been reported yet.
+/// Per-key counts of admitted requests that have not been sent to the other nodes yet.
 #[derive(Debug)]
 struct RecentAdmissions {
     now: ArcSwap<AdmissionCounts>,
-    /// The previous generation of counts. It is read one interval later, when no worker writes to it any
-    /// more.
+    /// The request counts of the previous reporting interval. Reading them is delayed by one interval, so
+    /// that all workers have finished writing.
     before: Mutex<Arc<AdmissionCounts>>,
 }
 
@@ -77,7 +78,7 @@ struct AdmissionCounts {
 }
 
 /// Applies `change` in a compare-and-swap loop. If `change` returns `None`, the value stays unchanged.
-pub(super) fn update<T>(number: &AtomicU64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
+pub(super) fn update_atomically<T>(number: &AtomicU64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
     let mut current = number.load(Ordering::Acquire);
     loop {
         let (next, result) = change(current);
@@ -106,21 +107,21 @@ impl KeyedBuckets {
     }
 
     /// Applies `change` to the key's token bucket counter, which is 0 for a new key.
-    pub(super) fn update<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
-        self.get_or_init_tables().0.update(key, change)
+    pub(super) fn update_counter<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
+        self.get_or_init_tables().0.update_counter(key, change)
     }
 
     /// Records an admitted request, to be reported to the other nodes.
     pub(super) fn record_admission(&self, key: u64) {
         if let Some(recent) = &self.get_or_init_tables().1 {
-            recent.add(key);
+            recent.record_admission(key);
         }
     }
 
     /// Drains the recent counts of admitted requests per key.
-    pub(super) fn take_recent(&self) -> Vec<(u64, u32)> {
+    pub(super) fn take_recent_admissions(&self) -> Vec<(u64, u32)> {
         let recent = self.used.get().and_then(|(_, recent)| recent.as_ref());
-        recent.map(RecentAdmissions::take).unwrap_or_default()
+        recent.map(RecentAdmissions::take_previous_interval).unwrap_or_default()
     }
 }
 
@@ -143,24 +144,24 @@ impl KeyCounterTable {
     }
 
     /// Applies `change` to the key's counter, which is 0 for a new key.
-    fn update<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
+    fn update_counter<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
         let index = (key % (self.pages.len() * SETS_PER_PAGE) as u64) as usize;
         let page = self.pages[index / SETS_PER_PAGE].get_or_init(Box::default);
-        page[index % SETS_PER_PAGE].update(key, &change)
+        page[index % SETS_PER_PAGE].update_counter(key, &change)
     }
 }
 
 impl KeyCounterSet {
-    fn update<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
+    fn update_counter<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
         let mut spins = 0;
         loop {
             if let Some(result) = self.update_existing(key, change) {
                 return result;
             }
             if !self.changing.swap(true, Ordering::Acquire) {
-                // Another worker may have inserted the key between the lookup and taking the lock.
+                // Look the key up again under the lock, because another worker may just have inserted it.
                 let stored = self.update_existing(key, change);
-                let result = stored.unwrap_or_else(|| self.add(key, change));
+                let result = stored.unwrap_or_else(|| self.insert_with_eviction(key, change));
                 self.changing.store(false, Ordering::Release);
                 return result;
             }
@@ -179,8 +180,9 @@ impl KeyCounterSet {
         let number = &self.numbers[way];
         let mut current = number.load(Ordering::Acquire);
         loop {
-            // Check the key after loading the counter, to detect that the entry was reassigned in between.
-            if current == BEING_REPLACED || self.keys[way].load(Ordering::Acquire) != key {
+            // Give up if another key has taken over this slot. This check must follow the load of the
+            // counter, or the counter could belong to the other key.
+            if current == SLOT_BEING_REPLACED || self.keys[way].load(Ordering::Acquire) != key {
                 return None;
             }
             let (next, result) = change(current);
@@ -192,8 +194,9 @@ impl KeyCounterSet {
         }
     }
 
-    /// Inserts a key by evicting the longest-idle entry, unless `change` returns nothing to store.
-    fn add<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
+    /// Inserts `key` with the counter value that `change(0)` returns, evicting the longest-idle key. Inserts
+    /// nothing if that value is `None`.
+    fn insert_with_eviction<T>(&self, key: u64, change: &impl Fn(u64) -> (Option<u64>, T)) -> T {
         let (first, result) = change(0);
         let Some(first) = first else { return result };
         loop {
@@ -201,11 +204,11 @@ impl KeyCounterSet {
             let Some((way, least)) = numbers.enumerate().min_by_key(|(_, number)| *number) else {
                 return result;
             };
-            // If another worker updates the eviction candidate first, this exchange fails and the loop
-            // chooses again.
+            // Claim the slot to evict. If another worker has just updated its counter, the compare-exchange
+            // fails and the loop chooses again.
             let reserved = self.numbers[way].compare_exchange(
                 least,
-                BEING_REPLACED,
+                SLOT_BEING_REPLACED,
                 Ordering::AcqRel,
                 Ordering::Acquire,
             );
@@ -225,23 +228,23 @@ impl Default for RecentAdmissions {
 }
 
 impl RecentAdmissions {
-    fn add(&self, key: u64) {
-        self.now.load().add(key);
+    fn record_admission(&self, key: u64) {
+        self.now.load().record_admission(key);
     }
 
-    /// Starts a new counting interval, and returns the per-key admissions of the interval that the previous
-    /// call ended. The delay ensures that no worker still writes to those counts.
-    fn take(&self) -> Vec<(u64, u32)> {
+    /// Starts a new reporting interval, and returns the admitted requests per key. The counts are one
+    /// interval old, so that no worker is still writing to them.
+    fn take_previous_interval(&self) -> Vec<(u64, u32)> {
         let mut before = self.before.lock();
         let is_used = self.now.load().is_used.load(Ordering::Relaxed);
         let next = if is_used { self.now.swap(AdmissionCounts::new()) } else { AdmissionCounts::empty() };
-        mem::replace(&mut *before, next).read()
+        mem::replace(&mut *before, next).counts_by_key()
     }
 }
 
 impl AdmissionCounts {
     fn new() -> Arc<Self> {
-        let slots = std::iter::repeat_with(Default::default).take(RECENT_KEYS_MAX).collect();
+        let slots = std::iter::repeat_with(Default::default).take(KEYS_PER_USAGE_REPORT_MAX).collect();
         Arc::new(Self { is_used: AtomicBool::new(false), slots })
     }
 
@@ -250,11 +253,12 @@ impl AdmissionCounts {
         Arc::new(Self { is_used: AtomicBool::new(false), slots: Box::default() })
     }
 
-    fn add(&self, key: u64) {
+    fn record_admission(&self, key: u64) {
         self.is_used.store(true, Ordering::Relaxed);
         for probe in 0..LINEAR_PROBES_MAX {
-            // Use the high bits of the hash, because the low bits select the set in the main table.
-            let index = ((key >> 32) as usize + probe) % RECENT_KEYS_MAX;
+            // Choose the slot from the high bits of the key's hash, because `KeyCounterTable` already indexes
+            // by the low bits.
+            let index = ((key >> 32) as usize + probe) % KEYS_PER_USAGE_REPORT_MAX;
             let (stored, requests) = &self.slots[index];
             let taken = stored.compare_exchange(0, key, Ordering::Relaxed, Ordering::Relaxed);
             if taken.is_ok() || taken == Err(key) {
@@ -264,7 +268,7 @@ impl AdmissionCounts {
         }
     }
 
-    fn read(&self) -> Vec<(u64, u32)> {
+    fn counts_by_key(&self) -> Vec<(u64, u32)> {
         let slots = self
             .slots
             .iter()
@@ -278,14 +282,14 @@ mod tests {
     use super::*;
 
     /// Increments a counter and returns its previous value.
-    fn add(number: u64) -> (Option<u64>, u64) {
+    fn increment_counter(number: u64) -> (Option<u64>, u64) {
         (Some(number + 1), number)
     }
 
     #[test]
     fn the_table_retains_a_million_keys_in_bounded_memory() {
         let keys = KeyedBuckets::new(false, KEY_TABLE_PAGES);
-        let add = |key: u64| keys.update(keys.hash(key), add);
+        let add = |key: u64| keys.update_counter(keys.hash(key), increment_counter);
         assert!((0..1_000_000).all(|key| add(key) == 0));
         let forgotten = (0..1_000_000).filter(|key| add(*key) == 0).count();
         assert!(forgotten < 2_000, "{forgotten} of a million");
@@ -299,10 +303,10 @@ mod tests {
     fn the_key_with_the_lowest_counter_is_evicted() {
         let set = KeyCounterSet::default();
         for key in 1..=KEYS_PER_SET as u64 {
-            set.update(key, &|_| (Some(key), ()));
+            set.update_counter(key, &|_| (Some(key), ()));
         }
-        set.update(1, &|_| (Some(100), ()));
-        set.update(99, &|_| (Some(101), ()));
+        set.update_counter(1, &|_| (Some(100), ()));
+        set.update_counter(99, &|_| (Some(101), ()));
         let stored = |key| set.keys.iter().any(|stored| stored.load(Ordering::Relaxed) == key);
         assert!(stored(1) && stored(99) && !stored(2) && stored(3));
     }
@@ -310,14 +314,14 @@ mod tests {
     #[test]
     fn each_admission_is_reported_once() {
         let recent = RecentAdmissions::default();
-        (0..3).for_each(|_| recent.add(7 << 32));
-        recent.add(7 << 32 | 1);
-        assert!(recent.take().is_empty(), "counts are reported one interval later");
-        recent.add(9);
-        let mut reported = recent.take();
+        (0..3).for_each(|_| recent.record_admission(7 << 32));
+        recent.record_admission(7 << 32 | 1);
+        assert!(recent.take_previous_interval().is_empty(), "counts are reported one interval later");
+        recent.record_admission(9);
+        let mut reported = recent.take_previous_interval();
         reported.sort_unstable();
         assert_eq!(reported, [(7 << 32, 3), (7 << 32 | 1, 1)]);
-        assert_eq!(recent.take(), [(9, 1)]);
-        assert!(recent.take().is_empty() && recent.take().is_empty());
+        assert_eq!(recent.take_previous_interval(), [(9, 1)]);
+        assert!(recent.take_previous_interval().is_empty() && recent.take_previous_interval().is_empty());
     }
 }

@@ -1,14 +1,16 @@
-//! Rate and concurrency limiters, shared by all workers of a node.
+//! Rate and concurrency limiters, shared by all workers of a node. A *budget* is one configured limit.
 //!
-//! Rate limits use the generic cell rate algorithm (GCRA, ITU-T I.371), a token bucket stored in one number,
-//! with *credit* in place of time. For a node-local budget, credit grows by one per nanosecond. For a
-//! cluster-wide budget it grows in proportion to this node's lease ([`BudgetShare`]), or to its guaranteed
-//! floor after the lease expires. A request costs the interval between two requests at the budget's full
-//! rate, rounded up. Unused credit accumulates up to the burst.
+//! Rate limits use the generic cell rate algorithm (GCRA, ITU-T I.371), which stores a token bucket in one
+//! number. Tokens, called *credit* here, are measured in nanoseconds: a request costs the interval between
+//! two requests at the configured rate, rounded up. Unused credit accumulates up to the burst size.
 //!
-//! Every admission is one compare-and-swap, so in any time window a key gets at most its burst plus the
-//! credit of that window. Raising a node's share does not restore credit that overflowed the smaller burst.
-//! Only budgets that are too small to divide wait for another node.
+//! A node-local limit gains one credit per nanosecond. Of a cluster-wide limit, each node is granted a
+//! fraction for a limited time (a *lease*, see [`BudgetShare`]), and gains credit in proportion. When the
+//! lease expires, the node falls back to a guaranteed minimum fraction (the *floor*).
+//!
+//! Admitting a request is one compare-and-swap, so in any time window a key gets at most its burst plus the
+//! credit of that window. Raising a node's fraction does not restore credit that overflowed the smaller
+//! bucket. A request waits for another node only if its limit is too small to divide among the nodes.
 
 pub(crate) mod client_rates;
 mod cluster_budget;
@@ -27,7 +29,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::cluster_budget::{ClusterBudget, ClusterBudgets};
-use self::keys::{KEY_TABLE_PAGES, KeyedBuckets, update};
+use self::keys::{KEY_TABLE_PAGES, KeyedBuckets, update_atomically};
 use crate::config::document::{Budget, BudgetScope, OnPartition};
 
 /// Maximum time to fill a bucket, about 146 years, so that the arithmetic cannot overflow.
@@ -38,10 +40,10 @@ const BUCKET_OVERDRAFT_FACTOR_MAX: u64 = 64;
 /// The starting value of the token bucket's credit counter, large enough that subtracting a burst cannot
 /// underflow.
 const CREDIT_COUNTER_START: u64 = 1 << 62;
-/// The fixed-point share that represents 100 % of a budget.
+/// The fixed-point value that represents 100 % of a cluster-wide limit.
 const FULL_BUDGET_SHARE: u32 = 1 << 24;
 
-/// Enforces one budget on this node.
+/// Enforces one rate limit or concurrency limit on this node.
 #[derive(Debug)]
 pub(crate) struct Limiter {
     budget: Budget,
@@ -51,13 +53,13 @@ pub(crate) struct Limiter {
     burst_ns: u64,
     /// The refill schedule for this node's share of a cluster-wide rate limit. `None` for a node-local limit.
     schedule: Option<ArcSwap<RefillSchedule>>,
-    /// Whether the budget is still unused in the whole cluster, in which case this node starts with a full
-    /// token bucket.
+    /// Whether no node has used this rate limit yet, in which case this node starts with a full token bucket.
     is_unspent: AtomicBool,
-    spent: Usage,
-    /// The channel for queries to the owner node of a budget that is too small to divide.
-    owner: OnceLock<OwnerQueue>,
-    /// The number of admitted requests. Node-local rate budgets do not update it.
+    spent: LimiterUsage,
+    /// The channel to the node that enforces this rate limit centrally. Set only if the limit is too small to
+    /// divide among nodes.
+    owner: OnceLock<OwnerNodeChannel>,
+    /// The number of admitted requests. It stays 0 for a node-local rate limit.
     admitted: AtomicU64,
     refused: AtomicU64,
 }
@@ -72,16 +74,16 @@ pub(crate) struct Decision {
     pub(crate) wait: Duration,
 }
 
-/// A node's share of a cluster-wide budget, where 2^24 is the whole budget.
+/// The fraction of a cluster-wide rate or concurrency limit that one node may use, where 2^24 is 100 %.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BudgetShare {
-    /// The share that is leased to the node.
+    /// The fraction of the limit that the node is granted temporarily, in addition to `floor`.
     pub part: u32,
-    /// The expiry of the lease, or `None` if the node has no lease.
+    /// When the node's rate limit lease expires, or `None` if the node has no lease.
     pub until: Option<Instant>,
-    /// The share that the node may use even without a lease.
+    /// The guaranteed minimum fraction of the limit, which the node may use even without a lease.
     pub floor: u32,
-    /// The number of nodes for which a guaranteed minimum share is reserved. It is 1 in a single-node
+    /// The number of nodes that are each guaranteed a minimum fraction of the limit. It is 1 in a single-node
     /// cluster.
     pub places: u32,
 }
@@ -93,52 +95,53 @@ struct RefillSchedule {
     from_ns: u64,
     /// The cumulative credit that had been added to the token bucket at time `from_ns`.
     credit: u64,
-    lease: Refill,
+    lease: RefillRate,
     until_ns: u64,
-    /// The refill rate after the lease expires.
-    floor: Refill,
-    /// Whether this node has ever held a lease.
+    /// The guaranteed minimum refill rate, which applies after this node's rate limit lease expires.
+    floor: RefillRate,
+    /// Whether this node has ever been granted a share of the cluster-wide limit.
     was_leased: bool,
 }
 
-/// A refill rate, as a share of the budget, and the maximum credit that can accumulate.
+/// A token bucket's size and refill rate. The rate is a fraction of the configured rate limit.
 #[derive(Debug, Clone, Copy)]
-struct Refill {
+struct RefillRate {
     part: u32,
     burst: u64,
 }
 
-/// A token bucket's cumulative credit and refill rate at one instant.
+/// The total tokens ever added to a token bucket, and its refill rate, at one instant.
 #[derive(Debug, Clone, Copy)]
-struct Credit {
+struct TokenBucketSnapshot {
     total: u64,
-    refill: Refill,
+    refill: RefillRate,
 }
 
 #[derive(Debug)]
-enum Usage {
+enum LimiterUsage {
     One(AtomicU64),
     ByKey(KeyedBuckets),
     InFlight(Arc<InFlightCounters>),
 }
 
-/// A query whether one request may pass, sent to the node that owns a rate limit too small to divide among
-/// nodes.
+/// A request for permission to admit one client request. It goes to the single node that enforces a rate
+/// limit too small to divide among nodes.
 #[derive(Debug)]
 pub struct OwnerQuestion {
-    /// The [`ClusterBudget::name`] of the budget.
+    /// The [`ClusterBudget::name`] of the rate limit to check.
     pub budget: Arc<str>,
-    /// Receives whether the request is admitted, or `None` if the owner is unreachable.
+    /// Receives whether the request is admitted, or `None` if the node that enforces the limit is
+    /// unreachable.
     pub reply: oneshot::Sender<Option<bool>>,
 }
 
-/// A budget's name and the channel for queries to its owner node.
-type OwnerQueue = (Arc<str>, mpsc::Sender<OwnerQuestion>);
+/// A rate limit's name, and the channel to the node that enforces the limit for the whole cluster.
+type OwnerNodeChannel = (Arc<str>, mpsc::Sender<OwnerQuestion>);
 
 #[derive(Debug, Default)]
 struct InFlightCounters {
     now: AtomicU64,
-    /// The highest number of requests in flight since the last report.
+    /// The highest number of concurrent requests since the control plane last read this counter.
     peak: AtomicU64,
     rejected: AtomicU64,
 }
@@ -146,33 +149,33 @@ struct InFlightCounters {
 impl Limiter {
     /// Creates a rate limiter with a single bucket.
     pub(crate) fn single(budget: Budget) -> Limiter {
-        Self::new(budget, Usage::One(AtomicU64::new(0)))
+        Self::new(budget, LimiterUsage::One(AtomicU64::new(0)))
     }
 
     /// Creates a rate limiter with one bucket per key.
     pub(crate) fn keyed(budget: Budget) -> Limiter {
         let keys = KeyedBuckets::new(budget.scope == BudgetScope::Cluster, KEY_TABLE_PAGES);
-        Self::new(budget, Usage::ByKey(keys))
+        Self::new(budget, LimiterUsage::ByKey(keys))
     }
 
     /// Creates a concurrency limiter. It shares the counters of `before`, so that requests in flight still
     /// count after a configuration change.
     pub(crate) fn concurrency(budget: Budget, before: Option<&Limiter>) -> Limiter {
         let slots = match before.map(|before| &before.spent) {
-            Some(Usage::InFlight(slots)) => Arc::clone(slots),
+            Some(LimiterUsage::InFlight(slots)) => Arc::clone(slots),
             _ => Arc::default(),
         };
-        Self::new(budget, Usage::InFlight(slots))
+        Self::new(budget, LimiterUsage::InFlight(slots))
     }
 
-    fn new(budget: Budget, spent: Usage) -> Limiter {
+    fn new(budget: Budget, spent: LimiterUsage) -> Limiter {
         let rate = u128::from(budget.rate.max(1));
         let interval = budget.per.as_nanos().div_ceil(rate).clamp(1, BUCKET_FILL_NS_MAX);
         let burst = (interval * u128::from(budget.burst.max(1))).min(BUCKET_FILL_NS_MAX);
         let (interval, burst) = budget.in_flight.map_or((interval, burst), |most| (1, most.into()));
         let ns = |ns: u128| u64::try_from(ns).unwrap_or(u64::MAX);
         let (interval_ns, burst_ns) = (ns(interval), ns(burst));
-        let none = Refill { part: 0, burst: 0 };
+        let none = RefillRate { part: 0, burst: 0 };
         let nothing_yet = || RefillSchedule {
             from_ns: 0,
             credit: CREDIT_COUNTER_START,
@@ -200,20 +203,22 @@ impl Limiter {
         &self.budget
     }
 
-    /// Admits one request if the key has enough credit. A single-bucket limiter ignores the key.
+    /// Admits one request if the token bucket of `key` has a token left. A limiter with a single bucket
+    /// ignores `key`.
     pub(crate) fn spend(&self, key: impl Hash, at: Instant) -> Decision {
         let now = self.nanos_since_epoch(at);
         let Some(schedule) = &self.schedule else {
-            let refill = Refill { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
-            return self.spend_credit(key, Credit { total: CREDIT_COUNTER_START + now, refill });
+            let refill = RefillRate { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
+            return self
+                .try_take_token(key, TokenBucketSnapshot { total: CREDIT_COUNTER_START + now, refill });
         };
         let schedule = schedule.load();
         let mut decision = match self.budget.on_partition {
             OnPartition::Allow if now > schedule.until_ns => Decision::ALLOWED,
             OnPartition::Deny if now > schedule.until_ns => Decision::REFUSED,
-            _ => self.spend_credit(key, schedule.credit_at(now)),
+            _ => self.try_take_token(key, schedule.bucket_snapshot_at(now)),
         };
-        if !decision.allowed && matches!(self.spent, Usage::One(_)) {
+        if !decision.allowed && matches!(self.spent, LimiterUsage::One(_)) {
             // Cap the retry delay reported to the client, because this node's share of the rate limit will
             // grow with demand.
             decision.wait = decision.wait.min(self.request_interval() + Duration::from_secs(1));
@@ -223,8 +228,8 @@ impl Limiter {
         decision
     }
 
-    /// Queries the owner node of an undivided budget to admit one request. Applies `on_partition` if there is
-    /// no reply.
+    /// Requests admission from the node that enforces this rate limit for the whole cluster. If that node
+    /// does not reply, the `on_partition` setting decides.
     pub(crate) async fn ask(&self) -> Decision {
         let (reply, replied) = oneshot::channel();
         let asked = self.owner.get().is_some_and(|(name, owner)| {
@@ -241,21 +246,21 @@ impl Limiter {
         }
     }
 
-    /// Returns the time between two requests at the budget's full rate.
+    /// Returns the time between two requests at the configured rate limit.
     fn request_interval(&self) -> Duration {
         Duration::from_nanos(self.interval_ns)
     }
 
     /// Tries to acquire a concurrency slot. On success, the caller must release it with [`Self::leave`].
     pub(crate) fn enter(&self, at: Instant) -> bool {
-        let Usage::InFlight(slots) = &self.spent else { return true };
+        let LimiterUsage::InFlight(slots) = &self.spent else { return true };
         let now = self.nanos_since_epoch(at);
         let most = match &self.schedule {
             None => self.burst_ns,
             Some(schedule) => match (schedule.load(), self.budget.on_partition) {
                 (schedule, OnPartition::Allow) if now > schedule.until_ns => u64::MAX,
                 (schedule, OnPartition::Deny) if now > schedule.until_ns => 0,
-                (schedule, _) => schedule.credit_at(now).refill.burst,
+                (schedule, _) => schedule.bucket_snapshot_at(now).refill.burst,
             },
         };
         let before = slots.now.fetch_add(1, Ordering::AcqRel);
@@ -272,33 +277,36 @@ impl Limiter {
 
     /// Releases a concurrency slot.
     pub(crate) fn leave(&self) {
-        if let Usage::InFlight(slots) = &self.spent {
+        if let LimiterUsage::InFlight(slots) = &self.spent {
             slots.now.fetch_sub(1, Ordering::AcqRel);
         }
     }
 
-    fn spend_credit(&self, key: impl Hash, credit: Credit) -> Decision {
+    fn try_take_token(&self, key: impl Hash, credit: TokenBucketSnapshot) -> Decision {
         match &self.spent {
-            Usage::One(spent) => update(spent, |spent| self.decide(spent, credit)),
-            Usage::ByKey(keys) => {
+            LimiterUsage::One(spent) => {
+                update_atomically(spent, |spent| self.check_token_bucket(spent, credit))
+            }
+            LimiterUsage::ByKey(keys) => {
                 let key = keys.hash(key);
-                let decision = keys.update(key, |spent| self.decide(spent, credit));
+                let decision = keys.update_counter(key, |spent| self.check_token_bucket(spent, credit));
                 if decision.allowed {
                     keys.record_admission(key);
                 }
                 decision
             }
-            // Concurrency limits are enforced by `enter`.
-            Usage::InFlight(_) => Decision::ALLOWED,
+            // A concurrency limit has no token bucket to charge. `Limiter::enter` enforces such limits.
+            LimiterUsage::InFlight(_) => Decision::ALLOWED,
         }
     }
 
     /// Applies `change` to the amount that a key has used of its token bucket, and returns the new amount.
     fn update_key_usage(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
-        let (Some(schedule), Usage::ByKey(keys)) = (&self.schedule, &self.spent) else { return 0 };
-        let Credit { total, refill } = schedule.load().credit_at(self.nanos_since_epoch(now));
+        let (Some(schedule), LimiterUsage::ByKey(keys)) = (&self.schedule, &self.spent) else { return 0 };
+        let TokenBucketSnapshot { total, refill } =
+            schedule.load().bucket_snapshot_at(self.nanos_since_epoch(now));
         let full = total - refill.burst.min(total);
-        keys.update(key, |spent| {
+        keys.update_counter(key, |spent| {
             let used = change(spent.max(full) - full)
                 .min(refill.burst.saturating_mul(BUCKET_OVERDRAFT_FACTOR_MAX).min(1 << 62));
             (Some(full + used), used)
@@ -309,9 +317,10 @@ impl Limiter {
         u64::try_from(at.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(0)
     }
 
-    /// Performs one GCRA step. Returns the new spent credit, if the request is admitted, and the decision.
-    fn decide(&self, spent: u64, credit: Credit) -> (Option<u64>, Decision) {
-        let Credit { total, refill } = credit;
+    /// Decides whether a token bucket admits one request (GCRA). If it does, also returns the new value of
+    /// the bucket's `spent` counter.
+    fn check_token_bucket(&self, spent: u64, credit: TokenBucketSnapshot) -> (Option<u64>, Decision) {
+        let TokenBucketSnapshot { total, refill } = credit;
         let full = total - refill.burst.min(total);
         let next = spent.max(full) + self.interval_ns;
         if next > total {
@@ -324,8 +333,8 @@ impl Limiter {
         (Some(next), Decision { allowed: true, remaining, wait: refill.time_to_refill(next - full) })
     }
 
-    /// Applies this node's new share of the budget.
-    fn share(&self, share: BudgetShare, now: Instant) {
+    /// Sets the fraction of the cluster-wide limit that this node may use from `now` on.
+    fn set_node_share(&self, share: BudgetShare, now: Instant) {
         let Some(schedule) = &self.schedule else { return };
         let now_ns = self.nanos_since_epoch(now);
         let before = schedule.load();
@@ -337,22 +346,22 @@ impl Limiter {
             None => (0, 0),
         };
         let is_leased = is_alone || until_ns > 0 && share.part > 0;
-        let credit = before.credit_at(now_ns);
+        let credit = before.bucket_snapshot_at(now_ns);
         let nothing = AtomicU64::new(0);
         let spent = match &self.spent {
-            Usage::One(_) if self.budget.is_small() => None,
-            Usage::One(spent) => Some(spent),
-            Usage::InFlight(_) => Some(&nothing),
-            Usage::ByKey(_) => None,
+            LimiterUsage::One(_) if self.budget.is_small() => None,
+            LimiterUsage::One(spent) => Some(spent),
+            LimiterUsage::InFlight(_) => Some(&nothing),
+            LimiterUsage::ByKey(_) => None,
         };
         let Some(spent) = spent else {
-            // Per-key budgets and very small budgets are not divided among nodes, so they normally refill at
-            // the full rate. During a partition, a per-key budget is split equally among the nodes, and a
-            // small budget admits nothing locally.
-            let all = Refill { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
+            // This rate limit is per key or very small, so it is not divided among nodes and refills at the
+            // full rate. During a network partition, a per-key limit is split equally among the nodes, and a
+            // small limit admits nothing locally.
+            let all = RefillRate { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
             let alone = match self.budget.is_small() {
-                true => Refill { part: 1, burst: 0 },
-                false => Refill {
+                true => RefillRate { part: 1, burst: 0 },
+                false => RefillRate {
                     part: FULL_BUDGET_SHARE / share.places,
                     burst: self.burst_for_share(0, share.places),
                 },
@@ -372,22 +381,22 @@ impl Limiter {
         if !before.was_leased && is_leased && (is_alone || self.is_unspent.load(Ordering::Relaxed)) {
             spent.store(0, Ordering::Release);
         } else {
-            // Discard the credit that overflowed the old bucket size. Otherwise enlarging the bucket would
-            // make that credit spendable.
+            // Discard the tokens that exceed the old size of the token bucket. Otherwise enlarging the bucket
+            // would allow an extra burst.
             spent.fetch_max(credit.total - credit.refill.burst.min(credit.total), Ordering::AcqRel);
         }
         schedule.store(Arc::new(RefillSchedule {
             from_ns: now_ns,
             credit: credit.total,
-            lease: Refill { part: leased, burst: self.burst_for_share(share.part, share.places) },
+            lease: RefillRate { part: leased, burst: self.burst_for_share(share.part, share.places) },
             until_ns,
-            floor: Refill { part: share.floor, burst: self.burst_for_share(0, share.places) },
+            floor: RefillRate { part: share.floor, burst: self.burst_for_share(0, share.places) },
             was_leased: before.was_leased || is_leased,
         }));
     }
 
-    /// Returns this node's bucket size: one guaranteed request, plus its share of the burst that remains
-    /// after reserving one request per node.
+    /// Returns the size of this node's token bucket. Each of `places` nodes gets one request of the
+    /// cluster-wide burst, and this node also gets the fraction `part` of the rest.
     fn burst_for_share(&self, part: u32, places: u32) -> u64 {
         if places == 1 {
             return self.burst_ns;
@@ -403,17 +412,17 @@ fn scale_by_share(credit: u64, part: u32) -> u64 {
 }
 
 impl RefillSchedule {
-    fn credit_at(&self, now_ns: u64) -> Credit {
+    fn bucket_snapshot_at(&self, now_ns: u64) -> TokenBucketSnapshot {
         let leased_ns = now_ns.min(self.until_ns).saturating_sub(self.from_ns);
         let after_ns = now_ns.saturating_sub(self.until_ns.max(self.from_ns));
         let total = self.credit
             + scale_by_share(leased_ns, self.lease.part)
             + scale_by_share(after_ns, self.floor.part);
-        Credit { total, refill: if now_ns <= self.until_ns { self.lease } else { self.floor } }
+        TokenBucketSnapshot { total, refill: if now_ns <= self.until_ns { self.lease } else { self.floor } }
     }
 }
 
-impl Refill {
+impl RefillRate {
     fn time_to_refill(self, credit: u64) -> Duration {
         let ns = u128::from(credit) * u128::from(FULL_BUDGET_SHARE) / u128::from(self.part.max(1));
         Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))

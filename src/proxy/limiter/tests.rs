@@ -14,7 +14,7 @@ fn budget(rate: u64, per: Duration, burst: u64) -> Budget {
     Budget { per, burst, scope: BudgetScope::Node, ..Budget::new(rate, BudgetKey::ClientAddress) }
 }
 
-fn per_second(rate: u64, burst: u64) -> Budget {
+fn per_second_budget(rate: u64, burst: u64) -> Budget {
     budget(rate, Duration::from_secs(1), burst)
 }
 
@@ -24,7 +24,7 @@ fn instant_after_ms(limiter: &Limiter, ms: u64) -> Instant {
 
 #[test]
 fn a_bucket_starts_full_and_refills_over_time() {
-    let limiter = Limiter::single(per_second(10, 3));
+    let limiter = Limiter::single(per_second_budget(10, 3));
     let ask = |ms| limiter.spend((), instant_after_ms(&limiter, ms));
     assert_eq!([0, 0, 0].map(|ms| ask(ms).remaining), [2, 1, 0]);
     let refused = ask(40);
@@ -36,7 +36,7 @@ fn a_bucket_starts_full_and_refills_over_time() {
 
 #[test]
 fn keys_do_not_spend_each_others_budget() {
-    let limiter = Limiter::keyed(per_second(1, 2));
+    let limiter = Limiter::keyed(per_second_budget(1, 2));
     let ask = |key: &str| limiter.spend(key, instant_after_ms(&limiter, 0)).allowed;
     assert_eq!(["a", "a", "a", "b", "b", "b"].map(ask), [true, true, false, true, true, false]);
 }
@@ -45,10 +45,10 @@ fn keys_do_not_spend_each_others_budget() {
 fn workers_together_never_admit_more_than_burst_and_rate() {
     const KEYS: u64 = 50;
     let (rate, burst) = (2_000, 50);
-    // Use a single page, so that the threads contend when they insert keys.
-    let spent = Usage::ByKey(KeyedBuckets::new(false, 1));
-    let limiter = Arc::new(Limiter::new(per_second(rate, burst), spent));
-    let one = Arc::new(Limiter::single(per_second(rate, burst)));
+    // Use the smallest key table, so that the threads contend when they insert keys.
+    let spent = LimiterUsage::ByKey(KeyedBuckets::new(false, 1));
+    let limiter = Arc::new(Limiter::new(per_second_budget(rate, burst), spent));
+    let one = Arc::new(Limiter::single(per_second_budget(rate, burst)));
     let admitted: Arc<Vec<AtomicUsize>> = Arc::new((0..=KEYS).map(|_| AtomicUsize::new(0)).collect());
     let began = Instant::now();
     let threads: Vec<_> = (0..4u64)
@@ -96,7 +96,7 @@ fn a_node_admits_the_leased_rate_and_the_floor_after_expiry() {
         floor: FULL_BUDGET_SHARE / 128,
         places: 4,
     };
-    limiter.share(share, instant_after_ms(&limiter, 0));
+    limiter.set_node_share(share, instant_after_ms(&limiter, 0));
     let in_a_second =
         |from_ms: u64| (0..100).map(|at| count_admitted(&limiter, 100, from_ms + at * 10)).sum::<usize>();
     assert_eq!(count_admitted(&limiter, 100, 0), 0, "what was spent before the start is not known");
@@ -112,7 +112,8 @@ fn a_larger_lease_does_not_refill_the_burst() {
     let limiter = cluster_limiter(1000, 100);
     let share = |part, ms| {
         let until = Some(instant_after_ms(&limiter, ms) + 30 * SECOND);
-        limiter.share(BudgetShare { part, until, floor: 0, places: 4 }, instant_after_ms(&limiter, ms));
+        limiter
+            .set_node_share(BudgetShare { part, until, floor: 0, places: 4 }, instant_after_ms(&limiter, ms));
     };
     share(FULL_BUDGET_SHARE / 4, 0);
     share(FULL_BUDGET_SHARE, 10_000 - 1);
@@ -133,7 +134,7 @@ fn a_new_budget_starts_full_and_a_single_node_gets_the_whole_budget() {
     budget.share(share, Instant::now());
     assert!((23..=25).contains(&count_admitted(&budget.limiter, 100, 0)));
     let alone = cluster_limiter(100, 50);
-    alone.share(
+    alone.set_node_share(
         BudgetShare { part: 0, until: None, floor: FULL_BUDGET_SHARE, places: 1 },
         instant_after_ms(&alone, 0),
     );
@@ -168,7 +169,7 @@ fn a_node_without_a_lease_applies_on_partition() {
             floor: FULL_BUDGET_SHARE / 128,
             places: 4,
         };
-        limiter.share(share, instant_after_ms(&limiter, 0));
+        limiter.set_node_share(share, instant_after_ms(&limiter, 0));
         assert_eq!(count_admitted(&limiter, 9, 500), expected, "{on_partition:?}");
     }
 }
@@ -179,7 +180,7 @@ fn prints_what_a_decision_costs() {
     // The high rate admits every request, and the low rate admits only the first.
     for (rate, what) in [(1_000_000_000, "admitted"), (1, "refused")] {
         let (of_node, by_key) =
-            (Limiter::single(per_second(rate, rate)), Limiter::keyed(per_second(rate, rate)));
+            (Limiter::single(per_second_budget(rate, rate)), Limiter::keyed(per_second_budget(rate, rate)));
         let of_cluster = cluster_limiter(rate, rate);
         let by_key_of_cluster = Limiter::keyed(of_cluster.budget().clone());
         let (start, later) = (instant_after_ms(&by_key_of_cluster, 0), instant_after_ms(&of_cluster, 9_000));
@@ -189,8 +190,8 @@ fn prints_what_a_decision_costs() {
             floor: FULL_BUDGET_SHARE / 128,
             places: 4,
         };
-        of_cluster.share(share, start);
-        by_key_of_cluster.share(share, start);
+        of_cluster.set_node_share(share, start);
+        by_key_of_cluster.set_node_share(share, start);
         crate::cost::print(&format!("a node's budget, {what}"), || of_node.spend((), later));
         crate::cost::print(&format!("… for each key, {what}"), || by_key.spend(7, later));
         crate::cost::print(&format!("a cluster's budget, {what}"), || of_cluster.spend((), later));
@@ -199,7 +200,8 @@ fn prints_what_a_decision_costs() {
 }
 
 proptest! {
-    /// The nodes' shares change at random times, but never add up to more than the budget.
+    /// Moves most of a cluster-wide rate limit between three nodes at random times, and checks the total that
+    /// they admit.
     #[test]
     fn nodes_together_never_admit_more_than_burst_and_rate(
         steps in prop::collection::vec((0..3usize, 0..5u64, 1..40usize, any::<bool>()), 1..200),
@@ -209,10 +211,11 @@ proptest! {
         let start = nodes[2].epoch;
         let floor = FULL_BUDGET_SHARE / 128;
         let set = |greatest: usize, now: Instant| {
-            // Lower the other nodes' shares before raising the largest share.
+            // Update the node that gets the largest share last, so that the shares never add up to more than
+            // the rate limit.
             for node in (0..3).filter(|node| *node != greatest).chain([greatest]) {
                 let part = if node == greatest { FULL_BUDGET_SHARE / 32 * 27 } else { FULL_BUDGET_SHARE / 16 };
-                nodes[node].share(BudgetShare { part, until: Some(now + 9 * SECOND), floor, places: 4 }, now);
+                nodes[node].set_node_share(BudgetShare { part, until: Some(now + 9 * SECOND), floor, places: 4 }, now);
             }
         };
         set(0, start);

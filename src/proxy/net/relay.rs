@@ -26,7 +26,7 @@ use crate::proxy::{
     worker::{
         Worker,
         buffers::ByteSource,
-        copying::{BUFFER_BYTES, Pipe, RelayBuffers},
+        copying::{COPY_BUFFER_BYTES, Pipe, RelayBuffers},
         deadline::{Deadline, Wait},
         error::ProxyError,
         listener_state::ListenerState,
@@ -39,8 +39,9 @@ use crate::proxy::{
 const FULL_READS_BEFORE_SPLICE: u8 = 2;
 /// Maximum number of copy steps per direction before yielding to other tasks.
 const COPY_STEPS_PER_POLL_MAX: usize = 16;
-/// The delay before enabling TCP keep-alive, which saves two system calls on short connections.
-const KEEP_ALIVE_AFTER: Duration = Duration::from_secs(1);
+/// How long a relayed connection must last before TCP keep-alive is enabled. The delay saves two system calls
+/// on short connections.
+const TCP_KEEPALIVE_ENABLE_DELAY: Duration = Duration::from_secs(1);
 
 /// The transfer statistics of a relayed connection.
 #[derive(Debug, Default)]
@@ -72,15 +73,15 @@ struct RelayState {
     idle: Duration,
     /// The time to enable TCP keep-alive towards the endpoint, or `None` once it is enabled.
     keep_alive_at: Option<Instant>,
-    up: Direction,
-    down: Direction,
+    up: RelayDirection,
+    down: RelayDirection,
     /// Receives the transfer statistics, if the caller requested them.
     carried: Option<Rc<RelayStats>>,
 }
 
 /// The state of one direction of a relay.
 #[derive(Debug)]
-struct Direction {
+struct RelayDirection {
     state: DirectionState,
     held: PendingData,
     /// The number of bytes written to the receiver.
@@ -111,13 +112,13 @@ enum PendingData {
     Pipe(Pipe),
 }
 
-enum CopyStep {
+enum CopyOutcome {
     Moved(usize),
     /// The sender reached EOF.
     End,
     /// Writing to the receiver failed with this error.
     WriteClosed(ErrorKind),
-    /// Nothing was written, and the caller should run the next step.
+    /// No bytes were written, but the copy loop can continue immediately.
     Again,
 }
 
@@ -131,9 +132,9 @@ impl Relay {
         client: Io,
         endpoint: Io,
     ) -> Self {
-        let (up, down) = (Direction::new(), Direction::new());
+        let (up, down) = (RelayDirection::new(), RelayDirection::new());
         let wait = Wait::default();
-        let keep_alive_at = Some(worker.deadlines.coarse_now() + KEEP_ALIVE_AFTER);
+        let keep_alive_at = Some(worker.deadlines.coarse_now() + TCP_KEEPALIVE_ENABLE_DELAY);
         let state =
             RelayState { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };
         Self { client, endpoint, state }
@@ -156,7 +157,8 @@ impl Relay {
 
     /// Copies until both directions have ended.
     pub(crate) async fn run(mut self) -> Result<(), ProxyError> {
-        // Borrow the fields, because moving them out would store them twice in the future.
+        // Borrow the fields of `self`, because moving them into locals would store them twice in this async
+        // function's state.
         let state = &mut self.state;
         let mut client = (&self.client, DisconnectWatch::new(self.client.tcp()));
         let mut endpoint = (&self.endpoint, DisconnectWatch::new(self.endpoint.tcp()));
@@ -180,19 +182,33 @@ impl RelayState {
         (endpoint, endpoint_watch): &mut (&Io, DisconnectWatch<'_>),
     ) -> Poll<Result<(), ProxyError>> {
         let (copying, listener) = (&self.worker.copying, &*self.listener);
-        let up = self.up.advance(cx, client, endpoint, self.down.state, copying, &listener.bytes_in);
-        let down = self.down.advance(cx, endpoint, client, self.up.state, copying, &listener.bytes_out);
+        let up = self.up.transfer_available_data(
+            cx,
+            client,
+            endpoint,
+            self.down.state,
+            copying,
+            &listener.bytes_in,
+        );
+        let down = self.down.transfer_available_data(
+            cx,
+            endpoint,
+            client,
+            self.up.state,
+            copying,
+            &listener.bytes_out,
+        );
         if let Some(carried) = &self.carried {
             carried.up.set(self.up.carried);
             carried.down.set(self.down.carried);
         }
         match (up, down) {
-            (Err(_), _) | (_, Err(_)) => return self.reset([client, endpoint]),
+            (Err(_), _) | (_, Err(_)) => return self.reset_both_sockets([client, endpoint]),
             (Ok(false), Ok(false)) => {}
             (Ok(_), Ok(_)) => self.wait.restart(),
         }
-        // A socket that is not being read, after EOF or under backpressure, must be watched for errors. The
-        // endpoint is watched only once reading from it has ended, so that a slow client still gets the data
+        // Detect disconnects on sockets that are not being read, after EOF or under backpressure. The backend
+        // socket is checked only after reading from it has ended, so that a slow client still gets the data
         // sent before a reset.
         if !self.up.is_reading()
             && let Some(reason) = client_watch.gone(cx)
@@ -205,11 +221,11 @@ impl RelayState {
             self.up.close_write(reason);
         }
         if self.down.state == DirectionState::Reset && self.up.has_pending_data() {
-            return self.reset([client, endpoint]);
+            return self.reset_both_sockets([client, endpoint]);
         }
-        if self.up.is_over() && self.down.is_over() {
+        if self.up.is_finished() && self.down.is_finished() {
             let was_reset = [&self.up, &self.down].iter().any(|way| way.state == DirectionState::Reset);
-            return if was_reset { self.reset([client, endpoint]) } else { Poll::Ready(Ok(())) };
+            return if was_reset { self.reset_both_sockets([client, endpoint]) } else { Poll::Ready(Ok(())) };
         }
         if self.keep_alive_at.take_if(|at| self.deadline.is_reached(*at, cx)).is_some() {
             socket::keep_alive(endpoint.tcp());
@@ -221,7 +237,7 @@ impl RelayState {
     }
 
     /// Makes both sockets close with RST, so that an aborted connection does not look like a clean close.
-    fn reset(&self, sides: [&Io; 2]) -> Poll<Result<(), ProxyError>> {
+    fn reset_both_sockets(&self, sides: [&Io; 2]) -> Poll<Result<(), ProxyError>> {
         if let Some(carried) = &self.carried {
             carried.reset.set(true);
         }
@@ -233,7 +249,7 @@ impl RelayState {
     }
 }
 
-impl Direction {
+impl RelayDirection {
     fn new() -> Self {
         Self {
             state: DirectionState::Open,
@@ -251,7 +267,7 @@ impl Direction {
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         !matches!(self.state, DirectionState::Open | DirectionState::Ending)
     }
 
@@ -270,14 +286,15 @@ impl Direction {
             return;
         }
         self.held = PendingData::Nothing;
-        // The kernel reports EPIPE if the peer closed cleanly before the reset.
+        // Treat EPIPE as a clean close, because the kernel reports it when the peer sent FIN before RST. Any
+        // other error is a reset.
         self.state =
             if reason == ErrorKind::BrokenPipe { DirectionState::WriteClosed } else { DirectionState::Reset };
     }
 
     /// Transfers available data and returns whether there was progress. `other` is the state of the opposite
     /// direction. Fails if reading from `from` fails.
-    fn advance(
+    fn transfer_available_data(
         &mut self,
         cx: &mut Context<'_>,
         from: &Io,
@@ -295,7 +312,8 @@ impl Direction {
                 (PendingData::Bytes { .. } | PendingData::Pipe(_), _) => self.flush(cx, to, copying),
                 (PendingData::Nothing, DirectionState::Ending) => {
                     if other == DirectionState::Ended {
-                        // The relay finishes in this poll, and closing the socket sends the FIN.
+                        // Both directions have ended, so send only the TLS `close_notify`. The socket is
+                        // about to be closed, which sends the FIN.
                         to.send_close_notify();
                     } else {
                         // Ignore errors, because a disconnected receiver needs no FIN.
@@ -310,78 +328,87 @@ impl Direction {
                     {
                         self.fill_pipe(cx, from, copying)
                     }
-                    _ => self.copy(cx, from, to, copying),
+                    _ => self.copy_through_buffer(cx, from, to, copying),
                 },
             };
             let Poll::Ready(step) = step else { return Ok(moved) };
             match step? {
-                CopyStep::Moved(bytes) => {
+                CopyOutcome::Moved(bytes) => {
                     count.add(bytes as u64);
                     self.carried += bytes as u64;
                     moved = true;
                 }
-                CopyStep::End => self.state = DirectionState::Ending,
-                CopyStep::WriteClosed(reason) => self.close_write(reason),
-                CopyStep::Again => {}
+                CopyOutcome::End => self.state = DirectionState::Ending,
+                CopyOutcome::WriteClosed(reason) => self.close_write(reason),
+                CopyOutcome::Again => {}
             }
         }
         cx.waker().wake_by_ref();
         Ok(moved)
     }
 
-    /// Copies one read through the worker's buffer, and saves the bytes that could not be written.
-    fn copy(
+    /// Reads once from `from` and writes the bytes to `to`. Bytes that `to` does not accept are stored for a
+    /// later write.
+    fn copy_through_buffer(
         &mut self,
         cx: &mut Context<'_>,
         from: &Io,
         to: &Io,
         copying: &RelayBuffers,
-    ) -> Poll<io::Result<CopyStep>> {
+    ) -> Poll<io::Result<CopyOutcome>> {
         let mut buffer = copying.buffer.borrow_mut();
         let mut read = ReadBuf::new(&mut buffer);
         ready!(from.poll_read(cx, &mut read))?;
         let bytes = read.filled();
         if bytes.is_empty() {
-            return Poll::Ready(Ok(CopyStep::End));
+            return Poll::Ready(Ok(CopyOutcome::End));
         }
-        self.full_reads = if bytes.len() == BUFFER_BYTES { self.full_reads.saturating_add(1) } else { 0 };
+        self.full_reads =
+            if bytes.len() == COPY_BUFFER_BYTES { self.full_reads.saturating_add(1) } else { 0 };
         let written = match (from, to) {
-            (Io::Tcp(from), Io::Tcp(to)) if bytes.len() < BUFFER_BYTES && socket::has_ended(from) => {
-                socket::poll_write_before_end(to, cx, bytes)
+            (Io::Tcp(from), Io::Tcp(to))
+                if bytes.len() < COPY_BUFFER_BYTES && socket::has_peer_closed(from) =>
+            {
+                socket::poll_write_corked(to, cx, bytes)
             }
             _ => to.poll_write(cx, bytes),
         };
         let written = match written {
             Poll::Ready(Ok(written)) => written,
-            Poll::Ready(Err(error)) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
+            Poll::Ready(Err(error)) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),
             Poll::Pending => 0,
         };
         self.set_pending_bytes(bytes[written..].to_vec());
-        Poll::Ready(Ok(CopyStep::Moved(written)))
+        Poll::Ready(Ok(CopyOutcome::Moved(written)))
     }
 
     /// Writes the pending data to the receiver.
-    fn flush(&mut self, cx: &mut Context<'_>, to: &Io, copying: &RelayBuffers) -> Poll<io::Result<CopyStep>> {
+    fn flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: &Io,
+        copying: &RelayBuffers,
+    ) -> Poll<io::Result<CopyOutcome>> {
         let (written, done) = match &mut self.held {
-            PendingData::Nothing => return Poll::Ready(Ok(CopyStep::Again)),
+            PendingData::Nothing => return Poll::Ready(Ok(CopyOutcome::Again)),
             PendingData::Bytes { bytes, written, .. } => {
                 match ready!(to.poll_write(cx, &bytes[*written..])) {
                     Ok(more) => {
                         *written += more;
                         (more, *written == bytes.len())
                     }
-                    Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
+                    Err(error) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),
                 }
             }
-            PendingData::Pipe(pipe) => match ready!(pipe.poll_drain(cx, to.tcp())) {
+            PendingData::Pipe(pipe) => match ready!(pipe.poll_splice_to_socket(cx, to.tcp())) {
                 Ok(more) => (more, pipe.is_empty()),
-                Err(error) => return Poll::Ready(Ok(CopyStep::WriteClosed(error.kind()))),
+                Err(error) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),
             },
         };
         if done && let PendingData::Pipe(pipe) = std::mem::replace(&mut self.held, PendingData::Nothing) {
-            copying.give_back(pipe);
+            copying.return_pipe_to_pool(pipe);
         }
-        Poll::Ready(Ok(CopyStep::Moved(written)))
+        Poll::Ready(Ok(CopyOutcome::Moved(written)))
     }
 
     /// Splices the available bytes of `from` into a pipe, which becomes the pending data.
@@ -390,34 +417,35 @@ impl Direction {
         cx: &mut Context<'_>,
         from: &TcpStream,
         copying: &RelayBuffers,
-    ) -> Poll<io::Result<CopyStep>> {
+    ) -> Poll<io::Result<CopyOutcome>> {
         loop {
             ready!(from.poll_read_ready(cx))?;
-            let Ok(mut pipe) = copying.pipe() else {
-                // File descriptors may be exhausted, so fall back to copying.
+            let Ok(mut pipe) = copying.take_or_open_pipe() else {
+                // No pipe is available for splice(2), for example for lack of file descriptors, so copy
+                // through a buffer instead.
                 self.copies_only = true;
-                return Poll::Ready(Ok(CopyStep::Again));
+                return Poll::Ready(Ok(CopyOutcome::Again));
             };
-            match pipe.fill(from) {
+            match pipe.splice_from_socket(from) {
                 Ok(0) => {
-                    copying.give_back(pipe);
-                    return Poll::Ready(Ok(CopyStep::End));
+                    copying.return_pipe_to_pool(pipe);
+                    return Poll::Ready(Ok(CopyOutcome::End));
                 }
                 Ok(moved) => {
-                    // Switch back to copying, which is cheaper for small reads.
-                    if moved < BUFFER_BYTES {
+                    // After a small read, stop using splice(2), because copying through a buffer is cheaper.
+                    if moved < COPY_BUFFER_BYTES {
                         self.full_reads = 0;
                     }
                     self.held = PendingData::Pipe(pipe);
-                    return Poll::Ready(Ok(CopyStep::Again));
+                    return Poll::Ready(Ok(CopyOutcome::Again));
                 }
                 Err(error) => {
-                    copying.give_back(pipe);
+                    copying.return_pipe_to_pool(pipe);
                     match error.kind() {
                         ErrorKind::WouldBlock | ErrorKind::Interrupted => {}
                         ErrorKind::InvalidInput => {
                             self.copies_only = true;
-                            return Poll::Ready(Ok(CopyStep::Again));
+                            return Poll::Ready(Ok(CopyOutcome::Again));
                         }
                         _ => return Poll::Ready(Err(error)),
                     }

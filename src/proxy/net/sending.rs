@@ -21,17 +21,17 @@ use crate::proxy::{
 };
 
 /// Body chunks up to this size are coalesced into one write.
-const SMALL_CHUNK_MAX: usize = 1 << 10;
+const COALESCIBLE_CHUNK_BYTES_MAX: usize = 1 << 10;
 const COALESCED_BYTES_MAX: usize = 3 << 10;
 /// Maximum number of names parsed from a `Trailer` header. The rest are ignored, because a parsed name takes
 /// many times the memory of its text.
 const ANNOUNCED_TRAILERS_MAX: usize = 64;
 
-/// The unwritten remainder of an HTTP/1 message.
+/// Writes one HTTP/1 request or response to a connection, across as many polls as needed.
 pub(crate) struct MessageWriter<B> {
     head: Option<Rc<[u8]>>,
     body: Option<Box<BodyEncoder<B>>>,
-    /// The number of bytes already written of the pending head and body chunk.
+    /// How many bytes of the current write (the head and one body chunk) the socket has accepted.
     written: usize,
     has_begun: bool,
     has_progressed: bool,
@@ -71,8 +71,8 @@ struct BodyEncoder<B> {
     suffix: &'static [u8],
 }
 
-/// Appends a header line. The four appends are unrolled, so that copying `: ` and CRLF takes one instruction
-/// each.
+/// Appends `name: value` and CRLF to `out`. It uses four calls instead of a loop, so that each constant is
+/// copied with one instruction.
 pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b": ");
@@ -187,7 +187,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageWriter<B> {
             if self.written == total {
                 self.written = 0;
                 self.head = None;
-                self.body = self.body.take().and_then(BodyEncoder::next);
+                self.body = self.body.take().and_then(BodyEncoder::finish_chunk);
             }
         }
         Poll::Ready(Ok(()))
@@ -231,7 +231,7 @@ impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
             let trailers = match frame.map(|frame| frame.into_data()) {
                 Some(Ok(data)) if !data.is_empty() => {
                     write!(self.prefix, "{:x}\r\n", data.len()).map_err(|_| SendError::Body)?;
-                    if data.len() <= SMALL_CHUNK_MAX && !self.ended {
+                    if data.len() <= COALESCIBLE_CHUNK_BYTES_MAX && !self.ended {
                         self.prefix.extend_from_slice(&data);
                         self.prefix.extend_from_slice(b"\r\n");
                         continue;
@@ -254,8 +254,9 @@ impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
         Ok(())
     }
 
-    /// Clears the written chunk. Returns `None` if the body is complete.
-    fn next(mut self: Box<Self>) -> Option<Box<Self>> {
+    /// Resets the encoder after a chunk has been written. Returns the encoder, or `None` if the body is
+    /// complete.
+    fn finish_chunk(mut self: Box<Self>) -> Option<Box<Self>> {
         self.prefix.clear();
         (self.data, self.suffix) = (Bytes::new(), b"");
         (!self.ended).then_some(self)

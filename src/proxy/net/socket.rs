@@ -1,4 +1,4 @@
-//! Socket I/O through shared references, so that a reader, a writer and a disconnect [`DisconnectWatch`] can use one
+//! Socket I/O through shared references, so that a reader, a writer and a [`DisconnectWatch`] can use one
 //! socket.
 //!
 //! A short read or write clears the socket's readiness, which saves the system call that would return
@@ -31,8 +31,8 @@ use crate::proxy::worker::{
 /// write.
 const JOINED_WRITE_BYTES_MAX: usize = 4 << 10;
 
-/// TCP keep-alive for idle connections. Load balancers drop idle connections after a few minutes, Azure's
-/// after four.
+/// Starts TCP keep-alive probes after two minutes, before load balancers drop an idle connection (Azure's
+/// does so after four).
 pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(120));
 
 /// Detects a reset or TCP timeout on a socket that is not being read. It does not detect a clean close.
@@ -58,13 +58,14 @@ impl<'a> DisconnectWatch<'a> {
     pub(crate) fn gone(&mut self, cx: &mut Context<'_>) -> Option<ErrorKind> {
         let tcp = self.tcp;
         if matches!(self.state, WatchState::Unregistered) {
-            // Waiting fails only when the runtime shuts down.
+            // Start waiting for a socket error. The result of `ready` is ignored, because it fails only when
+            // the runtime shuts down.
             self.state = WatchState::Watching(Box::pin(async { drop(tcp.ready(Interest::ERROR).await) }));
         }
         if let WatchState::Watching(error) = &mut self.state
             && error.as_mut().poll(cx).is_ready()
         {
-            // A failed write may already have consumed the socket error.
+            // Read the socket's pending error. There may be none, if a failed write has already consumed it.
             let error = tcp.take_error().ok().flatten();
             self.state = WatchState::Disconnected(error.map_or(ErrorKind::BrokenPipe, |error| error.kind()));
         }
@@ -80,12 +81,12 @@ impl<'a> DisconnectWatch<'a> {
 /// Delays the final ACK of the TCP handshake by up to 200 ms, so that it travels with the first data. This
 /// saves a tenth of the cost of a short connection.
 pub(crate) fn defer_handshake_ack(socket: &TcpSocket) {
-    // If the option is unsupported, the ACK is simply sent immediately.
+    // Ignore errors, because without this socket option the handshake ACK is merely not delayed.
     let _ = SockRef::from(socket).set_tcp_quickack(false);
 }
 
-/// Sends a deferred handshake ACK now, because the server may be the first to send. The server's first data
-/// is acknowledged immediately too.
+/// Sends the TCP handshake ACK that [`defer_handshake_ack`] delayed, so that a server that sends first does
+/// not wait for it. The server's first data is acknowledged immediately too.
 pub(crate) fn finish_handshake(tcp: &TcpStream) {
     let _ = tcp.set_quickack(true);
 }
@@ -162,7 +163,7 @@ pub(crate) fn poll_write_last(
     }
     let mut scratch = scratch.borrow_empty();
     pieces.iter().for_each(|piece| scratch.extend_from_slice(piece));
-    let written = ready!(poll_write_before_end(tcp, cx, &scratch))?;
+    let written = ready!(poll_write_corked(tcp, cx, &scratch))?;
     if written == scratch.len() {
         // Ignore errors, because a disconnected receiver needs no FIN.
         let _ = shutdown(tcp, Shutdown::Write);
@@ -170,9 +171,9 @@ pub(crate) fn poll_write_last(
     Poll::Ready(Ok(written))
 }
 
-/// Writes with `MSG_MORE`, so that the data waits for the FIN. The caller must shut down the write half
-/// immediately.
-pub(crate) fn poll_write_before_end(
+/// Writes with `MSG_MORE`, so that the kernel sends the data and the following FIN in one packet. The caller
+/// must shut down the write half immediately.
+pub(crate) fn poll_write_corked(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
     bytes: &[u8],
@@ -218,7 +219,7 @@ pub(crate) async fn wait_until_sent(tcp: &TcpStream) {
 
 /// Returns whether the peer is known to have closed cleanly, even if unread data remains. Makes no system
 /// call.
-pub(crate) fn has_ended(tcp: &TcpStream) -> bool {
+pub(crate) fn has_peer_closed(tcp: &TcpStream) -> bool {
     let ready = tcp.ready(Interest::READABLE | Interest::ERROR).now_or_never();
     matches!(ready, Some(Ok(ready)) if ready.is_read_closed() && !ready.is_error())
 }
@@ -237,14 +238,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_sent_waits_until_the_receiver_reads() {
+    async fn wait_until_sent_blocks_until_the_receiver_reads() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let receiver = TcpSocket::new_v4().unwrap();
         receiver.set_recv_buffer_size(4 << 10).unwrap();
         let mut receiver = receiver.connect(listener.local_addr().unwrap()).await.unwrap();
         let (sender, _) = listener.accept().await.unwrap();
         sender.writable().await.unwrap();
-        // This exceeds the receive buffer, but fits into the send buffer.
+        // Write more than the receiver's socket buffer holds, so that some data stays unsent in the sender's
+        // buffer.
         let written = sender.try_write(&[0; 64 << 10]).unwrap();
         let mut wait_until_sent = pin!(wait_until_sent(&sender));
         for _ in 0..10 {

@@ -78,7 +78,8 @@ impl TlsStream {
             {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            // Yield while holding the permit, so that other tasks run before the next handshake.
+            // Yield while holding the handshake semaphore, so that other tasks run before the next TLS
+            // handshake step.
             tokio::task::yield_now().await;
         }
     }
@@ -115,7 +116,8 @@ impl TlsStream {
     pub(crate) fn poll_write(&self, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let mut session = self.session.borrow_mut();
         if self.taken.get() == 0 {
-            // Flush earlier records first, because they count against the buffer limit.
+            // Flush pending TLS records before encrypting more, because they count against rustls's buffer
+            // limit.
             ready!(self.poll_flush(cx, &mut session))?;
             self.taken.set(session.writer().write_vectored(pieces)?);
         }
@@ -149,11 +151,12 @@ impl TlsStream {
         buffer: &mut impl BufMut,
     ) -> Poll<io::Result<Option<usize>>> {
         CIPHERTEXT_BUFFER.with_borrow_mut(|read| {
-            // Plaintext is never longer than its ciphertext, so read at most as much as `buffer` can hold.
+            // Read no more ciphertext than `buffer` can hold. Decryption never enlarges data, so its
+            // plaintext fits too.
             let length_max = buffer.remaining_mut().min(READ_BYTES_MAX);
             let length = ready!(socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max]))?;
             let (mut left, mut taken) = (&read[..length], None);
-            self.received.set(self.received.get().after(left));
+            self.received.set(self.received.get().advanced_by(left));
             loop {
                 let is_over = session.read_tls(&mut left)? == 0;
                 self.process_records(cx, session)?;
@@ -209,7 +212,8 @@ impl Reusable for TlsStream {
     fn is_reusable(&self) -> bool {
         let Self { tcp: _, session, taken: unfinished_write, made_progress: _, received, _memory } = self;
         let mut session = session.borrow_mut();
-        // The session is checked before the socket, because a read may have decrypted more than its caller had room for.
+        // Process incoming TLS records until the socket is empty. Check rustls for leftover plaintext first,
+        // because an earlier read may have decrypted more than it returned.
         while session
             .process_new_packets()
             .is_ok_and(|state| state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed())
@@ -252,7 +256,7 @@ fn take_plaintext(session: &mut Connection, buffer: &mut impl BufMut) -> Option<
 impl Read for SocketAdapter<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.0.tcp.try_read(buffer)?;
-        self.0.received.set(self.0.received.get().after(&buffer[..length]));
+        self.0.received.set(self.0.received.get().advanced_by(&buffer[..length]));
         Ok(length)
     }
 }

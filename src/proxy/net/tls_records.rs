@@ -3,7 +3,7 @@
 /// The length of a record's header, whose last two bytes are the length of the payload (RFC 8446, section 5.1).
 const HEADER_BYTES: u8 = 5;
 
-/// A position in a sequence of TLS records.
+/// Tracks how much of the current TLS record has been received.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct RecordPosition {
     header_received: u8,
@@ -13,8 +13,8 @@ pub(super) struct RecordPosition {
 }
 
 impl RecordPosition {
-    /// Returns the position after `bytes`.
-    pub(super) fn after(mut self, mut bytes: &[u8]) -> Self {
+    /// Returns the position in the TLS record stream after `bytes` have been received.
+    pub(super) fn advanced_by(mut self, mut bytes: &[u8]) -> Self {
         while let [first, rest @ ..] = bytes {
             if self.header_received < HEADER_BYTES {
                 self.length = self.length << 8 | u16::from(*first);
@@ -47,7 +47,7 @@ mod tests {
         for step in 1..=records.len() {
             let (mut position, mut offset) = (RecordPosition::default(), 0);
             for chunk in records.chunks(step) {
-                (position, offset) = (position.after(chunk), offset + chunk.len());
+                (position, offset) = (position.advanced_by(chunk), offset + chunk.len());
                 assert_eq!(position.is_between_records(), [7, 12, 273].contains(&offset), "{step}: {offset}");
             }
         }

@@ -168,7 +168,7 @@ impl Http1 {
                 Ok(1..) => self.received = true,
                 ended => {
                     self.is_closed = true;
-                    let is_whole = ended.is_ok() && self.responses.end();
+                    let is_whole = ended.is_ok() && self.responses.handle_eof();
                     return Poll::Ready(if is_whole { Ok(None) } else { Err(ResponseError::Closed) });
                 }
             }

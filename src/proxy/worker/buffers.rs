@@ -22,7 +22,7 @@ use crate::{
 
 /// The size of the shared read buffer, and so the maximum size of one read.
 const READ_BUFFER_BYTES: usize = 128 << 10;
-const READ_BYTES_MIN: usize = 64 << 10;
+const READ_BUFFER_FREE_BYTES_MIN: usize = 64 << 10;
 /// Reads of at least this size are passed on without copying. Smaller reads are copied, so that they do not
 /// keep the whole buffer alive.
 const ZERO_COPY_BYTES_MIN: usize = 32 << 10;
@@ -44,12 +44,12 @@ pub(crate) struct Buffers {
 }
 
 /// A chunk that counts against the memory limit until it is dropped.
-struct CountedBytes {
+struct MemoryTrackedBytes {
     bytes: Bytes,
     _memory: UsedMemory,
 }
 
-impl AsRef<[u8]> for CountedBytes {
+impl AsRef<[u8]> for MemoryTrackedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -108,7 +108,7 @@ impl Buffers {
         };
         if memory::counted(taken) > 0 {
             let bytes = std::mem::take(read);
-            *read = Bytes::from_owner(CountedBytes { bytes, _memory: UsedMemory::new(taken) });
+            *read = Bytes::from_owner(MemoryTrackedBytes { bytes, _memory: UsedMemory::new(taken) });
         }
         Poll::Ready(Ok(taken))
     }
@@ -127,11 +127,11 @@ impl Buffers {
         Poll::Ready(Ok(taken))
     }
 
-    /// Borrows the shared read buffer, which is empty.
     fn borrow_read_buffer(&self) -> RefMut<'_, BytesMut> {
         let mut block = self.block.borrow_empty();
-        // The allocation can be reclaimed once all slices of it are dropped.
-        if block.capacity() < READ_BYTES_MIN && !block.try_reclaim(READ_BYTES_MIN) {
+        // If the read buffer has too little capacity left, reuse its allocation. Allocate a new buffer if
+        // earlier chunks still reference the old one.
+        if block.capacity() < READ_BUFFER_FREE_BYTES_MIN && !block.try_reclaim(READ_BUFFER_FREE_BYTES_MIN) {
             *block = BytesMut::with_capacity(READ_BUFFER_BYTES);
         }
         block

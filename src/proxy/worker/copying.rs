@@ -19,9 +19,9 @@ use crate::proxy::worker::{
 };
 
 /// The size of the shared copy buffer.
-pub(crate) const BUFFER_BYTES: usize = 16 << 10;
+pub(crate) const COPY_BUFFER_BYTES: usize = 16 << 10;
 /// The pipe capacity to request from the kernel.
-const PIPE_BYTES: usize = 256 << 10;
+const PIPE_CAPACITY_BYTES: usize = 256 << 10;
 /// Maximum number of idle pipes per worker. Each pipe uses two file descriptors.
 const IDLE_PIPES_MAX: usize = 16;
 const SPLICE_FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
@@ -47,26 +47,31 @@ impl Pipe {
     fn open() -> io::Result<Self> {
         let used = UsedDescriptors::new(2);
         if Descriptors::are_scarce() || memory::is_tight() {
-            // The relay falls back to copying, which needs no descriptors and less memory.
+            // Open no pipe while descriptors or memory are scarce. The TCP relay then copies through a buffer
+            // instead of using splice(2).
             return Err(ErrorKind::QuotaExceeded.into());
         }
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // Ignore errors, because a smaller pipe only means more splice calls.
-        let _ = fcntl_setpipe_size(&write, PIPE_BYTES);
-        Ok(Self { read, write, buffered: 0, _used: used, _memory: UsedMemory::new(PIPE_BYTES) })
+        let _ = fcntl_setpipe_size(&write, PIPE_CAPACITY_BYTES);
+        Ok(Self { read, write, buffered: 0, _used: used, _memory: UsedMemory::new(PIPE_CAPACITY_BYTES) })
     }
 
     /// Moves the bytes that a socket has received into the pipe, and returns their number.
-    pub(crate) fn fill(&mut self, from: &TcpStream) -> io::Result<usize> {
+    pub(crate) fn splice_from_socket(&mut self, from: &TcpStream) -> io::Result<usize> {
         let moved = from.try_io(Interest::READABLE, || {
-            Ok(splice(from, None, &self.write, None, PIPE_BYTES, SPLICE_FLAGS)?)
+            Ok(splice(from, None, &self.write, None, PIPE_CAPACITY_BYTES, SPLICE_FLAGS)?)
         })?;
         self.buffered += moved;
         Ok(moved)
     }
 
     /// Moves some of the pipe's bytes to a socket, and returns their number.
-    pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, to: &TcpStream) -> Poll<io::Result<usize>> {
+    pub(crate) fn poll_splice_to_socket(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: &TcpStream,
+    ) -> Poll<io::Result<usize>> {
         loop {
             ready!(to.poll_write_ready(cx))?;
             let moved = to.try_io(Interest::WRITABLE, || {
@@ -92,11 +97,11 @@ impl Reusable for Pipe {
 
 impl RelayBuffers {
     pub(crate) fn new() -> Self {
-        Self { buffer: RefCell::new(vec![0; BUFFER_BYTES].into()), pipes: RefCell::default() }
+        Self { buffer: RefCell::new(vec![0; COPY_BUFFER_BYTES].into()), pipes: RefCell::default() }
     }
 
     /// Takes an empty pipe from the pool, or opens a new pipe.
-    pub(crate) fn pipe(&self) -> io::Result<Pipe> {
+    pub(crate) fn take_or_open_pipe(&self) -> io::Result<Pipe> {
         match self.pipes.borrow_mut().pop() {
             Some(pipe) => Ok(pipe),
             None => Pipe::open(),
@@ -104,7 +109,7 @@ impl RelayBuffers {
     }
 
     /// Keeps a pipe for another relay, or closes the pipe if it is not empty.
-    pub(crate) fn give_back(&self, pipe: Pipe) {
+    pub(crate) fn return_pipe_to_pool(&self, pipe: Pipe) {
         let mut pipes = self.pipes.borrow_mut();
         if pipes.len() < IDLE_PIPES_MAX && pipe.is_reusable() {
             pipes.push(pipe);

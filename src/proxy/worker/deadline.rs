@@ -24,8 +24,8 @@ use tokio::sync::Notify;
 pub(crate) const TICK: Duration = Duration::from_millis(25);
 /// Maximum number of ticks that a wheel entry is scheduled ahead.
 const WHEEL_SPAN_TICKS: u64 = 80;
-/// The search for idle connections is not repeated within a tick once it has scanned this many slots, so that
-/// accepting stays cheap with many busy connections.
+/// Limits how many connections are scanned for idle ones to evict. Beyond this number, no new scan starts
+/// until the next timer tick, so that accepting stays cheap with many busy connections.
 const IDLE_SCAN_SLOTS_PER_TICK_MAX: usize = 4096;
 
 /// A task's timer, shared by all of that task's timeouts.
@@ -34,10 +34,10 @@ pub(crate) struct Deadline {
     /// The wake-up time, which is no later than the task's earliest timeout.
     alarm: Cell<Option<Instant>>,
     waker: RefCell<Waker>,
-    activity: Cell<Activity>,
+    activity: Cell<ConnectionIdleState>,
     /// The time of this deadline's wheel entry, or `None` if it is not scheduled.
     scheduled_at: Cell<Option<Instant>>,
-    wheel: Rc<Wheel>,
+    wheel: Rc<TimerWheel>,
     /// The index of this deadline in the wheel's slab.
     index: usize,
 }
@@ -57,9 +57,9 @@ pub(crate) struct Wait {
     until: Option<Instant>,
 }
 
-/// The state of a connection for idle eviction.
+/// Whether a client connection is idle, and so may be closed to free resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Activity {
+enum ConnectionIdleState {
     Busy,
     IdleSince(Instant),
     /// The connection must close to free resources for a new connection.
@@ -68,28 +68,28 @@ enum Activity {
 
 #[derive(Debug)]
 pub(crate) struct Deadlines {
-    wheel: Rc<Wheel>,
+    wheel: Rc<TimerWheel>,
     last_tick_time: Cell<Instant>,
     /// The eviction candidates from the last scan for idle connections, as (idle since, slab index), with the
     /// longest idle last.
     idle: RefCell<Vec<(Instant, usize)>>,
-    /// The number of slots scanned for idle connections in this tick.
+    /// The number of connections scanned for eviction since the last timer tick.
     scanned: Cell<usize>,
-    /// Whether ticking has stopped, in which case the cached time may be stale.
+    /// Whether the timer wheel is paused, in which case its cached current time may be stale.
     is_paused: Cell<bool>,
     resumed: Notify,
 }
 
 #[derive(Debug)]
-struct Wheel {
+struct TimerWheel {
     began: Instant,
     /// The cached current time.
     now: Cell<Instant>,
-    /// The last tick that was processed.
+    /// The number of the last timer wheel tick that was processed.
     tick: Cell<u64>,
     deadlines: RefCell<DeadlineSlab>,
-    /// The entries by tick, modulo [`WHEEL_SPAN_TICKS`] + 1. The extra bucket lets entries be added while the current
-    /// bucket is processed.
+    /// The buckets of the timer wheel, indexed by tick modulo their number. There is one more than
+    /// [`WHEEL_SPAN_TICKS`], so that new entries never land in the bucket being processed.
     entries: RefCell<Vec<Vec<WheelEntry>>>,
 }
 
@@ -104,7 +104,8 @@ struct DeadlineSlab {
 #[derive(Debug)]
 struct SlabSlot {
     deadline: Weak<Deadline>,
-    /// The generation of the only valid wheel entry. Rescheduling or reusing the slot increments it.
+    /// Incremented when the timer is rescheduled or the slot is reused, so that timer wheel entries with an
+    /// older generation are ignored.
     generation: u64,
 }
 
@@ -163,7 +164,6 @@ impl Deadline {
         is_here
     }
 
-    /// Sets the task to wake.
     pub(crate) fn set_waker(&self, waker: &Waker) {
         self.waker.borrow_mut().clone_from(waker);
     }
@@ -181,19 +181,19 @@ impl Deadline {
 
     /// Marks the connection as idle, which makes it eligible for eviction.
     pub(crate) fn mark_idle(&self) {
-        if self.activity.get() == Activity::Busy {
-            self.activity.set(Activity::IdleSince(self.wheel.coarse_now()));
+        if self.activity.get() == ConnectionIdleState::Busy {
+            self.activity.set(ConnectionIdleState::IdleSince(self.wheel.coarse_now()));
         }
     }
 
     /// Marks the connection as busy, which protects it from eviction.
     pub(crate) fn mark_busy(&self) {
-        self.activity.set(Activity::Busy);
+        self.activity.set(ConnectionIdleState::Busy);
     }
 
     /// Returns whether [`Deadlines::evict_longest_idle`] chose this connection.
     pub(crate) fn is_evicted(&self) -> bool {
-        self.activity.get() == Activity::Evicted
+        self.activity.get() == ConnectionIdleState::Evicted
     }
 
     pub(crate) fn wake(&self) {
@@ -215,14 +215,14 @@ impl Deadline {
 
 impl Drop for Deadline {
     fn drop(&mut self) {
-        self.wheel.deadlines.borrow_mut().release(self.index);
+        self.wheel.deadlines.borrow_mut().release_slot(self.index);
     }
 }
 
 impl Deadlines {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
-        let wheel = Rc::new(Wheel::new(now));
+        let wheel = Rc::new(TimerWheel::new(now));
         let (is_paused, resumed) = (Cell::new(false), Notify::new());
         Self {
             wheel,
@@ -243,9 +243,9 @@ impl Deadlines {
         Rc::new_cyclic(|deadline| Deadline {
             alarm: Cell::new(None),
             waker: RefCell::new(Waker::noop().clone()),
-            activity: Cell::new(Activity::Busy),
+            activity: Cell::new(ConnectionIdleState::Busy),
             scheduled_at: Cell::new(None),
-            index: self.wheel.deadlines.borrow_mut().take(deadline.clone()),
+            index: self.wheel.deadlines.borrow_mut().allocate_slot(deadline.clone()),
             wheel: Rc::clone(&self.wheel),
         })
     }
@@ -258,12 +258,13 @@ impl Deadlines {
         now
     }
 
-    /// Returns the cached time plus one tick, so that a timeout based on it does not fire early.
+    /// Returns the approximate current time without reading the clock. It is rounded up by one [`TICK`], so
+    /// that a timeout based on it does not fire early.
     pub(crate) fn coarse_now(&self) -> Instant {
         self.wheel.coarse_now()
     }
 
-    /// Returns the time of the last tick.
+    /// Returns when the timer wheel last advanced.
     pub(crate) fn last_tick_time(&self) -> Instant {
         self.last_tick_time.get()
     }
@@ -276,7 +277,8 @@ impl Deadlines {
         self.wheel.advance(now);
     }
 
-    /// Pauses ticking if no deadline has existed since the last call. Returns whether ticking is paused.
+    /// Pauses the timer wheel if it has had no timers since the last call. Returns whether the wheel is
+    /// paused.
     pub(crate) fn pause(&self) -> bool {
         let mut slab = self.wheel.deadlines.borrow_mut();
         let is_unused = !std::mem::take(&mut slab.was_taken) && slab.free.len() == slab.taken.len();
@@ -284,7 +286,7 @@ impl Deadlines {
         is_unused
     }
 
-    /// Waits until a new deadline needs ticks again.
+    /// Waits until a timer is added to the paused timer wheel.
     pub(crate) async fn resumed(&self) {
         self.resumed.notified().await;
     }
@@ -298,18 +300,18 @@ impl Deadlines {
                 self.scanned.set(self.scanned.get() + slab.len());
                 idle.extend(slab.iter().enumerate().filter_map(|(index, taken)| {
                     match taken.deadline.upgrade()?.activity.get() {
-                        Activity::IdleSince(since) => Some((since, index)),
-                        Activity::Evicted | Activity::Busy => None,
+                        ConnectionIdleState::IdleSince(since) => Some((since, index)),
+                        ConnectionIdleState::Evicted | ConnectionIdleState::Busy => None,
                     }
                 }));
                 idle.sort_unstable_by_key(|entry| Reverse(*entry));
             }
             let Some((since, index)) = idle.pop() else { return false };
-            // Skip a connection that was active since the scan, because it is no longer the longest idle.
+            // Evict the connection only if it has stayed idle since the list of candidates was built.
             if let Some(deadline) = slab[index].deadline.upgrade()
-                && deadline.activity.get() == Activity::IdleSince(since)
+                && deadline.activity.get() == ConnectionIdleState::IdleSince(since)
             {
-                deadline.activity.set(Activity::Evicted);
+                deadline.activity.set(ConnectionIdleState::Evicted);
                 deadline.wake();
                 return true;
             }
@@ -325,7 +327,7 @@ impl Deadlines {
     }
 }
 
-impl Wheel {
+impl TimerWheel {
     fn new(began: Instant) -> Self {
         let entries = (0..=WHEEL_SPAN_TICKS).map(|_| Vec::new()).collect();
         Self {
@@ -341,54 +343,57 @@ impl Wheel {
         self.now.get() + TICK
     }
 
-    /// Schedules an entry for the first tick at or after `at`, within the wheel's span, and returns that
-    /// tick's time.
+    /// Schedules timer `index` for the first wheel tick at or after `at`, and returns that tick's time. If
+    /// `at` is too far ahead, the wheel's last tick is used.
     fn schedule(&self, index: usize, at: Instant) -> Instant {
         let next = self.tick.get() + 1;
         let ahead = at.saturating_duration_since(self.began);
-        let tick = ticks(ahead + TICK - Duration::from_nanos(1)).clamp(next, next + WHEEL_SPAN_TICKS - 1);
+        let tick = duration_to_ticks(ahead + TICK - Duration::from_nanos(1))
+            .clamp(next, next + WHEEL_SPAN_TICKS - 1);
         let generation = {
             let mut deadlines = self.deadlines.borrow_mut();
             let slot = &mut deadlines.taken[index];
             slot.generation += 1;
             slot.generation
         };
-        self.entries.borrow_mut()[Self::bucket(tick)].push(WheelEntry { index, generation });
+        self.entries.borrow_mut()[Self::bucket_index(tick)].push(WheelEntry { index, generation });
         self.began + TICK * u32::try_from(tick).unwrap_or(u32::MAX)
     }
 
     /// Processes all wheel entries that are due by `now`.
     fn advance(&self, now: Instant) {
-        let ticks = ticks(now.saturating_duration_since(self.began));
-        // After a long stall, one revolution covers all entries.
+        let ticks = duration_to_ticks(now.saturating_duration_since(self.began));
+        // Process at most one revolution of the timer wheel, even after a long stall, because that visits
+        // every bucket.
         let first = (self.tick.get() + 1).max(ticks.saturating_sub(WHEEL_SPAN_TICKS));
         for tick in first..=ticks {
             self.tick.set(tick);
-            let mut entries = std::mem::take(&mut self.entries.borrow_mut()[Self::bucket(tick)]);
+            let mut entries = std::mem::take(&mut self.entries.borrow_mut()[Self::bucket_index(tick)]);
             for entry in entries.drain(..) {
-                let deadline = self.deadlines.borrow().resolve(entry);
+                let deadline = self.deadlines.borrow().deadline_for_entry(entry);
                 if let Some(deadline) = deadline {
                     deadline.fire_or_reschedule(now);
                 }
             }
-            // Put the vector back to reuse its allocation. New entries went to other buckets.
-            self.entries.borrow_mut()[Self::bucket(tick)] = entries;
+            // Put the emptied bucket back to reuse its allocation. This overwrites nothing, because
+            // rescheduled timers go to other buckets.
+            self.entries.borrow_mut()[Self::bucket_index(tick)] = entries;
         }
     }
 
-    fn bucket(tick: u64) -> usize {
+    fn bucket_index(tick: u64) -> usize {
         usize::try_from(tick % (WHEEL_SPAN_TICKS + 1)).unwrap_or(0)
     }
 }
 
 /// Returns the number of whole ticks in `time`, avoiding a slow 128-bit division.
-fn ticks(time: Duration) -> u64 {
+fn duration_to_ticks(time: Duration) -> u64 {
     const TICKS_PER_SECOND: u64 = Duration::from_secs(1).as_millis() as u64 / TICK.as_millis() as u64;
     time.as_secs() * TICKS_PER_SECOND + u64::from(time.subsec_millis()) / TICK.as_millis() as u64
 }
 
 impl DeadlineSlab {
-    fn take(&mut self, deadline: Weak<Deadline>) -> usize {
+    fn allocate_slot(&mut self, deadline: Weak<Deadline>) -> usize {
         self.was_taken = true;
         if let Some(index) = self.free.pop() {
             let taken = &mut self.taken[index];
@@ -400,13 +405,13 @@ impl DeadlineSlab {
         self.taken.len() - 1
     }
 
-    fn release(&mut self, index: usize) {
-        // Even a weak reference would keep the deadline's allocation alive.
+    fn release_slot(&mut self, index: usize) {
+        // Clear the slot, because even a weak reference would keep the deadline's memory allocated.
         self.taken[index].deadline = Weak::new();
         self.free.push(index);
     }
 
-    fn resolve(&self, entry: WheelEntry) -> Option<Rc<Deadline>> {
+    fn deadline_for_entry(&self, entry: WheelEntry) -> Option<Rc<Deadline>> {
         self.taken.get(entry.index).filter(|slot| slot.generation == entry.generation)?.deadline.upgrade()
     }
 }
@@ -415,7 +420,7 @@ impl DeadlineSlab {
 mod tests {
     use super::*;
 
-    fn after(count: u32) -> Duration {
+    fn ticks_to_duration(count: u32) -> Duration {
         TICK * count
     }
 
@@ -446,13 +451,13 @@ mod tests {
         for limit in [1, 10, 79, 80, 81, 300, 1_000] {
             let deadlines = Deadlines::new();
             let mut waiting = TestTimeout::new(&deadlines);
-            assert!(!waiting.is_over(after(limit)));
+            assert!(!waiting.is_over(ticks_to_duration(limit)));
             for tick in 1..=limit {
-                advance(&deadlines, after(tick));
+                advance(&deadlines, ticks_to_duration(tick));
                 assert!(waiting.deadline.alarm.get().is_some(), "{limit}: woken at {tick}");
                 assert!(!waiting.is_over(Duration::ZERO), "{limit}: over at {tick}");
             }
-            advance(&deadlines, after(limit + 1));
+            advance(&deadlines, ticks_to_duration(limit + 1));
             assert!(waiting.deadline.alarm.get().is_none() && waiting.is_over(Duration::ZERO), "{limit}");
         }
     }
@@ -463,14 +468,21 @@ mod tests {
         let (mut short, cx) = (TestTimeout::new(&deadlines), Context::from_waker(Waker::noop()));
         let deadline = Rc::clone(&short.deadline);
         let mut long = Wait::default();
-        assert!(!short.is_over(after(10)) && !long.is_over(&deadline, &cx, after(200)));
-        advance(&deadlines, after(11));
-        assert!(short.is_over(after(10)) && !long.is_over(&deadline, &cx, after(200)));
+        assert!(
+            !short.is_over(ticks_to_duration(10)) && !long.is_over(&deadline, &cx, ticks_to_duration(200))
+        );
+        advance(&deadlines, ticks_to_duration(11));
+        assert!(
+            short.is_over(ticks_to_duration(10)) && !long.is_over(&deadline, &cx, ticks_to_duration(200))
+        );
         short.wait.restart();
-        assert!(!short.is_over(after(10)), "the next step has a time of its own");
-        let bounded = Limit { time: after(100), until: Some(deadlines.wheel.began + after(12)) };
+        assert!(!short.is_over(ticks_to_duration(10)), "the next step has a time of its own");
+        let bounded = Limit {
+            time: ticks_to_duration(100),
+            until: Some(deadlines.wheel.began + ticks_to_duration(12)),
+        };
         assert!(!Wait::default().is_over(&deadline, &cx, bounded));
-        advance(&deadlines, after(13));
+        advance(&deadlines, ticks_to_duration(13));
         assert!(deadline.alarm.get().is_none(), "the earliest moment wakes the task");
         assert!(Wait::default().is_over(&deadline, &cx, bounded));
     }
@@ -506,14 +518,14 @@ mod tests {
         let mut all: Vec<_> = (0..200)
             .map(|ticks| {
                 let mut waiting = TestTimeout::new(&deadlines);
-                assert!(!waiting.is_over(after(ticks)));
+                assert!(!waiting.is_over(ticks_to_duration(ticks)));
                 waiting
             })
             .collect();
-        advance(&deadlines, after(100));
+        advance(&deadlines, ticks_to_duration(100));
         let woken = |all: &[TestTimeout]| all.iter().filter(|one| one.deadline.alarm.get().is_none()).count();
         assert_eq!(woken(&all), 100);
-        advance(&deadlines, after(1_000));
+        advance(&deadlines, ticks_to_duration(1_000));
         assert_eq!(woken(&all), 200);
         assert!(all.iter_mut().all(|waiting| waiting.is_over(Duration::ZERO)));
     }
@@ -522,14 +534,14 @@ mod tests {
     fn a_stale_wheel_entry_does_not_fire_a_reused_slot() {
         let deadlines = Deadlines::new();
         let mut gone = TestTimeout::new(&deadlines);
-        assert!(!gone.is_over(after(5)));
+        assert!(!gone.is_over(ticks_to_duration(5)));
         drop(gone);
         let mut next = TestTimeout::new(&deadlines);
         assert_eq!(next.deadline.index, 0);
-        assert!(!next.is_over(after(50)));
-        advance(&deadlines, after(50));
+        assert!(!next.is_over(ticks_to_duration(50)));
+        advance(&deadlines, ticks_to_duration(50));
         assert!(next.deadline.alarm.get().is_some());
-        advance(&deadlines, after(51));
+        advance(&deadlines, ticks_to_duration(51));
         assert!(next.deadline.alarm.get().is_none());
     }
 }

@@ -27,10 +27,11 @@ const ADMIN_CONNECTION_MEMORY_BYTES: usize = 256 << 10;
 const ADMIN_MEMORY_DIVISOR: usize = 2;
 /// Maximum number of descriptors reserved for storage, logs, peers and health checks.
 const RESERVED_DESCRIPTORS_MAX: usize = 1_024;
-/// A lower open-file limit causes a warning, because the node would be easy to exhaust.
-const RECOMMENDED_LIMIT: usize = 4_096;
+/// The open-file limit below which a warning is logged, because clients could easily use up all file
+/// descriptors.
+const RECOMMENDED_OPEN_FILE_LIMIT: usize = 4_096;
 
-static DESCRIPTORS: OnceLock<Descriptors> = OnceLock::new();
+static DESCRIPTOR_LIMITS: OnceLock<Descriptors> = OnceLock::new();
 /// The number of descriptors that the proxy uses, across all workers.
 static USED_DESCRIPTORS: AtomicUsize = AtomicUsize::new(0);
 
@@ -39,14 +40,15 @@ static USED_DESCRIPTORS: AtomicUsize = AtomicUsize::new(0);
 pub struct Descriptors {
     /// Maximum number of client connections to the proxy.
     pub clients: usize,
-    /// Maximum number of admin API connections. Watchers may exceed it.
+    /// Maximum number of admin API connections. Long-lived watch requests may exceed it, up to
+    /// [`Self::watchers_max`].
     pub admin: usize,
-    /// Maximum number of descriptors for the proxy and the admin API's watch streams together, when the watch
-    /// streams borrow from the proxy's share.
+    /// Admin API watch requests may use the proxy's unused file descriptors until both together use this
+    /// many.
     watched_max: usize,
     /// Maximum number of unauthenticated connections on the peer port.
     pub strangers: usize,
-    /// The usage above which idle client and endpoint connections are closed.
+    /// The number of open file descriptors above which idle client and backend connections are closed.
     idle_max: usize,
     /// The hard limit on the proxy's descriptors.
     proxy_max: usize,
@@ -64,19 +66,22 @@ impl Descriptors {
         if let Err(error) = setrlimit(Resource::Nofile, all) {
             tracing::warn!(%error, "the limit of open files could not be raised");
         }
-        let found = getrlimit(Resource::Nofile).current.and_then(|found| usize::try_from(found).ok());
-        let found = found.unwrap_or(usize::MAX);
-        let Self { clients, admin, .. } = *DESCRIPTORS.get_or_init(|| Self::from_limits(found, memory_max()));
+        let open_file_limit = getrlimit(Resource::Nofile)
+            .current
+            .and_then(|open_file_limit| usize::try_from(open_file_limit).ok());
+        let open_file_limit = open_file_limit.unwrap_or(usize::MAX);
+        let Self { clients, admin, .. } =
+            *DESCRIPTOR_LIMITS.get_or_init(|| Self::from_limits(open_file_limit, memory_max()));
         tracing::info!(
-            open_files = found,
+            open_files = open_file_limit,
             client_connections = clients,
             admin_connections = admin,
             "connection limits derived from the open-file and memory limits"
         );
-        if found < RECOMMENDED_LIMIT {
+        if open_file_limit < RECOMMENDED_OPEN_FILE_LIMIT {
             tracing::warn!(
-                open_files = found,
-                "the limit of open files is low: raise it (ulimit -n, LimitNOFILE) to {RECOMMENDED_LIMIT} or more"
+                open_files = open_file_limit,
+                "the limit of open files is low: raise it (ulimit -n, LimitNOFILE) to {RECOMMENDED_OPEN_FILE_LIMIT} or more"
             );
         }
     }
@@ -85,17 +90,18 @@ impl Descriptors {
     /// unlimited.
     #[must_use]
     pub fn get() -> &'static Self {
-        DESCRIPTORS.get_or_init(|| Self::from_limits(usize::MAX, usize::MAX))
+        DESCRIPTOR_LIMITS.get_or_init(|| Self::from_limits(usize::MAX, usize::MAX))
     }
 
-    fn from_limits(found: usize, memory: usize) -> Self {
-        let own = (found / 8).min(RESERVED_DESCRIPTORS_MAX);
+    fn from_limits(open_file_limit: usize, memory: usize) -> Self {
+        let own = (open_file_limit / 8).min(RESERVED_DESCRIPTORS_MAX);
         let memory_max = memory / ADMIN_MEMORY_DIVISOR / ADMIN_CONNECTION_MEMORY_BYTES;
-        let admin = (found / 16 * 5).min(ADMIN_DESCRIPTORS_MAX).min(memory_max);
-        let proxy_max = found - own - admin;
-        // Reserve a fifth for endpoint connections. Idle connections may use only half of that reserve.
+        let admin = (open_file_limit / 16 * 5).min(ADMIN_DESCRIPTORS_MAX).min(memory_max);
+        let proxy_max = open_file_limit - own - admin;
+        // Give clients four fifths of the proxy's file descriptors, and reserve the rest for backend
+        // connections. Idle connections are closed once half of that reserve is used.
         let clients = proxy_max / 5 * 4;
-        let watched_max = (found / 10 * 9).min(memory_max);
+        let watched_max = (open_file_limit / 10 * 9).min(memory_max);
         Self {
             clients,
             admin,
@@ -106,7 +112,8 @@ impl Descriptors {
         }
     }
 
-    /// Returns the maximum number of admin API watchers, which leaves connections for other admin calls.
+    /// Returns the maximum number of concurrent watch requests on the admin API. The limit leaves some
+    /// connections free for other admin requests.
     #[must_use]
     pub fn watchers_max(&self) -> usize {
         let unused = self.watched_max.saturating_sub(USED_DESCRIPTORS.load(Ordering::Relaxed));
@@ -163,14 +170,18 @@ mod tests {
 
     #[test]
     fn every_subsystem_gets_descriptors_at_any_limit() {
-        for found in [256, 1_024, 4_096, 20_000, 1 << 20, usize::MAX] {
+        for open_file_limit in [256, 1_024, 4_096, 20_000, 1 << 20, usize::MAX] {
             let Descriptors { clients, admin, strangers, idle_max, proxy_max, .. } =
-                Descriptors::from_limits(found, usize::MAX);
-            assert!(clients < idle_max && idle_max < proxy_max, "{found}: endpoints");
-            assert!(admin >= found.min(ADMIN_DESCRIPTORS_MAX) / 4, "{found}: the admin API");
+                Descriptors::from_limits(open_file_limit, usize::MAX);
+            assert!(clients < idle_max && idle_max < proxy_max, "{open_file_limit}: endpoints");
             assert!(
-                found - proxy_max - admin - strangers >= found.min(RESERVED_DESCRIPTORS_MAX) / 16,
-                "{found}: the store"
+                admin >= open_file_limit.min(ADMIN_DESCRIPTORS_MAX) / 4,
+                "{open_file_limit}: the admin API"
+            );
+            assert!(
+                open_file_limit - proxy_max - admin - strangers
+                    >= open_file_limit.min(RESERVED_DESCRIPTORS_MAX) / 16,
+                "{open_file_limit}: the store"
             );
         }
         assert_eq!(

@@ -28,9 +28,10 @@ pub(crate) enum ProxyError {
     AuthOverload,
     /// An IP filter rejects the client's address.
     IpDenied,
-    /// The route does not allow the request's origin. A different route may have handled the CORS preflight.
+    /// The route's CORS policy does not allow the request's origin, even if another route approved the
+    /// preflight.
     OriginDenied,
-    /// A rate limit is exceeded. The values are the budget's name and the seconds until a retry.
+    /// A rate limit is exceeded. The values are the limit's name and the seconds until the client may retry.
     RateLimited(Arc<str>, u64),
     /// A limit on concurrent requests is reached.
     TooManyInFlight,
@@ -60,7 +61,8 @@ pub(crate) enum ProxyError {
     UpstreamMalformed,
     /// The endpoint's response head exceeds the size limit.
     UpstreamHeadTooLarge,
-    /// The endpoint does not use the configured protocol. The text suggests the configuration change.
+    /// The endpoint does not use the configured protocol. The string is a hint on how to fix the
+    /// configuration.
     UpstreamProtocol(&'static str),
     /// Connecting to the endpoint timed out.
     ConnectTimeout,
@@ -78,7 +80,7 @@ pub(crate) enum ProxyError {
     NoHealthyEndpoint,
     /// All remaining endpoints have an open circuit breaker.
     BreakerOpen,
-    /// Every connection to the endpoint is in use and the queue is full or too slow.
+    /// All connections to the endpoint are in use, and the wait queue is full or the wait timed out.
     PoolOverload,
     /// This node has reached its connection limit.
     TooManyConnections,
@@ -90,11 +92,11 @@ pub(crate) enum ProxyError {
     ListenerFull,
     /// The listener's per-client or total connection rate is exceeded.
     ConnectionRate,
-    /// A trusted proxy did not begin with a PROXY header.
+    /// A connection from a trusted proxy did not start with a valid PROXY protocol header.
     ProxyHeader,
     /// An HTTPS listener received plain HTTP.
     ClearText,
-    /// The host is served on another listener only.
+    /// The requested host is served only on a different listener (421).
     Misdirected,
     /// A TLS listener received something other than a ClientHello.
     NotTls,
@@ -131,9 +133,9 @@ pub(crate) enum Blame {
 #[derive(Debug)]
 pub(crate) struct ErrorInfo {
     pub(crate) status: StatusCode,
-    /// The label of `gogate_rejections_total`.
+    /// The `reason` label of the `gogate_rejections_total` metric.
     pub(crate) reason: &'static str,
-    /// The `error` of `Proxy-Status` (RFC 9209, section 2.3).
+    /// The `error` parameter of the `Proxy-Status` response header (RFC 9209, section 2.3).
     token: &'static str,
     pub(crate) blame: Blame,
     pub(crate) detail: &'static str,
@@ -142,8 +144,9 @@ pub(crate) struct ErrorInfo {
     close: bool,
 }
 
-/// Type and title of the problem, as draft-ietf-httpapi-ratelimit-headers-10 registers it.
-const QUOTA_EXCEEDED: (&str, &str) = (
+/// The `type` and `title` of the problem+json body of a rate limit response, from
+/// draft-ietf-httpapi-ratelimit-headers-10.
+const QUOTA_EXCEEDED_PROBLEM_TYPE: (&str, &str) = (
     "https://iana.org/assignments/http-problem-types#quota-exceeded",
     "Request cannot be satisfied as assigned quota has been exceeded",
 );
@@ -477,7 +480,7 @@ impl ProxyError {
         }
         let mut body = String::with_capacity(256);
         let (kind, title) = match self {
-            Self::RateLimited(..) => QUOTA_EXCEEDED,
+            Self::RateLimited(..) => QUOTA_EXCEEDED_PROBLEM_TYPE,
             _ => ("about:blank", row.status.canonical_reason().unwrap_or("Error")),
         };
         let id = request_id.to_str().unwrap_or("");
@@ -625,7 +628,7 @@ mod tests {
     fn a_rate_limit_response_names_the_budget() {
         let response = ProxyError::RateLimited("free".into(), 7).response(&HeaderValue::from_static("r"));
         let problem: serde_json::Value = serde_json::from_slice(response.body()).unwrap();
-        assert_eq!(problem["type"], QUOTA_EXCEEDED.0);
+        assert_eq!(problem["type"], QUOTA_EXCEEDED_PROBLEM_TYPE.0);
         assert_eq!(problem["violated-policies"], serde_json::json!(["free"]));
         assert_eq!(response.headers()["retry-after"], "7");
     }

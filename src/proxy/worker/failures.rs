@@ -1,7 +1,7 @@
 //! A worker's most recent failed requests, for diagnosis without an access log.
 //!
 //! Client errors and server errors have separate buffers of [`STORED_FAILURES_MAX`] entries, so that one kind cannot
-//! evict the other. At most [`RECORDED_PER_TICK_MAX`] of each kind are recorded per tick, which keeps a flood cheap.
+//! evict the other. At most [`FAILURES_PER_TIMER_TICK_MAX`] of each kind are recorded per tick, which keeps a flood cheap.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,16 +13,18 @@ use http::StatusCode;
 
 use crate::telemetry::failures::FailedRequest;
 
-/// Maximum number of stored 5xx failures, and separately of other failures.
+/// The capacity of each of the two buffers of failed requests, one for 5xx responses and one for the rest.
 pub(crate) const STORED_FAILURES_MAX: usize = 200;
-/// Maximum number of failures recorded per timer tick, separately for 5xx and others.
-const RECORDED_PER_TICK_MAX: u32 = 20;
+/// Maximum number of failed requests stored per 25 ms timer tick. 5xx responses and other failures each have
+/// this quota.
+const FAILURES_PER_TIMER_TICK_MAX: u32 = 20;
 
 #[derive(Debug)]
 pub(crate) struct Failures {
     refused: RefCell<VecDeque<FailedRequest>>,
     failed: RefCell<VecDeque<FailedRequest>>,
-    /// The current tick and its failure count, for client errors and for server errors.
+    /// The start of the current sampling interval and the number of failures in it. Index 0 is for client
+    /// errors, and index 1 for 5xx.
     recorded: [Cell<(Instant, u32)>; 2],
 }
 
@@ -35,13 +37,14 @@ impl Failures {
         }
     }
 
-    /// Counts a failure, and returns whether this tick's quota allows recording it.
+    /// Counts a failed request, and returns whether to store its details. Only the first few failures of each
+    /// timer tick are stored.
     pub(crate) fn wants(&self, status: StatusCode, tick: Instant) -> bool {
         let kind = &self.recorded[usize::from(status.is_server_error())];
         let (last, recorded) = kind.get();
         let recorded = if last == tick { recorded } else { 0 };
         kind.set((tick, recorded + 1));
-        recorded < RECORDED_PER_TICK_MAX
+        recorded < FAILURES_PER_TIMER_TICK_MAX
     }
 
     pub(crate) fn add(&self, request: FailedRequest) {
@@ -64,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    fn request(status: u16, id: usize) -> FailedRequest {
+    fn failed_request(status: u16, id: usize) -> FailedRequest {
         FailedRequest {
             at_ms: 0,
             request_id: id.to_string(),
@@ -84,8 +87,8 @@ mod tests {
     #[test]
     fn client_errors_do_not_evict_server_errors() {
         let failures = Failures::new();
-        failures.add(request(503, 0));
-        (1..=2 * STORED_FAILURES_MAX).for_each(|id| failures.add(request(404, id)));
+        failures.add(failed_request(503, 0));
+        (1..=2 * STORED_FAILURES_MAX).for_each(|id| failures.add(failed_request(404, id)));
         let stored = failures.copy();
         assert_eq!(stored.len(), STORED_FAILURES_MAX + 1);
         assert!(stored.iter().any(|request| request.status == 503));
@@ -100,10 +103,10 @@ mod tests {
         let (failures, tick) = (Failures::new(), Instant::now());
         let recorded = |status, tick| (0..1000).filter(|_| failures.wants(status, tick)).count();
         for tick in [tick, tick + Duration::from_millis(25)] {
-            assert_eq!(recorded(StatusCode::TOO_MANY_REQUESTS, tick), RECORDED_PER_TICK_MAX as usize);
+            assert_eq!(recorded(StatusCode::TOO_MANY_REQUESTS, tick), FAILURES_PER_TIMER_TICK_MAX as usize);
             assert_eq!(
                 recorded(StatusCode::BAD_GATEWAY, tick),
-                RECORDED_PER_TICK_MAX as usize,
+                FAILURES_PER_TIMER_TICK_MAX as usize,
                 "5xx has its own quota"
             );
         }

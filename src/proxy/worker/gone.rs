@@ -1,7 +1,7 @@
 //! Retains the metrics of removed routes, services, endpoints and budgets, so that the next scrapes see their
 //! final values and the counters resume if the object returns.
 //!
-//! At most [`RETAINED_OBJECTS_MAX`] objects are retained, for [`RETENTION`]. All workers evict in the same order, so a
+//! At most [`RETAINED_OBJECTS_MAX`] objects are retained, for [`METRICS_RETENTION`]. All workers evict in the same order, so a
 //! series is either the sum of all workers or absent. A partial sum would look like a counter reset.
 
 use std::{
@@ -12,13 +12,14 @@ use std::{
 
 use crate::telemetry::traffic::Traffic;
 
-const RETENTION: Duration = Duration::from_secs(300);
+const METRICS_RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of removed objects whose metrics are retained. The oldest are evicted first.
 const RETAINED_OBJECTS_MAX: usize = 1000;
-/// Extra retention time on workers, so that no counter expires in the middle of a scrape.
+/// How much longer than [`METRICS_RETENTION`] workers keep the counters, so that none expires on one worker
+/// in the middle of a scrape.
 const SCRAPE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The object to which a set of counters belongs.
+/// Identifies the route, endpoint, service or rate limit that a set of counters measures.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MetricsOwner {
     /// The route name and the service name.
@@ -29,7 +30,7 @@ pub(crate) enum MetricsOwner {
     Budget(Arc<str>),
 }
 
-/// The counters of removed objects, each with its removal time.
+/// The metrics of removed routes, services, endpoints and rate limits, each with its removal time.
 #[derive(Debug)]
 pub(crate) struct RetainedMetrics<T>(BTreeMap<MetricsOwner, (Instant, T)>);
 
@@ -40,7 +41,7 @@ impl<T> Default for RetainedMetrics<T> {
 }
 
 impl<T> RetainedMetrics<T> {
-    pub(crate) fn put(&mut self, subject: MetricsOwner, since: Instant, counters: T) {
+    pub(crate) fn insert(&mut self, subject: MetricsOwner, since: Instant, counters: T) {
         self.0.insert(subject, (since, counters));
     }
 
@@ -53,18 +54,22 @@ impl<T> RetainedMetrics<T> {
         matches!(first, Some((MetricsOwner::Endpoint(name, _), _)) if name == service)
     }
 
-    /// Takes back the counters of an object that was added again.
+    /// Removes and returns the retained counters of `subject`, so that they resume when it is configured
+    /// again.
     pub(crate) fn take(&mut self, subject: &MetricsOwner) -> Option<T> {
         self.0.remove(subject).map(|(_, counters)| counters)
     }
 
-    /// Drops expired and surplus counters.
+    /// Drops retained counters that have expired or exceed [`RETAINED_OBJECTS_MAX`].
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.keep_newest(RETENTION + SCRAPE_GRACE_PERIOD, now);
+        self.evict_expired_and_excess(METRICS_RETENTION + SCRAPE_GRACE_PERIOD, now);
     }
 
     /// Copies this worker's counters for a scrape.
-    pub(crate) fn copy(&self, copy_to: impl Fn(&MetricsOwner, &T, &mut Traffic)) -> RetainedMetrics<Traffic> {
+    pub(crate) fn snapshot_with(
+        &self,
+        copy_to: impl Fn(&MetricsOwner, &T, &mut Traffic),
+    ) -> RetainedMetrics<Traffic> {
         let copies = self.0.iter().map(|(subject, (since, counters))| {
             let mut traffic = Traffic::default();
             copy_to(subject, counters, &mut traffic);
@@ -73,7 +78,7 @@ impl<T> RetainedMetrics<T> {
         RetainedMetrics(copies.collect())
     }
 
-    fn keep_newest(&mut self, time: Duration, now: Instant) {
+    fn evict_expired_and_excess(&mut self, time: Duration, now: Instant) {
         self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < time);
         let surplus = self.0.len().saturating_sub(RETAINED_OBJECTS_MAX);
         if surplus == 0 {
@@ -100,7 +105,7 @@ impl RetainedMetrics<Traffic> {
 
     /// Adds the unexpired counters to `traffic`.
     pub(crate) fn merge_into(mut self, traffic: &mut Traffic, now: Instant) {
-        self.keep_newest(RETENTION, now);
+        self.evict_expired_and_excess(METRICS_RETENTION, now);
         self.0.values().for_each(|(_, more)| traffic.add(more));
     }
 }
@@ -109,19 +114,23 @@ impl RetainedMetrics<Traffic> {
 mod tests {
     use super::*;
 
-    /// Returns a worker's metrics with one request for each budget. Budget `n` was removed `n` milliseconds
-    /// after `start`.
-    fn worker(budgets: impl Iterator<Item = u64>, start: Instant, now: Instant) -> RetainedMetrics<Traffic> {
+    /// Builds one worker's retained metrics for removed rate limits, with one request each. Limit `n` was
+    /// removed `n` milliseconds after `start`.
+    fn retained_metrics_of_one_worker(
+        budgets: impl Iterator<Item = u64>,
+        start: Instant,
+        now: Instant,
+    ) -> RetainedMetrics<Traffic> {
         let mut gone = RetainedMetrics::default();
         for number in budgets {
-            gone.put(
+            gone.insert(
                 MetricsOwner::Budget(number.to_string().into()),
                 start + Duration::from_millis(number),
                 (),
             );
         }
         gone.sweep(now);
-        gone.copy(|subject, (), traffic| {
+        gone.snapshot_with(|subject, (), traffic| {
             let MetricsOwner::Budget(name) = subject else { panic!("{subject:?}") };
             traffic.decisions.insert((Arc::clone(name), "allowed"), 1);
         })
@@ -132,14 +141,15 @@ mod tests {
         let start = Instant::now();
         let shown = |seconds| {
             let now = start + Duration::from_secs(seconds);
-            let (mut sum, mut traffic) = (worker(0..3000, start, now), Traffic::default());
-            sum.add(worker((0..3000).step_by(2), start, now));
+            let (mut sum, mut traffic) =
+                (retained_metrics_of_one_worker(0..3000, start, now), Traffic::default());
+            sum.add(retained_metrics_of_one_worker((0..3000).step_by(2), start, now));
             sum.merge_into(&mut traffic, now);
             let count = |((name, _), count): ((Arc<str>, _), u64)| (name.parse::<u64>().unwrap(), count);
             traffic.decisions.into_iter().map(count).collect::<BTreeMap<_, _>>()
         };
         assert_eq!(shown(299), (2000..3000).map(|number| (number, 2 - number % 2)).collect());
         assert_eq!(shown(303), BTreeMap::new());
-        assert!(worker(0..10, start, start + Duration::from_secs(311)).0.is_empty());
+        assert!(retained_metrics_of_one_worker(0..10, start, start + Duration::from_secs(311)).0.is_empty());
     }
 }

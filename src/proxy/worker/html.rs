@@ -2,8 +2,8 @@
 
 use http::{HeaderMap, StatusCode, header};
 
-/// The stylesheet is inline, because further requests might fail too.
-const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:36rem;margin:20vh auto;padding:0 1.5rem;color:#1c2024;background:#fff}\
+/// The CSS of error pages. It is inline, because a request for a separate stylesheet might fail too.
+const ERROR_PAGE_CSS: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:36rem;margin:20vh auto;padding:0 1.5rem;color:#1c2024;background:#fff}\
     h1{font-size:1.5rem;margin:0 0 .5rem}p{margin:.25rem 0}small,code{color:#60646c}\
     @media(prefers-color-scheme:dark){body{color:#edeef0;background:#111113}small,code{color:#b0b4ba}}";
 
@@ -22,7 +22,7 @@ pub(crate) fn page(status: StatusCode, detail: &str, request_id: &str) -> String
     let (detail, id) = (escape(&(first + letters.as_str())), escape(request_id));
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
-         <title>{code} {title}</title><style>{STYLE}</style><h1>{code} {title}</h1><p>{detail}.</p>\
+         <title>{code} {title}</title><style>{ERROR_PAGE_CSS}</style><h1>{code} {title}</h1><p>{detail}.</p>\
          <p><small>Request <code>{id}</code></small></p></html>\n"
     )
 }

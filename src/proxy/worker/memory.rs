@@ -13,10 +13,11 @@ use std::{
     },
 };
 
-/// Connections may use the memory limit divided by this number, because the kernel's socket buffers count
-/// against the limit too.
+/// Connections may use only half of the process's memory limit, because the kernel's socket buffers count
+/// against that limit too.
 const CONNECTION_MEMORY_DIVISOR: usize = 2;
-/// Reads are sized so that this many slow clients fit in the free memory.
+/// The free memory is divided by this number to get the read size, so that this many slow clients can each
+/// hold one chunk.
 const ASSUMED_SLOW_CLIENTS: usize = 2_048;
 /// The minimum read size, even when memory is exhausted.
 const READ_BYTES_MIN: usize = 4 << 10;
@@ -39,7 +40,8 @@ impl UsedMemory {
     /// Changes the number of counted bytes.
     pub(crate) fn resize(&mut self, bytes: usize) {
         if bytes != self.0 {
-            // If the size shrinks, the difference wraps around, and adding it lowers the total.
+            // Add the size difference to the global total. Wrapping arithmetic makes this a subtraction when
+            // the size shrinks.
             USED_BYTES.fetch_add(bytes.wrapping_sub(self.0), Ordering::Relaxed);
             self.0 = bytes;
         }
@@ -56,8 +58,8 @@ impl Drop for UsedMemory {
     }
 }
 
-/// Returns how many bytes of a buffer to count. Small buffers are left out, so that small requests do not contend for the
-/// counter that all workers share.
+/// Returns how many bytes of a buffer count against the memory limit. Small buffers count as 0, so that small
+/// requests do not contend for the global atomic counter.
 pub(crate) fn counted(bytes: usize) -> usize {
     if bytes < TRACKED_BUFFER_BYTES_MIN { 0 } else { bytes }
 }
@@ -69,7 +71,7 @@ pub(crate) fn is_tight() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 2
 }
 
-/// Returns how many more bytes connections can use before memory is tight.
+/// Returns how many more bytes connections can allocate before they use half of their memory limit.
 pub(crate) fn spare() -> usize {
     (connection_memory_max() / 2).saturating_sub(USED_BYTES.load(Ordering::Relaxed))
 }
@@ -84,7 +86,8 @@ pub(crate) fn is_spent() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max()
 }
 
-/// Returns whether even running requests must not buffer more. Refusing new requests usually prevents this.
+/// Returns whether memory use is so far over the limit that requests in progress must stop buffering. This is
+/// rare, because new requests are refused earlier.
 pub(crate) fn is_exhausted() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 16 * 17
 }
@@ -127,10 +130,10 @@ pub(crate) fn report() {
 /// limits.
 pub fn memory_max() -> usize {
     static MEMORY_LIMIT_BYTES: OnceLock<usize> = OnceLock::new();
-    *MEMORY_LIMIT_BYTES.get_or_init(|| detect_limit(Path::new("/")))
+    *MEMORY_LIMIT_BYTES.get_or_init(|| detect_memory_limit(Path::new("/")))
 }
 
-fn detect_limit(root: &Path) -> usize {
+fn detect_memory_limit(root: &Path) -> usize {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let machine = read(Path::new("proc/meminfo"));
     let machine = machine.lines().find_map(|line| {
@@ -151,7 +154,8 @@ fn detect_limit(root: &Path) -> usize {
         };
         // The limits of ancestor cgroups apply too. A container sees its own cgroup as the root.
         for group in Path::new(own.trim_start_matches('/')).ancestors() {
-            // The value `max` fails to parse, and means unlimited.
+            // Read the cgroup's memory limit. An unlimited cgroup contains `max`, which fails to parse and is
+            // ignored.
             let bound = read(&Path::new(directory).join(group).join(file)).trim().parse();
             max = max.min(bound.unwrap_or(usize::MAX));
         }
@@ -171,20 +175,20 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         };
-        assert_eq!(detect_limit(root.path()), usize::MAX);
+        assert_eq!(detect_memory_limit(root.path()), usize::MAX);
         write("proc/meminfo", "MemTotal:        2097152 kB\nMemFree: 1 kB\n");
-        assert_eq!(detect_limit(root.path()), 2 << 30);
+        assert_eq!(detect_memory_limit(root.path()), 2 << 30);
         write("proc/self/cgroup", "5:cpu,memory:/docker/1\n0::/system.slice/gogate.service\n");
         write("sys/fs/cgroup/system.slice/gogate.service/memory.max", "max\n");
-        assert_eq!(detect_limit(root.path()), 2 << 30);
+        assert_eq!(detect_memory_limit(root.path()), 2 << 30);
         write("sys/fs/cgroup/system.slice/gogate.service/memory.max", "536870912\n");
-        assert_eq!(detect_limit(root.path()), 512 << 20);
+        assert_eq!(detect_memory_limit(root.path()), 512 << 20);
         write("sys/fs/cgroup/system.slice/memory.max", "268435456\n");
-        assert_eq!(detect_limit(root.path()), 256 << 20);
+        assert_eq!(detect_memory_limit(root.path()), 256 << 20);
         write("sys/fs/cgroup/memory/memory.limit_in_bytes", "134217728\n");
-        assert_eq!(detect_limit(root.path()), 128 << 20);
+        assert_eq!(detect_memory_limit(root.path()), 128 << 20);
         write("sys/fs/cgroup/memory/docker/1/memory.limit_in_bytes", "67108864\n");
-        assert_eq!(detect_limit(root.path()), 64 << 20);
+        assert_eq!(detect_memory_limit(root.path()), 64 << 20);
     }
 
     #[test]

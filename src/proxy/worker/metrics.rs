@@ -24,7 +24,7 @@ use crate::telemetry::{
     traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 
-/// The labels of rate limit decisions. `tolerated` means over a limit that is not enforced.
+/// The metric labels of rate limit decisions. `tolerated` counts requests that exceeded a dry-run limit.
 const RATE_LIMIT_DECISION_LABELS: [&str; 3] = ["allowed", "refused", "tolerated"];
 
 /// A single-threaded monotonic counter.
@@ -38,19 +38,19 @@ pub(crate) struct WorkerMetrics {
     pub(crate) refused: RefusedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
     budgets: RefCell<BTreeMap<Arc<str>, BudgetMetrics>>,
-    gone: RefCell<RetainedMetrics<Counters>>,
+    gone: RefCell<RetainedMetrics<RetainedCounters>>,
 }
 
 /// The retained counters of a removed route, endpoint, service or budget.
 #[derive(Debug)]
-enum Counters {
+enum RetainedCounters {
     Route(Rc<RouteMetrics>),
     Endpoint(Rc<EndpointMetrics>),
     Service(Rc<ServiceMetrics>),
     Budget(BudgetMetrics),
 }
 
-/// A budget's counters, one per entry of [`RATE_LIMIT_DECISION_LABELS`].
+/// The counters of one rate limit, in the order of [`RATE_LIMIT_DECISION_LABELS`].
 #[derive(Debug, Default)]
 struct BudgetMetrics([Counter; RATE_LIMIT_DECISION_LABELS.len()]);
 
@@ -115,19 +115,22 @@ impl WorkerMetrics {
             return count(metrics);
         }
         match self.gone.borrow().get(&MetricsOwner::Budget(Arc::clone(budget))) {
-            Some(Counters::Budget(metrics)) => count(metrics),
+            Some(RetainedCounters::Budget(metrics)) => count(metrics),
             _ => count(budgets.entry(Arc::clone(budget)).or_default()),
         }
     }
 
-    /// Updates the set of configured budgets, and retains the counters of those removed at `since`.
+    /// Sets the names of the configured rate limits. The counters of all other limits are retained for a
+    /// while, with `since` as their removal time.
     pub(crate) fn update_configured_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
         let (mut budgets, mut gone) = (self.budgets.borrow_mut(), self.gone.borrow_mut());
         for (name, metrics) in std::mem::take(&mut *budgets) {
-            gone.put(MetricsOwner::Budget(name), since, Counters::Budget(metrics));
+            gone.insert(MetricsOwner::Budget(name), since, RetainedCounters::Budget(metrics));
         }
         for name in names {
-            if let Some(Counters::Budget(metrics)) = gone.take(&MetricsOwner::Budget(Arc::clone(name))) {
+            if let Some(RetainedCounters::Budget(metrics)) =
+                gone.take(&MetricsOwner::Budget(Arc::clone(name)))
+            {
                 budgets.insert(Arc::clone(name), metrics);
             }
         }
@@ -135,10 +138,10 @@ impl WorkerMetrics {
 
     /// Retains the counters of a route that was removed at `since`.
     pub(crate) fn retain_removed_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
-        // Another reference means that a request in flight may still update the counters.
+        // Retain the counters only if the route had traffic, or a request in flight still references them.
         if metrics.durations.borrow().count() > 0 || Rc::strong_count(metrics) > 1 {
             let subject = MetricsOwner::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));
-            self.gone.borrow_mut().put(subject, since, Counters::Route(Rc::clone(metrics)));
+            self.gone.borrow_mut().insert(subject, since, RetainedCounters::Route(Rc::clone(metrics)));
         }
     }
 
@@ -146,7 +149,7 @@ impl WorkerMetrics {
     /// names.
     pub(crate) fn take_route(&self, route: &Arc<str>, service: &Arc<str>) -> Rc<RouteMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Route(Arc::clone(route), Arc::clone(service))) {
-            Some(Counters::Route(metrics)) => metrics,
+            Some(RetainedCounters::Route(metrics)) => metrics,
             _ => Rc::new(RouteMetrics::new(route, service)),
         }
     }
@@ -159,13 +162,13 @@ impl WorkerMetrics {
     ) {
         if !metrics.retries.borrow().is_empty() || !metrics.mirrors.borrow().is_empty() {
             let subject = MetricsOwner::Service(Arc::clone(service));
-            self.gone.borrow_mut().put(subject, since, Counters::Service(Rc::clone(metrics)));
+            self.gone.borrow_mut().insert(subject, since, RetainedCounters::Service(Rc::clone(metrics)));
         }
     }
 
     pub(crate) fn take_service(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Service(Arc::clone(service))) {
-            Some(Counters::Service(metrics)) => metrics,
+            Some(RetainedCounters::Service(metrics)) => metrics,
             _ => Rc::default(),
         }
     }
@@ -178,7 +181,7 @@ impl WorkerMetrics {
         since: Instant,
     ) {
         let subject = MetricsOwner::Endpoint(Arc::clone(service), Arc::clone(address));
-        self.gone.borrow_mut().put(subject, since, Counters::Endpoint(Rc::clone(metrics)));
+        self.gone.borrow_mut().insert(subject, since, RetainedCounters::Endpoint(Rc::clone(metrics)));
     }
 
     pub(crate) fn has_retained_endpoints_of(&self, service: &Arc<str>) -> bool {
@@ -191,12 +194,13 @@ impl WorkerMetrics {
         address: &Arc<str>,
     ) -> Option<Rc<EndpointMetrics>> {
         match self.gone.borrow_mut().take(&MetricsOwner::Endpoint(Arc::clone(service), Arc::clone(address))) {
-            Some(Counters::Endpoint(metrics)) => Some(metrics),
+            Some(RetainedCounters::Endpoint(metrics)) => Some(metrics),
             _ => None,
         }
     }
 
-    /// Drops expired and surplus counters of removed objects.
+    /// Drops the metrics of removed routes, services, endpoints and rate limits once they expire or are too
+    /// numerous.
     pub(crate) fn sweep(&self, now: Instant) {
         self.gone.borrow_mut().sweep(now);
     }
@@ -208,15 +212,17 @@ impl WorkerMetrics {
         self.budgets.borrow().iter().for_each(|(name, metrics)| metrics.copy_to(name, traffic));
     }
 
-    /// Copies the metrics of removed objects for a scrape.
+    /// Copies the metrics of recently removed routes, services, endpoints and rate limits for a scrape.
     pub(crate) fn copy_retained(&self) -> RetainedMetrics<Traffic> {
-        self.gone.borrow().copy(|subject, counters, traffic| match (subject, counters) {
-            (_, Counters::Route(metrics)) => metrics.copy_to(traffic),
-            (MetricsOwner::Endpoint(service, address), Counters::Endpoint(metrics)) => {
+        self.gone.borrow().snapshot_with(|subject, counters, traffic| match (subject, counters) {
+            (_, RetainedCounters::Route(metrics)) => metrics.copy_to(traffic),
+            (MetricsOwner::Endpoint(service, address), RetainedCounters::Endpoint(metrics)) => {
                 traffic.endpoints.insert((Arc::clone(service), Arc::clone(address)), metrics.traffic());
             }
-            (MetricsOwner::Service(name), Counters::Service(metrics)) => metrics.copy_to(name, traffic),
-            (MetricsOwner::Budget(name), Counters::Budget(metrics)) => metrics.copy_to(name, traffic),
+            (MetricsOwner::Service(name), RetainedCounters::Service(metrics)) => {
+                metrics.copy_to(name, traffic)
+            }
+            (MetricsOwner::Budget(name), RetainedCounters::Budget(metrics)) => metrics.copy_to(name, traffic),
             _ => {}
         })
     }

@@ -41,16 +41,16 @@ pub(crate) struct Worker {
     pub(crate) deadlines: Deadlines,
     pub(crate) metrics: WorkerMetrics,
     pub(crate) failures: Failures,
-    /// `None` if the access log is disabled.
+    /// This worker's access log buffer, or `None` if the access log is disabled.
     pub(crate) access_log: Option<access_log::Lines>,
-    /// `None` if tracing is disabled.
+    /// This worker's buffer of trace spans, or `None` if tracing is disabled.
     pub(crate) spans: Option<traces::Spans>,
     pub(crate) copying: RelayBuffers,
     /// The metrics of requests that matched no route.
     pub(crate) unrouted: Rc<RouteMetrics>,
     /// The number of mirrored requests in flight.
     pub(crate) mirrors: Cell<usize>,
-    /// Whether an idle connection was evicted but its task has not run yet.
+    /// Whether an idle connection has been chosen for eviction but has not closed yet.
     pub(crate) is_evicting: Cell<bool>,
     /// Whether file descriptors were scarce since the last sweep of the connection pools.
     pub(crate) is_short: Cell<bool>,
@@ -88,7 +88,8 @@ impl Worker {
         })
     }
 
-    /// Whether responses should close their connections.
+    /// Returns whether the worker is shutting down gracefully, so that each connection closes after its
+    /// current response.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.get()
     }
@@ -104,7 +105,7 @@ impl Worker {
         self.cut.get()
     }
 
-    /// Marks the remaining requests as aborted by the drain deadline.
+    /// Records that the graceful shutdown has timed out, so that the remaining requests count as aborted.
     pub(crate) fn cut(&self) {
         self.cut.set(true);
     }

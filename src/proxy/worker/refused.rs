@@ -1,7 +1,7 @@
 //! Tracks the keys that each rate limit has refused most often, per worker.
 //!
 //! The Misra-Gries algorithm keeps at most [`TRACKED_KEYS_PER_BUDGET_MAX`] keys per budget. A count is never too high, and too
-//! low by at most 1/17 of the budget's refusals. Counts expire within two [`COUNTING_WINDOW`]s. Admitted requests are
+//! low by at most 1/17 of the budget's refusals. Counts expire within two [`REFUSAL_COUNT_WINDOW`]s. Admitted requests are
 //! not tracked.
 
 use std::{
@@ -13,9 +13,9 @@ use std::{
 };
 
 const TRACKED_KEYS_PER_BUDGET_MAX: usize = 16;
-const COUNTING_WINDOW: Duration = Duration::from_secs(60);
+const REFUSAL_COUNT_WINDOW: Duration = Duration::from_secs(60);
 
-/// Refusal counts by budget name and by the display name of the key.
+/// The number of refused requests, by rate limit name and then by key, such as a client address.
 pub type Refusals = BTreeMap<Arc<str>, BTreeMap<Arc<str>, u64>>;
 
 #[derive(Debug, Default)]
@@ -40,7 +40,8 @@ struct RefusedKey {
 }
 
 impl RefusedKeys {
-    /// Counts a refusal. `name` is called only for a new key.
+    /// Counts a request that rate limit `budget` refused for `key`. `name` formats the key for display, and
+    /// is called only for a key that is not tracked yet.
     pub(crate) fn count(
         &self,
         budget: &Arc<str>,
@@ -50,7 +51,7 @@ impl RefusedKeys {
     ) {
         let hash = self.hasher.hash_one(key);
         let mut windows = self.windows.borrow_mut();
-        windows.advance(now);
+        windows.rotate_if_expired(now);
         let keys = windows.current.entry(Arc::clone(budget)).or_default();
         if let Some(tracked) = keys.iter_mut().find(|tracked| tracked.hash == hash) {
             tracked.count += 1;
@@ -66,7 +67,7 @@ impl RefusedKeys {
 
     pub(crate) fn add_to(&self, refusals: &mut Refusals, now: Instant) {
         let mut windows = self.windows.borrow_mut();
-        windows.advance(now);
+        windows.rotate_if_expired(now);
         for (budget, keys) in windows.current.iter().chain(&windows.previous) {
             let sums = refusals.entry(Arc::clone(budget)).or_default();
             for key in keys {
@@ -77,14 +78,14 @@ impl RefusedKeys {
 }
 
 impl RefusalWindows {
-    fn advance(&mut self, now: Instant) {
+    fn rotate_if_expired(&mut self, now: Instant) {
         let began = *self.began.get_or_insert(now);
         let age = now.saturating_duration_since(began);
-        if age >= 2 * COUNTING_WINDOW {
+        if age >= 2 * REFUSAL_COUNT_WINDOW {
             *self = Self { began: Some(now), ..Self::default() };
-        } else if age >= COUNTING_WINDOW {
+        } else if age >= REFUSAL_COUNT_WINDOW {
             self.previous = std::mem::take(&mut self.current);
-            self.began = Some(began + COUNTING_WINDOW);
+            self.began = Some(began + REFUSAL_COUNT_WINDOW);
         }
     }
 }
@@ -106,11 +107,11 @@ mod tests {
             keys.add_to(&mut refusals, now + passed);
             refusals.remove("free").unwrap_or_default()
         };
-        let seen = at(COUNTING_WINDOW);
+        let seen = at(REFUSAL_COUNT_WINDOW);
         assert!(
             seen.len() <= TRACKED_KEYS_PER_BUDGET_MAX && (2500 - 12_500 / 17..=2500).contains(&seen["0"]),
             "{seen:?}"
         );
-        assert!(at(2 * COUNTING_WINDOW).is_empty());
+        assert!(at(2 * REFUSAL_COUNT_WINDOW).is_empty());
     }
 }

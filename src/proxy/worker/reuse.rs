@@ -13,12 +13,12 @@ use tokio::net::TcpStream;
 
 /// A socket, protocol layer or pipe that can be checked for leftover bytes before another client uses it.
 pub(crate) trait Reusable {
-    /// Returns true if this layer and the layers below it have no buffered bytes, EOF or error in either
-    /// direction.
+    /// Returns true if neither this value nor the connection that it wraps has buffered bytes, EOF or an
+    /// error in either direction.
     ///
-    /// The check may consume a leftover byte, so the caller must drop a value that fails it. An
-    /// implementation destructures `self` without `..`, so that a new buffer does not compile until it is
-    /// checked here.
+    /// The check may consume a leftover byte, so the caller must drop the value if the result is false.
+    /// Implementations destructure `self` without `..`, so that adding a field fails to compile until the
+    /// field is checked here.
     fn is_reusable(&self) -> bool;
 }
 
@@ -34,24 +34,23 @@ impl Reusable for TcpStream {
 #[derive(Debug, Default)]
 pub(crate) struct SharedBuffer<B = Vec<u8>>(RefCell<B>);
 
-/// A growable buffer of bytes.
-pub(crate) trait Buffer {
+pub(crate) trait ClearableBuffer {
     fn clear(&mut self);
 }
 
-impl Buffer for Vec<u8> {
+impl ClearableBuffer for Vec<u8> {
     fn clear(&mut self) {
         self.clear();
     }
 }
 
-impl Buffer for BytesMut {
+impl ClearableBuffer for BytesMut {
     fn clear(&mut self) {
         self.clear();
     }
 }
 
-impl<B: Buffer> SharedBuffer<B> {
+impl<B: ClearableBuffer> SharedBuffer<B> {
     /// Borrows the buffer, which is empty. It is cleared here and not after each use, because a use that fails or panics
     /// leaves another connection's bytes behind.
     pub(crate) fn borrow_empty(&self) -> RefMut<'_, B> {

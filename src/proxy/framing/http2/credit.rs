@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::proxy::framing::http2::{frame, stream::Stream};
 
-/// The bytes that a client may send per [`CREDIT_REFILL_PERIOD`], without making any request, before it counts as flooding.
-pub(super) const FREE_BYTES_PER_PERIOD: usize = 256 << 10;
+/// The number of bytes that a client may send per [`CREDIT_REFILL_PERIOD`] without making a request. Sending
+/// more is treated as a flood attack.
+pub(super) const BASE_CREDIT_BYTES_PER_PERIOD: usize = 256 << 10;
 const CREDIT_BYTES_MAX: usize = 64 << 20;
 /// How often a connection's byte allowance can be refilled, so that the PINGs of a long-lived connection do
 /// not add up to a flood.
@@ -20,23 +21,23 @@ const CREDIT_BYTES_PER_REQUEST: usize = 128 << 10;
 #[derive(Debug)]
 pub(super) struct FloodCredit {
     left: usize,
-    /// The time at which the client was last granted its periodic byte allowance.
+    /// When the flood protection allowance was last refilled.
     since: Instant,
 }
 
 impl FloodCredit {
     pub(super) fn new(now: Instant) -> Self {
-        Self { left: FREE_BYTES_PER_PERIOD, since: now }
+        Self { left: BASE_CREDIT_BYTES_PER_PERIOD, since: now }
     }
 
-    /// Raises the client's byte allowance for a request whose header block is `bytes` long.
-    pub(super) fn count_request(&mut self, bytes: usize) {
+    /// Raises the flood protection allowance for a new request whose header block is `bytes` long.
+    pub(super) fn add_credit_for_request(&mut self, bytes: usize) {
         self.add_credit(CREDIT_BYTES_PER_REQUEST + bytes);
     }
 
-    /// Raises the client's byte allowance for a DATA frame. The frame header counts too, so that many small
-    /// messages are not mistaken for a flood.
-    pub(super) fn count_data(&mut self, bytes: usize) {
+    /// Raises the flood protection allowance for a DATA frame with `bytes` of payload. The frame header is
+    /// credited too, so that many small messages are not mistaken for a flood.
+    pub(super) fn add_credit_for_data(&mut self, bytes: usize) {
         if bytes > 0 {
             self.add_credit(2 * (frame::FRAME_HEADER_BYTES + bytes));
         }
@@ -44,9 +45,9 @@ impl FloodCredit {
 
     /// Raises the client's byte allowance when we reset a stream, because a full window of its request body
     /// may still be in flight and must not count as a flood.
-    pub(super) fn count_reset(&mut self, stream: &Stream) {
+    pub(super) fn add_credit_for_reset(&mut self, stream: &Stream) {
         if !stream.has_received_all {
-            self.add_credit(stream.body.credit() as usize);
+            self.add_credit(stream.body.remaining_window() as usize);
         }
     }
 
@@ -55,7 +56,7 @@ impl FloodCredit {
     }
 
     /// Deducts received bytes. Returns false if the credit is exhausted, which indicates a flood.
-    pub(super) fn spend(&mut self, bytes: usize, now: Instant) -> bool {
+    pub(super) fn try_spend_credit(&mut self, bytes: usize, now: Instant) -> bool {
         self.left = self.left.saturating_sub(bytes);
         if self.left == 0 && now.saturating_duration_since(self.since) >= CREDIT_REFILL_PERIOD {
             *self = Self::new(now);

@@ -1,16 +1,15 @@
 //! Parses and serializes HTTP/2 frames (RFC 9113, sections 4 and 6).
 //!
-//! [`read`] validates each frame in isolation. Checks that depend on the connection state are in `receive`.
+//! [`parse_frame`] validates each frame in isolation. Checks that depend on the connection state are in `receive`.
 
 /// The client connection preface (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The size of a frame header.
 pub(super) const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum frame payload in both directions. Every HTTP/2 implementation must accept this size.
-pub(super) const PAYLOAD_MAX: usize = 16 << 10;
+pub(super) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// The protocol's initial size of a flow-control window.
-pub(super) const WINDOW_DEFAULT: u32 = 65_535;
+pub(super) const DEFAULT_WINDOW_BYTES: u32 = 65_535;
 /// The largest window size and the largest stream id.
 pub(super) const U31_MAX: u32 = u32::MAX >> 1;
 
@@ -107,25 +106,25 @@ pub(super) struct HeaderBlockStart {
 
 /// Returns the total length of the frame that starts with `begin`, or the header size if the length field is
 /// incomplete.
-pub(super) fn length(begin: &[u8]) -> Result<usize, Code> {
+pub(super) fn total_frame_length(begin: &[u8]) -> Result<usize, Code> {
     let [high, middle, low, ..] = *begin else { return Ok(FRAME_HEADER_BYTES) };
     let payload = u32::from_be_bytes([0, high, middle, low]) as usize;
-    if payload > PAYLOAD_MAX { Err(Code::FrameSize) } else { Ok(FRAME_HEADER_BYTES + payload) }
+    if payload > PAYLOAD_BYTES_MAX { Err(Code::FrameSize) } else { Ok(FRAME_HEADER_BYTES + payload) }
 }
 
-/// Parses a whole frame.
-pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
+pub(super) fn parse_frame(frame: &[u8]) -> Result<Frame<'_>, Code> {
     let (&[_, _, _, kind, flags, id @ ..], payload) =
         frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(Code::FrameSize)?;
     let (id, has) = (read_u31(id), |flag: u8| flags & flag != 0);
     let depends_on_itself = |fields: &[u8]| fields.first_chunk().is_some_and(|other| read_u31(*other) == id);
     Ok(match (kind, id, payload) {
         (DATA, 1.., _) => {
-            let (_, data) = unpad(payload, has(PADDED), 0)?;
+            let (_, data) = strip_padding(payload, has(PADDED), 0)?;
             Frame::Data { id, data, length: payload.len() as u32, is_last: has(END_STREAM) }
         }
         (HEADERS, 1.., _) => {
-            let (priority, piece) = unpad(payload, has(PADDED), if has(HAS_PRIORITY) { 5 } else { 0 })?;
+            let (priority, piece) =
+                strip_padding(payload, has(PADDED), if has(HAS_PRIORITY) { 5 } else { 0 })?;
             let start = HeaderBlockStart {
                 id,
                 is_last: has(END_STREAM),
@@ -146,14 +145,16 @@ pub(super) fn read(frame: &[u8]) -> Result<Frame<'_>, Code> {
         (PRIORITY | RST_STREAM, 1.., _) | (SETTINGS | PING | GOAWAY, 0, _) | (WINDOW_UPDATE, ..) => {
             return Err(Code::FrameSize);
         }
-        // The frame is on a wrong stream, or is a PUSH_PROMISE, which only servers send.
+        // Reject a standard frame whose stream id is invalid for its type. Also reject PUSH_PROMISE, which
+        // only servers may send.
         (..=CONTINUATION, ..) => return Err(Code::Protocol),
         _ => Frame::Unknown,
     })
 }
 
-/// Removes a payload's padding, and splits the rest into `fixed` bytes of mandatory fields and the content.
-fn unpad(mut payload: &[u8], is_padded: bool, fixed: usize) -> Result<(&[u8], &[u8]), Code> {
+/// Removes the padding from a frame payload. Returns the first `fixed` bytes, such as the priority fields of
+/// HEADERS, and the remaining content.
+fn strip_padding(mut payload: &[u8], is_padded: bool, fixed: usize) -> Result<(&[u8], &[u8]), Code> {
     let padding = if is_padded { *payload.split_off_first().ok_or(Code::FrameSize)? } else { 0 };
     let (fields, rest) = payload.split_at_checked(fixed).ok_or(Code::FrameSize)?;
     Ok((fields, &rest[..rest.len().checked_sub(padding.into()).ok_or(Code::Protocol)?]))
@@ -164,13 +165,13 @@ fn read_u31(bytes: [u8; 4]) -> u32 {
     u32::from_be_bytes(bytes) & U31_MAX
 }
 
-/// Encodes a frame header. `length` must not exceed [`PAYLOAD_MAX`].
-pub(super) fn head(kind: u8, flags: u8, id: u32, length: usize) -> [u8; FRAME_HEADER_BYTES] {
+/// Encodes a frame header. `length` must not exceed [`PAYLOAD_BYTES_MAX`].
+pub(super) fn encode_frame_header(kind: u8, flags: u8, id: u32, length: usize) -> [u8; FRAME_HEADER_BYTES] {
     let ([high, low], [a, b, c, d]) = ((length as u16).to_be_bytes(), id.to_be_bytes());
     [0, high, low, kind, flags, a, b, c, d]
 }
 
 pub(super) fn write(out: &mut Vec<u8>, kind: u8, flags: u8, id: u32, payload: &[u8]) {
-    out.extend_from_slice(&head(kind, flags, id, payload.len()));
+    out.extend_from_slice(&encode_frame_header(kind, flags, id, payload.len()));
     out.extend_from_slice(payload);
 }

@@ -10,8 +10,8 @@ use crate::{
     config::document::Limits,
     proxy::{
         framing::{
-            Head,
-            http2::hpack::{Field, Pseudo},
+            RequestHeadValidator,
+            http2::hpack::{Field, PseudoHeader},
             request::TYPICAL_HEADER_COUNT,
             target::{self, Authority},
         },
@@ -34,7 +34,7 @@ pub(crate) struct RequestHead {
 /// The headers decoded so far from one header block.
 #[derive(Debug, Default)]
 pub(super) struct DecodedHeaders {
-    pseudo: [Option<Bytes>; Pseudo::ALL.len()],
+    pseudo: [Option<Bytes>; PseudoHeader::ALL.len()],
     headers: HeaderMap,
     /// The size of the headers, as defined for SETTINGS_MAX_HEADER_LIST_SIZE.
     pub(super) size: usize,
@@ -77,8 +77,8 @@ impl DecodedHeaders {
         if is_connection_specific(&name, &value) {
             return Err(ProxyError::Malformed("connection-specific headers are not allowed in HTTP/2"));
         }
-        // An HTTP/1 service would trim the whitespace and see a different value than our policies did (RFC
-        // 9113, section 8.2.1).
+        // Reject a header value with leading or trailing whitespace (RFC 9113, section 8.2.1). An HTTP/1
+        // backend would trim it, and so see a different value than the gateway checked.
         if matches!(value.as_bytes(), [b' ' | b'\t', ..] | [.., b' ' | b'\t']) {
             return Err(ProxyError::Malformed("a field's value begins or ends with space"));
         }
@@ -88,9 +88,8 @@ impl DecodedHeaders {
         self.headers.try_append(name, value).map(drop).map_err(|_| ProxyError::HeadTooLarge)
     }
 
-    /// Returns whether the method is HEAD.
     pub(super) fn is_head(&self) -> bool {
-        self.pseudo[Pseudo::Method as usize].as_deref() == Some(b"HEAD")
+        self.pseudo[PseudoHeader::Method as usize].as_deref() == Some(b"HEAD")
     }
 
     /// Returns the headers as trailers, or `None` if they are malformed or too large.
@@ -113,7 +112,7 @@ impl DecodedHeaders {
             // A plain CONNECT has neither scheme nor path (RFC 9113, section 8.5).
             (None, None) if is_connect && protocol.is_none() => (Bytes::new(), Bytes::new()),
             (Some(scheme), Some(path))
-                if is_connect == protocol.is_some() && is_scheme(&scheme) && is_path(&path) =>
+                if is_connect == protocol.is_some() && is_valid_scheme(&scheme) && is_valid_path(&path) =>
             {
                 (scheme, path)
             }
@@ -122,13 +121,13 @@ impl DecodedHeaders {
         let opens_websocket = protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case(b"websocket"));
         // An extended CONNECT corresponds to an HTTP/1.1 GET with Upgrade (RFC 8441, section 5).
         let method = if opens_websocket { &b"GET"[..] } else { &method };
-        let mut head = Head { http_11: true, ..Head::default() };
+        let mut head = RequestHeadValidator { http_11: true, ..RequestHeadValidator::default() };
         head.validate_target(method, &path, limits)?;
         match &authority {
             Some(authority) if headers.contains_key(header::HOST) => {
                 head.authority = Some(Authority::new(authority, scheme == "https")?);
             }
-            Some(authority) if !target::is_host(authority) => {
+            Some(authority) if !target::is_valid_host(authority) => {
                 return Err(ProxyError::Malformed(":authority is malformed"));
             }
             _ => {}
@@ -162,13 +161,13 @@ impl DecodedHeaders {
 }
 
 /// Checks the syntax of a URI scheme (RFC 3986, section 3.1).
-fn is_scheme(scheme: &[u8]) -> bool {
+fn is_valid_scheme(scheme: &[u8]) -> bool {
     scheme.first().is_some_and(u8::is_ascii_alphabetic)
         && scheme.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(byte))
 }
 
 /// Checks that `:path` is an absolute path or `*`. Unlike HTTP/1.1, HTTP/2 does not allow a full URI here.
-fn is_path(path: &[u8]) -> bool {
+fn is_valid_path(path: &[u8]) -> bool {
     matches!(path, [b'/', ..] | b"*")
 }
 
@@ -189,21 +188,21 @@ mod tests {
 
     type HeaderPair = (&'static str, &'static str);
 
-    const GET: [HeaderPair; 4] =
+    const GET_PSEUDO_HEADERS: [HeaderPair; 4] =
         [(":method", "GET"), (":scheme", "https"), (":authority", "a"), (":path", "/")];
 
     fn parse_request(lines: &[HeaderPair]) -> Result<RequestHead, u16> {
         let limits = Limits { headers: 5, uri_bytes: 30, ..Limits::default() };
         let mut fields = DecodedHeaders::default();
         for (name, value) in lines {
-            fields.add(Field::named(name.as_bytes()).with_value(value.as_bytes()), &limits);
+            fields.add(Field::from_name(name.as_bytes()).with_value(value.as_bytes()), &limits);
         }
         fields.into_request(false, &limits).map_err(|error| error.row().status.as_u16())
     }
 
     /// Parses a valid GET request after adding or overriding the given headers.
     fn parse_get_with_headers(lines: &[HeaderPair]) -> Result<RequestHead, u16> {
-        let own = GET.iter().filter(|(name, _)| lines.iter().all(|(other, _)| other != name));
+        let own = GET_PSEUDO_HEADERS.iter().filter(|(name, _)| lines.iter().all(|(other, _)| other != name));
         parse_request(&own.chain(lines).copied().collect::<Vec<_>>())
     }
 
@@ -283,7 +282,10 @@ mod tests {
         ] {
             assert_eq!(parse_get_with_headers(lines).map(drop), Err(expected), "{lines:?}");
         }
-        assert_eq!(parse_request(&[GET[0], GET[1], GET[3]]).map(drop), Err(400));
+        assert_eq!(
+            parse_request(&[GET_PSEUDO_HEADERS[0], GET_PSEUDO_HEADERS[1], GET_PSEUDO_HEADERS[3]]).map(drop),
+            Err(400)
+        );
         assert_eq!(parse_request(&[(":method", "CONNECT"), (":authority", "a:80")]).map(drop), Err(501));
         assert!(parse_get_with_headers(&[("host", "A:443")]).is_ok());
     }

@@ -8,26 +8,26 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 
-use crate::proxy::framing::{http2::huffman, line::is_token};
+use crate::proxy::framing::{http2::huffman, line::is_token_byte};
 
 /// Maximum size of a dynamic table. The client may choose a smaller size.
 const DYNAMIC_TABLE_BYTES_MAX: usize = 4096;
 /// The size that HPACK adds to each entry's name and value (RFC 7541, section 4.1).
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
-/// The bit pattern of a first byte, and the width of its integer prefix in bits (RFC 7541, section 6).
+/// The layout of the first byte of an HPACK representation: the high bits that identify its type, and the
+/// number of low bits that start an integer (RFC 7541, section 6).
 type IntegerPrefix = (u8, u32);
 const INDEXED: IntegerPrefix = (0x80, 7);
 const INCREMENTAL_INDEXING: IntegerPrefix = (0x40, 6);
 const TABLE_SIZE_UPDATE: IntegerPrefix = (0x20, 5);
 const NEVER_INDEXED: IntegerPrefix = (0x10, 4);
-const LITERAL: IntegerPrefix = (0x00, 4);
-/// The length prefix of a Huffman-coded string.
+const LITERAL_WITHOUT_INDEXING: IntegerPrefix = (0x00, 4);
 const HUFFMAN_STRING: IntegerPrefix = (0x80, 7);
 const RAW_STRING: IntegerPrefix = (0x00, 7);
 
 /// Headers whose values rarely repeat. Indexing them would evict useful table entries.
-static NOT_INDEXED: [HeaderName; 6] = [
+static HEADERS_NOT_WORTH_INDEXING: [HeaderName; 6] = [
     header::CONTENT_LENGTH,
     header::ETAG,
     header::LAST_MODIFIED,
@@ -38,20 +38,20 @@ static NOT_INDEXED: [HeaderName; 6] = [
 
 /// The static table (RFC 7541, appendix A).
 static STATIC_TABLE: [Field; 61] = [
-    pseudo_header(Pseudo::Authority, ""),
-    pseudo_header(Pseudo::Method, "GET"),
-    pseudo_header(Pseudo::Method, "POST"),
-    pseudo_header(Pseudo::Path, "/"),
-    pseudo_header(Pseudo::Path, "/index.html"),
-    pseudo_header(Pseudo::Scheme, "http"),
-    pseudo_header(Pseudo::Scheme, "https"),
-    pseudo_header(Pseudo::Status, "200"),
-    pseudo_header(Pseudo::Status, "204"),
-    pseudo_header(Pseudo::Status, "206"),
-    pseudo_header(Pseudo::Status, "304"),
-    pseudo_header(Pseudo::Status, "400"),
-    pseudo_header(Pseudo::Status, "404"),
-    pseudo_header(Pseudo::Status, "500"),
+    pseudo_header(PseudoHeader::Authority, ""),
+    pseudo_header(PseudoHeader::Method, "GET"),
+    pseudo_header(PseudoHeader::Method, "POST"),
+    pseudo_header(PseudoHeader::Path, "/"),
+    pseudo_header(PseudoHeader::Path, "/index.html"),
+    pseudo_header(PseudoHeader::Scheme, "http"),
+    pseudo_header(PseudoHeader::Scheme, "https"),
+    pseudo_header(PseudoHeader::Status, "200"),
+    pseudo_header(PseudoHeader::Status, "204"),
+    pseudo_header(PseudoHeader::Status, "206"),
+    pseudo_header(PseudoHeader::Status, "304"),
+    pseudo_header(PseudoHeader::Status, "400"),
+    pseudo_header(PseudoHeader::Status, "404"),
+    pseudo_header(PseudoHeader::Status, "500"),
     regular_header("accept-charset", ""),
     regular_header("accept-encoding", "gzip, deflate"),
     regular_header("accept-language", ""),
@@ -106,10 +106,10 @@ const STATUS_200_INDEX: usize = 8;
 /// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Field {
-    Pseudo(Pseudo, Bytes),
+    Pseudo(PseudoHeader, Bytes),
     Regular(HeaderName, HeaderValue),
-    /// A field whose name or value HTTP forbids. It is valid HPACK, so it takes its place in the table, and a later field may
-    /// refer to its name.
+    /// A header whose name or value is invalid in HTTP. It still occupies an entry of the HPACK dynamic
+    /// table, because a later header may refer to its name.
     Invalid {
         name: Bytes,
         value_length: u32,
@@ -118,7 +118,7 @@ pub(super) enum Field {
 
 /// The name of a pseudo-header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pseudo {
+pub(super) enum PseudoHeader {
     Method,
     Scheme,
     Authority,
@@ -145,7 +145,7 @@ pub(super) struct Encoder {
     is_resized: bool,
 }
 
-const fn pseudo_header(name: Pseudo, value: &'static str) -> Field {
+const fn pseudo_header(name: PseudoHeader, value: &'static str) -> Field {
     Field::Pseudo(name, Bytes::from_static(value.as_bytes()))
 }
 
@@ -153,7 +153,7 @@ const fn regular_header(name: &'static str, value: &'static str) -> Field {
     Field::Regular(HeaderName::from_static(name), HeaderValue::from_static(value))
 }
 
-impl Pseudo {
+impl PseudoHeader {
     pub(super) const ALL: [Self; 6] =
         [Self::Method, Self::Scheme, Self::Authority, Self::Path, Self::Protocol, Self::Status];
 
@@ -163,12 +163,11 @@ impl Pseudo {
 }
 
 impl Field {
-    /// Returns a field with this name and an empty value.
-    pub(super) fn named(name: &[u8]) -> Self {
-        let field = if name.iter().all(|byte| is_token(*byte) && !byte.is_ascii_uppercase()) {
+    pub(super) fn from_name(name: &[u8]) -> Self {
+        let field = if name.iter().all(|byte| is_token_byte(*byte) && !byte.is_ascii_uppercase()) {
             HeaderName::from_bytes(name).ok().map(|name| Self::Regular(name, HeaderValue::from_static("")))
         } else {
-            Pseudo::ALL
+            PseudoHeader::ALL
                 .into_iter()
                 .find(|entry| entry.name().as_bytes() == name)
                 .map(|name| pseudo_header(name, ""))
@@ -176,7 +175,7 @@ impl Field {
         field.unwrap_or_else(|| Self::invalid(name, b""))
     }
 
-    /// Returns a field with the same name and this value.
+    /// Returns a copy of this header with its value replaced by `value`.
     pub(super) fn with_value(&self, value: &[u8]) -> Self {
         match self {
             Self::Regular(name, _) => match HeaderValue::from_bytes(value) {
@@ -185,7 +184,7 @@ impl Field {
             },
             Self::Pseudo(name, _) => {
                 let is_valid = match name {
-                    Pseudo::Method => Method::from_bytes(value).is_ok(),
+                    PseudoHeader::Method => Method::from_bytes(value).is_ok(),
                     _ => str::from_utf8(value).is_ok(),
                 };
                 if is_valid {
@@ -194,7 +193,7 @@ impl Field {
                     Self::invalid(name.name().as_bytes(), value)
                 }
             }
-            Self::Invalid { name, .. } => match Self::named(name) {
+            Self::Invalid { name, .. } => match Self::from_name(name) {
                 Self::Invalid { .. } => Self::invalid(name, value),
                 valid => valid.with_value(value),
             },
@@ -248,34 +247,38 @@ impl DynamicTable {
 }
 
 impl Decoder {
-    /// Decodes a complete header block and passes each header to `take`. Returns `None` if the block is
-    /// malformed or `take` returns false; the dynamic table is then out of sync with the client.
-    pub(super) fn read(&mut self, mut block: &[u8], mut take: impl FnMut(Field) -> bool) -> Option<()> {
+    /// Decodes a complete header block and passes each header to `on_header`. Returns `None` if the block is
+    /// malformed or `on_header` returns false; the dynamic table is then out of sync with the client.
+    pub(super) fn decode_block(
+        &mut self,
+        mut block: &[u8],
+        mut on_header: impl FnMut(Field) -> bool,
+    ) -> Option<()> {
         let (table, block, mut scratch) = (&mut self.0, &mut block, Vec::new());
-        while begins_with(block, TABLE_SIZE_UPDATE) {
+        while has_type_prefix(block, TABLE_SIZE_UPDATE) {
             table.resize(
                 read_integer(block, TABLE_SIZE_UPDATE).filter(|size| *size <= DYNAMIC_TABLE_BYTES_MAX)?,
             );
         }
         while !block.is_empty() {
-            let forms = [INDEXED, INCREMENTAL_INDEXING, LITERAL, NEVER_INDEXED];
-            let form = forms.into_iter().find(|form| begins_with(block, *form))?;
+            let forms = [INDEXED, INCREMENTAL_INDEXING, LITERAL_WITHOUT_INDEXING, NEVER_INDEXED];
+            let form = forms.into_iter().find(|form| has_type_prefix(block, *form))?;
             let field = match read_integer(block, form)? {
                 index if form == INDEXED => table.get(index)?.clone(),
-                0 => Field::named(read_string(block, &mut scratch)?)
+                0 => Field::from_name(read_string(block, &mut scratch)?)
                     .with_value(read_string(block, &mut scratch)?),
                 index => table.get(index)?.with_value(read_string(block, &mut scratch)?),
             };
             if form == INCREMENTAL_INDEXING {
                 table.add(field.clone());
             }
-            take(field).then_some(())?;
+            on_header(field).then_some(())?;
         }
         Some(())
     }
 }
 
-fn begins_with(block: &[u8], (mark, bits): IntegerPrefix) -> bool {
+fn has_type_prefix(block: &[u8], (mark, bits): IntegerPrefix) -> bool {
     block.first().is_some_and(|first| first >> bits == mark >> bits)
 }
 
@@ -298,7 +301,7 @@ fn read_integer(block: &mut &[u8], (_, bits): IntegerPrefix) -> Option<usize> {
 
 /// Decodes a string literal (RFC 7541, section 5.2).
 fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
-    let is_coded = begins_with(block, HUFFMAN_STRING);
+    let is_coded = has_type_prefix(block, HUFFMAN_STRING);
     let length = read_integer(block, RAW_STRING)?;
     let bytes = block.split_off(..length)?;
     if !is_coded {
@@ -320,17 +323,17 @@ impl Encoder {
     }
 
     /// Starts a header block. `status` is `None` for trailers.
-    pub(super) fn begin(&mut self, out: &mut Vec<u8>, status: Option<StatusCode>) {
+    pub(super) fn start_header_block(&mut self, out: &mut Vec<u8>, status: Option<StatusCode>) {
         if std::mem::take(&mut self.is_resized) {
-            // The smallest table size since the previous block must be sent first (RFC 7541, section 4.2).
-            // Sending 0 always satisfies that rule.
+            // Announce a table size of 0, then the new size. RFC 7541, section 4.2 requires announcing the
+            // smallest size since the previous header block, and 0 avoids tracking that minimum.
             write_integer(out, TABLE_SIZE_UPDATE, 0);
             write_integer(out, TABLE_SIZE_UPDATE, self.table.size_max);
         }
         match status {
             Some(StatusCode::OK) => write_integer(out, INDEXED, STATUS_200_INDEX),
             Some(status) => {
-                write_integer(out, LITERAL, STATUS_200_INDEX);
+                write_integer(out, LITERAL_WITHOUT_INDEXING, STATUS_200_INDEX);
                 write_string(out, status.as_str().as_bytes());
             }
             None => {}
@@ -344,9 +347,9 @@ impl Encoder {
             _ if value.is_sensitive() || name == header::SET_COOKIE || name == header::AUTHORIZATION => {
                 NEVER_INDEXED
             }
-            _ if NOT_INDEXED.contains(name) => LITERAL,
+            _ if HEADERS_NOT_WORTH_INDEXING.contains(name) => LITERAL_WITHOUT_INDEXING,
             _ if ENTRY_OVERHEAD_BYTES + name.as_str().len() + value.len() > self.table.size_max / 4 * 3 => {
-                LITERAL
+                LITERAL_WITHOUT_INDEXING
             }
             _ => INCREMENTAL_INDEXING,
         };
@@ -396,9 +399,9 @@ mod tests {
 
     use super::*;
 
-    fn read(decoder: &mut Decoder, block: &[u8]) -> Option<Vec<Field>> {
+    fn decode_to_vec(decoder: &mut Decoder, block: &[u8]) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
-        let read = decoder.read(block, |field| {
+        let read = decoder.decode_block(block, |field| {
             fields.push(field);
             true
         });
@@ -411,15 +414,15 @@ mod tests {
         let mut decoder = Decoder::default();
         let first = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
         let mut expected = vec![
-            pseudo_header(Pseudo::Method, "GET"),
-            pseudo_header(Pseudo::Scheme, "http"),
-            pseudo_header(Pseudo::Path, "/"),
-            pseudo_header(Pseudo::Authority, "www.example.com"),
+            pseudo_header(PseudoHeader::Method, "GET"),
+            pseudo_header(PseudoHeader::Scheme, "http"),
+            pseudo_header(PseudoHeader::Path, "/"),
+            pseudo_header(PseudoHeader::Authority, "www.example.com"),
         ];
-        assert_eq!(read(&mut decoder, first).unwrap(), expected);
+        assert_eq!(decode_to_vec(&mut decoder, first).unwrap(), expected);
         expected.push(regular_header("cache-control", "no-cache"));
         assert_eq!(
-            read(&mut decoder, b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf").unwrap(),
+            decode_to_vec(&mut decoder, b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf").unwrap(),
             expected
         );
         assert_eq!(decoder.0.size, 110);
@@ -448,15 +451,15 @@ mod tests {
             let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
             for (size, choices) in blocks {
                 size.into_iter().for_each(|size| encoder.set_table_size(size));
-                let (mut block, mut expected) = (Vec::new(), vec![pseudo_header(Pseudo::Status, "404")]);
-                encoder.begin(&mut block, Some(StatusCode::NOT_FOUND));
+                let (mut block, mut expected) = (Vec::new(), vec![pseudo_header(PseudoHeader::Status, "404")]);
+                encoder.start_header_block(&mut block, Some(StatusCode::NOT_FOUND));
                 for (name, length) in choices {
                     let name = HeaderName::from_static(["server", "etag", "x-a", "x-b"][name]);
                     let value = HeaderValue::try_from("v".repeat((1 << length) - 1)).unwrap();
                     encoder.write(&mut block, &name, &value);
                     expected.push(Field::Regular(name, value));
                 }
-                prop_assert_eq!(read(&mut decoder, &block), Some(expected));
+                prop_assert_eq!(decode_to_vec(&mut decoder, &block), Some(expected));
                 prop_assert_eq!(&decoder.0.fields, &encoder.table.fields);
                 prop_assert!(decoder.0.size <= decoder.0.size_max);
             }

@@ -24,7 +24,7 @@ const EOS: u32 = (1 << CODE_BITS_MAX) - 1;
 struct DecodingTables {
     /// All symbols, sorted by code.
     symbols: [u16; 257],
-    /// For each code length, the first code and the index of its symbol.
+    /// For each code length, the smallest Huffman code of that length and its index in `symbols`.
     firsts: [(u32, usize); CODE_BITS_MAX + 2],
     /// For each 8-bit prefix, the length of the shortest matching code.
     shortest: [u8; 256],
@@ -84,13 +84,13 @@ pub(super) fn decode(mut coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
 mod tests {
     use super::*;
 
-    fn decoded(coded: &[u8]) -> Option<Vec<u8>> {
+    fn decode_to_vec(coded: &[u8]) -> Option<Vec<u8>> {
         let mut text = Vec::new();
         decode(coded, &mut text).map(|()| text)
     }
 
     /// A bit-by-bit reference encoder that is independent of the decoding tables.
-    fn encoded(text: &[u8]) -> Vec<u8> {
+    fn reference_encode(text: &[u8]) -> Vec<u8> {
         let mut bits = Vec::new();
         for symbol in text.iter().map(|byte| usize::from(*byte)) {
             let before = (0..CODE_LENGTHS.len())
@@ -106,21 +106,21 @@ mod tests {
     fn the_rfc_example_and_all_byte_values_are_decoded() {
         // The example is from RFC 7541, appendix C.4.1.
         let example = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
-        assert_eq!(decoded(example).unwrap(), b"www.example.com");
+        assert_eq!(decode_to_vec(example).unwrap(), b"www.example.com");
         let all: Vec<u8> = (0..=255).collect();
         for text in all.chunks(1).chain(all.chunks(7)).chain([&all[..], b""]) {
-            assert_eq!(decoded(&encoded(text)).unwrap(), text);
+            assert_eq!(decode_to_vec(&reference_encode(text)).unwrap(), text);
         }
     }
 
     #[test]
     fn no_input_decodes_unless_canonically_encoded() {
         for wrong in [&b"\xff"[..], b"\xff\xff\xff\xff", b"\x18", b"\x1f\xff"] {
-            assert_eq!(decoded(wrong), None, "{wrong:x?}");
+            assert_eq!(decode_to_vec(wrong), None, "{wrong:x?}");
         }
         bolero::check!().for_each(|coded: &[u8]| {
-            if let Some(text) = decoded(coded) {
-                assert_eq!(encoded(&text), coded);
+            if let Some(text) = decode_to_vec(coded) {
+                assert_eq!(reference_encode(&text), coded);
             }
         });
     }

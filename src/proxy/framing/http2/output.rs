@@ -19,7 +19,7 @@ use crate::proxy::{
 /// The buffer size at which no more DATA frames are added.
 const BUFFERED_DATA_BYTES_MAX: usize = 64 << 10;
 /// Extra buffer space for frames other than DATA. When it is used up, we stop reading from the client.
-const CONTROL_BYTES_MAX: usize = 64 << 10;
+const BUFFERED_CONTROL_FRAME_BYTES_MAX: usize = 64 << 10;
 const INITIAL_CAPACITY: usize = 16 << 10;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl OutputBuffer {
             data_max: BUFFERED_DATA_BYTES_MAX.min(memory::output_buffer_bytes_max() as usize),
             has_data: false,
             encoder: Encoder::default(),
-            window: frame::WINDOW_DEFAULT,
+            window: frame::DEFAULT_WINDOW_BYTES,
         }
     }
 
@@ -59,8 +59,8 @@ impl OutputBuffer {
         }
     }
 
-    /// Frees the buffer if it is empty, and returns its capacity.
-    pub(super) fn shrink(&mut self) -> usize {
+    /// Frees the output buffer if it is empty. Returns the number of bytes that remain allocated.
+    pub(super) fn free_if_empty(&mut self) -> usize {
         if self.bytes.is_empty() {
             self.bytes = Vec::new();
         }
@@ -77,7 +77,7 @@ impl OutputBuffer {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes.len() >= self.data_max + CONTROL_BYTES_MAX
+        self.bytes.len() >= self.data_max + BUFFERED_CONTROL_FRAME_BYTES_MAX
     }
 
     pub(super) fn write(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) {
@@ -104,7 +104,7 @@ impl OutputBuffer {
     }
 
     /// Writes response headers, or trailers if `status` is `None`.
-    pub(super) fn write_fields(
+    pub(super) fn write_header_block(
         &mut self,
         id: u32,
         status: Option<StatusCode>,
@@ -117,16 +117,16 @@ impl OutputBuffer {
         }
         let begin = bytes.len();
         bytes.extend_from_slice(&[0; frame::FRAME_HEADER_BYTES]);
-        encoder.begin(bytes, status);
+        encoder.start_header_block(bytes, status);
         for (name, value) in fields.iter().filter(|(name, value)| !is_connection_specific(name, value)) {
             encoder.write(bytes, name, value);
         }
         let payload = begin + frame::FRAME_HEADER_BYTES;
-        let rest = bytes.split_off(bytes.len().min(payload + frame::PAYLOAD_MAX));
+        let rest = bytes.split_off(bytes.len().min(payload + frame::PAYLOAD_BYTES_MAX));
         let flags = flag_if(frame::END_STREAM, is_last) | flag_if(frame::END_HEADERS, rest.is_empty());
-        let head = frame::head(frame::HEADERS, flags, id, bytes.len() - payload);
+        let head = frame::encode_frame_header(frame::HEADERS, flags, id, bytes.len() - payload);
         bytes[begin..payload].copy_from_slice(&head);
-        let mut pieces = rest.chunks(frame::PAYLOAD_MAX);
+        let mut pieces = rest.chunks(frame::PAYLOAD_BYTES_MAX);
         while let Some(piece) = pieces.next() {
             frame::write(
                 bytes,
@@ -141,7 +141,7 @@ impl OutputBuffer {
     /// Writes one DATA frame, as large as the windows allow, and returns its payload length.
     pub(super) fn write_data(&mut self, id: u32, stream: &mut Stream) -> usize {
         let room = stream.window.clamp(0, self.window.into()) as usize;
-        let length = stream.unsent.len().min(room).min(frame::PAYLOAD_MAX);
+        let length = stream.unsent.len().min(room).min(frame::PAYLOAD_BYTES_MAX);
         stream.has_sent_all = stream.is_last && length == stream.unsent.len();
         self.write(
             frame::DATA,

@@ -17,8 +17,8 @@ use crate::proxy::{
     worker::memory,
 };
 
-/// An oversized header block gets 431 up to this multiple of `limits.header_bytes`. A larger block fails the
-/// connection.
+/// A header block that exceeds `limits.header_bytes` by more than this factor closes the connection. A
+/// smaller excess only gets a 431 response.
 const HEADER_BLOCK_HARD_LIMIT_FACTOR: usize = 4;
 
 impl Session {
@@ -30,7 +30,7 @@ impl Session {
         self.received_at = now;
         let received = self
             .receive_frames(bytes)
-            .and_then(|()| ensure(self.credit.spend(bytes.len(), now), Code::EnhanceYourCalm));
+            .and_then(|()| ensure(self.credit.try_spend_credit(bytes.len(), now), Code::EnhanceYourCalm));
         received.inspect_err(|code| _ = self.fail(Some(*code)))
     }
 
@@ -42,15 +42,16 @@ impl Session {
         while !bytes.is_empty() {
             let partial = &mut self.input.partial;
             if partial.is_empty()
-                && let Some(whole) = bytes.split_off(..frame::length(bytes)?)
+                && let Some(whole) = bytes.split_off(..frame::total_frame_length(bytes)?)
             {
                 self.handle_frame(whole)?;
                 continue;
             }
-            let (piece, rest) = bytes.split_at(bytes.len().min(frame::length(partial)? - partial.len()));
+            let (piece, rest) =
+                bytes.split_at(bytes.len().min(frame::total_frame_length(partial)? - partial.len()));
             partial.extend_from_slice(piece);
             bytes = rest;
-            if partial.len() == frame::length(partial)? {
+            if partial.len() == frame::total_frame_length(partial)? {
                 let whole = mem::take(partial);
                 self.handle_frame(&whole)?;
             }
@@ -59,12 +60,13 @@ impl Session {
     }
 
     fn handle_frame(&mut self, bytes: &[u8]) -> Result<(), Code> {
-        let frame = frame::read(bytes)?;
+        let frame = frame::parse_frame(bytes)?;
         ensure(self.input.has_settings || matches!(frame, Frame::Settings(_)), Code::Protocol)?;
         if let Some((start, mut block, size)) = self.input.block.take() {
             let Frame::Continuation { id, piece, is_whole } = frame else { return Err(Code::Protocol) };
             ensure(id == start.id, Code::Protocol)?;
-            // Include the frame headers, so that a flood of empty CONTINUATION frames reaches the limit too.
+            // Count frame headers towards the header block's size limit, so that a flood of empty
+            // CONTINUATION frames reaches the limit too.
             let size = size + bytes.len();
             ensure(size <= HEADER_BLOCK_HARD_LIMIT_FACTOR * self.limits.header_bytes, Code::EnhanceYourCalm)?;
             block.extend_from_slice(piece);
@@ -81,12 +83,12 @@ impl Session {
                 self.input.block = Some((start, piece.to_vec(), bytes.len()));
             }
             Frame::Continuation { .. } => return Err(Code::Protocol),
-            Frame::Priority { id, depends_on_itself: true } if self.is_idle(id) => {
+            Frame::Priority { id, depends_on_itself: true } if self.is_idle_stream(id) => {
                 self.send_reset(id, Code::Protocol);
             }
             Frame::Priority { id, depends_on_itself: true } => self.reset(id, Code::Protocol),
             Frame::Reset { id } => {
-                ensure(!self.is_idle(id), Code::Protocol)?;
+                ensure(!self.is_idle_stream(id), Code::Protocol)?;
                 if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed()) {
                     stream.is_cancelled = true;
                 }
@@ -109,12 +111,13 @@ impl Session {
     }
 
     /// Returns whether the client has not opened this stream. Even ids are reserved for servers.
-    fn is_idle(&self, id: u32) -> bool {
+    fn is_idle_stream(&self, id: u32) -> bool {
         id > self.last_id || id.is_multiple_of(2)
     }
 
-    /// Returns the stream that a frame continues, or `None` if it is closed. Resets a stream whose request has already ended.
-    fn receiving_stream(&mut self, id: u32) -> Option<&mut Stream> {
+    /// Looks up the stream for an incoming DATA frame or trailers. Returns `None` if the stream is closed. If
+    /// the client has already sent END_STREAM, this resets the stream.
+    fn stream_open_for_receiving(&mut self, id: u32) -> Option<&mut Stream> {
         if self.streams.get(&id)?.has_received_all {
             self.reset(id, Code::StreamClosed);
         }
@@ -124,7 +127,7 @@ impl Session {
     fn handle_header_block(&mut self, start: HeaderBlockStart, block: &[u8]) -> Result<(), Code> {
         let (id, mut fields) = (start.id, DecodedHeaders::default());
         let size_max = HEADER_BLOCK_HARD_LIMIT_FACTOR * self.limits.header_bytes;
-        let read = self.input.decoder.read(block, |field| {
+        let read = self.input.decoder.decode_block(block, |field| {
             fields.add(field, &self.limits);
             fields.size <= size_max
         });
@@ -136,11 +139,13 @@ impl Session {
             self.open_stream(start, fields, block.len());
             return Ok(());
         }
-        let Some(stream) = self.receiving_stream(id) else {
+        let Some(stream) = self.stream_open_for_receiving(id) else {
             return ensure(self.recently_reset.contains(&id), Code::Protocol);
         };
         match fields.into_trailers() {
-            Some(trailers) if start.is_last && !start.depends_on_itself && stream.add(&[], true) => {
+            Some(trailers)
+                if start.is_last && !start.depends_on_itself && stream.push_request_data(&[], true) =>
+            {
                 stream.trailers = Some(Box::new(trailers));
                 self.update_stream_state(id);
             }
@@ -155,7 +160,8 @@ impl Session {
         fields: DecodedHeaders,
         bytes: usize,
     ) {
-        // An invalid PRIORITY frame already reset this stream while it was idle.
+        // Ignore the request if we have already reset its stream, which happens when an invalid PRIORITY
+        // frame precedes HEADERS.
         if self.recently_reset.back() == Some(&id) {
             return;
         }
@@ -170,13 +176,13 @@ impl Session {
         self.streams.insert(id, Stream::new(body, is_last, self.initial_window));
         self.requests.push_back(Request { id, is_head, head });
         (self.open, self.last_accepted) = (self.open + 1, id);
-        self.credit.count_request(bytes);
+        self.credit.add_credit_for_request(bytes);
     }
 
     fn handle_data(&mut self, id: u32, data: &[u8], length: u32, is_last: bool) -> Result<(), Code> {
-        ensure(!self.is_idle(id), Code::Protocol)?;
+        ensure(!self.is_idle_stream(id), Code::Protocol)?;
         self.renew_connection_window(length);
-        let Some(stream) = self.receiving_stream(id) else {
+        let Some(stream) = self.stream_open_for_receiving(id) else {
             if !self.recently_reset.contains(&id) {
                 self.send_reset(id, Code::StreamClosed);
             }
@@ -184,14 +190,14 @@ impl Session {
         };
         let (padding, was_counted) = (length - data.len() as u32, stream.body.reserved_memory() > 0);
         ensure(stream.body.deduct_from_window(length, padding), Code::FlowControl)?;
-        if !stream.add(data, is_last) {
+        if !stream.push_request_data(data, is_last) {
             self.reset(id, Code::Protocol);
         } else if !was_counted && stream.body.reserved_memory() > 0 && memory::is_exhausted() {
-            // The request was admitted while there was memory, but none is left now that its body arrives.
+            // Reset the stream, because the node has run out of memory for buffering the request body.
             self.shed_streams += 1;
             self.reset(id, Code::EnhanceYourCalm);
         } else {
-            self.credit.count_data(data.len());
+            self.credit.add_credit_for_data(data.len());
             if padding > 0 {
                 self.update_window(id);
             }
@@ -209,7 +215,7 @@ impl Session {
                 (frame::INITIAL_WINDOW_SIZE, _) => return Err(Code::FlowControl),
                 (frame::ENABLE_PUSH, 2..) => return Err(Code::Protocol),
                 (frame::MAX_FRAME_SIZE, size) => {
-                    ensure((frame::PAYLOAD_MAX..1 << 24).contains(&(size as usize)), Code::Protocol)?;
+                    ensure((frame::PAYLOAD_BYTES_MAX..1 << 24).contains(&(size as usize)), Code::Protocol)?;
                 }
                 _ => {}
             }
@@ -220,7 +226,7 @@ impl Session {
         if change != 0 {
             for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.is_closed()) {
                 ensure(stream.adjust_send_window(change), Code::FlowControl)?;
-                stream.enqueue(*id, &mut self.queue);
+                stream.enqueue_if_sendable(*id, &mut self.queue);
             }
         }
         Ok(())
@@ -232,7 +238,7 @@ impl Session {
             self.output.window += increment;
             return ensure(self.output.window <= frame::U31_MAX, Code::FlowControl);
         }
-        ensure(!self.is_idle(id), Code::Protocol)?;
+        ensure(!self.is_idle_stream(id), Code::Protocol)?;
         match self.streams.get_mut(&id).map(|stream| stream.adjust_send_window(increment.into())) {
             Some(true) if increment == 0 => self.reset(id, Code::Protocol),
             Some(true) => self.update_stream_state(id),

@@ -2,22 +2,25 @@
 //!
 //! Every stream starts with [`INITIAL_WINDOW`], which never changes after the handshake: some clients hang when SETTINGS raises
 //! it, and others fail when SETTINGS lowers it. A window grows only by WINDOW_UPDATE, in proportion to what the service has
-//! recently read. A window is a promise of memory, so it counts against the node's limit.
+//! recently read. The client may fill a window at any time, so the window counts against the node's limit.
 
 use std::{collections::VecDeque, time::Instant};
 
 use crate::proxy::worker::memory::{self, UsedMemory};
 
-/// The window of a new stream. It exceeds the protocol's default, so data that a client sends before it has our SETTINGS fits.
+/// The receive window of a new stream. It exceeds HTTP/2's default window, so a client cannot overrun it
+/// before receiving our SETTINGS.
 pub(super) const INITIAL_WINDOW: u32 = 64 << 10;
 /// The largest window, which allows 40 MiB per second at a round trip of 100 ms.
 pub(super) const WINDOW_MAX: u32 = 4 << 20;
 /// A stream's receive window is this multiple of the bytes that the service has recently read, so a fast
 /// upload reaches the maximum window in two round trips.
 const WINDOW_GROWTH_FACTOR: u32 = 8;
-/// A window grows by at most the spare memory divided by this number, so that later uploads get a share too.
-const SPARE_MEMORY_DIVISOR: usize = 8;
-/// DATA frames are joined into chunks of at most this size, so that a frame of one byte takes one byte of memory.
+/// One update may grow a stream's receive window by at most the node's spare memory divided by this number,
+/// which leaves memory for other uploads.
+const WINDOW_GROWTH_SPARE_MEMORY_DIVISOR: usize = 8;
+/// Maximum size of a buffered body chunk. DATA payloads are merged into chunks, so that tiny frames do not
+/// each need an allocation.
 const CHUNK_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug)]
@@ -25,7 +28,7 @@ pub(super) struct RequestBody {
     chunks: VecDeque<Vec<u8>>,
     /// The total size of the buffered body chunks, in bytes.
     buffered: u32,
-    /// The bytes that the client may still send.
+    /// The unused flow-control window: the number of bytes that the client may still send.
     credit: u32,
     /// The bytes that were consumed since the last WINDOW_UPDATE.
     consumed: u32,
@@ -57,8 +60,7 @@ impl RequestBody {
         self.chunks.is_empty()
     }
 
-    /// Returns how many bytes the client may have in flight.
-    pub(super) fn credit(&self) -> u32 {
+    pub(super) fn remaining_window(&self) -> u32 {
         self.credit
     }
 
@@ -83,8 +85,8 @@ impl RequestBody {
         }
         let mut rest = data;
         if let Some(chunk) = self.chunks.back_mut() {
-            // Fill each chunk completely before starting the next, because the memory accounting does not see
-            // unused capacity.
+            // Append to the last chunk until it is full, because unused chunk capacity is not counted against
+            // the memory limit.
             let length = CHUNK_BYTES_MAX.min(chunk.len() + data.len());
             rest = &data[length - chunk.len()..];
             chunk.reserve_exact(length.next_power_of_two() - chunk.len());
@@ -116,13 +118,14 @@ impl RequestBody {
     pub(super) fn update_window(&mut self, now: Instant, spare: impl FnOnce() -> usize) -> Option<u32> {
         let promised = self.credit + self.buffered;
         let window = promised + self.consumed;
-        // Large windows are updated in larger steps, because each update costs a write.
+        // Send no WINDOW_UPDATE until enough bytes are consumed, because each update costs a write. The
+        // threshold grows with the window.
         if self.consumed < (INITIAL_WINDOW / 2).max(window / 16) {
             return None;
         }
-        let wanted = u64::from(self.record_consumption(now)) * u64::from(WINDOW_GROWTH_FACTOR);
+        let wanted = u64::from(self.update_recent_read_bytes(now)) * u64::from(WINDOW_GROWTH_FACTOR);
         let useful = self.expected.map_or(u64::MAX, |expected| expected.saturating_add(self.buffered.into()));
-        let affordable = u64::from(window) + (spare() / SPARE_MEMORY_DIVISOR) as u64;
+        let affordable = u64::from(window) + (spare() / WINDOW_GROWTH_SPARE_MEMORY_DIVISOR) as u64;
         let window =
             wanted.min(useful).min(affordable).clamp(INITIAL_WINDOW.into(), WINDOW_MAX.into()) as u32;
         // HTTP/2 cannot revoke a granted window, so shrink the window by sending a smaller WINDOW_UPDATE or
@@ -133,13 +136,13 @@ impl RequestBody {
         (increment > 0).then_some(increment)
     }
 
-    /// Adds the bytes read since the last WINDOW_UPDATE to the decaying count of recently read bytes, and
-    /// returns that count.
-    fn record_consumption(&mut self, now: Instant) -> u32 {
+    /// Updates and returns the estimate of how many body bytes the backend has read recently, from which the
+    /// receive window is sized.
+    fn update_recent_read_bytes(&mut self, now: Instant) -> u32 {
         let mut consumed = std::mem::take(&mut self.consumed);
         if let seconds @ 1.. = now.saturating_duration_since(self.halved_at).as_secs().min(31) as u32 {
-            // Average over the elapsed seconds, so that a slow upload is not mistaken for a fast one and
-            // given a large window.
+            // Halve the count of recently read bytes for each elapsed second. Divide the new bytes by those
+            // seconds too, so that a slow upload does not get a large receive window.
             (self.recent, consumed, self.halved_at) = (self.recent >> seconds, consumed / seconds, now);
         }
         self.recent = (self.recent + consumed).min(WINDOW_MAX);
@@ -173,7 +176,7 @@ mod tests {
 
     const AMPLE_MEMORY_BYTES: usize = 1 << 30;
 
-    fn send(body: &mut RequestBody, bytes: u32) {
+    fn push_data_frames(body: &mut RequestBody, bytes: u32) {
         for frame in vec![0; bytes as usize].chunks(16 << 10) {
             assert!(body.deduct_from_window(frame.len() as u32, 0) && body.push(frame, false));
         }
@@ -181,11 +184,11 @@ mod tests {
 
     /// Sends `bytes`, has the service read them, and returns the client's window afterwards.
     fn upload_and_consume(body: &mut RequestBody, bytes: u32, now: Instant, spare: usize) -> u32 {
-        send(body, bytes);
+        push_data_frames(body, bytes);
         while body.pop().is_some() {
             body.update_window(now, || spare);
         }
-        body.credit()
+        body.remaining_window()
     }
 
     #[test]
@@ -194,7 +197,7 @@ mod tests {
         let mut body = RequestBody::new(None, now);
         assert_eq!(upload_and_consume(&mut body, INITIAL_WINDOW, now, AMPLE_MEMORY_BYTES), 512 << 10);
         assert!(upload_and_consume(&mut body, 512 << 10, now, AMPLE_MEMORY_BYTES) > WINDOW_MAX / 8 * 7);
-        assert!(body.reserved_memory() >= body.credit() as usize);
+        assert!(body.reserved_memory() >= body.remaining_window() as usize);
     }
 
     #[test]
@@ -225,7 +228,7 @@ mod tests {
             now += Duration::from_secs(2);
             upload_and_consume(&mut body, 4 << 10, now, AMPLE_MEMORY_BYTES);
         }
-        assert!(body.credit() <= INITIAL_WINDOW, "{}", body.credit());
+        assert!(body.remaining_window() <= INITIAL_WINDOW, "{}", body.remaining_window());
         assert_eq!(body.reserved_memory(), 0);
     }
 
@@ -238,8 +241,8 @@ mod tests {
             let mut now = Instant::now();
             let mut body = RequestBody::new(length, now);
             for (bytes, reads, seconds, spare) in steps {
-                let bytes = u64::from(bytes.min(body.credit())).min(body.expected.unwrap_or(u64::MAX));
-                send(&mut body, bytes as u32);
+                let bytes = u64::from(bytes.min(body.remaining_window())).min(body.expected.unwrap_or(u64::MAX));
+                push_data_frames(&mut body, bytes as u32);
                 now += Duration::from_secs(seconds);
                 for _ in 0..reads {
                     body.pop();
@@ -248,8 +251,8 @@ mod tests {
                 let buffered = body.chunks.iter().map(Vec::len).sum();
                 prop_assert!(body.chunks.iter().map(Vec::capacity).sum::<usize>() <= buffered + CHUNK_BYTES_MAX);
                 prop_assert!(body.reserved_memory() >= memory::counted(buffered));
-                prop_assert!(body.credit() as usize + buffered <= WINDOW_MAX as usize);
-                prop_assert!(body.credit() > 0 || buffered > 0);
+                prop_assert!(body.remaining_window() as usize + buffered <= WINDOW_MAX as usize);
+                prop_assert!(body.remaining_window() > 0 || buffered > 0);
             }
         }
     }

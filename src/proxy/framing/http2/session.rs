@@ -40,7 +40,7 @@ use crate::{
 /// allows and is renewed when data arrives. Otherwise stalled streams could use it up.
 const CONNECTION_WINDOW: u32 = frame::U31_MAX;
 /// Maximum number of locally reset streams to remember.
-const REMEMBERED_RESETS_MAX: usize = 256;
+const RECENTLY_RESET_STREAMS_MAX: usize = 256;
 /// The memory reserved for both HPACK tables.
 const HPACK_TABLES_BYTES: usize = 8 << 10;
 /// The estimated memory of a running request's state and endpoint connection. Bodies are counted separately.
@@ -74,13 +74,13 @@ pub(crate) struct Session {
     /// The send window of a new stream, from the client's SETTINGS.
     pub(super) initial_window: u32,
 
-    /// The bytes of DATA frames that arrived since the connection's window was renewed.
+    /// The number of DATA bytes received since we last sent a connection-level WINDOW_UPDATE.
     unrenewed: u32,
     /// The time of the last read from the client.
     pub(super) received_at: Instant,
-    /// The time of the last write that made progress while response data was waiting.
+    /// When the client last accepted bytes from an output buffer that contained response data.
     data_sent_at: Instant,
-    /// The number of streams that were reset for lack of memory and are not reported yet.
+    /// The number of streams reset for lack of memory since the last [`Session::take_shed_streams`].
     pub(super) shed_streams: u32,
     /// Counts this connection's buffers against the node's memory limit.
     memory: UsedMemory,
@@ -137,7 +137,7 @@ impl Session {
             (frame::MAX_HEADER_LIST_SIZE, u32::try_from(limits.header_bytes).unwrap_or(u32::MAX)),
             (frame::ENABLE_CONNECT_PROTOCOL, 1),
         ]);
-        output.write_window_update(0, CONNECTION_WINDOW - frame::WINDOW_DEFAULT);
+        output.write_window_update(0, CONNECTION_WINDOW - frame::DEFAULT_WINDOW_BYTES);
         Self {
             limits,
             phase: ShutdownPhase::Open,
@@ -152,7 +152,7 @@ impl Session {
             recently_reset: VecDeque::new(),
             last_id: 0,
             last_accepted: 0,
-            initial_window: frame::WINDOW_DEFAULT,
+            initial_window: frame::DEFAULT_WINDOW_BYTES,
             unrenewed: 0,
             received_at: now,
             data_sent_at: now,
@@ -197,7 +197,8 @@ impl Session {
         self.output.unsent()
     }
 
-    /// Records that the client accepted output. `bytes` is 0 if a TLS write made progress but is not complete.
+    /// Removes `bytes` written bytes from the output buffer and records the time of the progress. `bytes` is
+    /// 0 for a partially flushed TLS write.
     pub(crate) fn sent(&mut self, bytes: usize, now: Instant) {
         if self.output.has_data() {
             self.data_sent_at = now;
@@ -211,8 +212,9 @@ impl Session {
             (self.streams, self.requests, self.queue) = Default::default();
         }
         let block = self.input.block.as_ref().map_or(0, |(_, block, _)| block.capacity());
-        // The output counts twice, because TLS holds an encrypted copy.
-        let bytes = HPACK_TABLES_BYTES + 2 * self.output.shrink() + self.input.partial.capacity() + block;
+        // Count the output buffer's memory twice, because the TLS layer holds an encrypted copy.
+        let bytes =
+            HPACK_TABLES_BYTES + 2 * self.output.free_if_empty() + self.input.partial.capacity() + block;
         self.memory.resize(bytes + self.streams.len() * STREAM_MEMORY_BYTES);
     }
 
@@ -268,7 +270,7 @@ impl Session {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
             stream.is_queued = false;
             if stream.can_send() {
-                self.credit.count_data(self.output.write_data(id, stream));
+                self.credit.add_credit_for_data(self.output.write_data(id, stream));
                 stream.wake();
                 self.update_stream_state(id);
             }
@@ -322,13 +324,13 @@ impl Session {
     /// Returns the number of unsent bytes in the current response chunk. The task is woken when that number
     /// changes or the stream is reset.
     pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, Reset> {
-        let stream = live_stream(&mut self.streams, id)?;
+        let stream = stream_unless_reset(&mut self.streams, id)?;
         stream.register_waker(cx.waker());
         Ok(stream.unsent.len())
     }
 
-    /// Returns when the connection last sent response data, if this stream is queued behind other streams.
-    /// Returns `None` if the stream is blocked by its own flow-control window.
+    /// Returns the time at which the connection last sent response data, so that a stream queued behind other
+    /// streams is not considered stalled. Returns `None` if stream `id` has no data or no send window.
     pub(crate) fn send_queue_progressed_at(&self, id: u32) -> Option<Instant> {
         self.streams.get(&id).filter(|stream| stream.can_send()).map(|_| self.data_sent_at)
     }
@@ -341,13 +343,13 @@ impl Session {
         fields: &HeaderMap,
         is_last: bool,
     ) -> Result<(), Reset> {
-        live_stream(&mut self.streams, id)?.has_sent_all = is_last;
+        stream_unless_reset(&mut self.streams, id)?.has_sent_all = is_last;
         // Drop `103 Early Hints` while the output buffer is full. They are optional, and would otherwise
         // accumulate for a client that does not read.
         if status == Some(StatusCode::EARLY_HINTS) && self.output.is_full() {
             return Ok(());
         }
-        self.output.write_fields(id, status, fields, is_last);
+        self.output.write_header_block(id, status, fields, is_last);
         if is_last {
             self.update_stream_state(id);
         }
@@ -356,13 +358,13 @@ impl Session {
 
     /// Sends a chunk of the response body, and returns how many of its bytes remain queued.
     pub(crate) fn send_data(&mut self, id: u32, data: Bytes, is_last: bool) -> Result<usize, Reset> {
-        let stream = live_stream(&mut self.streams, id)?;
+        let stream = stream_unless_reset(&mut self.streams, id)?;
         (stream.unsent, stream.is_last) = (data, is_last);
         if is_last && stream.unsent.is_empty() {
             self.output.write_data(id, stream);
         }
         while self.queue.is_empty() && self.output.has_capacity_for_data() && stream.can_send() {
-            self.credit.count_data(self.output.write_data(id, stream));
+            self.credit.add_credit_for_data(self.output.write_data(id, stream));
         }
         let unsent = stream.unsent.len();
         self.update_stream_state(id);
@@ -372,15 +374,16 @@ impl Session {
     /// Resets a stream unless it is already closed.
     pub(crate) fn reset(&mut self, id: u32, code: Code) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
-            self.credit.count_reset(stream);
+            self.credit.add_credit_for_reset(stream);
             self.send_reset(id, code);
             self.abort_stream(id);
         }
     }
 
-    /// Reports a malformed request as an error of its stream, after the response (RFC 9113, section 8.1.1).
+    /// Sends RST_STREAM with PROTOCOL_ERROR for a malformed request whose error response has been sent (RFC
+    /// 9113, section 8.1.1).
     pub(crate) fn report_malformed(&mut self, id: u32) {
-        if live_stream(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
+        if stream_unless_reset(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
             self.send_reset(id, Code::Protocol);
         }
     }
@@ -390,7 +393,7 @@ impl Session {
     pub(crate) fn finish(&mut self, id: u32) {
         let Some(stream) = self.streams.remove(&id) else { return };
         if !stream.is_closed() {
-            self.credit.count_reset(&stream);
+            self.credit.add_credit_for_reset(&stream);
             self.send_reset(id, if stream.has_sent_all { Code::NoError } else { Code::Cancel });
         }
         self.open -= usize::from(stream.is_open);
@@ -402,7 +405,7 @@ impl Session {
     /// Sends RST_STREAM and remembers the stream id.
     pub(super) fn send_reset(&mut self, id: u32, code: Code) {
         self.output.write_reset(id, code);
-        if self.recently_reset.len() == REMEMBERED_RESETS_MAX {
+        if self.recently_reset.len() == RECENTLY_RESET_STREAMS_MAX {
             self.recently_reset.pop_front();
         }
         self.recently_reset.push_back(id);
@@ -423,7 +426,7 @@ impl Session {
 
     /// Sends a WINDOW_UPDATE for a stream, if one is due.
     pub(super) fn update_window(&mut self, id: u32) {
-        if let Ok(stream) = live_stream(&mut self.streams, id)
+        if let Ok(stream) = stream_unless_reset(&mut self.streams, id)
             && !stream.has_received_all
             && let Some(increment) = stream.body.update_window(self.received_at, memory::spare)
         {
@@ -434,13 +437,13 @@ impl Session {
     /// Queues a stream if it can now send, and releases its concurrency slot if it has closed.
     pub(super) fn update_stream_state(&mut self, id: u32) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        stream.enqueue(id, &mut self.queue);
+        stream.enqueue_if_sendable(id, &mut self.queue);
         if stream.is_closed() && mem::take(&mut stream.is_open) {
             self.open -= 1;
         }
     }
 }
 
-fn live_stream(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
+fn stream_unless_reset(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
     streams.get_mut(&id).filter(|stream| !stream.is_reset).ok_or(Reset)
 }

@@ -35,7 +35,6 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Returns a stream whose head has arrived.
     pub(super) fn new(body: RequestBody, has_received_all: bool, window: u32) -> Self {
         Self {
             is_reset: false,
@@ -68,7 +67,7 @@ impl Stream {
     }
 
     /// Adds the stream to the send queue, if it can send and is not queued yet.
-    pub(super) fn enqueue(&mut self, id: u32, queue: &mut VecDeque<u32>) {
+    pub(super) fn enqueue_if_sendable(&mut self, id: u32, queue: &mut VecDeque<u32>) {
         if self.can_send() && !std::mem::replace(&mut self.is_queued, true) {
             queue.push_back(id);
         }
@@ -81,7 +80,7 @@ impl Stream {
     }
 
     /// Buffers request data. Returns false if the data contradicts Content-Length (RFC 9113, section 8.1.1).
-    pub(super) fn add(&mut self, data: &[u8], is_last: bool) -> bool {
+    pub(super) fn push_request_data(&mut self, data: &[u8], is_last: bool) -> bool {
         if !self.body.push(data, is_last) {
             return false;
         }

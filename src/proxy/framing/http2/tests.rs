@@ -46,7 +46,7 @@ fn read_u32(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes[..4].try_into().unwrap())
 }
 
-fn initial_window(window: u32) -> Vec<u8> {
+fn encode_initial_window_setting(window: u32) -> Vec<u8> {
     [&frame::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window.to_be_bytes()].concat()
 }
 
@@ -59,19 +59,18 @@ impl TestConnection {
         let now = Instant::now();
         let mut session = Session::new(Arc::new(Limits { streams, ..Limits::default() }), now);
         session.receive(&[frame::PREFACE, &encode_frame(SETTINGS, 0, 0, &[])].concat(), now).unwrap();
-        let initial = frame::WINDOW_DEFAULT.into();
+        let initial = frame::DEFAULT_WINDOW_BYTES.into();
         let mut pair = Self { session, now, windows: BTreeMap::from([(0, initial)]), initial };
         pair.read_frames();
         pair
     }
 
-    fn send(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) -> Result<(), Code> {
+    fn send_frame(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) -> Result<(), Code> {
         self.session.receive(&encode_frame(kind, flags, id, payload), self.now)
     }
 
-    /// Opens a stream and takes its request from the session.
     fn open_stream(&mut self, id: u32, flags: u8) {
-        self.send(HEADERS, END_HEADERS | flags, id, POST_HEADER_BLOCK).unwrap();
+        self.send_frame(HEADERS, END_HEADERS | flags, id, POST_HEADER_BLOCK).unwrap();
         self.windows.insert(id, self.initial);
         assert_eq!(self.session.next_request().map(|request| request.id), Some(id));
     }
@@ -82,11 +81,11 @@ impl TestConnection {
         self.session.send_data(id, vec![0; bytes].into(), true).unwrap();
     }
 
-    /// Returns all pending frames of the session, and applies their window changes to the client.
+    /// Reads the server's pending frames, and updates the simulated client's flow-control windows from them.
     fn read_frames(&mut self) -> Vec<Frame> {
         let mut frames = Vec::new();
         while let bytes @ [_, ..] = self.session.unsent() {
-            let length = frame::length(bytes).unwrap();
+            let length = frame::total_frame_length(bytes).unwrap();
             let (kind, flags, id, payload) = (
                 bytes[3],
                 bytes[4],
@@ -103,11 +102,11 @@ impl TestConnection {
                 let window = i64::from(read_u32(&setting.unwrap()[2..]));
                 assert_eq!(
                     self.initial,
-                    i64::from(frame::WINDOW_DEFAULT),
+                    i64::from(frame::DEFAULT_WINDOW_BYTES),
                     "only the handshake sets the initial window"
                 );
                 self.initial = window;
-                let _ = self.send(SETTINGS, ACK, 0, &[]);
+                let _ = self.send_frame(SETTINGS, ACK, 0, &[]);
             }
             frames.push((kind, flags, id, payload));
         }
@@ -125,10 +124,12 @@ impl TestConnection {
     }
 
     /// Sends up to `bytes` bytes, as the windows allow, and returns the number sent.
-    fn upload(&mut self, id: u32, bytes: usize) -> usize {
+    fn upload_within_window(&mut self, id: u32, bytes: usize) -> usize {
         self.read_frames();
         let bytes = bytes.min(self.windows[&0].min(self.windows[&id]).max(0) as usize);
-        vec![0; bytes].chunks(frame::PAYLOAD_MAX).for_each(|piece| self.send(DATA, 0, id, piece).unwrap());
+        vec![0; bytes]
+            .chunks(frame::PAYLOAD_BYTES_MAX)
+            .for_each(|piece| self.send_frame(DATA, 0, id, piece).unwrap());
         for window in [0, id] {
             *self.windows.get_mut(&window).unwrap() -= bytes as i64;
         }
@@ -136,7 +137,7 @@ impl TestConnection {
     }
 
     /// Consumes the buffered request body and returns its length.
-    fn take(&mut self, id: u32) -> usize {
+    fn consume_request_body(&mut self, id: u32) -> usize {
         let mut bytes = 0;
         while let Poll::Ready(Ok(Some(frame))) = self.session.poll_body(id, &noop_context()) {
             bytes += frame.data_ref().map_or(0, Bytes::len);
@@ -148,20 +149,20 @@ impl TestConnection {
 #[test]
 fn responses_are_sent_round_robin_within_the_windows() {
     let mut pair = TestConnection::new(10);
-    pair.send(SETTINGS, 0, 0, &initial_window(0)).unwrap();
+    pair.send_frame(SETTINGS, 0, 0, &encode_initial_window_setting(0)).unwrap();
     for id in [1, 3, 5] {
         pair.open_stream(id, END_STREAM);
         pair.respond(id, 40_000);
     }
     assert_eq!(pair.read_data_frames(), []);
     for (id, increment) in [(1, 40_000_u32), (3, 100), (5, 40_000)] {
-        pair.send(WINDOW_UPDATE, 0, id, &increment.to_be_bytes()).unwrap();
+        pair.send_frame(WINDOW_UPDATE, 0, id, &increment.to_be_bytes()).unwrap();
     }
     assert_eq!(pair.read_data_frames(), [(1, 16_384), (3, 100), (5, 16_384), (1, 16_384), (5, 16_283)]);
-    pair.send(WINDOW_UPDATE, 0, 0, &100_000_u32.to_be_bytes()).unwrap();
+    pair.send_frame(WINDOW_UPDATE, 0, 0, &100_000_u32.to_be_bytes()).unwrap();
     assert_eq!(pair.read_data_frames(), [(1, 7_232), (5, 7_333)]);
     assert_eq!([1, 3, 5].map(|id| pair.session.watch(id, &noop_context())), [Ok(0), Ok(39_900), Ok(0)]);
-    pair.send(SETTINGS, 0, 0, &initial_window(50)).unwrap();
+    pair.send_frame(SETTINGS, 0, 0, &encode_initial_window_setting(50)).unwrap();
     assert_eq!(pair.read_data_frames(), [(3, 50)]);
 }
 
@@ -170,15 +171,15 @@ fn unread_request_bodies_do_not_block_other_streams() {
     let mut pair = TestConnection::new(4);
     for id in [1, 3, 5] {
         pair.open_stream(id, 0);
-        assert_eq!(pair.upload(id, 1 << 20), INITIAL_WINDOW as usize);
+        assert_eq!(pair.upload_within_window(id, 1 << 20), INITIAL_WINDOW as usize);
     }
     for id in (7..100).step_by(2) {
         pair.open_stream(id, 0);
         for _ in 0..5 {
-            let sent = pair.upload(id, 1 << 20);
-            assert!(sent > 0 && pair.take(id) == sent, "{id}: {sent}");
+            let sent = pair.upload_within_window(id, 1 << 20);
+            assert!(sent > 0 && pair.consume_request_body(id) == sent, "{id}: {sent}");
         }
-        pair.upload(id, 30_000);
+        pair.upload_within_window(id, 30_000);
         pair.session.finish(id);
     }
 }
@@ -189,14 +190,14 @@ fn uploads_that_stall_with_large_windows_block_no_other_upload() {
     for id in (1..20).step_by(2) {
         pair.open_stream(id, 0);
         for _ in 0..2 {
-            pair.upload(id, usize::MAX);
-            pair.take(id);
+            pair.upload_within_window(id, usize::MAX);
+            pair.consume_request_body(id);
         }
-        assert!(pair.upload(id, usize::MAX) > WINDOW_MAX as usize / 2);
+        assert!(pair.upload_within_window(id, usize::MAX) > WINDOW_MAX as usize / 2);
     }
     pair.open_stream(21, 0);
     assert_eq!(
-        pair.upload(21, usize::MAX),
+        pair.upload_within_window(21, usize::MAX),
         INITIAL_WINDOW as usize,
         "a new stream does not inherit a window"
     );
@@ -220,7 +221,7 @@ fn an_invalid_header_fails_only_its_request_and_keeps_the_table_intact() {
     // index, and the fourth reuses only its name.
     let fields: [&[u8]; 4] = [b"\x40\x03x-a\x02a\x1b", b"\x40\x03X-B\x01b", b"\xbf", b"\x0f\x30\x02ok"];
     let heads = [1, 3, 5, 7].into_iter().zip(fields).map(|(id, field)| {
-        pair.send(HEADERS, END_HEADERS | END_STREAM, id, &[POST_HEADER_BLOCK, field].concat()).unwrap();
+        pair.send_frame(HEADERS, END_HEADERS | END_STREAM, id, &[POST_HEADER_BLOCK, field].concat()).unwrap();
         let head = pair.session.next_request().unwrap().head;
         head.map(|head| head.parts.headers["x-a"].clone()).map_err(|error| error.row().status.as_u16())
     });
@@ -236,13 +237,13 @@ fn broken_frames_are_reported_with_their_own_error_codes() {
         (PING, 0, 1, &[0; 8], Code::Protocol),
         (RST_STREAM, 0, 1, &[0; 3], Code::FrameSize),
         (SETTINGS, ACK, 0, &[0; 6], Code::FrameSize),
-        (SETTINGS, 0, 0, &initial_window(1 << 31), Code::FlowControl),
+        (SETTINGS, 0, 0, &encode_initial_window_setting(1 << 31), Code::FlowControl),
         (WINDOW_UPDATE, 0, 0, &[0; 5], Code::FrameSize),
         (WINDOW_UPDATE, 0, 0, &[0; 4], Code::Protocol),
     ] {
         let mut pair = TestConnection::new(10);
         pair.open_stream(1, 0);
-        assert_eq!(pair.send(kind, flags, id, payload), Err(expected), "{kind} {payload:?}");
+        assert_eq!(pair.send_frame(kind, flags, id, payload), Err(expected), "{kind} {payload:?}");
     }
 }
 
@@ -253,7 +254,7 @@ fn an_error_of_one_stream_resets_only_that_stream() {
     {
         let mut pair = TestConnection::new(10);
         pair.open_stream(1, END_STREAM);
-        pair.send(kind, 0, 1, payload).unwrap();
+        pair.send_frame(kind, 0, 1, payload).unwrap();
         assert_eq!(pair.read_frames(), [(RST_STREAM, 0, 1, vec![0, 0, 0, code as u8])]);
     }
 }
@@ -271,7 +272,7 @@ fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() 
     assert_eq!(pair.session.send_queue_progressed_at(1), None, "its own window is closed");
     assert_eq!(pair.session.send_queue_progressed_at(3), Some(start + minute));
     pair.now += minute;
-    pair.send(PING, 0, 0, &[0; 8]).unwrap();
+    pair.send_frame(PING, 0, 0, &[0; 8]).unwrap();
     pair.read_frames();
     assert_eq!(pair.session.send_queue_progressed_at(3), Some(start + minute));
 }
@@ -280,8 +281,8 @@ fn only_response_data_counts_as_progress_for_a_stream_that_waits_for_its_turn() 
 fn exceeding_a_window_is_a_flow_control_error() {
     let mut pair = TestConnection::new(2);
     pair.open_stream(1, 0);
-    pair.upload(1, 1 << 20);
-    assert_eq!(pair.send(DATA, 0, 1, b"x"), Err(Code::FlowControl));
+    pair.upload_within_window(1, 1 << 20);
+    assert_eq!(pair.send_frame(DATA, 0, 1, b"x"), Err(Code::FlowControl));
 }
 
 #[test]
@@ -290,14 +291,14 @@ fn data_in_flight_on_a_reset_stream_is_not_a_flood() {
     for id in [3, 5] {
         pair.open_stream(id, 0);
         for _ in 0..2 {
-            pair.upload(id, usize::MAX);
-            pair.take(id);
+            pair.upload_within_window(id, usize::MAX);
+            pair.consume_request_body(id);
         }
         if id == 3 {
             pair.session.reset(id, Code::Internal);
         }
         pair.session.finish(id);
-        assert!(pair.upload(id, usize::MAX) > WINDOW_MAX as usize / 2);
+        assert!(pair.upload_within_window(id, usize::MAX) > WINDOW_MAX as usize / 2);
     }
 }
 
@@ -305,9 +306,9 @@ fn data_in_flight_on_a_reset_stream_is_not_a_flood() {
 fn data_before_a_reset_is_delivered_as_an_incomplete_body() {
     let mut pair = TestConnection::new(1);
     pair.open_stream(1, 0);
-    pair.send(DATA, END_STREAM, 1, b"bye").unwrap();
-    pair.send(RST_STREAM, 0, 1, &[0; 4]).unwrap();
-    assert_eq!((pair.take(1), pair.session.is_read(1)), (3, false));
+    pair.send_frame(DATA, END_STREAM, 1, b"bye").unwrap();
+    pair.send_frame(RST_STREAM, 0, 1, &[0; 4]).unwrap();
+    assert_eq!((pair.consume_request_body(1), pair.session.is_read(1)), (3, false));
     assert!(matches!(pair.session.poll_body(1, &noop_context()), Poll::Ready(Err(Reset))));
 }
 
@@ -315,13 +316,13 @@ fn data_before_a_reset_is_delivered_as_an_incomplete_body() {
 fn a_stream_holds_its_concurrency_slot_until_it_closes() {
     let mut pair = TestConnection::new(1);
     pair.open_stream(1, END_STREAM);
-    pair.send(HEADERS, END_HEADERS, 3, POST_HEADER_BLOCK).unwrap();
-    pair.send(DATA, 0, 3, b"on its way").unwrap();
-    pair.send(HEADERS, END_HEADERS | END_STREAM, 3, b"").unwrap();
+    pair.send_frame(HEADERS, END_HEADERS, 3, POST_HEADER_BLOCK).unwrap();
+    pair.send_frame(DATA, 0, 3, b"on its way").unwrap();
+    pair.send_frame(HEADERS, END_HEADERS | END_STREAM, 3, b"").unwrap();
     assert_eq!(pair.read_frames(), [(RST_STREAM, 0, 3, vec![0, 0, 0, Code::RefusedStream as u8])]);
     pair.respond(1, 5);
     pair.open_stream(5, 0);
-    pair.send(RST_STREAM, 0, 5, &[0; 4]).unwrap();
+    pair.send_frame(RST_STREAM, 0, 5, &[0; 4]).unwrap();
     assert_eq!(pair.session.watch(5, &noop_context()), Err(Reset));
     pair.open_stream(7, 0);
     pair.respond(7, 0);
@@ -338,8 +339,8 @@ fn a_stream_holds_its_concurrency_slot_until_it_closes() {
 fn an_immediately_reset_request_is_counted_but_not_dispatched() {
     let mut pair = TestConnection::new(2);
     for id in (1..20).step_by(2) {
-        pair.send(HEADERS, END_HEADERS | END_STREAM, id, POST_HEADER_BLOCK).unwrap();
-        pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap();
+        pair.send_frame(HEADERS, END_HEADERS | END_STREAM, id, POST_HEADER_BLOCK).unwrap();
+        pair.send_frame(RST_STREAM, 0, id, &[0; 4]).unwrap();
     }
     assert!(pair.session.next_request().is_none());
     assert_eq!((pair.session.take_early_resets(), pair.read_frames()), (10, vec![]));
@@ -354,8 +355,8 @@ fn graceful_shutdown_accepts_requests_in_flight() {
     };
     assert_eq!(read_u32(first), frame::U31_MAX);
     pair.open_stream(1, END_STREAM);
-    pair.send(PING, ACK, 0, ping).unwrap();
-    pair.send(HEADERS, END_HEADERS | END_STREAM, 3, POST_HEADER_BLOCK).unwrap();
+    pair.send_frame(PING, ACK, 0, ping).unwrap();
+    pair.send_frame(HEADERS, END_HEADERS | END_STREAM, 3, POST_HEADER_BLOCK).unwrap();
     assert!(pair.session.next_request().is_none());
     assert_eq!(pair.read_frames()[0], (GOAWAY, 0, 0, vec![0, 0, 0, 1, 0, 0, 0, 0]));
     pair.respond(1, 5);
@@ -371,8 +372,8 @@ fn flood_detection_limits_the_rate_and_not_the_total() {
     let start = pair.now;
     for (periods, expected) in [(1, Ok(())), (2, Ok(())), (3, Ok(())), (3, Err(Code::EnhanceYourCalm))] {
         pair.now = start + credit::CREDIT_REFILL_PERIOD * periods;
-        let sent = (0..credit::FREE_BYTES_PER_PERIOD / 4096)
-            .try_for_each(|_| pair.send(0xbb, 0, 0, &[0; 4096 - frame::FRAME_HEADER_BYTES]));
+        let sent = (0..credit::BASE_CREDIT_BYTES_PER_PERIOD / 4096)
+            .try_for_each(|_| pair.send_frame(0xbb, 0, 0, &[0; 4096 - frame::FRAME_HEADER_BYTES]));
         assert_eq!(sent, expected, "{periods}");
     }
 }
@@ -393,7 +394,7 @@ fn early_hints_do_not_accumulate_for_a_client_that_does_not_read() {
 fn input_pauses_while_the_client_does_not_read() {
     let mut pair = TestConnection::new(10);
     while pair.session.can_accept_input() {
-        pair.send(PING, 0, 0, &[0; 8]).unwrap();
+        pair.send_frame(PING, 0, 0, &[0; 8]).unwrap();
     }
     assert!(pair.read_frames().len() < 10_000);
     assert!(pair.session.can_accept_input());
@@ -402,7 +403,8 @@ fn input_pauses_while_the_client_does_not_read() {
 #[test]
 fn no_input_panics_or_depends_on_read_boundaries() {
     bolero::check!().for_each(|input: &[u8]| {
-        // Use few frame types and stream ids, so that the frames interact.
+        // Turn the fuzz input into frames. Use only a few frame types and stream ids, so that several frames
+        // hit the same stream.
         let mut bytes = Vec::new();
         for piece in input.split(|byte| *byte == 0xff) {
             let [kind, flags, id, payload @ ..] = piece else { continue };
@@ -429,14 +431,15 @@ fn no_input_leaks_a_stream_slot_or_window_bytes() {
     const STREAMS: u32 = 4;
     bolero::check!().for_each(|input: &[u8]| {
         let (mut pair, mut next, mut responded) = (TestConnection::new(STREAMS), 1_u32, Vec::new());
-        let (mut allowed, mut sent) = (frame::WINDOW_DEFAULT as usize, 0);
+        let (mut allowed, mut sent) = (frame::DEFAULT_WINDOW_BYTES as usize, 0);
         for &[step, choice] in input.as_chunks().0 {
             let (id, size) =
                 (next.saturating_sub(2 + 2 * u32::from(choice % 5)) | 1, 300 * usize::from(choice));
             let is_handed_out = pair.session.watch(id, &noop_context()).is_ok();
             match step % 10 {
                 0 | 1 => {
-                    pair.send(HEADERS, END_HEADERS | (choice & END_STREAM), next, POST_HEADER_BLOCK).unwrap();
+                    pair.send_frame(HEADERS, END_HEADERS | (choice & END_STREAM), next, POST_HEADER_BLOCK)
+                        .unwrap();
                     pair.windows.extend((choice & END_STREAM == 0).then_some((next, pair.initial)));
                     pair.session.next_request();
                     next += 2;
@@ -446,22 +449,22 @@ fn no_input_leaks_a_stream_slot_or_window_bytes() {
                     && pair.session.streams[&id].is_open
                     && !pair.session.streams[&id].has_received_all =>
                 {
-                    pair.upload(id, size);
+                    pair.upload_within_window(id, size);
                 }
-                3 => _ = pair.take(id),
+                3 => _ = pair.consume_request_body(id),
                 4 if is_handed_out && !responded.contains(&id) => {
                     responded.push(id);
                     pair.respond(id, size);
                 }
-                5 => pair.send(RST_STREAM, 0, id, &[0; 4]).unwrap(),
+                5 => pair.send_frame(RST_STREAM, 0, id, &[0; 4]).unwrap(),
                 6 => pair.session.finish(id),
                 7 => {
                     allowed += size + 1;
                     for id in [0, id] {
-                        pair.send(WINDOW_UPDATE, 0, id, &(size as u32 + 1).to_be_bytes()).unwrap();
+                        pair.send_frame(WINDOW_UPDATE, 0, id, &(size as u32 + 1).to_be_bytes()).unwrap();
                     }
                 }
-                8 => pair.send(SETTINGS, 0, 0, &initial_window(size as u32)).unwrap(),
+                8 => pair.send_frame(SETTINGS, 0, 0, &encode_initial_window_setting(size as u32)).unwrap(),
                 _ => pair.session.reset(id, Code::Internal),
             }
             sent += pair.read_data_frames().iter().map(|(_, bytes)| bytes).sum::<usize>();
@@ -470,7 +473,7 @@ fn no_input_leaks_a_stream_slot_or_window_bytes() {
             assert!(output.window == 0 || streams.values().all(|stream| !stream.can_send()), "{streams:?}");
             assert_eq!(*open, streams.values().filter(|stream| !stream.is_closed()).count());
             for (id, stream) in streams.iter().filter(|(_, stream)| !stream.has_received_all) {
-                assert_eq!(pair.windows[id], i64::from(stream.body.credit()));
+                assert_eq!(pair.windows[id], i64::from(stream.body.remaining_window()));
             }
         }
     });
