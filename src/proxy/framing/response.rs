@@ -99,7 +99,7 @@ impl ResponseFraming {
     }
 
     /// Returns whether the response was `101 Switching Protocols`.
-    pub(crate) fn has_switched(&self) -> bool {
+    pub(crate) fn has_switched_protocols(&self) -> bool {
         self.state == ResponseState::Switched
     }
 

@@ -228,7 +228,7 @@ impl RelayState {
             return if was_reset { self.reset_both_sockets([client, endpoint]) } else { Poll::Ready(Ok(())) };
         }
         if self.keep_alive_at.take_if(|at| self.deadline.is_reached(*at, cx)).is_some() {
-            socket::keep_alive(endpoint.tcp());
+            socket::enable_tcp_keepalive(endpoint.tcp());
         }
         if self.wait.is_over(&self.deadline, cx, self.idle) {
             return Poll::Ready(Err(ProxyError::StreamIdle));

@@ -91,7 +91,7 @@ impl Framing {
 }
 
 impl<B> MessageWriter<B> {
-    pub(crate) fn nothing() -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
             head: None,
             body: None,
@@ -115,11 +115,11 @@ impl<B> MessageWriter<B> {
                 suffix: b"",
             })
         });
-        Self { head: Some(head), body, ..Self::nothing() }
+        Self { head: Some(head), body, ..Self::empty() }
     }
 
     /// Discards the rest of the message.
-    pub(crate) fn give_up(&mut self) {
+    pub(crate) fn discard_unsent(&mut self) {
         (self.head, self.body) = (None, None);
     }
 

@@ -92,7 +92,7 @@ pub(crate) fn finish_handshake(tcp: &TcpStream) {
 }
 
 /// Enables TCP keep-alive on an outgoing connection.
-pub(crate) fn keep_alive(tcp: &TcpStream) {
+pub(crate) fn enable_tcp_keepalive(tcp: &TcpStream) {
     // Ignore errors, because the next read or write detects a broken connection.
     let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
 }

@@ -16,9 +16,9 @@ use crate::{
     clock::wall_clock_ms,
     config::document::Service,
     proxy::upstream::{
-        breaker::Phase,
-        endpoint::{Availability, Health, ms},
-        plan::{PlannedEndpoint, Source, Upstream},
+        breaker::BreakerState,
+        endpoint::{Availability, Health, instant_to_ms},
+        plan::{EndpointSource, PlannedEndpoint, Upstream},
     },
     telemetry::metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, gauge},
 };
@@ -67,7 +67,7 @@ pub struct ServiceView(pub(crate) Arc<Upstream>);
 impl Backends {
     /// Collects the endpoint status of each service.
     pub(crate) fn of(upstreams: &[Arc<Upstream>], now: Instant) -> Vec<Self> {
-        let now = ms(now);
+        let now = instant_to_ms(now);
         let backends = |upstream: &Arc<Upstream>| {
             let backend = |endpoint| Backend::new(&upstream.service, endpoint, now);
             let endpoints = upstream.endpoints.iter().map(backend).collect();
@@ -93,16 +93,16 @@ impl Backend {
             },
             ejected_for: ejected.map(|until| Duration::from_millis(until - now)),
             breaker: service.circuit_breaker.as_ref().map(|_| match state.breaker.phase(now) {
-                Phase::Closed => "closed",
-                Phase::HalfOpen { .. } => "half-open",
-                Phase::Open(_) => "open",
+                BreakerState::Closed => "closed",
+                BreakerState::HalfOpen { .. } => "half-open",
+                BreakerState::Open(_) => "open",
             }),
             source: match endpoint.source {
-                Source::Static => "static",
-                Source::Discovered => "discovered",
-                Source::Registered => "registered",
+                EndpointSource::Static => "static",
+                EndpointSource::Discovered => "discovered",
+                EndpointSource::Registered => "registered",
             },
-            since_ms: state.since(availability),
+            since_ms: state.availability_changed_at_ms(availability),
             last_error: state.last_error(),
             last_error_ms: state.last_error_ms(),
         }
@@ -131,13 +131,13 @@ impl ServiceView {
     /// Returns the status of the endpoint at `index`.
     #[must_use]
     pub fn endpoint(&self, index: usize, now: Instant) -> Backend {
-        Backend::new(&self.0.service, &self.0.endpoints[index], ms(now))
+        Backend::new(&self.0.service, &self.0.endpoints[index], instant_to_ms(now))
     }
 
     /// Returns the indexes of endpoints that are not fully available. This is much faster than calling
     /// [`Self::endpoint`] for each.
     pub fn impaired(&self, now: Instant) -> impl Iterator<Item = usize> {
-        let (Upstream { service, endpoints, .. }, now) = (&*self.0, ms(now));
+        let (Upstream { service, endpoints, .. }, now) = (&*self.0, instant_to_ms(now));
         let is_watched =
             service.health_check.is_some() || service.outlier.is_some() || service.circuit_breaker.is_some();
         let indexes = 0..if is_watched { endpoints.len() } else { 0 };
@@ -156,8 +156,8 @@ pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<So
     failed.filter_map(|endpoint| endpoint.target.address.parse().ok()).collect()
 }
 
-/// Builds the per-endpoint gauges, and an availability gauge for each `routed` service, even one without
-/// endpoints.
+/// Builds the Prometheus gauges for endpoint health and circuit breaker state. Also counts the available
+/// endpoints of each service named in `routed`, even if it has none.
 pub(crate) fn families(backends: &[Backends], routed: &BTreeSet<&str>) -> Vec<MetricFamily> {
     let mut all: Vec<(&str, &Backend)> = Vec::new();
     for backends in backends {

@@ -30,7 +30,7 @@ const COUNT_MASK: u64 = u32::MAX as u64;
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
     word: AtomicU64,
-    failures: Window,
+    failures: SlidingWindowCounter,
     /// The success counters of the workers that have used this endpoint.
     successes: ArcSwapOption<Vec<Weak<SuccessCounter>>>,
 }
@@ -38,15 +38,16 @@ pub(crate) struct Breaker {
 /// One worker's count of successful requests, aligned to avoid false sharing.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-pub(crate) struct SuccessCounter(Window);
+pub(crate) struct SuccessCounter(SlidingWindowCounter);
 
-/// A sliding-window counter. Each word packs a bucket number and a count.
+/// Counts events in a sliding time window. Each atomic holds one time bucket's number in its high half and
+/// its count in the low half.
 #[derive(Debug, Default)]
-struct Window([AtomicU64; WINDOW_BUCKETS as usize]);
+struct SlidingWindowCounter([AtomicU64; WINDOW_BUCKETS as usize]);
 
 /// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum BreakerState {
     Closed,
     /// Requests are rejected until this time, in milliseconds.
     Open(u64),
@@ -59,14 +60,14 @@ pub(crate) enum Phase {
 
 /// The circuit breaker's decision about a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Entry {
-    Free,
+pub(crate) enum BreakerDecision {
+    Allowed,
     /// The request is the half-open probe. The caller must report its outcome or release the probe slot.
     Probe,
     Refused,
 }
 
-impl Phase {
+impl BreakerState {
     fn to_bits(self) -> u64 {
         match self {
             Self::Closed => 0,
@@ -76,7 +77,7 @@ impl Phase {
         }
     }
 
-    fn of(word: u64) -> Self {
+    fn from_bits(word: u64) -> Self {
         let value = word >> 2;
         match word & 3 {
             0 => Self::Closed,
@@ -89,36 +90,43 @@ impl Phase {
 
 impl Breaker {
     /// Returns the phase at `now_ms`. An open breaker becomes half-open when its time expires.
-    pub(crate) fn phase(&self, now_ms: u64) -> Phase {
-        match Phase::of(self.word.load(Acquire)) {
-            Phase::Open(until) if now_ms >= until => Phase::HalfOpen { successes: 0, probing: false },
+    pub(crate) fn phase(&self, now_ms: u64) -> BreakerState {
+        match BreakerState::from_bits(self.word.load(Acquire)) {
+            BreakerState::Open(until) if now_ms >= until => {
+                BreakerState::HalfOpen { successes: 0, probing: false }
+            }
             phase => phase,
         }
     }
 
     /// Decides whether a request may pass, and claims the probe slot if the breaker is half-open.
-    pub(crate) fn enter(&self, now_ms: u64) -> Entry {
+    pub(crate) fn try_admit_request(&self, now_ms: u64) -> BreakerDecision {
         let word = self.word.load(Acquire);
-        let successes = match Phase::of(word) {
-            Phase::Closed => return Entry::Free,
-            Phase::Open(until) if now_ms >= until => 0,
-            Phase::HalfOpen { successes, probing: false } => successes,
-            Phase::Open(_) | Phase::HalfOpen { probing: true, .. } => return Entry::Refused,
+        let successes = match BreakerState::from_bits(word) {
+            BreakerState::Closed => return BreakerDecision::Allowed,
+            BreakerState::Open(until) if now_ms >= until => 0,
+            BreakerState::HalfOpen { successes, probing: false } => successes,
+            BreakerState::Open(_) | BreakerState::HalfOpen { probing: true, .. } => {
+                return BreakerDecision::Refused;
+            }
         };
-        let probing = Phase::HalfOpen { successes, probing: true }.to_bits();
+        let probing = BreakerState::HalfOpen { successes, probing: true }.to_bits();
         match self.word.compare_exchange(word, probing, AcqRel, Acquire) {
-            Ok(_) => Entry::Probe,
-            // Another worker claimed the probe slot first.
-            Err(_) => Entry::Refused,
+            Ok(_) => BreakerDecision::Probe,
+            // Reject the request, because another worker has just started the half-open breaker's one trial
+            // request.
+            Err(_) => BreakerDecision::Refused,
         }
     }
 
-    /// Releases the probe slot without recording an outcome.
+    /// Lets a half-open breaker admit another trial request, when the current one ended without success or
+    /// failure.
     pub(crate) fn release_probe_slot(&self) {
         let word = self.word.load(Acquire);
-        if let Phase::HalfOpen { successes, probing: true } = Phase::of(word) {
-            let idle = Phase::HalfOpen { successes, probing: false }.to_bits();
-            // The exchange cannot fail, because only the probe's owner changes the state during a probe.
+        if let BreakerState::HalfOpen { successes, probing: true } = BreakerState::from_bits(word) {
+            let idle = BreakerState::HalfOpen { successes, probing: false }.to_bits();
+            // Ignore the result of the compare-exchange, because no other request changes the breaker's state
+            // during a half-open trial.
             let _ = self.word.compare_exchange(word, idle, AcqRel, Acquire);
         }
     }
@@ -126,10 +134,13 @@ impl Breaker {
     /// Records a successful probe, and returns whether the breaker closed.
     pub(crate) fn probe_succeeded(&self, settings: &CircuitBreaker) -> bool {
         let word = self.word.load(Acquire);
-        let Phase::HalfOpen { successes, probing: true } = Phase::of(word) else { return false };
+        let BreakerState::HalfOpen { successes, probing: true } = BreakerState::from_bits(word) else {
+            return false;
+        };
         let successes = successes + 1;
         let closes = successes >= u64::from(settings.successes);
-        let next = if closes { Phase::Closed } else { Phase::HalfOpen { successes, probing: false } };
+        let next =
+            if closes { BreakerState::Closed } else { BreakerState::HalfOpen { successes, probing: false } };
         if closes {
             self.failures.0.iter().for_each(|bucket| bucket.store(0, Relaxed));
         }
@@ -137,15 +148,17 @@ impl Breaker {
     }
 
     /// Records a failure, and returns whether the breaker opened. `probe` is true for the half-open probe.
-    pub(crate) fn failed(&self, probe: bool, now_ms: u64, settings: &CircuitBreaker) -> bool {
-        let open = Phase::Open(now_ms + as_ms(settings.open_for)).to_bits();
+    pub(crate) fn record_failure(&self, probe: bool, now_ms: u64, settings: &CircuitBreaker) -> bool {
+        let open = BreakerState::Open(now_ms + as_ms(settings.open_for)).to_bits();
         if probe {
             let word = self.word.load(Acquire);
-            let probing = matches!(Phase::of(word), Phase::HalfOpen { probing: true, .. });
+            let probing =
+                matches!(BreakerState::from_bits(word), BreakerState::HalfOpen { probing: true, .. });
             return probing && self.word.compare_exchange(word, open, AcqRel, Acquire).is_ok();
         }
-        // Ignore failures of requests that started before the breaker opened.
-        let closed = Phase::Closed.to_bits();
+        // Count the failure only while the breaker is closed. In other states it comes from a request that
+        // started before the breaker opened.
+        let closed = BreakerState::Closed.to_bits();
         if self.word.load(Acquire) != closed || !self.count_failure(now_ms, settings) {
             return false;
         }
@@ -153,16 +166,16 @@ impl Breaker {
     }
 
     /// Makes an open breaker half-open immediately. Returns whether it was open.
-    pub(crate) fn half_open(&self) -> bool {
+    pub(crate) fn force_half_open(&self) -> bool {
         let word = self.word.load(Acquire);
-        let idle = Phase::HalfOpen { successes: 0, probing: false }.to_bits();
-        matches!(Phase::of(word), Phase::Open(_))
+        let idle = BreakerState::HalfOpen { successes: 0, probing: false }.to_bits();
+        matches!(BreakerState::from_bits(word), BreakerState::Open(_))
             && self.word.compare_exchange(word, idle, AcqRel, Acquire).is_ok()
     }
 
     /// Registers a worker and returns its own success counter. The breaker reads the counter until the worker
     /// drops it.
-    pub(crate) fn add_worker(&self) -> Arc<SuccessCounter> {
+    pub(crate) fn register_success_counter(&self) -> Arc<SuccessCounter> {
         let own = Arc::<SuccessCounter>::default();
         self.successes.rcu(|all| {
             let others = all.iter().flat_map(|all| all.iter()).filter(|other| other.strong_count() > 0);
@@ -178,25 +191,26 @@ impl Breaker {
             .failures
             .bucket(number)
             .fetch_update(AcqRel, Acquire, |word| Some(increment_bucket(word, number)));
-        let failures = self.failures.sum(number);
+        let failures = self.failures.sum_over_window(number);
         if failures < u64::from(settings.failures) {
             return false;
         }
         let workers = self.successes.load();
         let workers = workers.iter().flat_map(|all| all.iter()).filter_map(Weak::upgrade);
-        let successes: u64 = workers.map(|successes| successes.0.sum(number)).sum();
+        let successes: u64 = workers.map(|successes| successes.0.sum_over_window(number)).sum();
         failures * 100 >= (failures + successes) * u64::from(settings.share)
     }
 }
 
 impl SuccessCounter {
-    pub(crate) fn count(&self, now_ms: u64, settings: &CircuitBreaker) {
+    pub(crate) fn record_success(&self, now_ms: u64, settings: &CircuitBreaker) {
         let number = bucket_number(now_ms, settings);
         let bucket = self.0.bucket(number);
         bucket.store(increment_bucket(bucket.load(Relaxed), number), Relaxed);
     }
 
-    /// Retracts a success, for a request that failed after its response head.
+    /// Removes one counted success, because the response failed after its head had been counted as
+    /// successful.
     pub(crate) fn retract_success(&self) {
         let counted = self.0.0.iter().filter(|bucket| bucket.load(Relaxed) & COUNT_MASK > 0);
         if let Some(latest) = counted.max_by_key(|bucket| bucket.load(Relaxed)) {
@@ -205,13 +219,13 @@ impl SuccessCounter {
     }
 }
 
-impl Window {
+impl SlidingWindowCounter {
     fn bucket(&self, number: u64) -> &AtomicU64 {
         &self.0[(number % WINDOW_BUCKETS) as usize]
     }
 
     /// Returns the total count of the window that ends with bucket `number`.
-    fn sum(&self, number: u64) -> u64 {
+    fn sum_over_window(&self, number: u64) -> u64 {
         let buckets = self.0.iter().map(|bucket| bucket.load(Acquire));
         buckets
             .filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < WINDOW_BUCKETS)
@@ -220,13 +234,14 @@ impl Window {
     }
 }
 
-/// Returns the current bucket number. Its 32 bits wrap after seven weeks at the shortest bucket length of 1
-/// ms.
+/// Returns the number of the sliding window's time bucket that contains `now_ms`. The 32-bit number wraps
+/// after seven weeks at the earliest.
 fn bucket_number(now_ms: u64, settings: &CircuitBreaker) -> u64 {
     (now_ms / (as_ms(settings.window) / WINDOW_BUCKETS).max(1)) & COUNT_MASK
 }
 
-/// Increments a packed bucket, restarting its count if it belongs to an earlier time.
+/// Adds one to the count packed in `word`. If `word` belongs to a time bucket other than `number`, the count
+/// restarts at 1.
 fn increment_bucket(word: u64, number: u64) -> u64 {
     if word >> 32 == number { word + u64::from(word & COUNT_MASK < COUNT_MASK) } else { number << 32 | 1 }
 }
@@ -250,39 +265,39 @@ mod tests {
     };
 
     fn record_failure(breaker: &Breaker, now_ms: u64) -> bool {
-        breaker.failed(false, now_ms, &SETTINGS)
+        breaker.record_failure(false, now_ms, &SETTINGS)
     }
 
     #[test]
     fn the_breaker_opens_on_failures_and_half_opens_after_a_delay() {
         let breaker = Breaker::default();
         assert!(!record_failure(&breaker, 1_000_000) && !record_failure(&breaker, 1_005_000));
-        // The first failure has left the window by now.
+        // The third failure does not open the breaker, because the first is now outside the 10 s window.
         assert!(!record_failure(&breaker, 1_010_500));
-        assert_eq!(breaker.enter(1_010_500), Entry::Free);
+        assert_eq!(breaker.try_admit_request(1_010_500), BreakerDecision::Allowed);
         assert!(record_failure(&breaker, 1_011_000));
-        assert_eq!(breaker.phase(1_011_000), Phase::Open(1_041_000));
-        assert_eq!(breaker.enter(1_040_999), Entry::Refused);
-        assert_eq!(breaker.phase(1_041_000), Phase::HalfOpen { successes: 0, probing: false });
+        assert_eq!(breaker.phase(1_011_000), BreakerState::Open(1_041_000));
+        assert_eq!(breaker.try_admit_request(1_040_999), BreakerDecision::Refused);
+        assert_eq!(breaker.phase(1_041_000), BreakerState::HalfOpen { successes: 0, probing: false });
         assert!(!record_failure(&breaker, 1_050_000), "a request from before it opened");
-        assert_eq!(breaker.enter(1_050_000), Entry::Probe);
-        assert!(breaker.failed(true, 1_050_000, &SETTINGS));
-        assert_eq!(breaker.phase(1_050_000), Phase::Open(1_080_000));
+        assert_eq!(breaker.try_admit_request(1_050_000), BreakerDecision::Probe);
+        assert!(breaker.record_failure(true, 1_050_000, &SETTINGS));
+        assert_eq!(breaker.phase(1_050_000), BreakerState::Open(1_080_000));
     }
 
     #[test]
     fn the_failure_share_counts_recent_successes_of_all_workers() {
         let breaker = Breaker::default();
-        let workers = [breaker.add_worker(), breaker.add_worker()];
+        let workers = [breaker.register_success_counter(), breaker.register_success_counter()];
         let failures_until_open = |now| (1..1_000).find(|_| record_failure(&breaker, now));
         let close = |now| {
-            assert!(breaker.half_open());
-            while breaker.enter(now) == Entry::Probe {
+            assert!(breaker.force_half_open());
+            while breaker.try_admit_request(now) == BreakerDecision::Probe {
                 breaker.probe_succeeded(&SETTINGS);
             }
         };
         for now in [100_000, 200_000] {
-            (0..30).for_each(|turn| workers[turn % 2].count(now, &SETTINGS));
+            (0..30).for_each(|turn| workers[turn % 2].record_success(now, &SETTINGS));
             workers[0].retract_success();
             assert_eq!(failures_until_open(now + 9_000), Some(29));
             close(now + 9_000);
@@ -297,13 +312,25 @@ mod tests {
         let opened = (0..3).map(|_| record_failure(&breaker, 1_000)).collect::<Vec<_>>();
         assert_eq!(opened, [false, false, true]);
         let now = 31_000;
-        assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Probe, Entry::Refused]);
+        assert_eq!(
+            [breaker.try_admit_request(now), breaker.try_admit_request(now)],
+            [BreakerDecision::Probe, BreakerDecision::Refused]
+        );
         breaker.release_probe_slot();
-        assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Probe, Entry::Refused]);
+        assert_eq!(
+            [breaker.try_admit_request(now), breaker.try_admit_request(now)],
+            [BreakerDecision::Probe, BreakerDecision::Refused]
+        );
         assert!(!breaker.probe_succeeded(&SETTINGS));
-        assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Probe, Entry::Refused]);
+        assert_eq!(
+            [breaker.try_admit_request(now), breaker.try_admit_request(now)],
+            [BreakerDecision::Probe, BreakerDecision::Refused]
+        );
         assert!(breaker.probe_succeeded(&SETTINGS));
-        assert_eq!([breaker.enter(now), breaker.enter(now)], [Entry::Free, Entry::Free]);
+        assert_eq!(
+            [breaker.try_admit_request(now), breaker.try_admit_request(now)],
+            [BreakerDecision::Allowed, BreakerDecision::Allowed]
+        );
         assert!(!record_failure(&breaker, now), "what was counted before is forgotten");
     }
 
@@ -318,14 +345,14 @@ mod tests {
             let probes: usize = std::thread::scope(|scope| {
                 let enter = || {
                     start.wait();
-                    usize::from(breaker.enter(now + 30_000) == Entry::Probe)
+                    usize::from(breaker.try_admit_request(now + 30_000) == BreakerDecision::Probe)
                 };
                 let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(enter)).collect();
                 threads.into_iter().map(|thread| thread.join().unwrap()).sum()
             });
             assert_eq!(probes, 1, "round {round}");
             breaker.probe_succeeded(&SETTINGS);
-            assert_eq!(breaker.enter(now + 30_000), Entry::Probe);
+            assert_eq!(breaker.try_admit_request(now + 30_000), BreakerDecision::Probe);
             assert!(breaker.probe_succeeded(&SETTINGS));
         }
     }

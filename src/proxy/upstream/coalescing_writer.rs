@@ -1,6 +1,6 @@
 //! The I/O adapter between `h2` and an endpoint connection.
 //!
-//! `h2` flushes after every DATA frame, so [`CoalescingWriter`] buffers the writes until [`CoalescingWriter::poll_send`] is
+//! `h2` flushes after every DATA frame, so [`CoalescingWriter`] buffers the writes until [`CoalescingWriter::poll_flush_buffered`] is
 //! called, once per poll. The buffer holds at most [`BUFFERED_BYTES_MAX`] bytes plus one frame.
 
 use std::{
@@ -29,16 +29,16 @@ const READ_BYTES_PER_POLL: usize = 32 << 10;
 
 /// A connection that buffers writes, shared by `h2` and the task that flushes it.
 #[derive(Debug, Clone)]
-pub(crate) struct CoalescingWriter(Rc<Inner>);
+pub(crate) struct CoalescingWriter(Rc<SharedWriterState>);
 
 #[derive(Debug)]
-struct Inner {
+struct SharedWriterState {
     io: Io,
     buffered: RefCell<WriteBuffer>,
     buffered_max: usize,
     /// Whether the endpoint's first bytes were an HTTP/1 response. `None` before the first read.
     speaks_http1: Cell<Option<bool>>,
-    /// Bytes read since the last [`CoalescingWriter::poll_send`].
+    /// Bytes read since the last [`CoalescingWriter::poll_flush_buffered`].
     read: Cell<usize>,
     _memory: UsedMemory,
 }
@@ -53,7 +53,7 @@ struct WriteBuffer {
 
 impl CoalescingWriter {
     pub(crate) fn new(io: Io) -> Self {
-        Self(Rc::new(Inner {
+        Self(Rc::new(SharedWriterState {
             io,
             buffered: RefCell::default(),
             buffered_max: BUFFERED_BYTES_MAX.min(memory::output_buffer_bytes_max() as usize),
@@ -68,20 +68,21 @@ impl CoalescingWriter {
         self.0.speaks_http1.get() == Some(true)
     }
 
-    /// Flushes the buffered writes and renews the read allowance.
-    pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Writes the buffered bytes to the socket, and resets the count for [`READ_BYTES_PER_POLL`].
+    pub(crate) fn poll_flush_buffered(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.read.set(0);
         let mut buffered = self.0.buffered.borrow_mut();
         while buffered.sent < buffered.bytes.len() {
             let Poll::Ready(sent) = self.0.io.poll_write(cx, &buffered.bytes[buffered.sent..]) else {
-                // The bytes count twice, because TLS holds an encrypted copy.
+                // The socket is full, so count the buffer against the memory limit. It counts twice, because
+                // TLS holds an encrypted copy.
                 let bytes = 2 * buffered.bytes.len();
                 buffered.memory.get_or_insert_with(|| UsedMemory::new(bytes));
                 return Poll::Pending;
             };
             buffered.sent += sent?;
         }
-        // An idle connection holds no buffer.
+        // Free the flushed buffer, so that an idle connection does not keep its memory.
         *buffered = WriteBuffer::default();
         Poll::Ready(Ok(()))
     }
@@ -110,19 +111,19 @@ impl AsyncRead for CoalescingWriter {
 impl AsyncWrite for CoalescingWriter {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.0.buffered.borrow().bytes.len() >= self.0.buffered_max {
-            ready!(self.poll_send(cx))?;
+            ready!(self.poll_flush_buffered(cx))?;
         }
         self.0.buffered.borrow_mut().bytes.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// Does nothing, because `poll_send` flushes all writes together.
+    /// Does nothing, because `poll_flush_buffered` flushes all writes together.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_send(cx))?;
+        ready!(self.poll_flush_buffered(cx))?;
         Poll::Ready(self.0.io.end())
     }
 }

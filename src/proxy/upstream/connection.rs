@@ -12,17 +12,17 @@ use crate::proxy::{
     framing::{field_lines::FieldLines, response::ResponsePart},
     net::io::Io,
     upstream::{
-        http1::Http1,
-        http2::Http2,
-        outgoing::{Head, Outgoing, ResponseError},
+        http1::Http1Connection,
+        http2::Http2Stream,
+        outgoing::{EncodedRequestHead, Outgoing, ResponseError},
     },
     worker::reuse::Reusable,
 };
 
 #[derive(Debug)]
 pub(crate) enum Connection {
-    Http1(Http1),
-    Http2(Http2),
+    Http1(Http1Connection),
+    Http2(Http2Stream),
 }
 
 impl Connection {
@@ -36,11 +36,11 @@ impl Connection {
     }
 
     /// Returns whether connection-based authentication, such as NTLM, has bound the connection to one client.
-    pub(crate) fn is_private(&self) -> bool {
+    pub(crate) fn is_bound_to_client(&self) -> bool {
         match self {
-            Self::Http1(connection) => connection.is_private,
-            // An HTTP/2 connection is never bound to a client. After connection-based authentication it
-            // accepts no new requests.
+            Self::Http1(connection) => connection.is_bound_to_client,
+            // HTTP/2 connections are never reserved for one client. After NTLM or similar authentication,
+            // they stop accepting requests instead.
             Self::Http2(_) => false,
         }
     }
@@ -73,8 +73,8 @@ impl Connection {
     /// Starts a request. Call this before [`Connection::poll_head`].
     pub(crate) fn begin(&mut self, request: &Outgoing) {
         match (self, &request.head) {
-            (Self::Http1(connection), Head::Http1(head)) => connection.begin(request, head),
-            (Self::Http2(stream), Head::Http2(head)) => {
+            (Self::Http1(connection), EncodedRequestHead::Http1(head)) => connection.begin(request, head),
+            (Self::Http2(stream), EncodedRequestHead::Http2(head)) => {
                 stream.begin(head, request.body.clone(), request.authenticates_connection);
             }
             _ => unreachable!("a service speaks one protocol, and its requests are written for it"),

@@ -19,8 +19,8 @@ use crate::{
     clock::wall_clock_ms,
     config::document::{Outlier as OutlierSettings, Service},
     proxy::upstream::{
-        breaker::{Breaker, Phase},
-        outlier::Outlier,
+        breaker::{Breaker, BreakerState},
+        outlier::OutlierState,
     },
 };
 
@@ -28,7 +28,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct ServiceState {
     version: AtomicU64,
-    /// A try-lock that serializes ejections.
+    /// A lock held while outlier detection ejects an endpoint, so that concurrent ejections cannot exceed
+    /// `max_ejected_percent`.
     ejecting: AtomicBool,
 }
 
@@ -44,15 +45,17 @@ pub(crate) struct EndpointState {
     last_error: ArcSwapOption<String>,
     /// The Unix time in milliseconds of `last_error`.
     last_error_ms: AtomicU64,
-    pub(crate) outlier: Outlier,
+    pub(crate) outlier: OutlierState,
     pub(crate) breaker: Breaker,
     /// Whether the endpoint must pass a health check before it receives requests.
     require_health_check: AtomicBool,
-    /// The number of connect back-offs since the last success.
+    /// The exponent of the connect back-off: how often the endpoint has entered back-off since its last
+    /// success.
     refused: AtomicU32,
     /// The end of the back-off after a connect failure, in milliseconds.
     refuses_until_ms: AtomicU64,
-    /// The epoch of the latest registration of this address, or 0 if it was never registered.
+    /// The service registry's sequence number for the latest registration of this address, or 0 if it was
+    /// never registered.
     epoch: AtomicU64,
     /// Wakes the health checker when an unhealthy endpoint registers again.
     pub(crate) registered_again: Notify,
@@ -90,17 +93,17 @@ const CONNECT_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Converts an instant to milliseconds since a process-wide origin, for storage in atomics.
-pub(crate) fn ms(now: Instant) -> u64 {
+pub(crate) fn instant_to_ms(now: Instant) -> u64 {
     u64::try_from(now.saturating_duration_since(*CLOCK_ORIGIN).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Converts a result of [`ms`] back to an instant.
+/// Converts a result of [`instant_to_ms`] back to an instant.
 pub(crate) fn instant_from_ms(ms: u64) -> Instant {
     *CLOCK_ORIGIN + Duration::from_millis(ms)
 }
 
 /// Returns how many of a service's endpoints may be ejected at once.
-pub(crate) fn ejected_max(settings: &OutlierSettings, endpoints: usize) -> usize {
+pub(crate) fn ejected_endpoints_max(settings: &OutlierSettings, endpoints: usize) -> usize {
     endpoints * settings.max_ejected_percent as usize / 100
 }
 
@@ -125,7 +128,7 @@ impl EndpointState {
             out_since: AtomicU64::new(0),
             last_error: ArcSwapOption::empty(),
             last_error_ms: AtomicU64::new(0),
-            outlier: Outlier::default(),
+            outlier: OutlierState::default(),
             breaker: Breaker::default(),
             require_health_check: AtomicBool::new(false),
             refused: AtomicU32::new(0),
@@ -136,7 +139,8 @@ impl EndpointState {
         }
     }
 
-    /// Combines health, ejection, circuit breaker and connect back-off, as far as the service enables them.
+    /// Returns whether the endpoint may receive requests, based on health checks, outlier detection, the
+    /// circuit breaker and connect back-off.
     pub(crate) fn availability(&self, settings: &Service, now_ms: u64) -> Availability {
         if settings.health_check.is_some() {
             match self.health() {
@@ -153,12 +157,12 @@ impl EndpointState {
             return Availability::Ejected(until);
         }
         match settings.circuit_breaker.as_ref().map(|_| self.breaker.phase(now_ms)) {
-            None | Some(Phase::Closed) => match self.refuses_until_ms.load(Ordering::Relaxed) {
+            None | Some(BreakerState::Closed) => match self.refuses_until_ms.load(Ordering::Relaxed) {
                 until if until > now_ms => Availability::Refusing(until),
                 _ => Availability::Up,
             },
-            Some(Phase::Open(until)) => Availability::Open(until),
-            Some(Phase::HalfOpen { .. }) => Availability::HalfOpen,
+            Some(BreakerState::Open(until)) => Availability::Open(until),
+            Some(BreakerState::HalfOpen { .. }) => Availability::HalfOpen,
         }
     }
 
@@ -168,18 +172,19 @@ impl EndpointState {
         self.set_health(Health::Unknown);
     }
 
-    pub(crate) fn epoch(&self) -> u64 {
+    pub(crate) fn registration_epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// Records a registration of this address. A newer `epoch` may be a restarted process, so the endpoint is
-    /// retried immediately. It may also be the same broken process, so one failure removes it again.
+    /// Handles a registration of this address in the service registry. A higher `epoch` suggests that the
+    /// backend has restarted, so any ejection or back-off ends immediately. In case it is still broken, one
+    /// more failure takes it out of rotation again.
     pub(crate) fn note_registration(&self, epoch: u64, now_ms: u64) {
         if self.epoch.fetch_max(epoch, Ordering::Relaxed) >= epoch {
             return;
         }
         let was_refusing = self.refuses_until_ms.swap(0, Ordering::Relaxed) > now_ms;
-        if was_refusing | self.outlier.end_ejection(now_ms) | self.breaker.half_open() {
+        if was_refusing | self.outlier.end_ejection(now_ms) | self.breaker.force_half_open() {
             self.service.bump_version();
         }
         if self.health() == Health::Unhealthy {
@@ -195,7 +200,7 @@ impl EndpointState {
     }
 
     /// Records a connect failure, and avoids the endpoint for an exponentially growing time.
-    pub(crate) fn refused(&self, now_ms: u64) {
+    pub(crate) fn record_connect_failure(&self, now_ms: u64) {
         if self.refuses_until_ms.load(Ordering::Relaxed) > now_ms {
             return;
         }
@@ -222,7 +227,7 @@ impl EndpointState {
 
     /// Returns the Unix time in milliseconds at which the endpoint entered this state, or `None` if it never
     /// changed.
-    pub(crate) fn since(&self, availability: Availability) -> Option<u64> {
+    pub(crate) fn availability_changed_at_ms(&self, availability: Availability) -> Option<u64> {
         let since = match availability {
             Availability::Up | Availability::Unhealthy | Availability::Unproven => &self.health_since,
             Availability::Refusing(_) => &self.last_error_ms,
@@ -232,7 +237,7 @@ impl EndpointState {
     }
 
     /// Stores the latest error for status reports. Repeating the same error does not allocate.
-    pub(crate) fn note_error(&self, error: &str) {
+    pub(crate) fn record_last_error(&self, error: &str) {
         self.last_error_ms.store(wall_clock_ms(), Ordering::Relaxed);
         if self.last_error.load().as_ref().is_none_or(|last| **last != error) {
             self.last_error.store(Some(Arc::new(error.to_owned())));
@@ -248,14 +253,14 @@ impl EndpointState {
     }
 
     /// Records a successful request. `probe` is true for the probe of a half-open breaker.
-    pub(crate) fn succeeded(&self, settings: &Service, probe: bool) {
+    pub(crate) fn record_success(&self, settings: &Service, probe: bool) {
         if self.refused.load(Ordering::Relaxed) != 0 {
             self.refused.store(0, Ordering::Relaxed);
             self.refuses_until_ms.store(0, Ordering::Relaxed);
             self.service.bump_version();
         }
         if settings.outlier.is_some() {
-            self.outlier.succeeded();
+            self.outlier.record_success();
         }
         if probe {
             match &settings.circuit_breaker {
@@ -268,10 +273,11 @@ impl EndpointState {
 
     /// Records a failed request. Returns true if the caller should try to [`eject`](Self::eject) the
     /// endpoint.
-    pub(crate) fn failed(&self, settings: &Service, probe: bool, now_ms: u64) -> bool {
+    pub(crate) fn record_failure(&self, settings: &Service, probe: bool, now_ms: u64) -> bool {
         match &settings.circuit_breaker {
-            Some(breaker) if self.breaker.failed(probe, now_ms, breaker) => {
-                // A failed probe extends the outage, so its start time stays unchanged.
+            Some(breaker) if self.breaker.record_failure(probe, now_ms, breaker) => {
+                // Record when the breaker opened. If it only reopened after a half-open trial request, keep
+                // the original time.
                 if !probe {
                     self.out_since.store(wall_clock_ms(), Ordering::Relaxed);
                 }
@@ -281,7 +287,7 @@ impl EndpointState {
             None if probe => self.breaker.release_probe_slot(),
             None => {}
         }
-        settings.outlier.as_ref().is_some_and(|outlier| self.outlier.failed(outlier))
+        settings.outlier.as_ref().is_some_and(|outlier| self.outlier.record_failure(outlier))
     }
 
     /// Ejects the endpoint and returns the duration, unless that would exceed `max_ejected_percent` of `all`.
@@ -291,12 +297,12 @@ impl EndpointState {
         all: impl ExactSizeIterator<Item = &'a Arc<EndpointState>>,
         now_ms: u64,
     ) -> Option<Duration> {
-        // Concurrent ejections could exceed the limit together. The endpoint that loses the race is tried
-        // again on its next error.
+        // Skip the ejection if another worker is ejecting an endpoint, because both together could exceed
+        // `max_ejected_percent`. This endpoint's next error triggers another attempt.
         if self.service.ejecting.swap(true, Ordering::Acquire) {
             return None;
         }
-        let allowed = ejected_max(settings, all.len());
+        let allowed = ejected_endpoints_max(settings, all.len());
         let out = all.filter(|state| state.outlier.ejected_until(now_ms).is_some()).count();
         let ejects = out < allowed && self.outlier.ejected_until(now_ms).is_none();
         let time = ejects.then(|| self.outlier.eject(now_ms, settings));

@@ -18,10 +18,10 @@ use arc_swap::ArcSwap;
 use tokio::net::lookup_host;
 
 /// The cloud metadata services outside the link-local range: Alibaba, Azure and Oracle Classic.
-const METADATA_V4: [Ipv4Addr; 3] =
+const CLOUD_METADATA_IPV4: [Ipv4Addr; 3] =
     [Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(192, 0, 0, 192)];
 /// The IPv6 metadata services of EC2, EKS pods, Google, Oracle and Scaleway.
-const METADATA_V6: [Ipv6Addr; 5] = [
+const CLOUD_METADATA_IPV6: [Ipv6Addr; 5] = [
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23),
     Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
@@ -32,13 +32,14 @@ const METADATA_V6: [Ipv6Addr; 5] = [
 const INTERNAL_ADDRESS_REASON: &str = "it is a loopback, link-local or cloud metadata address";
 const NODE_ADDRESS_REASON: &str = "it is an address of a gateway node";
 
-/// The addresses that are denied to endpoints registered by low-privilege callers.
+/// An SSRF deny list: the addresses that low-privilege callers may not register as endpoints.
 #[derive(Debug, Default)]
 pub struct Forbidden {
     nodes: ArcSwap<NodeAddresses>,
     /// Whether loopback addresses are allowed, except for the nodes' own ports.
     allows_loopback: bool,
-    /// This process's ports other than proxy listeners, which are known before the cluster's membership.
+    /// This node's non-proxy ports, such as the admin port. They are denied from startup, before the cluster
+    /// members' addresses are known.
     own_ports: Vec<u16>,
 }
 
@@ -47,13 +48,14 @@ pub struct Forbidden {
 struct NodeAddresses {
     /// The advertised `host:port` of every node's admin API, peer port and listeners.
     addresses: Vec<String>,
-    /// Ports on which this node may also listen at addresses that it does not advertise.
+    /// The gateway's ports that are denied on every local IP address, because this node may listen on
+    /// addresses that it does not advertise.
     ports: BTreeSet<u16>,
 }
 
 impl Forbidden {
-    /// Set `allows_loopback` if only local callers can register, because they can reach loopback services
-    /// anyway.
+    /// Creates the SSRF deny list. Set `allows_loopback` if only local processes can register endpoints,
+    /// because they can reach loopback services anyway.
     pub(crate) fn new(allows_loopback: bool, own_ports: Vec<u16>) -> Self {
         Self { nodes: ArcSwap::default(), allows_loopback, own_ports }
     }
@@ -68,8 +70,8 @@ impl Forbidden {
         for listener in listeners {
             if listener.ip().is_unspecified() {
                 ports.insert(listener.port());
-                // Assume that the other nodes use the same port, although their `bind` setting can override
-                // it.
+                // Deny this wildcard listener's port on every node's host. This assumes that no node
+                // overrides the port with `bind`.
                 own.extend(hosts.iter().map(|host| format!("{host}:{}", listener.port())));
             } else {
                 own.push(listener.to_string());
@@ -92,7 +94,7 @@ impl Forbidden {
             return Some(INTERNAL_ADDRESS_REASON);
         }
         let is_same = |node: &String| match (socket_address, node.parse::<SocketAddr>()) {
-            (Some(address), Ok(node)) => is_equal(address, node),
+            (Some(address), Ok(node)) => is_same_socket_address(address, node),
             _ => node.eq_ignore_ascii_case(address),
         };
         let is_node = socket_address.is_some_and(|address| self.is_own_listener(address))
@@ -100,8 +102,8 @@ impl Forbidden {
         is_node.then_some(NODE_ADDRESS_REASON)
     }
 
-    /// Returns why connecting to `address` is forbidden. Node names are resolved if their port matches, and
-    /// ignored if the lookup fails.
+    /// Returns why connecting to `address` is forbidden, or `None` if it is allowed. To compare `address`
+    /// with gateway nodes on the same port, their host names are resolved; failed lookups are ignored.
     pub(crate) async fn check_resolved(&self, address: SocketAddr) -> Option<&'static str> {
         if self.is_internal(address.ip()) {
             return Some(INTERNAL_ADDRESS_REASON);
@@ -112,7 +114,7 @@ impl Forbidden {
         for node in &self.nodes.load_full().addresses {
             if split_host_port(node).is_some_and(|(_, port)| port.parse() == Ok(address.port()))
                 && let Ok(mut own) = lookup_host(node).await
-                && own.any(|own| is_equal(own, address))
+                && own.any(|own| is_same_socket_address(own, address))
             {
                 return Some(NODE_ADDRESS_REASON);
             }
@@ -124,18 +126,19 @@ impl Forbidden {
         is_internal(ip) && !(self.allows_loopback && ip.to_canonical().is_loopback())
     }
 
-    /// Returns whether `address` is a node port on any local IP address, because a wildcard listener
-    /// advertises only one address.
+    /// Returns whether `address` is a gateway port on this machine. Every local IP address counts, because a
+    /// wildcard listener accepts on all of them.
     fn is_own_listener(&self, address: SocketAddr) -> bool {
         let port = address.port();
         (self.own_ports.contains(&port) || self.nodes.load().ports.contains(&port))
-            && is_local(address.ip().to_canonical())
+            && is_local_ip(address.ip().to_canonical())
     }
 }
 
-/// Returns whether `ip` belongs to this machine, by trying to bind it. Returns false if a documentation
-/// address (RFC 5737, RFC 3849) can be bound too, as with `ip_nonlocal_bind`.
-fn is_local(ip: IpAddr) -> bool {
+/// Returns whether `ip` belongs to this machine, by trying to bind it. Returns false if the machine can bind
+/// any address (`ip_nonlocal_bind`), which is tested with an address reserved for documentation (RFC 5737,
+/// RFC 3849).
+fn is_local_ip(ip: IpAddr) -> bool {
     let can_bind = |ip: IpAddr| {
         UdpSocket::bind((ip, 0))
             .map_or_else(|error| error.kind() != io::ErrorKind::AddrNotAvailable, |_| true)
@@ -151,7 +154,7 @@ fn split_host_port(address: &str) -> Option<(&str, &str)> {
     address.rsplit_once(':')
 }
 
-fn is_equal(one: SocketAddr, other: SocketAddr) -> bool {
+fn is_same_socket_address(one: SocketAddr, other: SocketAddr) -> bool {
     (one.ip().to_canonical(), one.port()) == (other.ip().to_canonical(), other.port())
 }
 
@@ -160,14 +163,17 @@ fn is_equal(one: SocketAddr, other: SocketAddr) -> bool {
 fn is_internal(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
-            ip.is_loopback() || ip.is_link_local() || ip.octets()[0] == 0 || METADATA_V4.contains(&ip)
+            ip.is_loopback() || ip.is_link_local() || ip.octets()[0] == 0 || CLOUD_METADATA_IPV4.contains(&ip)
         }
         IpAddr::V6(ip) => {
             // Check the IPv4 address embedded in a NAT64 address (RFC 6052).
             if let [0x64, 0xff9b, 0, 0, 0, 0, high, low] = ip.segments() {
                 return is_internal(Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)).into());
             }
-            ip.is_loopback() || ip.is_unspecified() || ip.is_unicast_link_local() || METADATA_V6.contains(&ip)
+            ip.is_loopback()
+                || ip.is_unspecified()
+                || ip.is_unicast_link_local()
+                || CLOUD_METADATA_IPV6.contains(&ip)
         }
     }
 }
@@ -254,7 +260,7 @@ mod tests {
             return eprintln!("SKIPPED: this machine has no address but loopback");
         };
         let forbidden = Forbidden::default();
-        // The node advertises only a name and an address on another network.
+        // Advertise addresses other than this machine's own, so that only the ports can match.
         forbidden.set_nodes(vec!["gate.invalid:7070".into(), "10.99.99.99:7170".into()], []);
         for (port, expected) in
             [(7070, Some(NODE_ADDRESS_REASON)), (7170, Some(NODE_ADDRESS_REASON)), (80, None)]

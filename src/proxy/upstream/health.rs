@@ -35,17 +35,16 @@ use crate::{
     },
 };
 
-/// The User-Agent of health probes.
 const PROBE_USER_AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));
 
 /// Maximum interval between probes while an endpoint's health is unknown.
 const NEW_ENDPOINT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent health probes in each of the two node-wide semaphores.
-const POOL_PROBES_MAX: usize = 256;
-/// Maximum number of health probe permits that one service may hold or await from each of the two node-wide
-/// semaphores. The first limit is low, so that it takes eight hanging services to block other services'
-/// probes.
-const SERVICE_PROBES_MAX: [usize; 2] = [32, POOL_PROBES_MAX];
+/// The size of each of the two permit pools that limit this node's concurrent health probes.
+const CONCURRENT_PROBES_PER_POOL_MAX: usize = 256;
+/// Maximum number of concurrent health probes that one service may run or queue in each of the node's two
+/// permit pools. A service gets only an eighth of the first pool, so that a few hanging services cannot
+/// starve the rest, but may fill the second.
+const CONCURRENT_PROBES_PER_SERVICE_MAX: [usize; 2] = [32, CONCURRENT_PROBES_PER_POOL_MAX];
 /// Maximum number of bytes read to find the status line. A short response is read whole, so that closing the
 /// socket does not send a reset.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
@@ -62,27 +61,28 @@ pub(crate) struct Prober {
 }
 
 /// The running health check of one endpoint.
-struct CheckTask {
-    /// Keeps the state allocated, because its pointer is the map key and must not be reused.
+struct HealthCheckTask {
+    /// Keeps the endpoint's state alive, because its memory address is this task's key in
+    /// `RunningHealthChecks` and must stay unique.
     state: Arc<EndpointState>,
     target: Target,
     check: HealthCheck,
-    announce: Option<ProxyProtocol>,
+    proxy_protocol: Option<ProxyProtocol>,
     transport: Transport,
     task: AbortHandle,
 }
 
 /// Limits the concurrent probes of one service.
 struct ProbePermits {
-    /// Limits how many probe permits this service takes from each of the two node-wide semaphores.
+    /// This service's quota of concurrent health probes, one semaphore for each node-wide pool in `pools`.
     own: [Semaphore; 2],
     pools: Arc<[Semaphore; 2]>,
 }
 
 /// All running health checks of this node.
 struct RunningHealthChecks {
-    endpoints: HashMap<*const EndpointState, CheckTask>,
-    /// The probe permits, by service name.
+    endpoints: HashMap<*const EndpointState, HealthCheckTask>,
+    /// Each service's limit on concurrent health probes, by service name.
     permits: HashMap<Arc<str>, Arc<ProbePermits>>,
     /// The services of the latest routing table.
     services: Vec<Arc<Upstream>>,
@@ -151,7 +151,7 @@ impl RunningHealthChecks {
                 let same = before.remove(&key).filter(|same| {
                     same.target == endpoint.target
                         && same.check == *check
-                        && same.announce == upstream.service.send_proxy_protocol
+                        && same.proxy_protocol == upstream.service.send_proxy_protocol
                         && same.transport == upstream.transport
                 });
                 let checked = same.unwrap_or_else(|| self.spawn_check(upstream, check, endpoint, &permits));
@@ -169,47 +169,50 @@ impl RunningHealthChecks {
         check: &HealthCheck,
         endpoint: &PlannedEndpoint,
         permits: &Arc<ProbePermits>,
-    ) -> CheckTask {
+    ) -> HealthCheckTask {
         let (state, target) = (Arc::clone(&endpoint.state), endpoint.target.clone());
-        let (announce, transport) = (upstream.service.send_proxy_protocol, upstream.transport.clone());
+        let (proxy_protocol, transport) = (upstream.service.send_proxy_protocol, upstream.transport.clone());
         let work = run_checks(
             Arc::clone(&upstream.name),
             target.clone(),
-            (check.clone(), announce, transport.clone()),
+            (check.clone(), proxy_protocol, transport.clone()),
             Arc::clone(&state),
             Arc::clone(permits),
             Arc::clone(&self.forbidden),
         );
         let task = tokio::spawn(work).abort_handle();
-        CheckTask { state, target, check: check.clone(), announce, transport, task }
+        HealthCheckTask { state, target, check: check.clone(), proxy_protocol, transport, task }
     }
 }
 
 impl ProbePermits {
     fn new_permit_pools() -> Arc<[Semaphore; 2]> {
-        Arc::new([POOL_PROBES_MAX; 2].map(Semaphore::new))
+        Arc::new([CONCURRENT_PROBES_PER_POOL_MAX; 2].map(Semaphore::new))
     }
 
     fn new(pools: &Arc<[Semaphore; 2]>) -> Arc<Self> {
-        Arc::new(Self { own: SERVICE_PROBES_MAX.map(Semaphore::new), pools: Arc::clone(pools) })
+        Arc::new(Self {
+            own: CONCURRENT_PROBES_PER_SERVICE_MAX.map(Semaphore::new),
+            pools: Arc::clone(pools),
+        })
     }
 
-    /// Waits for permission to send a health probe, from either node-wide semaphore. Dropping the result
-    /// releases the permit.
+    /// Waits until the concurrency limits allow another health probe. Dropping the result releases the
+    /// permit.
     async fn acquire(&self) -> impl Sized {
         tokio::select! {
             biased;
-            permit = self.acquire_from(0) => permit,
-            permit = self.acquire_from(1) => permit,
+            permit = self.acquire_permit_from_pool(0) => permit,
+            permit = self.acquire_permit_from_pool(1) => permit,
         }
     }
 
-    async fn acquire_from(&self, pool: usize) -> impl Sized {
+    async fn acquire_permit_from_pool(&self, pool: usize) -> impl Sized {
         (self.own[pool].acquire().await, self.pools[pool].acquire().await)
     }
 }
 
-impl Drop for CheckTask {
+impl Drop for HealthCheckTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -219,28 +222,28 @@ impl Drop for CheckTask {
 async fn run_checks(
     service: Arc<str>,
     target: Target,
-    (check, announce, transport): (HealthCheck, Option<ProxyProtocol>, Transport),
+    (check, proxy_protocol, transport): (HealthCheck, Option<ProxyProtocol>, Transport),
     state: Arc<EndpointState>,
     permits: Arc<ProbePermits>,
     forbidden: Arc<Forbidden>,
 ) {
     let mut streak = ProbeStreak::default();
     let mut due = Instant::now();
-    // The number of remaining probes that treat the endpoint as new, because it has registered again and may
-    // be a new process.
-    let mut as_new: u32 = 0;
+    // After an unhealthy endpoint registers again, it may have restarted. This counts down the probes during
+    // which it is checked more often and one success makes it healthy.
+    let mut recovery_probes_left: u32 = 0;
     loop {
         tokio::select! {
-            () = tokio::time::sleep_until(due) => as_new = as_new.saturating_sub(1),
-            () = state.registered_again.notified() => as_new = check.unhealthy_after,
+            () = tokio::time::sleep_until(due) => recovery_probes_left = recovery_probes_left.saturating_sub(1),
+            () = state.registered_again.notified() => recovery_probes_left = check.unhealthy_after,
         }
-        let is_new = as_new > 0 || state.health() == Health::Unknown;
+        let is_new = recovery_probes_left > 0 || state.health() == Health::Unknown;
         // Probe new endpoints more often, because they may get no traffic before their first success.
         let interval = if is_new { check.interval.min(NEW_ENDPOINT_PROBE_INTERVAL) } else { check.interval };
         due = Instant::now() + jittered(interval);
         let outcome = {
             let _permit = permits.acquire().await;
-            let probing = probe(&target, &check, announce, &transport, &forbidden);
+            let probing = probe(&target, &check, proxy_protocol, &transport, &forbidden);
             match tokio::time::timeout(check.timeout, probing).await {
                 Ok(Some(outcome)) => outcome,
                 Ok(None) => continue,
@@ -250,12 +253,12 @@ async fn run_checks(
         let endpoint = &*target.address;
         if let Err(reason) = &outcome {
             debug!(%service, endpoint, %reason, "a health check failed");
-            state.note_error(reason);
+            state.record_last_error(reason);
         }
         // A new endpoint becomes healthy after a single successful probe.
         let is_first_good = outcome.is_ok() && is_new;
         if let Some(health) =
-            streak.record(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
+            streak.record_probe_result(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
             && health != state.health()
         {
             match &outcome {
@@ -272,12 +275,12 @@ async fn run_checks(
 async fn probe(
     target: &Target,
     check: &HealthCheck,
-    announce: Option<ProxyProtocol>,
+    proxy_protocol: Option<ProxyProtocol>,
     transport: &Transport,
     forbidden: &Forbidden,
 ) -> Option<Result<(), String>> {
     match target.connect(forbidden).await {
-        Ok(tcp) => Some(handshake_and_probe(tcp, target, check, announce, transport).await),
+        Ok(tcp) => Some(handshake_and_probe(tcp, target, check, proxy_protocol, transport).await),
         Err(error) if error.is_local_resource_exhaustion() => None,
         Err(error) => Some(Err(error.to_string())),
     }
@@ -288,13 +291,13 @@ async fn handshake_and_probe(
     mut tcp: TcpStream,
     target: &Target,
     check: &HealthCheck,
-    announce: Option<ProxyProtocol>,
+    proxy_protocol: Option<ProxyProtocol>,
     transport: &Transport,
 ) -> Result<(), String> {
     if check.r#type == Probe::Tcp {
         return Ok(());
     }
-    let announced = match announce {
+    let announced = match proxy_protocol {
         None => &b""[..],
         Some(ProxyProtocol::V1) => PROXY_HEADER_V1,
         Some(ProxyProtocol::V2) => PROXY_HEADER_V2,
@@ -324,9 +327,10 @@ async fn send_probe(
             let path = &check.path;
             let status = if transport.is_http2 {
                 let scheme = if transport.tls.is_some() { "https" } else { "http" };
-                http2::get(stream, &format!("{scheme}://{host}{path}"), &probe_headers(check)).await?
+                http2::fetch_http2_status(stream, &format!("{scheme}://{host}{path}"), &probe_headers(check))
+                    .await?
             } else {
-                get(stream, host, path, &probe_headers(check)).await?
+                fetch_http1_status(stream, host, path, &probe_headers(check)).await?
             };
             let is_good = check.expect.iter().any(|range| range.contains(&status));
             if is_good { Ok(()) } else { Err(format!("it responded with {status}")) }
@@ -346,7 +350,7 @@ fn probe_headers(check: &HealthCheck) -> HeaderMap {
 }
 
 /// Sends an HTTP/1.1 GET and returns the response status.
-async fn get(
+async fn fetch_http1_status(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
     path: &str,
@@ -385,7 +389,7 @@ fn jittered(interval: Duration) -> Duration {
 
 impl ProbeStreak {
     /// Records a probe result, and returns the health once enough consecutive results agree.
-    fn record(&mut self, good: bool, check: &HealthCheck) -> Option<Health> {
+    fn record_probe_result(&mut self, good: bool, check: &HealthCheck) -> Option<Health> {
         if good {
             self.bad = 0;
             self.good = self.good.saturating_add(1);
@@ -421,7 +425,7 @@ mod tests {
             (true, no),
             (true, up),
         ] {
-            assert_eq!(streak.record(good, &check), expected);
+            assert_eq!(streak.record_probe_result(good, &check), expected);
         }
     }
 

@@ -36,7 +36,7 @@ use crate::proxy::{
 };
 
 /// An open HTTP/1.1 connection to an endpoint, idle or carrying one request.
-pub(crate) struct Http1 {
+pub(crate) struct Http1Connection {
     io: Io,
     buffers: Rc<Buffers>,
     responses: ResponseFraming,
@@ -53,7 +53,7 @@ pub(crate) struct Http1 {
     /// Whether the connection has failed or reached EOF.
     is_closed: bool,
     /// Whether connection-based authentication, such as NTLM, binds the connection to one client.
-    pub(crate) is_private: bool,
+    pub(crate) is_bound_to_client: bool,
     /// Whether the connection has carried an earlier request.
     pub(crate) reused: bool,
     pub(crate) idle_since: Instant,
@@ -61,32 +61,32 @@ pub(crate) struct Http1 {
     pub(crate) idle_reuse_limit: Duration,
 }
 
-impl Http1 {
+impl Http1Connection {
     pub(crate) fn new(io: Io, buffers: &Rc<Buffers>) -> Self {
         Self {
             io,
             buffers: Rc::clone(buffers),
             responses: ResponseFraming::default(),
             read: Bytes::new(),
-            request: MessageWriter::nothing(),
+            request: MessageWriter::empty(),
             keeps_lines: false,
             lines: None,
             received: false,
             write_closed: false,
             is_closed: false,
-            is_private: false,
+            is_bound_to_client: false,
             reused: false,
             idle_since: Instant::now(),
             idle_reuse_limit: Duration::MAX,
         }
     }
 
-    /// Starts a request. Call this before [`Http1::poll_part`].
+    /// Starts a request. Call this before [`Http1Connection::poll_part`].
     pub(crate) fn begin(&mut self, request: &Outgoing, head: &Rc<[u8]>) {
         let body = (!request.body.is_none()).then(|| (request.body.clone(), request.framing.clone()));
         self.request = MessageWriter::new(Rc::clone(head), body);
         (self.received, self.keeps_lines, self.lines) = (false, request.keeps_lines, None);
-        self.is_private |= request.authenticates_connection;
+        self.is_bound_to_client |= request.authenticates_connection;
         self.responses.begin(if request.method == Method::HEAD {
             ResponseKind::ResponseToHead
         } else {
@@ -99,7 +99,7 @@ impl Http1 {
         self.request.has_begun()
     }
 
-    /// Whether the endpoint has sent anything since [`Http1::begin`].
+    /// Whether the endpoint has sent anything since [`Http1Connection::begin`].
     pub(crate) fn has_received(&self) -> bool {
         self.received
     }
@@ -129,7 +129,7 @@ impl Http1 {
     ) -> Poll<Result<Option<ResponsePart>, ResponseError>> {
         match self.request.poll(&self.io, cx, &self.buffers.scratch) {
             Poll::Ready(Err(SendError::Closed)) => {
-                self.request.give_up();
+                self.request.discard_unsent();
                 self.write_closed = true;
             }
             Poll::Ready(Err(SendError::Body)) => {
@@ -139,15 +139,15 @@ impl Http1 {
             Poll::Ready(Ok(())) | Poll::Pending => {}
         }
         loop {
-            match self.next_part() {
-                Ok(None) if !self.responses.has_ended() && !self.responses.has_switched() => {}
+            match self.parse_buffered_response() {
+                Ok(None) if !self.responses.has_ended() && !self.responses.has_switched_protocols() => {}
                 Ok(part) => {
                     if let Some(ResponsePart::Head(head)) = &part {
-                        self.is_private |= connection_login::is_wanted(head.status, &head.headers);
+                        self.is_bound_to_client |= connection_login::is_wanted(head.status, &head.headers);
                         self.idle_reuse_limit = idle_reuse_limit(keep_alive_timeout(&head.headers));
                         if self.read.is_empty() && !self.responses.has_ended() {
-                            // Acknowledge the head now, because Nagle's algorithm may hold back the
-                            // endpoint's body until the ACK arrives.
+                            // Send a TCP ACK for the response head now, because Nagle's algorithm may make
+                            // the backend delay the body until then.
                             let _ = SockRef::from(self.io.tcp()).set_tcp_quickack(true);
                         }
                     }
@@ -163,7 +163,7 @@ impl Http1 {
                     }));
                 }
             }
-            // The parser has consumed all earlier input, so `self.read` can be overwritten.
+            // Read more input. This overwrites `self.read`, which the parser has fully consumed.
             match ready!(self.buffers.poll_read(&self.io, cx, &mut self.read, usize::MAX)) {
                 Ok(1..) => self.received = true,
                 ended => {
@@ -176,7 +176,7 @@ impl Http1 {
     }
 
     /// Parses the next head or frame from the buffered input, trying the fast path first.
-    fn next_part(&mut self) -> Result<Option<ResponsePart>, ParseError> {
+    fn parse_buffered_response(&mut self) -> Result<Option<ResponsePart>, ParseError> {
         if self.keeps_lines
             && !self.read.is_empty()
             && let Some(read) = self.responses.next_head_fast(&mut self.read, is_read_in_response)
@@ -190,11 +190,11 @@ impl Http1 {
 
     /// After a 101 response, returns the raw connection and the bytes already read beyond the response.
     pub(crate) fn into_tunnel(self) -> Option<(Io, Bytes)> {
-        (self.responses.has_switched() && self.request.is_done()).then_some((self.io, self.read))
+        (self.responses.has_switched_protocols() && self.request.is_done()).then_some((self.io, self.read))
     }
 }
 
-impl Reusable for Http1 {
+impl Reusable for Http1Connection {
     fn is_reusable(&self) -> bool {
         let Self {
             io,
@@ -211,7 +211,7 @@ impl Reusable for Http1 {
             lines: _,
             received: _,
             // The pool checks these fields itself before it reuses the connection.
-            is_private: _,
+            is_bound_to_client: _,
             reused: _,
             idle_since: _,
             idle_reuse_limit: _,
@@ -227,7 +227,7 @@ fn idle_reuse_limit(timeout: Option<Duration>) -> Duration {
     timeout.map_or(Duration::MAX, |timeout| timeout - (timeout / 2).min(Duration::from_secs(1)))
 }
 
-impl std::fmt::Debug for Http1 {
+impl std::fmt::Debug for Http1Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Http1").field("io", &self.io).finish_non_exhaustive()
     }

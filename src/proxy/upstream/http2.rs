@@ -1,6 +1,6 @@
 //! HTTP/2 client connections to endpoints, built on `h2`.
 //!
-//! [`Session`] is a connection, and [`Http2`] is one request's stream. A session respects the endpoint's
+//! [`Http2Session`] is a connection, and [`Http2Stream`] is one request's stream. A session respects the endpoint's
 //! stream limit, detects a dead peer after [`DEAD_PEER_TIMEOUT`], and gets no new requests once it is closing.
 //! Requests that the endpoint reports as unprocessed may be retried.
 
@@ -45,14 +45,15 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 const SMALL_CHUNK_BYTES: usize = 4 << 10;
 /// Maximum number of response bytes that an endpoint may send ahead of the client.
 const STREAM_WINDOW: u32 = 256 << 10;
-/// The connection window is large, so that a stalled client does not block other clients' responses.
+/// The connection-level receive window. It is large, so that one stalled client does not block other clients'
+/// responses.
 const CONNECTION_WINDOW: u32 = 64 << 20;
 
 const UNEXPECTED_HTTP1_HINT: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1` for its service";
 
 /// A multiplexed HTTP/2 connection to an endpoint.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct Http2Session {
     requests: SendRequest<Bytes>,
     wire: CoalescingWriter,
     streams: Cell<usize>,
@@ -66,13 +67,13 @@ pub(crate) struct Session {
 
 /// One request's stream on an HTTP/2 connection.
 #[derive(Debug)]
-pub(crate) struct Http2 {
-    session: Rc<Session>,
+pub(crate) struct Http2Stream {
+    session: Rc<Http2Session>,
     is_reused: bool,
     is_head: bool,
     request: Option<Request<()>>,
     sending: BodySender,
-    response: Response,
+    response: ResponseState,
     has_received: bool,
     /// The remaining response bytes, according to Content-Length.
     left: Option<u64>,
@@ -87,7 +88,7 @@ pub(crate) struct Http2 {
 #[derive(Debug)]
 struct BodySender {
     body: RequestBody,
-    /// `None` before the request starts and after its body is sent.
+    /// The sending half of the HTTP/2 stream. `None` before the request starts and after its body is sent.
     stream: Option<SendStream<Bytes>>,
     /// Data that was read from the body but not yet sent.
     data: Bytes,
@@ -96,19 +97,19 @@ struct BodySender {
 }
 
 #[derive(Debug)]
-enum Response {
+enum ResponseState {
     None,
     Awaited(ResponseFuture),
     Body(RecvStream),
     Ended,
 }
 
-impl Session {
-    /// Performs the HTTP/2 handshake. The guard that `settling` returns is dropped when the endpoint's
-    /// SETTINGS arrive or time out, or the connection closes.
+impl Http2Session {
+    /// Performs the HTTP/2 handshake. `settings_guard` creates a guard that tells the pool, by being dropped, that
+    /// the wait for the endpoint's SETTINGS is over: they arrived, timed out, or the connection closed.
     pub(crate) async fn open<T: 'static>(
         io: Io,
-        settling: impl FnOnce() -> T,
+        settings_guard: impl FnOnce() -> T,
     ) -> Result<Rc<Self>, h2::Error> {
         let socket = SockRef::from(io.tcp());
         // Ignore errors, because without these options a dead peer is merely detected later.
@@ -120,26 +121,26 @@ impl Session {
         let mut greeting = pin!(
             Builder::new()
                 .enable_push(false)
-                // Disable this limit, because it applies to the connection's whole lifetime and also counts
-                // late frames of cancelled requests.
+                // Disable h2's limit on streams reset for errors. It counts late frames of cancelled requests
+                // and never resets, so it would close healthy long-lived connections.
                 .max_local_error_reset_streams(None)
                 .initial_max_send_streams(STREAM_LIMIT_UNKNOWN)
                 .max_header_list_size(HEAD_BYTES_MAX as u32)
-                .initial_window_size(stream_window())
-                .max_send_buffer_size(stream_window() as usize)
+                .initial_window_size(stream_window_bytes())
+                .max_send_buffer_size(stream_window_bytes() as usize)
                 .initial_connection_window_size(CONNECTION_WINDOW)
                 .handshake(wire.clone())
         );
         let greeted = poll_fn(|cx| {
             let greeted = greeting.as_mut().poll(cx);
             // Ignore write errors here, because the driver task detects them.
-            let _ = wire.poll_send(cx);
+            let _ = wire.poll_flush_buffered(cx);
             greeted
         });
         let (requests, connection) = greeted.await?;
         let is_over = Rc::new(Cell::new(false));
-        // Dropping the session aborts the driver task.
-        let drive = drive(connection, wire.clone(), Rc::clone(&is_over), settling());
+        // Run the connection's I/O in a background task, which is aborted when the session is dropped.
+        let drive = drive_connection(connection, wire.clone(), Rc::clone(&is_over), settings_guard());
         let driver = tokio::task::spawn_local(drive).abort_handle();
         Ok(Rc::new(Self {
             requests,
@@ -161,7 +162,7 @@ impl Session {
     }
 
     /// Returns whether the connection accepts no new requests.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         self.is_over.get() || matches!(self.requests.clone().poll_ready(cx), Poll::Ready(Err(_)))
     }
@@ -172,16 +173,16 @@ impl Session {
     }
 
     /// Reserves a stream for one request.
-    pub(crate) fn stream(self: &Rc<Self>) -> Http2 {
+    pub(crate) fn reserve_stream(self: &Rc<Self>) -> Http2Stream {
         self.streams.set(self.streams.get() + 1);
         self.carried.set(self.carried.get() + 1);
-        Http2 {
+        Http2Stream {
             session: Rc::clone(self),
             is_reused: self.carried.get() > 1,
             is_head: false,
             request: None,
             sending: BodySender { body: RequestBody::None, stream: None, data: Bytes::new(), trailers: None },
-            response: Response::None,
+            response: ResponseState::None,
             has_received: false,
             left: None,
             is_refused: false,
@@ -190,37 +191,37 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for Http2Session {
     fn drop(&mut self) {
         self.driver.abort();
     }
 }
 
 /// Returns how much of a body `h2` buffers for one stream, in each direction.
-fn stream_window() -> u32 {
+fn stream_window_bytes() -> u32 {
     STREAM_WINDOW.min(memory::output_buffer_bytes_max())
 }
 
 /// Drives the connection's I/O until it closes.
-async fn drive<T>(
+async fn drive_connection<T>(
     mut connection: Connection<CoalescingWriter, Bytes>,
     wire: CoalescingWriter,
     is_over: Rc<Cell<bool>>,
-    settling: T,
+    settings_guard: T,
 ) {
-    let mut settling = Some((settling, Box::pin(tokio::time::sleep(SETTINGS_TIMEOUT))));
+    let mut settings_guard = Some((settings_guard, Box::pin(tokio::time::sleep(SETTINGS_TIMEOUT))));
     poll_fn(|cx| {
         let ended = Pin::new(&mut connection).poll(cx);
-        if let Some((_, late)) = &mut settling {
+        if let Some((_, late)) = &mut settings_guard {
             let has_settings = connection.max_concurrent_send_streams() != STREAM_LIMIT_UNKNOWN;
             if has_settings || late.as_mut().poll(cx).is_ready() {
                 if !has_settings {
                     is_over.set(true);
                 }
-                settling = None;
+                settings_guard = None;
             }
         }
-        match wire.poll_send(cx) {
+        match wire.poll_flush_buffered(cx) {
             Poll::Ready(Err(_)) => Poll::Ready(()),
             _ => ended.map(drop),
         }
@@ -229,15 +230,15 @@ async fn drive<T>(
     is_over.set(true);
 }
 
-impl Http2 {
+impl Http2Stream {
     pub(crate) fn is_reused(&self) -> bool {
         self.is_reused
     }
 
     pub(crate) fn begin(&mut self, head: &Request<()>, body: RequestBody, authenticates_connection: bool) {
         if authenticates_connection {
-            // Retire the connection, because the endpoint could attribute later requests to the authenticated
-            // user.
+            // Send no further requests on this connection, because NTLM-style authentication would make the
+            // backend attribute them to this user.
             self.session.is_over.set(true);
         }
         self.is_head = head.method() == Method::HEAD;
@@ -259,7 +260,7 @@ impl Http2 {
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        matches!(self.response, Response::Ended)
+        matches!(self.response, ResponseState::Ended)
     }
 
     pub(crate) fn data_left(&self) -> Option<u64> {
@@ -284,7 +285,7 @@ impl Http2 {
                 return Poll::Ready(Err(self.closed_connection_error()));
             };
             self.request = None;
-            self.response = Response::Awaited(response);
+            self.response = ResponseState::Awaited(response);
             self.sending.stream = (!is_all).then_some(stream);
         }
         if let Poll::Ready(Err(_)) = self.sending.poll(cx) {
@@ -293,7 +294,8 @@ impl Http2 {
         let response = self.poll_response(cx);
         let may_buffer =
             matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_))))) && !self.has_ended();
-        let bytes = if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window().into()) } else { 0 };
+        let bytes =
+            if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window_bytes().into()) } else { 0 };
         self.memory.resize(memory::counted(bytes as usize));
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
@@ -303,8 +305,8 @@ impl Http2 {
 
     fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<ResponsePart>, h2::Error>> {
         let frame = match &mut self.response {
-            Response::None | Response::Ended => return Poll::Ready(Ok(None)),
-            Response::Awaited(response) => {
+            ResponseState::None | ResponseState::Ended => return Poll::Ready(Ok(None)),
+            ResponseState::Awaited(response) => {
                 while let Poll::Ready(Some(interim)) = response.poll_informational(cx) {
                     let (head, ()) = interim?.into_parts();
                     if head.status == StatusCode::EARLY_HINTS {
@@ -316,24 +318,24 @@ impl Http2 {
                 let length = head.headers.get(header::CONTENT_LENGTH);
                 self.left = length.and_then(|length| length.to_str().ok()?.parse().ok());
                 let has_ended = self.is_head || body.is_end_stream();
-                self.response = if has_ended { Response::Ended } else { Response::Body(body) };
+                self.response = if has_ended { ResponseState::Ended } else { ResponseState::Body(body) };
                 return Poll::Ready(Ok(Some(ResponsePart::Head(head))));
             }
-            Response::Body(body) => match ready!(body.poll_data(cx)) {
+            ResponseState::Body(body) => match ready!(body.poll_data(cx)) {
                 Some(data) => {
                     let data = data?;
-                    // The window can be released now, because the caller forwards this chunk before it polls
-                    // for the next.
+                    // Return the chunk's flow-control capacity immediately. Buffering stays bounded, because
+                    // the caller forwards each chunk before it polls for the next.
                     let _ = body.flow_control().release_capacity(data.len());
                     self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
                     if body.is_end_stream() {
-                        self.response = Response::Ended;
+                        self.response = ResponseState::Ended;
                     }
                     Some(Frame::data(data))
                 }
                 None => {
                     let trailers = ready!(body.poll_trailers(cx))?;
-                    self.response = Response::Ended;
+                    self.response = ResponseState::Ended;
                     trailers.map(Frame::trailers)
                 }
             },
@@ -355,7 +357,6 @@ impl Http2 {
         }
     }
 
-    /// Returns the error to report for a closed connection.
     fn closed_connection_error(&self) -> ResponseError {
         if self.session.wire.speaks_http1() {
             return ResponseError::OtherProtocol(UNEXPECTED_HTTP1_HINT);
@@ -364,7 +365,7 @@ impl Http2 {
     }
 }
 
-impl Drop for Http2 {
+impl Drop for Http2Stream {
     fn drop(&mut self) {
         self.session.streams.set(self.session.streams.get() - 1);
         self.session.idle_since.set(Instant::now());
@@ -429,7 +430,8 @@ fn coalesce_chunks(
     }
     let mut gathered = BytesMut::from(first);
     while gathered.len() < SMALL_CHUNK_BYTES && !body.is_end_stream() {
-        // If the body has ended, the caller's next poll detects that again.
+        // Stop merging when no chunk is ready or the body has ended. The caller detects the end on its next
+        // poll.
         let Poll::Ready(Some(frame)) = Pin::new(&mut *body).poll_frame(cx) else { break };
         match frame?.into_data() {
             Ok(data) => gathered.extend_from_slice(&data),

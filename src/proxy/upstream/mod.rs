@@ -44,9 +44,9 @@ use crate::{
     proxy::{
         upstream::{
             balance::{Balancer, FastRng},
-            breaker::Entry,
-            endpoint::{Availability, instant_from_ms, ms},
-            local_endpoint::{Candidate, LocalEndpoint, SlowStart},
+            breaker::BreakerDecision,
+            endpoint::{Availability, instant_from_ms, instant_to_ms},
+            local_endpoint::{CandidateEndpoint, LocalEndpoint, SlowStart},
             plan::{PlannedEndpoint, Upstream},
             pool::Pool,
             retry::{Budget, RetryReason},
@@ -60,7 +60,7 @@ use crate::{
 };
 
 /// Maximum number of unresponsive endpoints that a request skips, which bounds the search when all are slow.
-const UNRESPONSIVE_SKIPS_MAX: u32 = 3;
+const UNRESPONSIVE_ENDPOINT_SKIPS_MAX: u32 = 3;
 
 /// One worker's state for a service.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ pub(crate) struct LocalUpstream {
 pub(crate) struct EndpointQuery<'a> {
     /// The hash of the request's key, for `consistent_hash`.
     pub(crate) hash: Option<u64>,
-    /// The endpoint named by the sticky cookie, as a [`SelectedEndpoint::pin`].
+    /// The sticky session cookie's value for this service, which identifies the client's previous endpoint.
     pub(crate) pinned: Option<u64>,
     /// The ids of endpoints that this request has already tried.
     pub(crate) tried: &'a [u64],
@@ -90,11 +90,12 @@ pub(crate) struct EndpointQuery<'a> {
 /// value without either, as when the client disconnects, does not affect the endpoint's health.
 #[derive(Debug)]
 pub(crate) struct SelectedEndpoint {
-    /// A weak reference, because outcomes need not be reported once the service is removed.
+    /// The service's load-balancing state, which receives the request's outcome. The reference is weak, so
+    /// that a removed service can be freed.
     selector: Weak<RefCell<EndpointSelector>>,
     endpoint: Rc<LocalEndpoint>,
     since: Instant,
-    /// Whether this request holds the probe slot of a half-open breaker.
+    /// Whether this is the one trial request that a half-open circuit breaker admits.
     probe: Cell<bool>,
     /// Whether the request is still waiting for its response head.
     waits: Cell<bool>,
@@ -104,18 +105,21 @@ pub(crate) struct SelectedEndpoint {
 #[derive(Debug)]
 struct EndpointSelector {
     plan: Arc<Upstream>,
-    /// The endpoints in the order of `plan`. Empty until `is_used` is set.
+    /// This worker's state for each endpoint, in the order of `plan.endpoints`. It is empty until the service
+    /// is first used.
     endpoints: Rc<[Rc<LocalEndpoint>]>,
-    candidates: Vec<Candidate>,
+    candidates: Vec<CandidateEndpoint>,
     balancer: Balancer,
     rng: FastRng,
     /// The worker's number, so that workers begin at different endpoints.
     start: usize,
-    /// The indexes of the next priority's endpoints, used when no candidate accepts a request.
+    /// The indexes of the backup endpoints in the next priority level, used when no preferred endpoint can
+    /// take a request.
     spares: Vec<usize>,
-    /// The version of the service state from which the candidates were computed.
+    /// The value of `ServiceState::version` when the list of available endpoints was last computed.
     version: u64,
-    /// The next expiry of an ejection, back-off or open breaker, when the candidates must be recomputed.
+    /// When the list of available endpoints must be recomputed, because an ejection, back-off or open circuit
+    /// breaker expires.
     until: Option<Instant>,
     /// Whether any endpoint's circuit breaker is open or half-open.
     has_tripped_breaker: bool,
@@ -130,28 +134,30 @@ struct EndpointSelector {
 }
 
 impl LocalUpstream {
-    /// Creates a worker's state for `plan`, which became active at `since`, reusing what is unchanged from
-    /// `previous`.
+    /// Creates a worker's state for a service whose configuration `plan` became active at `since`. Unchanged
+    /// connection pools and counters are taken from `previous`.
     pub(crate) fn new(
         plan: Arc<Upstream>,
         previous: Option<&LocalUpstream>,
         worker: &Worker,
         since: Instant,
     ) -> Self {
-        // Do not share pools across a transport change, because requests in flight are encoded for the old
-        // protocol.
+        // Reuse the previous connection pools only if the HTTP version and TLS settings are unchanged,
+        // because requests in flight are encoded for the old protocol.
         let continued = previous.filter(|previous| previous.plan.transport == plan.transport);
         let selector = match continued {
             Some(previous) => Rc::clone(&previous.selector),
             None => {
-                previous.inspect(|previous| previous.selector.borrow_mut().leave(&worker.metrics, since));
+                previous.inspect(|previous| {
+                    previous.selector.borrow_mut().retire_all_endpoints(&worker.metrics, since)
+                });
                 Rc::new(RefCell::new(EndpointSelector::new(&plan, worker.number)))
             }
         };
-        selector.borrow_mut().change(&plan, &worker.metrics, since);
+        selector.borrow_mut().apply_service_config(&plan, &worker.metrics, since);
         let (budget, metrics) = match previous {
             Some(previous) => (Rc::clone(&previous.budget), Rc::clone(&previous.metrics)),
-            None => (Rc::default(), worker.metrics.take_service(&plan.name)),
+            None => (Rc::default(), worker.metrics.take_retained_service_metrics(&plan.name)),
         };
         Self { plan, selector, budget, metrics }
     }
@@ -163,11 +169,12 @@ impl LocalUpstream {
 
     /// Retires a service that was removed from the routing table at `since`.
     pub(crate) fn leave(&self, metrics: &WorkerMetrics, since: Instant) {
-        self.selector.borrow_mut().leave(metrics, since);
+        self.selector.borrow_mut().retire_all_endpoints(metrics, since);
         metrics.retain_removed_service(&self.plan.name, &self.metrics, since);
     }
 
-    /// Selects `endpoint` regardless of its health, because the client has a private connection to it.
+    /// Selects `endpoint` regardless of its health, because the client must reuse a connection that it
+    /// authenticated there, for example with NTLM.
     pub(crate) fn select(&self, endpoint: Rc<LocalEndpoint>, now: Instant) -> SelectedEndpoint {
         self.selector.borrow_mut().request_started(&endpoint, now);
         let (probe, waits) = (Cell::new(false), Cell::new(true));
@@ -201,7 +208,8 @@ impl SelectedEndpoint {
         self.since
     }
 
-    /// Counts an attempt whose response does not reach the client, such as an attempt that is retried.
+    /// Records in the endpoint's metrics an attempt whose response is not sent to the client, for example
+    /// because it is retried.
     pub(crate) fn count(&self, status: StatusCode) {
         self.endpoint.metrics().count(status.as_u16(), self.since.elapsed());
     }
@@ -218,13 +226,13 @@ impl SelectedEndpoint {
 
     /// Records a connect failure.
     pub(crate) fn refused(&self, error: &str) {
-        self.endpoint.state.refused(ms(Instant::now()));
+        self.endpoint.state.record_connect_failure(instant_to_ms(Instant::now()));
         self.failed(error);
     }
 
-    fn stop_waiting(&self, has_response: bool) {
+    fn stop_waiting_for_response(&self, has_response: bool) {
         if self.waits.take() {
-            self.endpoint.load.finish_waiting(has_response);
+            self.endpoint.load.finish_waiting_for_response(has_response);
         }
     }
 
@@ -236,21 +244,21 @@ impl SelectedEndpoint {
     /// Returns the endpoint's sticky-cookie value, which is stable across nodes and restarts, or 0 if the
     /// service was dropped.
     pub(crate) fn pin(&self) -> u64 {
-        self.selector.upgrade().map_or(0, |selector| selector.borrow().plan.pin(self.id()))
+        self.selector.upgrade().map_or(0, |selector| selector.borrow().plan.sticky_cookie_value(self.id()))
     }
 
     /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `last_tick_time` is
     /// the worker's cached time.
     pub(crate) fn succeeded(&self, last_tick_time: Instant) {
-        self.stop_waiting(true);
+        self.stop_waiting_for_response(true);
         let Some(selector) = self.selector.upgrade() else { return };
         let mut selector = selector.borrow_mut();
         selector.record_answered_request(self.since);
         let service = &*selector.plan.service;
         if let Some(breaker) = &service.circuit_breaker {
-            self.endpoint.successes().count(ms(last_tick_time), breaker);
+            self.endpoint.breaker_success_counter().record_success(instant_to_ms(last_tick_time), breaker);
         }
-        self.endpoint.state.succeeded(service, self.probe.take());
+        self.endpoint.state.record_success(service, self.probe.take());
         if service.balance == Balance::PeakEwma {
             let now = Instant::now();
             self.endpoint.load.record_latency(now.saturating_duration_since(self.since), now);
@@ -260,20 +268,20 @@ impl SelectedEndpoint {
     /// Records a connect error, reset, timeout, malformed response, or a 502, 503 or 504.
     pub(crate) fn failed(&self, error: &str) {
         let had_response = !self.waits.get();
-        self.stop_waiting(false);
+        self.stop_waiting_for_response(false);
         let Some(selector) = self.selector.upgrade() else { return };
         let plan = &selector.borrow().plan;
         let (service, state) = (&*plan.service, &self.endpoint.state);
         if had_response && service.circuit_breaker.is_some() {
-            self.endpoint.successes().retract_success();
+            self.endpoint.breaker_success_counter().retract_success();
         }
-        state.note_error(error);
+        state.record_last_error(error);
         let now = Instant::now();
-        if state.failed(service, self.probe.take(), ms(now))
+        if state.record_failure(service, self.probe.take(), instant_to_ms(now))
             && let Some(outlier) = &service.outlier
         {
             let all = plan.endpoints.iter().map(|endpoint| &endpoint.state);
-            if let Some(time) = state.eject(outlier, all, ms(now)) {
+            if let Some(time) = state.eject(outlier, all, instant_to_ms(now)) {
                 let endpoint = &*self.endpoint.address;
                 tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected after consecutive errors");
             }
@@ -292,7 +300,7 @@ impl Drop for SelectedEndpoint {
         if self.probe.get() {
             self.endpoint.state.breaker.release_probe_slot();
         }
-        self.stop_waiting(false);
+        self.stop_waiting_for_response(false);
         self.endpoint.load.remove_request();
         if let Some(selector) = self.selector.upgrade() {
             selector.borrow_mut().request_ended(&self.endpoint);
@@ -321,76 +329,87 @@ impl EndpointSelector {
     }
 
     /// Switches to a new service configuration, which became active at `since`.
-    fn change(&mut self, plan: &Arc<Upstream>, metrics: &WorkerMetrics, since: Instant) {
+    fn apply_service_config(&mut self, plan: &Arc<Upstream>, metrics: &WorkerMetrics, since: Instant) {
         let before = std::mem::replace(&mut self.plan, Arc::clone(plan));
         if !self.is_used {
-            // Endpoint state is normally created on first use. Create it now if slow start must distinguish
-            // these endpoints from those added later, or if a re-added endpoint may have retained metrics.
+            // Create the per-endpoint state now instead of on first use, in two cases. Slow start needs to
+            // know which endpoints existed from the start, and a re-added endpoint needs to resume its old
+            // metrics.
             if plan.service.slow_start.is_some() || metrics.has_retained_endpoints_of(&plan.name) {
-                self.make_endpoints(Some(metrics));
+                self.init_local_endpoints(Some(metrics));
             }
             return;
         }
         let mut reused = vec![None; plan.endpoints.len()];
         for (endpoint, was) in self.endpoints.iter().zip(&before.endpoints) {
-            endpoint.load.set_candidate(None);
+            endpoint.load.set_candidate_index(None);
             let is_same = |index: &usize| {
                 let PlannedEndpoint { target, state, .. } = &plan.endpoints[*index];
                 *target == was.target && Arc::ptr_eq(state, &endpoint.state)
             };
             match plan.index_of_address(&endpoint.address).filter(is_same) {
                 Some(index) => reused[index] = Some(Rc::clone(endpoint)),
-                None => endpoint.leave(&plan.name, metrics, since),
+                None => endpoint.retire(&plan.name, metrics, since),
             }
         }
         let all = reused.into_iter().zip(&plan.endpoints);
         self.endpoints = all
-            .map(|(reused, planned)| reused.unwrap_or_else(|| self.endpoint(planned, Some(metrics))))
+            .map(|(reused, planned)| {
+                reused.unwrap_or_else(|| self.new_local_endpoint(planned, Some(metrics)))
+            })
             .collect();
-        self.refresh(Instant::now());
+        self.refresh_available_endpoints(Instant::now());
     }
 
     #[cold]
-    fn make_endpoints(&mut self, metrics: Option<&WorkerMetrics>) {
-        self.endpoints = self.plan.endpoints.iter().map(|planned| self.endpoint(planned, metrics)).collect();
+    fn init_local_endpoints(&mut self, metrics: Option<&WorkerMetrics>) {
+        self.endpoints =
+            self.plan.endpoints.iter().map(|planned| self.new_local_endpoint(planned, metrics)).collect();
         for endpoint in &*self.endpoints {
-            // The initial endpoints skip slow start.
+            // Mark the initial endpoints as already up, so that they skip slow start.
             endpoint.was_up.set(true);
-            // A request that started before a reload can still select from a removed service.
+            // If a reload has removed the service, keep no idle connections. Requests that predate the reload
+            // can still get here.
             if self.is_removed {
                 endpoint.close();
             }
         }
         self.is_used = true;
-        self.refresh(Instant::now());
+        self.refresh_available_endpoints(Instant::now());
     }
 
-    fn endpoint(&self, planned: &PlannedEndpoint, metrics: Option<&WorkerMetrics>) -> Rc<LocalEndpoint> {
-        let counted =
-            metrics.and_then(|metrics| metrics.take_endpoint(&self.plan.name, &planned.target.address));
+    fn new_local_endpoint(
+        &self,
+        planned: &PlannedEndpoint,
+        metrics: Option<&WorkerMetrics>,
+    ) -> Rc<LocalEndpoint> {
+        let counted = metrics.and_then(|metrics| {
+            metrics.take_retained_endpoint_metrics(&self.plan.name, &planned.target.address)
+        });
         Rc::new(LocalEndpoint::new(&planned.target, Arc::clone(&planned.state), counted))
     }
 
-    fn leave(&mut self, metrics: &WorkerMetrics, since: Instant) {
+    fn retire_all_endpoints(&mut self, metrics: &WorkerMetrics, since: Instant) {
         self.is_removed = true;
-        self.endpoints.iter().for_each(|endpoint| endpoint.leave(&self.plan.name, metrics, since));
+        self.endpoints.iter().for_each(|endpoint| endpoint.retire(&self.plan.name, metrics, since));
     }
 
     /// Recomputes which endpoints may receive requests.
-    fn refresh(&mut self, now: Instant) {
+    fn refresh_available_endpoints(&mut self, now: Instant) {
         let settings = &*self.plan.service;
-        self.plan.limit_ejections(ms(now));
-        // Read the version first, so that a concurrent change triggers another refresh.
+        self.plan.limit_ejections(instant_to_ms(now));
+        // Read the change counter before the endpoint states, so that a concurrent health change triggers
+        // another refresh.
         self.version = self.plan.state.version();
         let before = std::mem::take(&mut self.candidates);
         self.spares.clear();
-        let last = self.last_priority(now);
+        let last = self.last_active_priority_level(now);
         let mut spare_priority = u16::MAX;
         (self.has_tripped_breaker, self.ramping) = (false, false);
         let mut until: Option<u64> = None;
         let mut wait = |time: u64| until = Some(until.map_or(time, |until| until.min(time)));
         for (index, (endpoint, planned)) in self.endpoints.iter().zip(&self.plan.endpoints).enumerate() {
-            let availability = endpoint.state.availability(settings, ms(now));
+            let availability = endpoint.state.availability(settings, instant_to_ms(now));
             match availability {
                 Availability::Up | Availability::Unhealthy | Availability::Unproven => {}
                 Availability::HalfOpen => self.has_tripped_breaker = true,
@@ -410,7 +429,7 @@ impl EndpointSelector {
             self.ramping |= endpoint.ramp.get().is_some();
             endpoint.needs_admission_check.set(!is_up || endpoint.ramp.get().is_some());
             if planned.priority > last {
-                endpoint.load.set_candidate(None);
+                endpoint.load.set_candidate_index(None);
                 if is_up && planned.priority <= spare_priority {
                     if planned.priority < spare_priority {
                         self.spares.clear();
@@ -419,32 +438,35 @@ impl EndpointSelector {
                     self.spares.push(index);
                 }
             } else if is_up || availability == Availability::HalfOpen {
-                endpoint.load.set_candidate(Some(self.candidates.len()));
-                self.candidates.push(Candidate { endpoint: Rc::clone(endpoint), weight: planned.weight });
+                endpoint.load.set_candidate_index(Some(self.candidates.len()));
+                self.candidates
+                    .push(CandidateEndpoint { endpoint: Rc::clone(endpoint), weight: planned.weight });
             } else {
-                endpoint.load.set_candidate(None);
+                endpoint.load.set_candidate_index(None);
             }
         }
         if self.candidates.is_empty() {
             self.add_last_resort_candidates(now);
         }
         self.until = until.map(instant_from_ms);
-        self.balancer.change(&self.plan.service.balance, &before, &self.candidates, self.start);
+        self.balancer.update_candidates(&self.plan.service.balance, &before, &self.candidates, self.start);
     }
 
     /// As a last resort, adds the endpoints that are in connect back-off or await their first health check.
     fn add_last_resort_candidates(&mut self, now: Instant) {
         for (endpoint, planned) in self.endpoints.iter().zip(&self.plan.endpoints) {
-            let availability = endpoint.state.availability(&self.plan.service, ms(now));
+            let availability = endpoint.state.availability(&self.plan.service, instant_to_ms(now));
             if matches!(availability, Availability::Unproven | Availability::Refusing(_)) {
-                endpoint.load.set_candidate(Some(self.candidates.len()));
-                self.candidates.push(Candidate { endpoint: Rc::clone(endpoint), weight: planned.weight });
+                endpoint.load.set_candidate_index(Some(self.candidates.len()));
+                self.candidates
+                    .push(CandidateEndpoint { endpoint: Rc::clone(endpoint), weight: planned.weight });
             }
         }
     }
 
-    /// Returns the last priority level that is needed to reach `min_healthy_percent`.
-    fn last_priority(&self, now: Instant) -> u16 {
+    /// Returns the highest `priority` value whose endpoints get traffic. Backup levels are added until
+    /// `min_healthy_percent` of the included endpoints are healthy.
+    fn last_active_priority_level(&self, now: Instant) -> u16 {
         let settings = &*self.plan.service;
         if self.plan.priorities.len() < 2 {
             return u16::MAX;
@@ -453,7 +475,7 @@ impl EndpointSelector {
         for priority in &self.plan.priorities {
             for planned in self.plan.endpoints.iter().filter(|planned| planned.priority == *priority) {
                 all += 1;
-                up += u64::from(planned.state.availability(settings, ms(now)) == Availability::Up);
+                up += u64::from(planned.state.availability(settings, instant_to_ms(now)) == Availability::Up);
             }
             if up > 0 && up * 100 >= all * u64::from(settings.min_healthy_percent) {
                 return *priority;
@@ -462,20 +484,22 @@ impl EndpointSelector {
         u16::MAX
     }
 
-    /// Returns an endpoint, and whether the request is the probe of its half-open breaker.
+    /// Selects an endpoint. The boolean is true if the request is the trial request of that endpoint's
+    /// half-open circuit breaker.
     fn choose(&mut self, query: &EndpointQuery<'_>) -> Result<(Rc<LocalEndpoint>, bool), ProxyError> {
         if !self.is_used {
-            self.make_endpoints(None);
+            self.init_local_endpoints(None);
         } else if self.plan.state.version() != self.version
             || self.until.is_some_and(|until| query.now >= until)
         {
-            self.refresh(query.now);
+            self.refresh_available_endpoints(query.now);
         }
         let mut probe = false;
-        let mut selected = self.pick(query, self.ramping, UNRESPONSIVE_SKIPS_MAX, &mut probe);
+        let mut selected =
+            self.pick_endpoint(query, self.ramping, UNRESPONSIVE_ENDPOINT_SKIPS_MAX, &mut probe);
         if selected.is_none() {
             // Try again, ignoring slow start and unresponsiveness, rather than fail the request.
-            selected = self.pick(query, false, 0, &mut probe);
+            selected = self.pick_endpoint(query, false, 0, &mut probe);
         }
         let endpoint = match selected.or_else(|| self.pick_fallback_endpoint(query.tried)) {
             Some(endpoint) => endpoint,
@@ -496,29 +520,29 @@ impl EndpointSelector {
             Pool::new(plan.endpoints[index].target.clone(), plan.transport.clone())
         });
         endpoint.load.add_request(now);
-        if let Some(index) = endpoint.load.candidate() {
+        if let Some(index) = endpoint.load.candidate_index() {
             self.balancer.request_started(index, &self.candidates);
         }
     }
 
-    /// Returns a random untried endpoint of the next priority.
+    /// Returns a random backup endpoint that this request has not tried yet.
     fn pick_fallback_endpoint(&mut self, tried: &[u64]) -> Option<Rc<LocalEndpoint>> {
-        let start = self.rng.below(self.spares.len());
+        let start = self.rng.random_below(self.spares.len());
         let (before, after) = self.spares.split_at(start);
         let mut spares = after.iter().chain(before).map(|index| &self.endpoints[*index]);
         spares.find(|endpoint| !tried.contains(&endpoint.id)).cloned()
     }
 
     /// Picks by sticky cookie, hash or balancer, skipping at most `skips_max` unresponsive endpoints.
-    fn pick(
+    fn pick_endpoint(
         &mut self,
         query: &EndpointQuery<'_>,
         ramping: bool,
         skips_max: u32,
         probe: &mut bool,
     ) -> Option<Rc<LocalEndpoint>> {
-        // Sticky and hashed requests never skip an unresponsive endpoint, because it may only be serving long
-        // polls.
+        // The number of unresponsive endpoints that may still be skipped. It stays 0 for sticky sessions and
+        // consistent hashing, because their endpoint may merely be serving long polls.
         let skips_left = Cell::new(0);
         let slow_start = self.plan.service.slow_start.filter(|_| ramping);
         let mut admit = |endpoint: &LocalEndpoint, slow_start: Option<Duration>| {
@@ -538,12 +562,12 @@ impl EndpointSelector {
             if self.plan.service.circuit_breaker.is_none() {
                 return true;
             }
-            let entry = endpoint.state.breaker.enter(ms(query.now));
-            *probe = entry == Entry::Probe;
-            entry != Entry::Refused
+            let entry = endpoint.state.breaker.try_admit_request(instant_to_ms(query.now));
+            *probe = entry == BreakerDecision::Probe;
+            entry != BreakerDecision::Refused
         };
-        let usable = |index: usize| self.endpoints[index].load.candidate().is_some();
-        if let Some(index) = query.pinned.and_then(|pin| self.plan.index_of_pin(pin))
+        let usable = |index: usize| self.endpoints[index].load.candidate_index().is_some();
+        if let Some(index) = query.pinned.and_then(|pin| self.plan.endpoint_index_for_sticky_value(pin))
             && usable(index)
             && admit(&self.endpoints[index], None)
         {
@@ -551,12 +575,13 @@ impl EndpointSelector {
         }
         let endpoint = match (&self.plan.ring, query.hash) {
             (Some(ring), Some(hash)) => {
-                let index = ring.find(hash, usable, |index| admit(&self.endpoints[index], None))?;
+                let index =
+                    ring.endpoint_for_key(hash, usable, |index| admit(&self.endpoints[index], None))?;
                 &self.endpoints[index]
             }
             _ => {
                 skips_left.set(skips_max);
-                let admit = |candidate: &Candidate| admit(&candidate.endpoint, slow_start);
+                let admit = |candidate: &CandidateEndpoint| admit(&candidate.endpoint, slow_start);
                 let is_retry = !query.tried.is_empty();
                 let index =
                     self.balancer.pick(&self.candidates, &mut self.rng, query.now, is_retry, admit)?;
@@ -571,7 +596,7 @@ impl EndpointSelector {
     }
 
     fn request_ended(&mut self, endpoint: &LocalEndpoint) {
-        if let Some(index) = endpoint.load.candidate() {
+        if let Some(index) = endpoint.load.candidate_index() {
             self.balancer.request_ended(index, &self.candidates);
         }
     }

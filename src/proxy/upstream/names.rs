@@ -1,7 +1,7 @@
 //! The DNS results from which a routing table is built.
 //!
-//! A missing name is not an error. Such an endpoint is resolved at each connect, unless the node is
-//! configured with its own name servers.
+//! An endpoint whose host name has no result here is looked up with the system resolver at each connect,
+//! unless the node is configured with its own name servers.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 

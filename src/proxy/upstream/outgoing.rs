@@ -22,19 +22,19 @@ use crate::proxy::{
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) method: Method,
-    pub(crate) head: Head,
+    pub(crate) head: EncodedRequestHead,
     pub(crate) body: RequestBody,
     pub(crate) framing: Framing,
     /// Whether the request uses connection-based authentication, such as NTLM.
     pub(crate) authenticates_connection: bool,
-    /// Whether the response headers may stay raw lines, because the client uses HTTP/1 and no policy inspects
-    /// them.
+    /// Whether the response headers may be forwarded as raw bytes instead of being parsed into a map. This
+    /// requires an HTTP/1 client and no policy that reads them.
     pub(crate) keeps_lines: bool,
 }
 
 /// A request head, encoded for the endpoint's protocol.
 #[derive(Debug)]
-pub(crate) enum Head {
+pub(crate) enum EncodedRequestHead {
     Http1(Rc<[u8]>),
     Http2(Box<Request<()>>),
 }
@@ -48,9 +48,10 @@ pub(crate) enum ResponseError {
     Malformed,
     /// The response head or trailers exceed their size limit.
     TooLarge,
-    /// The endpoint uses a different protocol. The text suggests the configuration change.
+    /// The endpoint does not use the configured protocol. The string is a hint on how to fix the
+    /// configuration.
     OtherProtocol(&'static str),
-    /// Reading the request body failed. The body stores the cause.
+    /// Reading the client's request body failed. The body reader holds the detailed error.
     Body,
 }
 
@@ -67,11 +68,11 @@ impl Outgoing {
     ) -> Self {
         let (authenticates_connection, keeps_lines) = (connection_login::is_sent(headers), false);
         if transport.is_http2 {
-            let mut head = http2_head(&method, target, headers, body.length(), transport.tls.is_some());
+            let mut head = build_http2_head(&method, target, headers, body.length(), transport.tls.is_some());
             client.inspect(|client| client.add_to(head.headers_mut()));
             return Self {
                 method,
-                head: Head::Http2(Box::new(head)),
+                head: EncodedRequestHead::Http2(Box::new(head)),
                 body,
                 framing: Framing::Plain,
                 authenticates_connection,
@@ -101,7 +102,7 @@ impl Outgoing {
         let framing = if length.is_none() { Framing::chunks(headers) } else { Framing::Plain };
         Self {
             method,
-            head: Head::Http1(Rc::from(&head[..])),
+            head: EncodedRequestHead::Http1(Rc::from(&head[..])),
             body,
             framing,
             authenticates_connection,
@@ -113,10 +114,10 @@ impl Outgoing {
     pub(crate) fn continue_trace(&mut self, context: &TraceContext) {
         let value = context.value();
         match &mut self.head {
-            Head::Http1(head) => {
-                const HEADER_PREFIX: &[u8] = b"\r\ntraceparent: ";
-                let Some(offset) = memchr::memmem::find(head, HEADER_PREFIX) else { return };
-                let (begins, mut changed) = (offset + HEADER_PREFIX.len(), head.to_vec());
+            EncodedRequestHead::Http1(head) => {
+                const TRACEPARENT_LINE_PREFIX: &[u8] = b"\r\ntraceparent: ";
+                let Some(offset) = memchr::memmem::find(head, TRACEPARENT_LINE_PREFIX) else { return };
+                let (begins, mut changed) = (offset + TRACEPARENT_LINE_PREFIX.len(), head.to_vec());
                 // A valid `traceparent` has a fixed length, so it can be overwritten in place.
                 if let Some(old) = changed.get_mut(begins..begins + value.len())
                     && is_well_formed(old)
@@ -125,7 +126,7 @@ impl Outgoing {
                     *head = Rc::from(changed);
                 }
             }
-            Head::Http2(request) => {
+            EncodedRequestHead::Http2(request) => {
                 if let Some(old) = request.headers_mut().get_mut(TRACEPARENT)
                     && is_well_formed(old.as_bytes())
                 {
@@ -136,30 +137,30 @@ impl Outgoing {
     }
 
     pub(crate) fn is_http1(&self) -> bool {
-        matches!(self.head, Head::Http1(_))
+        matches!(self.head, EncodedRequestHead::Http1(_))
     }
 
     /// Returns the host that is sent to the endpoint.
     pub(crate) fn host(&self) -> &str {
         match &self.head {
-            Head::Http1(head) => {
+            EncodedRequestHead::Http1(head) => {
                 let mut lines = head.split(|byte| *byte == b'\n').filter_map(|line| line.split_at_checked(5));
                 let host = lines.find(|(name, _)| name.eq_ignore_ascii_case(b"host:"));
                 host.and_then(|(_, host)| std::str::from_utf8(host.trim_ascii()).ok()).unwrap_or_default()
             }
-            Head::Http2(request) => request.uri().authority().map_or("", |host| host.as_str()),
+            EncodedRequestHead::Http2(request) => request.uri().authority().map_or("", |host| host.as_str()),
         }
     }
 
     /// Returns the path that is sent to the endpoint, without the query.
     pub(crate) fn path(&self) -> &str {
         match &self.head {
-            Head::Http1(head) => {
+            EncodedRequestHead::Http1(head) => {
                 let target = head.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
                 let path = target.split(|byte| *byte == b'?').next().unwrap_or_default();
                 std::str::from_utf8(path).unwrap_or_default()
             }
-            Head::Http2(request) => request.uri().path(),
+            EncodedRequestHead::Http2(request) => request.uri().path(),
         }
     }
 
@@ -169,13 +170,14 @@ impl Outgoing {
     }
 }
 
-/// An explicit `Content-Length: 0` is preserved, because some servers respond with 411 without it.
+/// Returns whether the client sent `Content-Length: 0`. That header is forwarded, because some servers
+/// respond with 411 without it.
 fn has_zero_content_length(headers: &HeaderMap) -> bool {
     headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0")
 }
 
 /// Builds an HTTP/2 request head, without the connection and framing headers of HTTP/1.
-fn http2_head(
+fn build_http2_head(
     method: &Method,
     target: &Uri,
     headers: &HeaderMap,
@@ -211,7 +213,11 @@ mod tests {
 
     use super::*;
 
-    fn head(method: Method, fields: &[(&'static str, &'static str)], body: &'static str) -> String {
+    fn encode_http1_head(
+        method: Method,
+        fields: &[(&'static str, &'static str)],
+        body: &'static str,
+    ) -> String {
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
@@ -219,7 +225,7 @@ mod tests {
         let body = RequestBody::whole(Bytes::from_static(body.as_bytes()));
         let (target, scratch) = (Uri::from_static("/a?b"), SharedBuffer::default());
         let outgoing = Outgoing::new(method, &target, &headers, None, body, &scratch, &Transport::default());
-        let Head::Http1(head) = outgoing.head else { panic!("expected an HTTP/1 head") };
+        let EncodedRequestHead::Http1(head) = outgoing.head else { panic!("expected an HTTP/1 head") };
         String::from_utf8(head.to_vec()).unwrap()
     }
 
@@ -233,9 +239,12 @@ mod tests {
             ("x", "2"),
         ];
         let expected = "POST /a?b HTTP/1.1\r\nhost: a\r\nx: 1\r\nx: 2\r\ncontent-length: 3\r\n\r\n";
-        assert_eq!(head(Method::POST, &fields, "abc"), expected);
-        assert_eq!(head(Method::GET, &fields, ""), "GET /a?b HTTP/1.1\r\nhost: a\r\nx: 1\r\nx: 2\r\n\r\n");
+        assert_eq!(encode_http1_head(Method::POST, &fields, "abc"), expected);
+        assert_eq!(
+            encode_http1_head(Method::GET, &fields, ""),
+            "GET /a?b HTTP/1.1\r\nhost: a\r\nx: 1\r\nx: 2\r\n\r\n"
+        );
         let expected = "POST /a?b HTTP/1.1\r\ncontent-length: 0\r\n\r\n";
-        assert_eq!(head(Method::POST, &[("content-length", "0")], ""), expected);
+        assert_eq!(encode_http1_head(Method::POST, &[("content-length", "0")], ""), expected);
     }
 }

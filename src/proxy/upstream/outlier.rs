@@ -1,6 +1,6 @@
 //! Outlier detection, which ejects an endpoint after consecutive errors.
 //!
-//! As in Envoy, the n-th ejection lasts n times `eject_for`, up to [`EJECTION_MAX`], and each `eject_for`
+//! As in Envoy, the n-th ejection lasts n times `eject_for`, up to [`EJECTION_DURATION_MAX`], and each `eject_for`
 //! without an ejection decrements n. All workers share the state without locks, and do not write it while
 //! there are no errors.
 
@@ -15,33 +15,34 @@ use std::{
 use crate::config::document::Outlier as Settings;
 
 /// The longest ejection, unless `eject_for` itself is longer.
-const EJECTION_MAX: Duration = Duration::from_secs(300);
+const EJECTION_DURATION_MAX: Duration = Duration::from_secs(300);
 
-/// An error count above every threshold, so that the next error ejects the endpoint.
+/// The consecutive-error count given to an endpoint whose ejection ends early. It exceeds any threshold, so
+/// one more error ejects the endpoint again.
 const PROBATION_ERROR_COUNT: u32 = u32::MAX / 2;
 
 /// The outlier detection state of an endpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Outlier {
+pub(crate) struct OutlierState {
     in_a_row: AtomicU32,
     ejections: AtomicU32,
     until_ms: AtomicU64,
 }
 
-impl Outlier {
+impl OutlierState {
     /// Returns the end of the current ejection in milliseconds, or `None` if the endpoint is not ejected.
     pub(crate) fn ejected_until(&self, now_ms: u64) -> Option<u64> {
         Some(self.until_ms.load(Acquire)).filter(|until| *until > now_ms)
     }
 
-    pub(crate) fn succeeded(&self) {
+    pub(crate) fn record_success(&self) {
         if self.in_a_row.load(Relaxed) != 0 {
             self.in_a_row.store(0, Relaxed);
         }
     }
 
     /// Counts an error, and returns whether the ejection threshold is reached.
-    pub(crate) fn failed(&self, settings: &Settings) -> bool {
+    pub(crate) fn record_failure(&self, settings: &Settings) -> bool {
         self.in_a_row.fetch_add(1, Relaxed).saturating_add(1) >= settings.consecutive_errors
     }
 
@@ -61,7 +62,7 @@ impl Outlier {
         let since_return = now_ms.saturating_sub(self.until_ms.load(Relaxed));
         let forgiven = u32::try_from(since_return / eject_for_ms).unwrap_or(u32::MAX);
         let ejections = self.ejections.load(Relaxed).saturating_sub(forgiven).saturating_add(1);
-        let longest = EJECTION_MAX.max(settings.eject_for);
+        let longest = EJECTION_DURATION_MAX.max(settings.eject_for);
         let time = settings.eject_for.saturating_mul(ejections).min(longest);
         self.ejections.store(ejections, Relaxed);
         self.in_a_row.store(0, Relaxed);
@@ -78,10 +79,14 @@ mod tests {
     fn consecutive_errors_eject_for_increasing_durations() {
         let settings =
             Settings { consecutive_errors: 3, eject_for: Duration::from_secs(30), max_ejected_percent: 50 };
-        let outlier = Outlier::default();
-        assert!(!outlier.failed(&settings) && !outlier.failed(&settings));
-        outlier.succeeded();
-        assert!(!outlier.failed(&settings) && !outlier.failed(&settings) && outlier.failed(&settings));
+        let outlier = OutlierState::default();
+        assert!(!outlier.record_failure(&settings) && !outlier.record_failure(&settings));
+        outlier.record_success();
+        assert!(
+            !outlier.record_failure(&settings)
+                && !outlier.record_failure(&settings)
+                && outlier.record_failure(&settings)
+        );
         let mut now = 1_000;
         for seconds in [30, 60, 90] {
             assert_eq!(outlier.eject(now, &settings), Duration::from_secs(seconds));
@@ -89,11 +94,12 @@ mod tests {
             now += seconds * 1_000;
             assert_eq!(outlier.ejected_until(now), None);
         }
-        // Two periods of 30 s without an ejection reduce the multiplier from three to one.
+        // After 60 s without an ejection, two of the three earlier ejections are forgotten, so the next lasts
+        // 2 * 30 s.
         assert_eq!(outlier.eject(now + 60_000, &settings), Duration::from_secs(60));
         for _ in 0..20 {
             outlier.eject(now + 60_000, &settings);
         }
-        assert_eq!(outlier.eject(now + 60_000, &settings), EJECTION_MAX);
+        assert_eq!(outlier.eject(now + 60_000, &settings), EJECTION_DURATION_MAX);
     }
 }

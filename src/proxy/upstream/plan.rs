@@ -14,10 +14,10 @@ use tracing::warn;
 use crate::{
     config::document::{Balance, DnsName, Endpoint, Service},
     proxy::upstream::{
-        balance::ring::{Ring, hash_of},
-        endpoint::{EndpointState, ServiceState, ejected_max, ms},
+        balance::ring::{HashRing, stable_hash},
+        endpoint::{EndpointState, ServiceState, ejected_endpoints_max, instant_to_ms},
         names::Names,
-        target::{Location, Target},
+        target::{Target, TargetResolution},
         transport::Transport,
     },
 };
@@ -36,7 +36,7 @@ pub(crate) struct Upstream {
     /// The distinct priorities of the endpoints.
     pub(crate) priorities: BTreeSet<u16>,
     /// The hash ring, if the service uses `consistent_hash`.
-    pub(crate) ring: Option<Ring>,
+    pub(crate) ring: Option<HashRing>,
     pub(crate) state: Arc<ServiceState>,
     /// Maps sticky-cookie values to endpoint indexes. Empty unless the service is `sticky`.
     pins: HashMap<u64, usize>,
@@ -53,13 +53,13 @@ pub(crate) struct PlannedEndpoint {
     pub(crate) weight: u32,
     /// Endpoints with lower values are used first.
     pub(crate) priority: u16,
-    pub(crate) source: Source,
+    pub(crate) source: EndpointSource,
     pub(crate) state: Arc<EndpointState>,
 }
 
 /// The origin of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum EndpointSource {
     /// Declared in the gateway document.
     Static,
     /// Found by DNS discovery.
@@ -69,7 +69,7 @@ pub(crate) enum Source {
 }
 
 /// Maximum number of addresses per registered host name, because the registrant may control the DNS response.
-const INSTANCE_ADDRESSES_MAX: usize = 8;
+const ADDRESSES_PER_REGISTERED_HOST_MAX: usize = 8;
 
 /// How long the failures of a removed endpoint are remembered, in case it returns, as with rotating DNS
 /// answers.
@@ -96,12 +96,12 @@ impl Upstream {
     ) -> Upstream {
         let state = before.map_or_else(Arc::default, |before| Arc::clone(&before.state));
         let now = Instant::now();
-        // An endpoint added to a health-checked service must pass a probe first. Endpoints that predate the
-        // check need not.
+        // New endpoints must pass a health check before they get traffic, but only if the previous
+        // configuration had health checks too.
         let joins_checked = before
             .is_some_and(|before| before.service.health_check.is_some() && service.health_check.is_some());
-        let state_of = |address: &str, epoch| {
-            let existing = before.and_then(|before| before.state_of(address, epoch, now));
+        let endpoint_state_for = |address: &str, epoch| {
+            let existing = before.and_then(|before| before.endpoint_state_for(address, epoch, now));
             let state = existing.cloned().unwrap_or_else(|| {
                 let new = EndpointState::new(Arc::clone(&state));
                 if joins_checked {
@@ -109,7 +109,7 @@ impl Upstream {
                 }
                 Arc::new(new)
             });
-            state.note_registration(epoch, ms(now));
+            state.note_registration(epoch, instant_to_ms(now));
             state
         };
         let count = service.endpoints.len() + registered.len();
@@ -118,7 +118,7 @@ impl Upstream {
         let mut add = |target: Target, weight: u32, priority, source, epoch| {
             if let Entry::Vacant(entry) = indexes.entry(Arc::clone(&target.address)) {
                 entry.insert(endpoints.len());
-                let state = state_of(&target.address, epoch);
+                let state = endpoint_state_for(&target.address, epoch);
                 endpoints.push(PlannedEndpoint { target, weight: weight.max(1), priority, source, state });
             }
         };
@@ -127,15 +127,21 @@ impl Upstream {
             Some(srv @ DnsName::Srv(_)) => {
                 names.push(srv.clone());
                 for found in known_names.get(srv).map_or(&[][..], |found| found) {
-                    add(Target::found(found, false), found.weight, found.priority, Source::Discovered, 0);
+                    add(
+                        Target::from_dns_result(found, false),
+                        found.weight,
+                        found.priority,
+                        EndpointSource::Discovered,
+                        0,
+                    );
                 }
                 None
             }
             None => None,
         };
-        let declared = service.endpoints.iter().map(|endpoint| (endpoint, Source::Static));
-        let discovered = discovered.iter().map(|endpoint| (endpoint, Source::Discovered));
-        let registered = registered.iter().map(|endpoint| (endpoint, Source::Registered));
+        let declared = service.endpoints.iter().map(|endpoint| (endpoint, EndpointSource::Static));
+        let discovered = discovered.iter().map(|endpoint| (endpoint, EndpointSource::Discovered));
+        let registered = registered.iter().map(|endpoint| (endpoint, EndpointSource::Registered));
         for (endpoint, source) in declared.chain(discovered).chain(registered) {
             let Endpoint { address, weight, priority, epoch, .. } = endpoint;
             let Some(mut target) = Target::new(endpoint) else {
@@ -143,29 +149,38 @@ impl Upstream {
                 continue;
             };
             target.is_checked &= !service.allow_loopback;
-            if target.location == Location::Name && !target.is_local() {
+            if target.location == TargetResolution::Name && !target.is_localhost() {
                 let name = DnsName::Host(address.clone());
                 let found = known_names.get(&name);
                 names.push(name);
                 if let Some(found) = found {
-                    let count =
-                        if source == Source::Registered { INSTANCE_ADDRESSES_MAX } else { usize::MAX };
+                    let count = if source == EndpointSource::Registered {
+                        ADDRESSES_PER_REGISTERED_HOST_MAX
+                    } else {
+                        usize::MAX
+                    };
                     for found in found.iter().take(count) {
-                        add(Target::found(found, target.is_checked), *weight, *priority, source, *epoch);
+                        add(
+                            Target::from_dns_result(found, target.is_checked),
+                            *weight,
+                            *priority,
+                            source,
+                            *epoch,
+                        );
                     }
                     continue;
                 }
                 if known_names.has_own_servers {
-                    target.location = Location::Unknown;
+                    target.location = TargetResolution::Unknown;
                 }
             }
             add(target, *weight, *priority, source, *epoch);
         }
         let ring = matches!(service.balance, Balance::ConsistentHash(_))
-            .then(|| Ring::new(endpoints.iter().map(|endpoint| (endpoint.target.id, endpoint.weight))));
+            .then(|| HashRing::new(endpoints.iter().map(|endpoint| (endpoint.target.id, endpoint.weight))));
         let mut upstream = Upstream {
             name: Arc::clone(name),
-            name_hash: hash_of(name.as_bytes()),
+            name_hash: stable_hash(name.as_bytes()),
             service: Arc::clone(service),
             transport,
             priorities: endpoints.iter().map(|endpoint| endpoint.priority).collect(),
@@ -181,23 +196,27 @@ impl Upstream {
         };
         if service.sticky.is_some() {
             let pins = upstream.endpoints.iter().enumerate();
-            upstream.pins = pins.map(|(index, endpoint)| (upstream.pin(endpoint.target.id), index)).collect();
+            upstream.pins = pins
+                .map(|(index, endpoint)| (upstream.sticky_cookie_value(endpoint.target.id), index))
+                .collect();
         }
         upstream
     }
 
-    /// Returns the existing state of an address. A removed endpoint that returns with a newer `epoch` starts
-    /// afresh.
-    fn state_of(&self, address: &str, epoch: u64, now: Instant) -> Option<&Arc<EndpointState>> {
+    /// Returns the health state to carry over for `address`. Returns `None` if the address is unknown, or was
+    /// removed and has since registered again with a higher `epoch`.
+    fn endpoint_state_for(&self, address: &str, epoch: u64, now: Instant) -> Option<&Arc<EndpointState>> {
         if let Some(index) = self.index_of_address(address) {
             return Some(&self.endpoints[index].state);
         }
         let (since, state) = self.absent.get(address)?;
-        (state.epoch() >= epoch && now.saturating_duration_since(*since) < REMOVED_ENDPOINT_RETENTION)
+        (state.registration_epoch() >= epoch
+            && now.saturating_duration_since(*since) < REMOVED_ENDPOINT_RETENTION)
             .then_some(state)
     }
 
-    /// Returns the failed endpoints that are missing from `next` and should be remembered.
+    /// Returns the endpoints with recorded errors that the `next` configuration no longer contains, so that
+    /// their health state is restored if they return.
     fn removed_endpoints_to_retain(
         &self,
         next: &HashMap<Arc<str>, usize>,
@@ -220,13 +239,13 @@ impl Upstream {
         self.indexes.get(address).copied()
     }
 
-    /// Applies a repeated registration with the same address and weight. Returns false if the service must be
-    /// recompiled.
+    /// Handles an instance that registers again with an unchanged address and weight. Returns false if this
+    /// `Upstream` must be rebuilt instead, because the address is unknown or its SSRF check has changed.
     pub(crate) fn note_registration(&self, address: &str, epoch: u64, is_checked: bool) -> bool {
         let Some(endpoint) = self.index_of_address(address).map(|index| &self.endpoints[index]) else {
             return false;
         };
-        endpoint.state.note_registration(epoch, ms(Instant::now()));
+        endpoint.state.note_registration(epoch, instant_to_ms(Instant::now()));
         endpoint.target.is_checked == (is_checked && !self.service.allow_loopback)
     }
 
@@ -237,17 +256,17 @@ impl Upstream {
         let mut ejected: Vec<_> =
             states.filter_map(|state| Some((state.outlier.ejected_until(now_ms)?, state))).collect();
         ejected.sort_by_key(|(until, _)| *until);
-        let surplus = ejected.len().saturating_sub(ejected_max(outlier, self.endpoints.len()));
+        let surplus = ejected.len().saturating_sub(ejected_endpoints_max(outlier, self.endpoints.len()));
         ejected[..surplus].iter().for_each(|(_, state)| state.end_ejection(now_ms));
     }
 
-    /// Returns whether recompiling is unnecessary, because the settings are equal and no DNS names are
-    /// involved.
+    /// Returns whether this `Upstream` can be reused for `service`: the settings are equal, and no endpoint
+    /// depends on DNS.
     pub(crate) fn is_up_to_date(&self, service: &Service) -> bool {
         self.names.is_empty() && (std::ptr::eq(&*self.service, service) || *self.service == *service)
     }
 
-    /// Returns whether both have the same settings and endpoints.
+    /// Returns whether `other` has the same service settings and endpoints.
     pub(crate) fn is_same(&self, other: &Upstream) -> bool {
         let same = |(one, other): (&PlannedEndpoint, &PlannedEndpoint)| {
             (&one.target, one.weight, one.priority, one.source)
@@ -262,12 +281,12 @@ impl Upstream {
     }
 
     /// Returns the sticky-cookie value for an endpoint id. The value is specific to this service.
-    pub(crate) fn pin(&self, id: u64) -> u64 {
+    pub(crate) fn sticky_cookie_value(&self, id: u64) -> u64 {
         self.name_hash ^ id
     }
 
     /// Returns the index of the endpoint that a sticky-cookie value names.
-    pub(crate) fn index_of_pin(&self, pin: u64) -> Option<usize> {
+    pub(crate) fn endpoint_index_for_sticky_value(&self, pin: u64) -> Option<usize> {
         self.pins.get(&pin).copied()
     }
 }
@@ -280,11 +299,13 @@ mod tests {
     fn configured_name_servers_disable_the_system_resolver() {
         let endpoints = ["api.internal:80", "localhost:80"].map(|address| Endpoint::new(address.to_owned()));
         let service = Arc::new(Service { endpoints: endpoints.into(), ..Service::default() });
-        for (has_own_servers, expected) in [(false, Location::Name), (true, Location::Unknown)] {
+        for (has_own_servers, expected) in
+            [(false, TargetResolution::Name), (true, TargetResolution::Unknown)]
+        {
             let names = Names::new(has_own_servers);
             let upstream = Upstream::new(&"api".into(), &service, Transport::default(), &[], &names, None);
             let locations = upstream.endpoints.iter().map(|endpoint| &endpoint.target.location);
-            assert_eq!(locations.collect::<Vec<_>>(), [&expected, &Location::Name]);
+            assert_eq!(locations.collect::<Vec<_>>(), [&expected, &TargetResolution::Name]);
         }
     }
 }

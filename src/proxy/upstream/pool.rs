@@ -25,8 +25,8 @@ use crate::{
         upstream::{
             connection::Connection,
             forbidden::Forbidden,
-            http1::Http1,
-            http2::Session,
+            http1::Http1Connection,
+            http2::Http2Session,
             target::Target,
             transport::{HandshakeError, Transport},
         },
@@ -39,12 +39,12 @@ use crate::{
 };
 
 /// Maximum number of requests queued for a connection to one endpoint. Further requests get 503.
-const WAITERS_MAX: usize = 1024;
+const QUEUED_REQUESTS_MAX: usize = 1024;
 /// The idle timeout of connections in excess of `max_idle`.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum idle time of a connection used for a request that cannot be retried. Few endpoints close a
-/// connection this soon.
-const NON_RETRYABLE_IDLE_MAX: Duration = Duration::from_millis(500);
+/// A request that cannot be retried reuses a connection only if it has been idle for less than this, because
+/// backends rarely close a connection so soon.
+const NON_RETRYABLE_REQUEST_IDLE_REUSE_LIMIT: Duration = Duration::from_millis(500);
 
 /// A single-threaded pool of connections to one endpoint.
 #[derive(Debug)]
@@ -58,14 +58,14 @@ pub(crate) struct Pool {
     idle: RefCell<Vec<Box<Connection>>>,
     /// The number of HTTP connections, idle or in use.
     open: UsedDescriptors,
-    waiters: RefCell<VecDeque<Rc<Waiter>>>,
+    waiters: RefCell<VecDeque<Rc<QueuedRequest>>>,
     /// The number of TCP relays and upgraded connections.
     streams: UsedDescriptors,
     /// The HTTP/2 connections. Each counts once against the connection limit.
-    sessions: RefCell<Vec<Rc<Session>>>,
+    sessions: RefCell<Vec<Rc<Http2Session>>>,
     /// Whether an HTTP/2 connection is being opened or awaits SETTINGS. New requests queue meanwhile.
     is_opening: Cell<bool>,
-    /// The `max_connections` setting of the latest request.
+    /// The service's `max_connections`, as last passed to [`Pool::take`].
     open_max: Cell<usize>,
     /// Whether the last TLS handshake failed, so that repeated failures are logged only once.
     tls_failed: Cell<bool>,
@@ -78,31 +78,33 @@ pub(crate) struct Pool {
 #[derive(Debug)]
 pub(crate) struct StreamPermit(Rc<Pool>);
 
-/// A slot in the pool, with its connection once that is open. Dropping it closes the connection.
+/// A permit for one connection under the pool's limit, and the connection itself once it is open. Dropping
+/// this value closes the connection.
 #[derive(Debug)]
 pub(crate) struct PooledConnection {
     connection: Option<Box<Connection>>,
     pool: Rc<Pool>,
-    /// Whether the service wants connections to carry more than one request.
+    /// Whether the service's configuration allows connection reuse (`max_idle` is above 0).
     reusable: bool,
-    /// Whether the pool slot was transferred, so that `drop` must not release it.
+    /// Whether this value no longer counts against the pool's connection limit, so that `drop` must not
+    /// release a slot.
     slot_transferred: bool,
 }
 
-/// Makes requests queue until a new HTTP/2 connection's stream limit is known, and dispatches them when
-/// dropped.
-struct SettingsGuard(Weak<Pool>);
+/// Exists while a new HTTP/2 connection waits for the backend's SETTINGS. Dropping it assigns streams to the
+/// requests that queued meanwhile.
+struct PendingSettingsGuard(Weak<Pool>);
 
 #[derive(Debug)]
-struct Waiter {
+struct QueuedRequest {
     pooled: RefCell<Option<PooledConnection>>,
     waker: RefCell<Waker>,
 }
 
 /// Removes a waiter from the queue when its request is cancelled.
-struct WaiterGuard {
+struct QueuedRequestGuard {
     pool: Rc<Pool>,
-    waiter: Rc<Waiter>,
+    waiter: Rc<QueuedRequest>,
 }
 
 impl Pool {
@@ -173,8 +175,9 @@ impl Pool {
         loop {
             let connection = self.idle.borrow_mut().pop()?;
             let idle_for = now.saturating_duration_since(connection.idle_since());
-            if !is_repeatable && idle_for > NON_RETRYABLE_IDLE_MAX {
-                // All other connections have been idle even longer.
+            if !is_repeatable && idle_for > NON_RETRYABLE_REQUEST_IDLE_REUSE_LIMIT {
+                // Put the connection back and stop searching, because all other connections have been idle
+                // even longer.
                 self.idle.borrow_mut().push(connection);
                 return None;
             }
@@ -185,8 +188,8 @@ impl Pool {
         }
     }
 
-    /// Acquires a pool slot, which may already have a connection. At the limit, this closes an idle
-    /// connection or waits. The caller must apply a timeout.
+    /// Acquires the right to use one connection, which the caller may still have to open. At
+    /// `max_connections`, this closes an idle connection or waits. The caller must apply a timeout.
     pub(crate) async fn take(self: &Rc<Self>, bounds: &Bounds) -> Result<PooledConnection, ProxyError> {
         if self.transport.is_http2 {
             if let Some(pooled) = self.take_idle(bounds, Instant::now(), true) {
@@ -216,10 +219,10 @@ impl Pool {
     fn reserve_http2_stream(&self) -> Option<Box<Connection>> {
         let mut sessions = self.sessions.borrow_mut();
         let before = sessions.len();
-        sessions.retain(|session| !session.is_over());
+        sessions.retain(|session| !session.is_closing());
         self.open.remove(before - sessions.len());
         let session = sessions.iter().find(|session| session.has_stream_capacity())?;
-        Some(Box::new(Connection::Http2(session.stream())))
+        Some(Box::new(Connection::Http2(session.reserve_stream())))
     }
 
     /// Returns whether an HTTP/2 connection is being opened.
@@ -250,13 +253,13 @@ impl Pool {
 
     /// Waits until another request releases its slot, together with its connection if that is reusable.
     async fn wait_for_slot(self: &Rc<Self>) -> Result<PooledConnection, ProxyError> {
-        if self.waiters.borrow().len() >= WAITERS_MAX {
+        if self.waiters.borrow().len() >= QUEUED_REQUESTS_MAX {
             return Err(ProxyError::PoolOverload);
         }
         let waiter =
-            Rc::new(Waiter { pooled: RefCell::new(None), waker: RefCell::new(Waker::noop().clone()) });
+            Rc::new(QueuedRequest { pooled: RefCell::new(None), waker: RefCell::new(Waker::noop().clone()) });
         self.waiters.borrow_mut().push_back(Rc::clone(&waiter));
-        let waiting = WaiterGuard { pool: Rc::clone(self), waiter };
+        let waiting = QueuedRequestGuard { pool: Rc::clone(self), waiter };
         std::future::poll_fn(|cx| match waiting.waiter.pooled.borrow_mut().take() {
             Some(pooled) => Poll::Ready(Ok(pooled)),
             None => {
@@ -281,7 +284,8 @@ impl Pool {
     pub(crate) fn sweep(&self, bounds: &Bounds, now: Instant, is_short: bool) {
         let mut idle = self.idle.borrow_mut();
         let before = idle.len();
-        // The list starts with the longest-idle connections, so those are the surplus.
+        // Count the idle connections above `max_idle`. The oldest come first in the list, and get the shorter
+        // timeout.
         let mut surplus = before.saturating_sub(bounds.max_idle);
         idle.retain(|connection| {
             let timeout = match surplus {
@@ -299,13 +303,13 @@ impl Pool {
         sessions.retain(|session| {
             let timeout = if is_short { Duration::ZERO } else { bounds.idle_timeout };
             let idle_for = session.idle_since().map(|since| now.saturating_duration_since(since));
-            !session.is_over() && idle_for.is_none_or(|idle_for| idle_for < timeout)
+            !session.is_closing() && idle_for.is_none_or(|idle_for| idle_for < timeout)
         });
         self.open.remove(before - sessions.len());
     }
 
-    /// Closes idle connections now and the others when they become idle, because a draining endpoint may wait
-    /// for that before it exits.
+    /// Closes idle connections now, and busy connections when their requests finish. A backend that is
+    /// shutting down may wait for its connections to close.
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
         let idle = self.idle.take();
@@ -316,15 +320,15 @@ impl Pool {
     }
 
     /// Returns the numbers of active and idle connections.
-    pub(crate) fn counts(&self) -> (usize, usize) {
+    pub(crate) fn active_and_idle_counts(&self) -> (usize, usize) {
         let sessions = self.sessions.borrow();
         let idle_sessions = sessions.iter().filter(|session| session.idle_since().is_some()).count();
         let idle = self.idle.borrow().len() + idle_sessions;
         (self.open.get() - idle + self.streams.get(), idle)
     }
 
-    /// Passes a free slot to the first queued request. Returns the connection as the error if the queue is
-    /// empty.
+    /// Gives a connection, or the right to open one, to the first queued request. Returns `Err(connection)`
+    /// if no request is queued.
     fn pass_slot_to_waiter(
         self: &Rc<Self>,
         connection: Option<Box<Connection>>,
@@ -339,7 +343,8 @@ impl Pool {
 
 impl PooledConnection {
     fn new(pool: &Rc<Pool>, connection: Option<Box<Connection>>, reusable: bool) -> Self {
-        // An HTTP/2 stream holds no pool slot, because its session does.
+        // An HTTP/2 stream does not count against the connection limit, because its shared connection already
+        // does.
         let slot_transferred = matches!(connection.as_deref(), Some(Connection::Http2(_)));
         Self { connection, pool: Rc::clone(pool), reusable, slot_transferred }
     }
@@ -357,30 +362,32 @@ impl PooledConnection {
         forbidden: &Forbidden,
     ) -> Result<(), ProxyError> {
         let io = self.pool.dial(header, worker, forbidden).await?;
-        socket::keep_alive(io.tcp());
+        socket::enable_tcp_keepalive(io.tcp());
         if !self.pool.transport.is_http2 {
-            self.connection = Some(Box::new(Connection::Http1(Http1::new(io, &worker.buffers))));
+            self.connection = Some(Box::new(Connection::Http1(Http1Connection::new(io, &worker.buffers))));
             return Ok(());
         }
-        let settling = || SettingsGuard(Rc::downgrade(&self.pool));
-        let session = Box::pin(Session::open(io, settling)).await.map_err(|_| ProxyError::UpstreamReset)?;
-        self.connection = Some(Box::new(Connection::Http2(session.stream())));
+        let settings_guard = || PendingSettingsGuard(Rc::downgrade(&self.pool));
+        let session =
+            Box::pin(Http2Session::open(io, settings_guard)).await.map_err(|_| ProxyError::UpstreamReset)?;
+        self.connection = Some(Box::new(Connection::Http2(session.reserve_stream())));
         self.slot_transferred = true;
         self.pool.sessions.borrow_mut().push(session);
         Ok(())
     }
 
-    /// Trades this slot for one that another request releases, when the node lacks the resources to connect.
-    /// If the new slot is empty, a connection was just closed, so connecting may now succeed.
+    /// Waits for another request's connection, after this node failed to connect for lack of descriptors or
+    /// ports. If the result has no connection, one was just closed, so the caller can try connecting again.
     pub(crate) async fn replaced(mut self, bounds: &Bounds, error: ProxyError) -> Result<Self, ProxyError> {
         // Look for an idle connection first. The search also closes unusable connections, which frees their
         // descriptors.
         let idle = self.pool.take_idle(bounds, Instant::now(), true);
         if idle.is_none() && self.pool.open.get() == 1 {
-            // Waiting would be pointless, because no other request has a connection to release.
+            // Fail instead of waiting, because the pool has no other connection that could become free.
             return Err(error);
         }
-        // Do not pass the slot to a queued request, which could not connect either.
+        // Release this pool slot without waking a queued request, because that request could not open a
+        // connection either.
         self.slot_transferred = true;
         self.pool.is_opening.set(false);
         self.pool.open.remove(1);
@@ -399,7 +406,7 @@ impl PooledConnection {
     /// releases it to the pool.
     pub(crate) fn release_unless_client_bound(mut self) -> Option<Self> {
         let is_kept = |connection: &&mut Box<Connection>| {
-            connection.is_private() && connection.is_usable() && !self.pool.is_closed.get()
+            connection.is_bound_to_client() && connection.is_usable() && !self.pool.is_closed.get()
         };
         let Some(connection) = self.connection.as_mut().filter(is_kept) else {
             self.give_back();
@@ -420,7 +427,7 @@ impl PooledConnection {
         let is_wanted = !self.pool.waiters.borrow().is_empty();
         let is_usable = |connection: &mut Box<Connection>| {
             self.reusable
-                && !connection.is_private()
+                && !connection.is_bound_to_client()
                 && connection.is_usable()
                 && (is_wanted || !(Descriptors::are_scarce() || self.pool.is_closed.get()))
         };
@@ -459,7 +466,7 @@ impl Drop for PooledConnection {
     }
 }
 
-impl Drop for SettingsGuard {
+impl Drop for PendingSettingsGuard {
     fn drop(&mut self) {
         if let Some(pool) = self.0.upgrade() {
             pool.is_opening.set(false);
@@ -474,7 +481,7 @@ impl Drop for StreamPermit {
     }
 }
 
-impl Drop for WaiterGuard {
+impl Drop for QueuedRequestGuard {
     fn drop(&mut self) {
         // Release a slot that was assigned just before the request was cancelled.
         let late = self.waiter.pooled.borrow_mut().take();

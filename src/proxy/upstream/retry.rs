@@ -19,20 +19,20 @@ use crate::{
 
 /// Maximum back-off, as a multiple of the initial back-off.
 const BACKOFF_MULTIPLIER_MAX: u32 = 10;
-/// Retries per second that are allowed in addition to the percentage, so that low-traffic services can retry
-/// too.
+/// Retries per second that the retry budget allows on top of its percentage of requests, so that low-traffic
+/// services can retry too.
 const BASE_RETRIES_PER_SECOND: u64 = 10;
 /// The length of the retry budget's sliding window.
-const WINDOW_SECONDS: usize = 10;
+const RETRY_BUDGET_WINDOW_SECONDS: usize = 10;
 
 /// One worker's retry budget for a service, based on its recent requests and retries.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    seconds: [Cell<SecondCounts>; WINDOW_SECONDS],
+    seconds: [Cell<RetryBudgetBucket>; RETRY_BUDGET_WINDOW_SECONDS],
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct SecondCounts {
+struct RetryBudgetBucket {
     number: u64,
     requests: u64,
     retries: u64,
@@ -71,7 +71,7 @@ impl RetryReason {
         }
     }
 
-    /// The label of `gogate_retries_total`.
+    /// Returns this reason as a label value of the `gogate_retries_total` metric.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Connect => "connect",
@@ -110,40 +110,44 @@ pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
 impl Budget {
     /// Counts a request, which increases the retry budget.
     pub(crate) fn request(&self, now: Instant) {
-        self.count(now, |second| second.requests += 1);
+        self.update_current_bucket(now, |second| second.requests += 1);
     }
 
-    /// Withdraws one retry. Returns false if the budget is exhausted.
+    /// Takes one retry from the retry budget. Returns false if the budget is exhausted.
     pub(crate) fn retry(&self, percent: u32, now: Instant) -> bool {
         let number = current_second(now);
-        let recent = |bucket: &SecondCounts| number.saturating_sub(bucket.number) < WINDOW_SECONDS as u64;
+        let recent = |bucket: &RetryBudgetBucket| {
+            number.saturating_sub(bucket.number) < RETRY_BUDGET_WINDOW_SECONDS as u64
+        };
         let seconds = self.seconds.iter().map(Cell::get).filter(recent);
         let (requests, retries) = seconds.fold((0, 0), |(requests, retries), second| {
             (requests + second.requests, retries + second.retries)
         });
-        let allowed = requests * u64::from(percent) / 100 + BASE_RETRIES_PER_SECOND * WINDOW_SECONDS as u64;
+        let allowed = requests * u64::from(percent) / 100
+            + BASE_RETRIES_PER_SECOND * RETRY_BUDGET_WINDOW_SECONDS as u64;
         if retries >= allowed {
             return false;
         }
-        self.count(now, |second| second.retries += 1);
+        self.update_current_bucket(now, |second| second.retries += 1);
         true
     }
 
-    fn count(&self, now: Instant, add: impl FnOnce(&mut SecondCounts)) {
+    fn update_current_bucket(&self, now: Instant, add: impl FnOnce(&mut RetryBudgetBucket)) {
         let number = current_second(now);
-        let bucket = &self.seconds[(number % WINDOW_SECONDS as u64) as usize];
+        let bucket = &self.seconds[(number % RETRY_BUDGET_WINDOW_SECONDS as u64) as usize];
         let mut second = bucket.get();
         if second.number != number {
-            second = SecondCounts { number, requests: 0, retries: 0 };
+            second = RetryBudgetBucket { number, requests: 0, retries: 0 };
         }
         add(&mut second);
         bucket.set(second);
     }
 }
 
-/// Returns the current second, offset so that unused buckets (number 0) lie outside the window.
+/// Returns the number of the retry budget's one-second bucket for `now`. Numbers start at [`RETRY_BUDGET_WINDOW_SECONDS`],
+/// so that zero-initialized buckets count as expired.
 fn current_second(now: Instant) -> u64 {
-    crate::proxy::upstream::endpoint::ms(now) / 1000 + WINDOW_SECONDS as u64
+    crate::proxy::upstream::endpoint::instant_to_ms(now) / 1000 + RETRY_BUDGET_WINDOW_SECONDS as u64
 }
 
 #[cfg(test)]

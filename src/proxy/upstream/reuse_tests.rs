@@ -20,7 +20,8 @@ use crate::proxy::{
     framing::response::ResponsePart,
     net::{io::Io, tls::TlsStream},
     upstream::{
-        body::RequestBody, connection::Connection, http1::Http1, outgoing::Outgoing, transport::Transport,
+        body::RequestBody, connection::Connection, http1::Http1Connection, outgoing::Outgoing,
+        transport::Transport,
     },
     worker::buffers::Buffers,
 };
@@ -28,7 +29,7 @@ use crate::proxy::{
 const UNSOLICITED_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nsurplus";
 const CORRUPT_RECORD: &[u8] = b"\x17\x03\x03\x00\x14twenty corrupt bytes";
 
-static SERVER: LazyLock<Arc<ServerConfig>> = LazyLock::new(|| {
+static TLS_SERVER_CONFIG: LazyLock<Arc<ServerConfig>> = LazyLock::new(|| {
     let certified = rcgen::generate_simple_self_signed(["app".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
     let builder = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
@@ -41,26 +42,27 @@ enum Fault {
     None,
     /// A second response follows in the same TLS record.
     Surplus,
-    /// A second response follows in a record of its own, of which only the beginning arrives.
+    /// The endpoint sends the start of an unsolicited second response, in a separate TLS record.
     PartialSurplus(Index),
     CorruptRecord,
     /// The endpoint closes the connection during or after the response.
     Close(Index),
-    /// The client leaves during the response.
+    /// The client disconnects during the response.
     Cancel(Index),
 }
 
 #[derive(Debug, Clone)]
-struct Exchange {
+struct ResponseScenario {
     has_tls: bool,
     is_chunked: bool,
     length: usize,
-    /// The positions at which the gateway reads before more bytes arrive.
+    /// The offsets at which the response is split into separate socket writes.
     splits: Vec<Index>,
     fault: Fault,
 }
 
-/// Both ends of a connection. A Unix socket pair replaces TCP, because its writes arrive before they return.
+/// The gateway's and the backend's ends of a test connection. It uses Unix sockets instead of TCP, so that
+/// written bytes are readable immediately.
 struct ConnectionPair {
     gateway: Connection,
     socket: UnixStream,
@@ -73,12 +75,16 @@ impl ConnectionPair {
         own.set_nonblocking(true).and(socket.set_nonblocking(true)).unwrap();
         let tcp = TcpStream::from_std(OwnedFd::from(own).into()).unwrap();
         if !has_tls {
-            return Self { gateway: Connection::Http1(Http1::new(Io::Tcp(tcp), buffers)), socket, tls: None };
+            return Self {
+                gateway: Connection::Http1(Http1Connection::new(Io::Tcp(tcp), buffers)),
+                socket,
+                tls: None,
+            };
         }
         let config = crate::tls::for_service(false, None, None, &["http/1.1"]).unwrap();
         let client = ClientConnection::new(config, "app".try_into().unwrap()).unwrap();
         let (stream, turns) = (TlsStream::new(tcp, client.into()), Semaphore::new(1));
-        let mut server = ServerConnection::new(SERVER.clone()).unwrap();
+        let mut server = ServerConnection::new(TLS_SERVER_CONFIG.clone()).unwrap();
         let accept = async {
             while server.is_handshaking() {
                 yield_now().await;
@@ -88,11 +94,11 @@ impl ConnectionPair {
             }
         };
         tokio::join!(stream.handshake(&turns), accept).0.unwrap();
-        let gateway = Connection::Http1(Http1::new(Io::Tls(Box::new(stream)), buffers));
+        let gateway = Connection::Http1(Http1Connection::new(Io::Tls(Box::new(stream)), buffers));
         Self { gateway, socket, tls: Some(server) }
     }
 
-    fn encode(&mut self, plaintext: &[u8]) -> Vec<u8> {
+    fn encrypt_if_tls(&mut self, plaintext: &[u8]) -> Vec<u8> {
         let Some(tls) = &mut self.tls else { return plaintext.to_vec() };
         tls.writer().write_all(plaintext).unwrap();
         let mut records = Vec::new();
@@ -103,7 +109,7 @@ impl ConnectionPair {
     }
 
     /// Returns the bytes that the endpoint sends for `body`.
-    fn response_wire_bytes(&mut self, exchange: &Exchange, body: &str) -> Vec<u8> {
+    fn response_wire_bytes(&mut self, exchange: &ResponseScenario, body: &str) -> Vec<u8> {
         let mut response = match exchange.is_chunked {
             true => format!(
                 "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
@@ -115,11 +121,11 @@ impl ConnectionPair {
         if matches!(exchange.fault, Fault::Surplus) {
             response.extend_from_slice(UNSOLICITED_RESPONSE);
         }
-        let mut wire = self.encode(&response);
+        let mut wire = self.encrypt_if_tls(&response);
         match exchange.fault {
             Fault::None | Fault::Surplus => {}
             Fault::PartialSurplus(end) => {
-                let surplus = self.encode(UNSOLICITED_RESPONSE);
+                let surplus = self.encrypt_if_tls(UNSOLICITED_RESPONSE);
                 wire.extend_from_slice(&surplus[..=end.index(surplus.len())]);
             }
             Fault::CorruptRecord => wire.extend_from_slice(CORRUPT_RECORD),
@@ -129,8 +135,13 @@ impl ConnectionPair {
         wire
     }
 
-    /// Runs an exchange, and returns the part of the body that the client receives.
-    async fn run(&mut self, exchange: &Exchange, body: &str, buffers: &Buffers) -> String {
+    /// Sends one request, and returns the response body bytes that the client would receive.
+    async fn fetch_response_body(
+        &mut self,
+        exchange: &ResponseScenario,
+        body: &str,
+        buffers: &Buffers,
+    ) -> String {
         let (target, headers, transport) = (Uri::from_static("/"), HeaderMap::new(), Transport::default());
         let request = Outgoing::new(
             Method::GET,
@@ -167,8 +178,9 @@ impl ConnectionPair {
     }
 }
 
-/// Runs the exchanges on one worker's buffers, with a pool of one connection with TLS and one without.
-async fn assert_no_bytes_leak(read_max: usize, exchanges: Vec<Exchange>) {
+/// Sends the requests through shared buffers and reused connections, and asserts that each client receives
+/// only its own response.
+async fn assert_no_bytes_leak(read_max: usize, exchanges: Vec<ResponseScenario>) {
     let buffers = Rc::new(Buffers::with_read_max(read_max));
     let mut pool: [Option<ConnectionPair>; 2] = [None, None];
     for (letter, exchange) in ('a'..).zip(exchanges) {
@@ -178,7 +190,7 @@ async fn assert_no_bytes_leak(read_max: usize, exchanges: Vec<Exchange>) {
             None => ConnectionPair::open(exchange.has_tls, &buffers).await,
         };
         let body = letter.to_string().repeat(exchange.length);
-        let received = link.run(&exchange, &body, &buffers).await;
+        let received = link.fetch_response_body(&exchange, &body, &buffers).await;
         assert!(body.starts_with(&received), "client {letter} received foreign bytes: {received:.40}");
         let is_clean = matches!(exchange.fault, Fault::None);
         assert!(!is_clean || received == body, "client {letter} received {} bytes", received.len());
@@ -190,7 +202,7 @@ async fn assert_no_bytes_leak(read_max: usize, exchanges: Vec<Exchange>) {
     }
 }
 
-fn exchanges(length_max: usize) -> impl Strategy<Value = Vec<Exchange>> {
+fn response_scenarios(length_max: usize) -> impl Strategy<Value = Vec<ResponseScenario>> {
     let fault = prop_oneof![
         3 => Just(Fault::None),
         2 => Just(Fault::Surplus),
@@ -201,7 +213,7 @@ fn exchanges(length_max: usize) -> impl Strategy<Value = Vec<Exchange>> {
     ];
     let exchange =
         (any::<bool>(), any::<bool>(), 1..length_max, prop::collection::vec(any::<Index>(), 0..4), fault)
-            .prop_map(|(has_tls, is_chunked, length, splits, fault)| Exchange {
+            .prop_map(|(has_tls, is_chunked, length, splits, fault)| ResponseScenario {
                 has_tls,
                 is_chunked,
                 length,
@@ -212,11 +224,11 @@ fn exchanges(length_max: usize) -> impl Strategy<Value = Vec<Exchange>> {
 }
 
 proptest! {
-    /// Also tests very small reads, as under memory pressure, because a response then often ends exactly at
-    /// the end of a read.
+    /// The read sizes include very small ones, so that a response often ends exactly at a read boundary and
+    /// surplus bytes stay unread.
     #[test]
     fn no_client_receives_bytes_of_another_exchange(
-        (read_max, exchanges) in prop_oneof![(1..8_usize, exchanges(100)), (4_096..128_usize << 10, exchanges(40_000))],
+        (read_max, exchanges) in prop_oneof![(1..8_usize, response_scenarios(100)), (4_096..128_usize << 10, response_scenarios(40_000))],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
         // Disable tokio's cooperative scheduling, which could make a read return `Pending` although bytes

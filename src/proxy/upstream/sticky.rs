@@ -31,7 +31,7 @@ impl<'a> Session<'a> {
     pub(crate) fn of(sticky: &'a Sticky, upstream: &Upstream, headers: &HeaderMap, is_https: bool) -> Self {
         let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
         for pin in pinned_endpoint_ids(sticky, headers) {
-            match upstream.index_of_pin(pin) {
+            match upstream.endpoint_index_for_sticky_value(pin) {
                 Some(_) => session.pinned = session.pinned.or(Some(pin)),
                 None => session.others.push(pin),
             }
@@ -44,7 +44,9 @@ impl<'a> Session<'a> {
         if self.pinned == Some(pin) {
             return;
         }
-        self.others.retain(|other| all.iter().any(|upstream| upstream.index_of_pin(*other).is_some()));
+        self.others.retain(|other| {
+            all.iter().any(|upstream| upstream.endpoint_index_for_sticky_value(*other).is_some())
+        });
         self.others.push(pin);
         set_sticky_cookie(
             self.sticky,
@@ -65,11 +67,12 @@ fn pinned_endpoint_ids<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iter
     })
 }
 
-/// Returns the index of the service to which the client has been pinned longest.
+/// Chooses among the services of a traffic split by the client's sticky cookie. Returns the index of the
+/// service with the oldest cookie entry.
 pub(crate) fn owner<'a>(upstreams: impl Iterator<Item = &'a Upstream>, headers: &HeaderMap) -> Option<usize> {
     let matches = upstreams.enumerate().filter_map(|(index, upstream)| {
         let mut pins = pinned_endpoint_ids(upstream.service.sticky.as_ref()?, headers);
-        Some((pins.position(|pin| upstream.index_of_pin(pin).is_some())?, index))
+        Some((pins.position(|pin| upstream.endpoint_index_for_sticky_value(pin).is_some())?, index))
     });
     matches.min().map(|(_, index)| index)
 }
@@ -83,7 +86,7 @@ fn set_sticky_cookie(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mu
         SameSite::Strict => "Strict",
         SameSite::None => "None",
     };
-    // Browsers reject `SameSite=None` cookies that lack `Secure`.
+    // In `auto` mode, also set `Secure` for `SameSite=None`, because browsers reject such cookies without it.
     let is_secure = match sticky.secure {
         Secure::Auto => is_https || sticky.same_site == SameSite::None,
         Secure::Fixed(is_secure) => is_secure,

@@ -16,7 +16,7 @@ use crate::{
     config::document::Endpoint,
     proxy::{
         net::socket,
-        upstream::{balance::ring::hash_of, forbidden::Forbidden, names::Found},
+        upstream::{balance::ring::stable_hash, forbidden::Forbidden, names::Found},
         worker::{descriptors::Descriptors, error::ProxyError},
     },
 };
@@ -28,7 +28,7 @@ pub(crate) struct Target {
     pub(crate) address: Arc<str>,
     /// The configured `host:port`, used for the Host header and certificate verification.
     pub(crate) host: Arc<str>,
-    pub(crate) location: Location,
+    pub(crate) location: TargetResolution,
     /// A hash of the address, stable across nodes and restarts.
     pub(crate) id: u64,
     /// Whether the address must be checked against [`Forbidden`] before connecting.
@@ -51,7 +51,7 @@ pub(crate) enum ConnectError {
 
 /// The resolution state of an endpoint's address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Location {
+pub(crate) enum TargetResolution {
     /// A literal or already resolved IP address.
     Address(SocketAddr),
     /// A name and port, looked up when a connection is opened.
@@ -64,12 +64,12 @@ impl Target {
     pub(crate) fn new(endpoint: &Endpoint) -> Option<Target> {
         let address: Arc<str> = Arc::from(endpoint.address.as_str());
         let host = Arc::clone(&address);
-        let (id, is_checked) = (hash_of(endpoint.address.as_bytes()), endpoint.is_checked);
+        let (id, is_checked) = (stable_hash(endpoint.address.as_bytes()), endpoint.is_checked);
         if let Ok(socket_address) = endpoint.address.parse() {
             return Some(Target {
                 address,
                 host,
-                location: Location::Address(socket_address),
+                location: TargetResolution::Address(socket_address),
                 id,
                 is_checked,
             });
@@ -77,19 +77,19 @@ impl Target {
         let (name, port) = endpoint.address.rsplit_once(':')?;
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
         let valid = !name.is_empty() && name.bytes().all(is_name) && port.parse::<u16>().is_ok_and(|p| p > 0);
-        valid.then_some(Target { address, host, location: Location::Name, id, is_checked })
+        valid.then_some(Target { address, host, location: TargetResolution::Name, id, is_checked })
     }
 
     /// Creates a target from one result of a DNS lookup.
-    pub(crate) fn found(found: &Found, is_checked: bool) -> Target {
+    pub(crate) fn from_dns_result(found: &Found, is_checked: bool) -> Target {
         let address: Arc<str> = found.address.to_string().into();
-        let (id, location) = (hash_of(address.as_bytes()), Location::Address(found.address));
+        let (id, location) = (stable_hash(address.as_bytes()), TargetResolution::Address(found.address));
         Target { address, host: Arc::clone(&found.host), location, id, is_checked }
     }
 
     /// Returns whether the host is `localhost` or a subdomain of it. Such names are resolved at each connect,
     /// because a server may listen on only IPv4 or IPv6.
-    pub(crate) fn is_local(&self) -> bool {
+    pub(crate) fn is_localhost(&self) -> bool {
         let host = self.host.rsplit_once(':').map_or(&*self.host, |(host, _)| host);
         host == "localhost" || host.ends_with(".localhost")
     }
@@ -111,18 +111,18 @@ impl Target {
     /// [`socket::finish_handshake`] unless it writes immediately.
     pub(crate) async fn connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
         let tcp = match self.location {
-            Location::Address(address) if !self.is_checked => dial(address).await?,
-            Location::Unknown => return Err(ConnectError::Name(io::ErrorKind::NotFound.into())),
+            TargetResolution::Address(address) if !self.is_checked => dial(address).await?,
+            TargetResolution::Unknown => return Err(ConnectError::Name(io::ErrorKind::NotFound.into())),
             // Box this rare path to keep the future small.
-            _ => Box::pin(self.connect_any(forbidden)).await?,
+            _ => Box::pin(self.resolve_and_connect(forbidden)).await?,
         };
         tcp.set_nodelay(true)?;
         Ok(tcp)
     }
 
-    /// Connects to the first permitted address that accepts. The name is resolved only once, so that DNS
-    /// rebinding cannot bypass the check.
-    async fn connect_any(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
+    /// Resolves the host name and tries each address that passes the SSRF check. It connects to the checked
+    /// address without another lookup, to prevent DNS rebinding.
+    async fn resolve_and_connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
         let mut failure = ConnectError::Name(io::Error::from(io::ErrorKind::NotFound));
         for address in lookup_host(&*self.address).await.map_err(ConnectError::Name)? {
             if self.is_checked

@@ -25,18 +25,18 @@ use crate::{
 
 /// The distinct TLS client configurations of all services.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceTls(Vec<Arc<Tls>>);
+pub(crate) struct ServiceTls(Vec<Arc<UpstreamTlsConfig>>);
 
 /// The TLS configuration and HTTP version used for a service's endpoints.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Transport {
-    /// `None` for plain TCP.
-    pub(crate) tls: Option<Arc<Tls>>,
+    /// The TLS client configuration, or `None` for plain TCP.
+    pub(crate) tls: Option<Arc<UpstreamTlsConfig>>,
     pub(crate) is_http2: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Tls {
+pub(crate) struct UpstreamTlsConfig {
     settings: document::ServiceTls,
     is_http2: bool,
     config: Arc<WatchedFiles<Arc<ClientConfig>>>,
@@ -59,19 +59,19 @@ impl ServiceTls {
     ) -> Result<Transport, String> {
         let is_http2 = service.protocol != ServiceProtocol::Http1;
         let Some(settings) = &service.tls else { return Ok(Transport { tls: None, is_http2 }) };
-        let is_same = |tls: &&Arc<Tls>| tls.settings == *settings && tls.is_http2 == is_http2;
+        let is_same = |tls: &&Arc<UpstreamTlsConfig>| tls.settings == *settings && tls.is_http2 == is_http2;
         if let Some(existing) = self.0.iter().find(is_same) {
             return Ok(Transport { tls: Some(Arc::clone(existing)), is_http2 });
         }
         let tls = match previous.0.iter().find(is_same) {
             Some(existing) => Arc::clone(existing),
-            None => Arc::new(Tls::open(settings, is_http2)?),
+            None => Arc::new(UpstreamTlsConfig::load(settings, is_http2)?),
         };
         self.0.push(Arc::clone(&tls));
         Ok(Transport { tls: Some(tls), is_http2 })
     }
 
-    /// Returns the configurations whose files must be watched for changes.
+    /// Returns the TLS configurations, so that they can be reloaded when their certificate files change.
     pub(crate) fn kept(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
         self.0.iter().map(|tls| Arc::clone(&tls.config) as Arc<dyn Refreshable>)
     }
@@ -84,8 +84,8 @@ impl PartialEq for Transport {
     }
 }
 
-impl Tls {
-    fn open(settings: &document::ServiceTls, is_http2: bool) -> Result<Self, String> {
+impl UpstreamTlsConfig {
+    fn load(settings: &document::ServiceTls, is_http2: bool) -> Result<Self, String> {
         let document::ServiceTls { verify, ca_file, cert_file, key_file, .. } = settings;
         let files = [ca_file, cert_file, key_file].into_iter().flatten().cloned().collect();
         let (verify, has_ca, has_own) = (*verify, ca_file.is_some(), cert_file.is_some());
@@ -122,7 +122,7 @@ impl Tls {
         let session = ClientConnection::new(self.config(), name)
             .map_err(|error| refused(ProxyError::TlsFailed, error.to_string()))?;
         let stream = TlsStream::new(tcp, Connection::Client(session));
-        stream.handshake(turns).await.map_err(|error| HandshakeError::of(&error))?;
+        stream.handshake(turns).await.map_err(|error| HandshakeError::from_io_error(&error))?;
         let speaks_http2 = stream.with_session(|session| session.alpn_protocol() == Some(b"h2"));
         if self.is_http2 && !speaks_http2 {
             return Err(refused(ProxyError::TlsFailed, "it does not speak HTTP/2".to_owned()));
@@ -132,7 +132,7 @@ impl Tls {
 }
 
 impl HandshakeError {
-    fn of(error: &io::Error) -> Self {
+    fn from_io_error(error: &io::Error) -> Self {
         let reason = |text: &str| text.to_owned();
         let (error, reason) = match error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::InvalidCertificate(why)) => {

@@ -99,7 +99,7 @@ impl Buffers {
         // Drop the previous chunk, because even an empty `Bytes` slice keeps the underlying allocation alive.
         *read = Bytes::new();
         let mut block = self.borrow_read_buffer();
-        let bytes_max = bytes_max.min(self.read_max).min(memory::read_max());
+        let bytes_max = bytes_max.min(self.read_max).min(memory::read_bytes_max());
         let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
         *read = if taken >= ZERO_COPY_BYTES_MIN {
             block.split().freeze()

@@ -46,7 +46,7 @@ pub(crate) struct Pipe {
 impl Pipe {
     fn open() -> io::Result<Self> {
         let used = UsedDescriptors::new(2);
-        if Descriptors::are_scarce() || memory::is_tight() {
+        if Descriptors::are_scarce() || memory::is_half_of_limit_used() {
             // Open no pipe while descriptors or memory are scarce. The TCP relay then copies through a buffer
             // instead of using splice(2).
             return Err(ErrorKind::QuotaExceeded.into());

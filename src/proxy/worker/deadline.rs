@@ -6,7 +6,7 @@
 //! early, and at most two ticks late.
 //!
 //! A deadline has one valid wheel entry, at most [`WHEEL_SPAN_TICKS`] ticks ahead, so an idle connection is checked only
-//! once per revolution. Ticking can stop while there are no deadlines ([`Deadlines::pause`]).
+//! once per revolution. Ticking can stop while there are no deadlines ([`WorkerTimers::pause`]).
 
 use std::{
     cell::{Cell, RefCell},
@@ -67,7 +67,7 @@ enum ConnectionIdleState {
 }
 
 #[derive(Debug)]
-pub(crate) struct Deadlines {
+pub(crate) struct WorkerTimers {
     wheel: Rc<TimerWheel>,
     last_tick_time: Cell<Instant>,
     /// The eviction candidates from the last scan for idle connections, as (idle since, slab index), with the
@@ -191,7 +191,7 @@ impl Deadline {
         self.activity.set(ConnectionIdleState::Busy);
     }
 
-    /// Returns whether [`Deadlines::evict_longest_idle`] chose this connection.
+    /// Returns whether [`WorkerTimers::evict_longest_idle`] chose this connection.
     pub(crate) fn is_evicted(&self) -> bool {
         self.activity.get() == ConnectionIdleState::Evicted
     }
@@ -219,7 +219,7 @@ impl Drop for Deadline {
     }
 }
 
-impl Deadlines {
+impl WorkerTimers {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         let wheel = Rc::new(TimerWheel::new(now));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     impl TestTimeout {
-        fn new(deadlines: &Deadlines) -> Self {
+        fn new(deadlines: &WorkerTimers) -> Self {
             Self { deadline: deadlines.add(), wait: Wait::default() }
         }
 
@@ -440,7 +440,7 @@ mod tests {
         }
     }
 
-    fn advance(deadlines: &Deadlines, at: Duration) {
+    fn advance(deadlines: &WorkerTimers, at: Duration) {
         let now = deadlines.wheel.began + at;
         deadlines.wheel.now.set(now);
         deadlines.wheel.advance(now);
@@ -449,7 +449,7 @@ mod tests {
     #[test]
     fn timeouts_fire_on_time_within_and_beyond_the_wheel_span() {
         for limit in [1, 10, 79, 80, 81, 300, 1_000] {
-            let deadlines = Deadlines::new();
+            let deadlines = WorkerTimers::new();
             let mut waiting = TestTimeout::new(&deadlines);
             assert!(!waiting.is_over(ticks_to_duration(limit)));
             for tick in 1..=limit {
@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     fn two_timeouts_of_one_task_are_independent() {
-        let deadlines = Deadlines::new();
+        let deadlines = WorkerTimers::new();
         let (mut short, cx) = (TestTimeout::new(&deadlines), Context::from_waker(Waker::noop()));
         let deadline = Rc::clone(&short.deadline);
         let mut long = Wait::default();
@@ -489,7 +489,7 @@ mod tests {
 
     #[test]
     fn the_longest_idle_connection_is_evicted_first_and_busy_ones_never() {
-        let deadlines = Deadlines::new();
+        let deadlines = WorkerTimers::new();
         let all: Vec<_> = (0..4).map(|_| deadlines.add()).collect();
         for index in [1, 2, 0] {
             deadlines.wheel.now.set(deadlines.wheel.now.get() + TICK);
@@ -502,7 +502,7 @@ mod tests {
 
     #[test]
     fn an_idle_connection_is_found_among_busy_and_closed_ones() {
-        let deadlines = Deadlines::new();
+        let deadlines = WorkerTimers::new();
         let mut all: Vec<_> = (0..1_000).map(|_| deadlines.add()).collect();
         let idle = all.split_off(998);
         idle.iter().for_each(|deadline| deadline.mark_idle());
@@ -514,7 +514,7 @@ mod tests {
 
     #[test]
     fn timeouts_fire_after_the_worker_stalls() {
-        let deadlines = Deadlines::new();
+        let deadlines = WorkerTimers::new();
         let mut all: Vec<_> = (0..200)
             .map(|ticks| {
                 let mut waiting = TestTimeout::new(&deadlines);
@@ -532,7 +532,7 @@ mod tests {
 
     #[test]
     fn a_stale_wheel_entry_does_not_fire_a_reused_slot() {
-        let deadlines = Deadlines::new();
+        let deadlines = WorkerTimers::new();
         let mut gone = TestTimeout::new(&deadlines);
         assert!(!gone.is_over(ticks_to_duration(5)));
         drop(gone);

@@ -19,7 +19,7 @@ pub(crate) enum ProxyError {
     /// No route matches the request.
     NoRoute,
     /// The request has no valid credentials.
-    Unauthorized(Box<Challenge>),
+    Unauthorized(Box<AuthChallenges>),
     /// The forward-auth service denied the request and supplied a response.
     AuthDenied(Box<Denial>),
     /// A dependency of authentication, such as a key set or the forward-auth service, is unavailable.
@@ -108,7 +108,7 @@ pub(crate) enum ProxyError {
 
 /// The authentication challenges of a 401 response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Challenge {
+pub(crate) struct AuthChallenges {
     /// One WWW-Authenticate value per scheme.
     challenges: Vec<HeaderValue>,
     reason: &'static str,
@@ -169,7 +169,7 @@ impl Denial {
 impl ProxyError {
     /// Creates a 401 error with `challenge` as its WWW-Authenticate value.
     pub(crate) fn unauthorized(challenge: HeaderValue, reason: &'static str) -> ProxyError {
-        Self::Unauthorized(Box::new(Challenge { challenges: vec![challenge], reason }))
+        Self::Unauthorized(Box::new(AuthChallenges { challenges: vec![challenge], reason }))
     }
 
     /// Adds the authentication schemes of `other`, if both errors are `Unauthorized`.

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use tokio::sync::Semaphore;
 
 #[derive(Debug)]
-pub(crate) struct Handshakes {
+pub(crate) struct TlsHandshakeLimiter {
     /// Lets one handshake at a time do its cryptographic work.
     pub(crate) turns: Semaphore,
     count: Cell<usize>,
@@ -15,7 +15,7 @@ pub(crate) struct Handshakes {
 #[derive(Debug)]
 pub(crate) struct HandshakeGuard<'a>(&'a Cell<usize>);
 
-impl Handshakes {
+impl TlsHandshakeLimiter {
     pub(super) fn new() -> Self {
         Self { turns: Semaphore::new(1), count: Cell::new(0) }
     }

@@ -1,7 +1,7 @@
 //! Memory accounting for connections.
 //!
 //! [`memory_max`] is the machine's memory or the cgroup limit, and bounds what clients can make the process
-//! hold. [`UsedMemory`] counts what connections hold. As usage grows, reads become smaller ([`read_max`]),
+//! hold. [`UsedMemory`] counts what connections hold. As usage grows, reads become smaller ([`read_bytes_max`]),
 //! and requests are refused ([`is_spent`]) before the kernel would kill the process.
 
 use std::{
@@ -67,12 +67,12 @@ pub(crate) fn counted(bytes: usize) -> usize {
 // === Memory pressure ===
 
 /// Returns whether half of the connection memory is used, so that optional buffers should be avoided.
-pub(crate) fn is_tight() -> bool {
+pub(crate) fn is_half_of_limit_used() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 2
 }
 
 /// Returns how many more bytes connections can allocate before they use half of their memory limit.
-pub(crate) fn spare() -> usize {
+pub(crate) fn spare_bytes() -> usize {
     (connection_memory_max() / 2).saturating_sub(USED_BYTES.load(Ordering::Relaxed))
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn is_exhausted() -> bool {
 
 /// Returns the maximum size of one body read. It shrinks under memory pressure, because a slow receiver keeps
 /// the chunk allocated.
-pub(crate) fn read_max() -> usize {
+pub(crate) fn read_bytes_max() -> usize {
     read_size_for_usage(connection_memory_max(), USED_BYTES.load(Ordering::Relaxed))
 }
 

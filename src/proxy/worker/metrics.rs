@@ -16,7 +16,7 @@ use http::Method;
 use super::{
     activity::Activity,
     gone::{MetricsOwner, RetainedMetrics},
-    refused::RefusedKeys,
+    refused::TopRateLimitedKeys,
 };
 use crate::telemetry::{
     histogram::{Histogram, StreamDurations},
@@ -34,8 +34,8 @@ pub(crate) struct Counter(Cell<u64>);
 /// The metrics of a worker as a whole.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerMetrics {
-    pub(crate) bytes: BodyBytes,
-    pub(crate) refused: RefusedKeys,
+    pub(crate) bytes: BodyByteCounters,
+    pub(crate) refused: TopRateLimitedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
     budgets: RefCell<BTreeMap<Arc<str>, BudgetMetrics>>,
     gone: RefCell<RetainedMetrics<RetainedCounters>>,
@@ -63,7 +63,7 @@ pub(crate) struct ServiceMetrics {
 
 /// The body bytes transferred between clients and endpoints.
 #[derive(Debug, Default)]
-pub(crate) struct BodyBytes {
+pub(crate) struct BodyByteCounters {
     pub(crate) request: Counter,
     pub(crate) response: Counter,
 }
@@ -73,14 +73,14 @@ pub(crate) struct EndpointMetrics {
     /// Response counts by status code.
     responses: RefCell<Vec<(u16, u64)>>,
     durations: RefCell<Histogram>,
-    pub(crate) bytes: BodyBytes,
+    pub(crate) bytes: BodyByteCounters,
 }
 
 #[derive(Debug)]
 pub(crate) struct RouteMetrics {
     route: Arc<str>,
     service: Arc<str>,
-    pub(crate) bytes: BodyBytes,
+    pub(crate) bytes: BodyByteCounters,
     /// Response counts by method and status. A route has few combinations, so a list is cheaper than a map.
     responses: RefCell<Vec<(&'static str, u16, u64)>>,
     /// Call counts by `grpc-status`.
@@ -166,7 +166,7 @@ impl WorkerMetrics {
         }
     }
 
-    pub(crate) fn take_service(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
+    pub(crate) fn take_retained_service_metrics(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Service(Arc::clone(service))) {
             Some(RetainedCounters::Service(metrics)) => metrics,
             _ => Rc::default(),
@@ -188,7 +188,7 @@ impl WorkerMetrics {
         self.gone.borrow().has_endpoints_of(service)
     }
 
-    pub(crate) fn take_endpoint(
+    pub(crate) fn take_retained_endpoint_metrics(
         &self,
         service: &Arc<str>,
         address: &Arc<str>,
@@ -256,7 +256,7 @@ impl ServiceMetrics {
     }
 }
 
-impl BodyBytes {
+impl BodyByteCounters {
     fn get(&self) -> Bytes {
         Bytes { request: self.request.get(), response: self.response.get() }
     }
@@ -289,7 +289,7 @@ impl RouteMetrics {
         Self {
             route: Arc::clone(route),
             service: Arc::clone(service),
-            bytes: BodyBytes::default(),
+            bytes: BodyByteCounters::default(),
             responses: RefCell::default(),
             grpc: RefCell::default(),
             streams: RefCell::default(),

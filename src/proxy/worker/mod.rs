@@ -25,9 +25,9 @@ use crate::{
     proxy::worker::{
         buffers::Buffers,
         copying::RelayBuffers,
-        deadline::Deadlines,
+        deadline::WorkerTimers,
         failures::Failures,
-        handshakes::Handshakes,
+        handshakes::TlsHandshakeLimiter,
         metrics::{RouteMetrics, WorkerMetrics},
     },
     telemetry::{access_log, traces},
@@ -38,7 +38,7 @@ use crate::{
 pub(crate) struct Worker {
     /// The index of this worker.
     pub(crate) number: usize,
-    pub(crate) deadlines: Deadlines,
+    pub(crate) deadlines: WorkerTimers,
     pub(crate) metrics: WorkerMetrics,
     pub(crate) failures: Failures,
     /// This worker's access log buffer, or `None` if the access log is disabled.
@@ -55,7 +55,7 @@ pub(crate) struct Worker {
     /// Whether file descriptors were scarce since the last sweep of the connection pools.
     pub(crate) is_short: Cell<bool>,
     pub(crate) buffers: Rc<Buffers>,
-    pub(crate) handshakes: Handshakes,
+    pub(crate) handshakes: TlsHandshakeLimiter,
     draining: Cell<bool>,
     cut: Cell<bool>,
     random: Cell<u64>,
@@ -70,7 +70,7 @@ impl Worker {
         let unnamed = "".into();
         Rc::new(Self {
             number,
-            deadlines: Deadlines::new(),
+            deadlines: WorkerTimers::new(),
             metrics: WorkerMetrics::default(),
             failures: Failures::new(),
             access_log: access_log.map(access_log::Handle::lines),
@@ -81,7 +81,7 @@ impl Worker {
             is_evicting: Cell::new(false),
             is_short: Cell::new(false),
             buffers: Rc::default(),
-            handshakes: Handshakes::new(),
+            handshakes: TlsHandshakeLimiter::new(),
             draining: Cell::new(false),
             cut: Cell::new(false),
             random: Cell::new(rand::random()),

@@ -19,7 +19,7 @@ const REFUSAL_COUNT_WINDOW: Duration = Duration::from_secs(60);
 pub type Refusals = BTreeMap<Arc<str>, BTreeMap<Arc<str>, u64>>;
 
 #[derive(Debug, Default)]
-pub(crate) struct RefusedKeys {
+pub(crate) struct TopRateLimitedKeys {
     windows: RefCell<RefusalWindows>,
     hasher: RandomState,
 }
@@ -28,18 +28,18 @@ pub(crate) struct RefusedKeys {
 struct RefusalWindows {
     /// The start of the current window.
     began: Option<Instant>,
-    current: BTreeMap<Arc<str>, Vec<RefusedKey>>,
-    previous: BTreeMap<Arc<str>, Vec<RefusedKey>>,
+    current: BTreeMap<Arc<str>, Vec<RateLimitedKey>>,
+    previous: BTreeMap<Arc<str>, Vec<RateLimitedKey>>,
 }
 
 #[derive(Debug)]
-struct RefusedKey {
+struct RateLimitedKey {
     hash: u64,
     name: Arc<str>,
     count: u64,
 }
 
-impl RefusedKeys {
+impl TopRateLimitedKeys {
     /// Counts a request that rate limit `budget` refused for `key`. `name` formats the key for display, and
     /// is called only for a key that is not tracked yet.
     pub(crate) fn count(
@@ -56,7 +56,7 @@ impl RefusedKeys {
         if let Some(tracked) = keys.iter_mut().find(|tracked| tracked.hash == hash) {
             tracked.count += 1;
         } else if keys.len() < TRACKED_KEYS_PER_BUDGET_MAX {
-            keys.push(RefusedKey { hash, name: name().into(), count: 1 });
+            keys.push(RateLimitedKey { hash, name: name().into(), count: 1 });
         } else {
             keys.retain_mut(|tracked| {
                 tracked.count -= 1;
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_frequent_key_is_found_among_rare_keys_and_later_expires() {
-        let (keys, budget, now) = (RefusedKeys::default(), Arc::<str>::from("free"), Instant::now());
+        let (keys, budget, now) = (TopRateLimitedKeys::default(), Arc::<str>::from("free"), Instant::now());
         for light in 1..=10_000 {
             for key in [Some(light), (light % 4 == 0).then_some(0)].into_iter().flatten() {
                 keys.count(&budget, key, || key.to_string(), now);

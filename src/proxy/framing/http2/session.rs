@@ -428,7 +428,7 @@ impl Session {
     pub(super) fn update_window(&mut self, id: u32) {
         if let Ok(stream) = stream_unless_reset(&mut self.streams, id)
             && !stream.has_received_all
-            && let Some(increment) = stream.body.update_window(self.received_at, memory::spare)
+            && let Some(increment) = stream.body.update_window(self.received_at, memory::spare_bytes)
         {
             self.output.write_window_update(id, increment);
         }

@@ -4,7 +4,7 @@
 //! requests arrive one at a time. The caller must report every change of an in-flight count, to keep the heap
 //! ordered.
 
-use crate::proxy::upstream::local_endpoint::{Candidate, Load};
+use crate::proxy::upstream::local_endpoint::{CandidateEndpoint, EndpointLoad};
 
 /// The stride scheduling step. Each request advances an endpoint's virtual time by this value divided by its
 /// weight.
@@ -21,12 +21,13 @@ pub(crate) struct LeastConnections {
 }
 
 impl LeastConnections {
-    pub(super) fn new(candidates: &[Candidate]) -> Self {
-        let last_turn = |Candidate { endpoint, weight }: &Candidate| {
+    pub(super) fn new(candidates: &[CandidateEndpoint]) -> Self {
+        let last_turn = |CandidateEndpoint { endpoint, weight }: &CandidateEndpoint| {
             endpoint.load.turn.get().saturating_sub(VIRTUAL_TIME_PER_REQUEST / u64::from(*weight))
         };
         let turn = candidates.iter().map(last_turn).max().unwrap_or(0);
-        // Move new and returning endpoints to the current virtual time, so that they get no catch-up burst.
+        // Advance each endpoint's tie-breaking counter (virtual time) to at least the current value.
+        // Otherwise a new endpoint would win every tie until it had caught up.
         candidates.iter().for_each(|candidate| candidate.endpoint.load.turn.update(|own| own.max(turn)));
         let mut least = Self { heap: Vec::new(), positions: vec![0; candidates.len()], turn };
         for candidate in 0..candidates.len() {
@@ -37,11 +38,11 @@ impl LeastConnections {
         least
     }
 
-    /// Returns the least loaded candidate that `admit` accepts. Only the children of rejected heap nodes are
-    /// searched.
+    /// Returns the least loaded endpoint that the `admit` callback accepts, by a best-first search of the
+    /// heap.
     pub(super) fn pick(
         &mut self,
-        candidates: &[Candidate],
+        candidates: &[CandidateEndpoint],
         mut admit: impl FnMut(usize) -> bool,
     ) -> Option<usize> {
         let first = *self.heap.first()?;
@@ -63,20 +64,21 @@ impl LeastConnections {
     }
 
     /// Reorders the heap after a request to `candidate` has started.
-    pub(super) fn request_started(&mut self, candidate: usize, candidates: &[Candidate]) {
-        let Candidate { endpoint, weight } = &candidates[candidate];
-        // Count from the current virtual time, so that a lagging endpoint gets no catch-up burst.
+    pub(super) fn request_started(&mut self, candidate: usize, candidates: &[CandidateEndpoint]) {
+        let CandidateEndpoint { endpoint, weight } = &candidates[candidate];
+        // Advance the endpoint's tie-breaking counter (virtual time). Start from the balancer's current
+        // value, so that an endpoint that fell behind does not win many ties in a row.
         self.turn = self.turn.max(endpoint.load.turn.get());
         endpoint.load.turn.set(self.turn + VIRTUAL_TIME_PER_REQUEST / u64::from(*weight));
         self.sift_down(candidate, candidates);
     }
 
     /// Reorders the heap after a request to `candidate` has ended.
-    pub(super) fn request_ended(&mut self, candidate: usize, candidates: &[Candidate]) {
+    pub(super) fn request_ended(&mut self, candidate: usize, candidates: &[CandidateEndpoint]) {
         self.sift_up(candidate, candidates);
     }
 
-    fn sift_up(&mut self, candidate: usize, candidates: &[Candidate]) {
+    fn sift_up(&mut self, candidate: usize, candidates: &[CandidateEndpoint]) {
         let mut position = self.positions[candidate];
         while position > 0 {
             let above = (position - 1) / 2;
@@ -90,7 +92,7 @@ impl LeastConnections {
         }
     }
 
-    fn sift_down(&mut self, candidate: usize, candidates: &[Candidate]) {
+    fn sift_down(&mut self, candidate: usize, candidates: &[CandidateEndpoint]) {
         let mut position = self.positions[candidate];
         loop {
             let below = (2 * position + 1..self.heap.len().min(2 * position + 3))
@@ -112,9 +114,9 @@ impl LeastConnections {
         self.positions[self.heap[other]] = other;
     }
 
-    fn heap_sort_key(candidate: &Candidate) -> (u64, u64, Option<usize>) {
-        let Load { in_flight, turn, candidate: position, .. } = &candidate.endpoint.load;
-        // Divide in fixed point with 32 fractional bits, which is precise enough.
+    fn heap_sort_key(candidate: &CandidateEndpoint) -> (u64, u64, Option<usize>) {
+        let EndpointLoad { in_flight, turn, candidate: position, .. } = &candidate.endpoint.load;
+        // Compute the requests in flight per unit of weight, as a fixed-point number with 32 fractional bits.
         let load = (u64::from(in_flight.get()) << 32) / u64::from(candidate.weight);
         (load, turn.get(), position.get())
     }

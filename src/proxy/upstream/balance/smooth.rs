@@ -26,17 +26,19 @@ struct EqualWeightGroup {
     members: Vec<(usize, i64)>,
     /// The index of the member to pick next.
     next: usize,
-    /// The number of complete rotations through the members since step 0.
+    /// How many times every endpoint in this group has been picked, relative to the last reset of the step
+    /// counter.
     rounds: i64,
 }
 
 impl SmoothRoundRobin {
-    /// Creates a sequence from each endpoint's weight and the number of requests by which it lags behind its
-    /// share. `start` offsets the rotation among equal weights.
+    /// Creates the balancer from `(weight, deficit)` pairs. The deficit is how many requests fewer than its
+    /// fair share an endpoint has received. `start` selects which of several equally weighted endpoints comes
+    /// first.
     pub(super) fn new(endpoints: impl Iterator<Item = (u32, f64)> + Clone, start: usize) -> Self {
         let total: i64 = endpoints.clone().map(|(weight, _)| i64::from(weight)).sum();
-        // The endpoints' round-robin scores must sum to zero, so spread the remainder that removed endpoints
-        // leave over the others, by weight.
+        // Total the endpoints' request deficits, which is not zero after an endpoint was removed. The
+        // algorithm needs scores that sum to zero, so the total is subtracted below in proportion to weight.
         let sum: f64 = endpoints.clone().map(|(_, owed)| owed).sum();
         let mut by_weight = BTreeMap::<u32, Vec<(usize, i64)>>::new();
         for (index, (weight, owed)) in endpoints.enumerate() {
@@ -52,7 +54,7 @@ impl SmoothRoundRobin {
         Self { groups: groups.collect(), total, step: 0 }
     }
 
-    /// Returns each endpoint's index and the number of requests by which it lags behind its share.
+    /// Returns each endpoint's index, and how many requests fewer than its weighted share it has received.
     pub(super) fn request_deficits(&self) -> impl Iterator<Item = (usize, f64)> {
         self.groups.iter().flat_map(move |group| {
             group.members.iter().enumerate().map(move |(member, (index, _))| {

@@ -17,7 +17,7 @@ const GRPC_SERVING_MESSAGE: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
 const GRPC_RESPONSE_BYTES_MAX: usize = 64;
 
 /// Sends a GET and returns the response status.
-pub(super) async fn get(
+pub(super) async fn fetch_http2_status(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     url: &str,
     fields: &HeaderMap,
