@@ -31,7 +31,7 @@ use crate::{
 
 /// A set of credential files that are watched and reloaded together.
 pub struct Watched {
-    /// The node file setting that names the files, for log messages.
+    /// The configuration key that names the files, such as `admin.tokens_file`, for log messages.
     key: &'static str,
     files: Vec<PathBuf>,
     seen: Vec<Option<Stamp>>,

@@ -28,7 +28,7 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Creates a drain that waits for [`Drain::begin`].
+    /// Creates the shutdown coordinator. Draining does not start until [`Drain::begin`] is called.
     #[must_use]
     pub fn new(cluster: Cluster, proxy: Arc<Proxy>) -> Self {
         Self { cluster, proxy, requested: watch::Sender::new(false), done: watch::Sender::new(false) }
@@ -51,8 +51,8 @@ impl Drain {
         let _ = self.done.subscribe().wait_for(|done| *done).await;
     }
 
-    /// Waits for a request and then drains the node. Never returns, because a drained node runs until it is
-    /// stopped.
+    /// Waits for [`Drain::begin`] and then drains the node. Never returns, because a drained node runs until
+    /// it is stopped.
     pub async fn run(self: Arc<Self>) {
         let _ = self.requested.subscribe().wait_for(|requested| *requested).await;
         info!("draining: this node is no longer ready");
@@ -76,7 +76,6 @@ pub async fn hand_over(cluster: &Cluster) {
             info!(leader, "leadership transferred to another node");
             tokio::time::sleep(TRANSFER_GRACE_PERIOD).await;
         }
-        // The other voters are unreachable, and will elect a leader when they return.
         Err(ManageError::Refused(reason) | ManageError::NotDone(reason)) => {
             warn!(
                 reason,

@@ -88,7 +88,7 @@ impl Heartbeats {
         self.renew_id(instance.id.clone(), instance.epoch, deadline).await
     }
 
-    /// Like [`Self::renew`], for the heartbeat id of an instance or of one of its checks.
+    /// Like [`Self::renew`], but takes the id of the instance or Consul TTL check whose TTL is renewed.
     ///
     /// # Errors
     /// See [`Self::renew`].
@@ -172,7 +172,8 @@ impl Forwarder {
         }
     }
 
-    /// Builds a batch of the first `count` heartbeats with their current ages.
+    /// Builds a batch of the first `count` queued heartbeats, each with the time that has passed since it
+    /// arrived.
     fn build_batch(&self, count: usize) -> Vec<Heartbeat> {
         let now = Instant::now();
         self.waiting.iter().take(count).map(|heartbeat| heartbeat.with_current_age(now)).collect()
@@ -207,7 +208,7 @@ impl PendingHeartbeat {
     }
 
     fn reply(self, reply: Result<Renewal, ProposeError>) {
-        // The caller may have disconnected.
+        // Ignore a send error, which only means that the caller has stopped waiting.
         let _ = self.reply.send(reply);
     }
 }
@@ -247,7 +248,8 @@ mod tests {
             .map(|instance| Box::pin(heartbeats.renew(instance, Instant::now() + TIMEOUT)));
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
         assert!(forwarder.receive_queued_heartbeats().await);
-        // The third heartbeat is left for the next batch.
+        // Respond to the first two heartbeats, reporting the second instance as not registered. The third
+        // heartbeat stays queued.
         forwarder.reply(2, Ok(vec![1]));
         let responses = calls.each_mut().map(|call| call.now_or_never());
         assert_eq!(responses, [Some(Ok(Renewal::Lives)), Some(Ok(Renewal::Gone)), None]);

@@ -1,7 +1,9 @@
-//! Replaces one named part of the gateway document without changing the other parts.
+//! Replaces one named part of the gateway configuration, such as one team's routes, without changing the
+//! other parts.
 //!
-//! The part is merged with the current version, and merged again if a concurrent change wins, so no update is
-//! lost or partially applied. A replacement that changes nothing creates no version.
+//! The new text is merged into the current configuration version. If another change commits first, the merge
+//! is repeated, so no update is lost or partially applied. A replacement that changes nothing creates no
+//! version.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,13 +23,13 @@ use crate::{
     },
 };
 
-/// The first storage format in which every member understands named parts.
+/// The first version of the cluster's storage format that supports dividing the configuration into named
+/// parts.
 const NAMED_PARTS_MIN_FORMAT: u8 = 6;
 
-/// Polling interval while a new cluster raises its storage format.
 const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The error message for a call that timed out behind concurrent changes.
+/// The error message for a configuration update that timed out because other updates kept committing first.
 pub(super) const CONTENTION_TIMEOUT_MESSAGE: &str =
     "other changes of the document came first; nothing was changed: try again";
 
@@ -40,19 +42,19 @@ pub struct Merged {
     pub document: Document,
 }
 
-/// The result of successfully replacing a part.
+/// The result of successfully replacing a named part of the gateway configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replaced {
-    /// The active document version that contains the part.
+    /// The active configuration version, which contains the submitted text.
     pub version: u64,
     /// Whether the replacement created a new version.
     pub changed: bool,
 }
 
-/// An error from replacing a part.
+/// An error from replacing a named part of the gateway configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceError {
-    /// The part is invalid, on its own or in combination with the other parts.
+    /// The submitted text is invalid, on its own or in combination with the rest of the configuration.
     #[error("{}", .0.iter().map(Problem::message).collect::<Vec<_>>().join("; "))]
     Invalid(Vec<Problem>),
     /// A node cannot run the resulting document.
@@ -63,7 +65,7 @@ pub enum ReplaceError {
     Unavailable(String),
 }
 
-/// The document version into which a part is merged.
+/// The version of the gateway configuration into which a partial update is merged.
 pub(super) struct MergeBase {
     /// The active version, or `None` if the cluster has no document yet.
     pub(super) current: Option<Arc<Version>>,
@@ -80,7 +82,8 @@ pub fn merged(
     text: &str,
     rights: &Rights,
 ) -> Result<Option<Merged>, Vec<Problem>> {
-    // Without named parts, the text is the whole document and is stored verbatim.
+    // If the configuration is not divided into named parts, the submitted text replaces all of it and is
+    // stored verbatim.
     if part == DEFAULT_PART
         && matches!(rights, Rights::All)
         && !has_named_parts(current)
@@ -154,7 +157,8 @@ fn unavailable(error: impl ToString) -> ReplaceError {
 }
 
 impl MergeBase {
-    /// Reads the active version, after waiting for any staged document to be activated or rejected.
+    /// Reads the active configuration version, after waiting for any pending version to be activated or
+    /// rejected.
     pub(super) async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
         if part != DEFAULT_PART {
             wait_for_format_upgrade(cluster, deadline).await?;
@@ -177,8 +181,8 @@ impl MergeBase {
     }
 }
 
-/// Waits for a storage format with named parts. Before that, an offline node of an older release could not
-/// read the document when it returns.
+/// Waits until the cluster's storage format supports dividing the configuration into named parts. Until then,
+/// the cluster may have a member of an older release that could not parse such a configuration.
 async fn wait_for_format_upgrade(cluster: &Cluster, deadline: Instant) -> Result<(), ReplaceError> {
     let until = Instant::now() + remaining(deadline) / 2;
     while cluster.read(State::format) < NAMED_PARTS_MIN_FORMAT {

@@ -1,9 +1,9 @@
 //! Reports this node's traffic, failed requests and endpoints to the admin API of any node, through the peer
 //! port.
 //!
-//! Each kind of report is called a view. Expensive views are cached for half a second, and their size is
-//! bounded regardless of the document's size. Rates are computed from the counters of an earlier query within
-//! about ten seconds. Without queries, only the few totals for [`history`] are collected.
+//! Expensive reports are cached for half a second, and their size is bounded regardless of the
+//! configuration's size. Rates are computed by comparing the counters with those saved by a query up to about
+//! ten seconds earlier. While no reports are requested, only the few totals for [`history`] are collected.
 
 pub mod endpoints;
 pub mod history;
@@ -43,8 +43,8 @@ pub const HISTORY: &str = "history";
 
 /// How long a report about traffic or endpoints is cached.
 const CACHE_TTL: Duration = Duration::from_millis(500);
-/// The window over which rates and latencies are measured, provided that traffic has been queried for that
-/// long.
+/// The time window over which request rates and latencies are computed. The window is shorter at first,
+/// because counters are only sampled while statistics are being requested.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Minimum interval between the counter snapshots that are stored for computing rates.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,9 +87,9 @@ pub struct NodeTraffic {
     pub endpoints: Vec<(Arc<str>, Arc<str>, Flow)>,
     /// The number of retries by service and reason.
     pub retries: Vec<(Arc<str>, String, u64)>,
-    /// Each budget's name, and its admitted and refused requests per second.
+    /// Each rate limit's name, and its admitted and refused requests per second.
     pub budgets: Vec<(Arc<str>, f64, f64)>,
-    /// Details of the requests over the limit, by budget name.
+    /// Details of the requests that exceeded a rate limit, by the limit's name.
     #[serde(default)]
     pub refusals: BTreeMap<Arc<str>, BudgetRefusals>,
     /// The number of less busy entries that were omitted from `routes`.
@@ -97,7 +97,7 @@ pub struct NodeTraffic {
     pub omitted_routes: usize,
 }
 
-/// The requests that a budget refused, or would have refused if it were enforced.
+/// The requests that a rate limit refused, or would have refused if it were enforced.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct BudgetRefusals {
     /// Requests per second that were admitted only because of `enforce: false`.
@@ -193,7 +193,8 @@ impl Observer {
         }
     }
 
-    /// Returns the named view as JSON, or `None` if this build does not support the view.
+    /// Returns the report with the name `view`, such as `traffic`, as JSON. Returns `None` if the name is
+    /// unknown.
     async fn render_named_report(&self, view: &str) -> Option<Bytes> {
         let report = match view {
             TRAFFIC => self.traffic.get(async { json(&self.report_traffic().await) }).await,

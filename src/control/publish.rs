@@ -37,7 +37,8 @@ use crate::{
     proxy::{Proxy, RoutingTable},
 };
 
-/// Maximum retry delay, so that one slow attempt does not leave a repaired file unused for minutes.
+/// Maximum delay before retrying a configuration that failed to load. The delay grows with the compile time,
+/// and could otherwise reach minutes.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// The placeholder configuration that a container serves on its exposed port until the first document is
@@ -58,7 +59,7 @@ pub struct Publisher {
     endpoints: Arc<Endpoints>,
     /// The compiled gateway document that awaits activation, if this node can run it.
     ready: Option<PreparedDocument>,
-    /// The time of the next attempt to run the active document, or `None` if all of it runs.
+    /// The time of the next attempt to load the active configuration, or `None` if it was loaded completely.
     retries_at: Option<Instant>,
     /// The last warning logged for each certificate.
     warned: BTreeMap<String, String>,
@@ -143,7 +144,8 @@ impl Publisher {
                     self.warn_of_certificates();
                     work.active = self.retries_at.is_some_and(|at| at <= Instant::now());
                 }
-                // A staged document reserves ports, so dry runs wait until it is activated or rejected.
+                // Postpone dry runs while a configuration awaits activation, because they could fail on the
+                // ports that it has reserved.
                 Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
             }
             self.publish(work).await;
@@ -183,8 +185,8 @@ impl Publisher {
         }
     }
 
-    /// Compiles the staged document and reports to the leader whether this node can run it. Discards a
-    /// document that is no longer staged.
+    /// Compiles the configuration that awaits activation, and reports to the leader whether this node can run
+    /// it. Discards a compiled configuration that no longer awaits activation.
     async fn prepare(&mut self) {
         let staged = self.cluster.read(|state| state.documents().staged().cloned());
         let Some(staged) = staged else {
@@ -195,7 +197,8 @@ impl Publisher {
         if self.ready.as_ref().is_some_and(|ready| ready.version == staged.version) {
             return;
         }
-        // Release the ports of the previously staged document, because the new one may need them.
+        // Drop the previously prepared configuration to release its reserved ports, which the new
+        // configuration may need.
         self.ready = None;
         self.set_placeholder_listener(false).await;
         let parsed = self.published.take_parsed_document(&staged.content);
@@ -262,8 +265,8 @@ impl Publisher {
             }
             Err(failure) => failure,
         };
-        // Do not run a degraded configuration during a takeover, because the old process still serves the
-        // complete one.
+        // Fall back to running the configuration without its failing components, unless this process is
+        // taking over from an old gogate process, which still serves the complete configuration.
         let failure = match self.proxy.is_taking_over() {
             true => Some(failure),
             false => self.run_degraded(&current).await.err(),
@@ -279,8 +282,8 @@ impl Publisher {
         false
     }
 
-    /// Runs the active document without the components that fail on this node, unless exactly that is already
-    /// running.
+    /// Runs the active configuration without the components that fail on this node. Does nothing if it is
+    /// already running without the same components.
     async fn run_degraded(&mut self, current: &Arc<Version>) -> Result<(), PrepareError> {
         let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
         let prepared =

@@ -35,8 +35,8 @@ const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
 /// Number of attempts per name server, because UDP datagrams can be lost.
 const ATTEMPTS_PER_SERVER: usize = 2;
 
-/// The advertised EDNS payload size, which avoids IP fragmentation (RFC 9715). Without it, servers omit
-/// addresses.
+/// The UDP payload size advertised with EDNS, small enough to avoid IP fragmentation (RFC 9715). Without
+/// EDNS, servers omit the addresses that do not fit in 512 bytes.
 const UDP_BYTES_MAX: u16 = 1232;
 
 /// Maximum length of a CNAME chain.
@@ -397,7 +397,7 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (tcp, udp) = loop {
             let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            // The UDP port with the same number may be in use.
+            // Retry with another TCP port if the UDP port with the same number is in use.
             if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
                 break (tcp, udp);
             }

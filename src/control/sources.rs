@@ -26,7 +26,8 @@ use self::{
 use super::{publish::Published, secrets::Secrets};
 use crate::config::node::NodeConfig;
 
-/// The tasks of all sources, and the handles through which the node reads their results.
+/// The tasks for DNS discovery, Docker discovery and the gateway file, and the handles through which the node
+/// reads their results.
 pub(crate) struct Sources {
     pub(crate) tasks: Vec<Task>,
     pub(crate) discovery: dns::Discovery,

@@ -45,15 +45,16 @@ use crate::proxy::Descriptors;
 /// Maximum number of watchers on one node, including blocking queries.
 pub const WATCHERS_MAX: usize = 10_000;
 
-/// Number of watchers that are woken before yielding. Other tasks therefore wait for at most a few hundred
-/// small writes.
+/// Number of watchers that are woken before yielding to other tasks. Each woken watcher writes to its socket,
+/// so waking all of them at once would stall the control plane.
 const WAKE_BATCH_SIZE: usize = 128;
 
-/// Minimum pause between two passes that wake watchers. The first pass after an idle period starts
-/// immediately.
+/// Minimum pause between two rounds of waking watchers, so that a burst of changes is delivered in batches.
+/// The first change after an idle period is delivered immediately.
 const WAKE_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// Maximum pause after a pass that wakes watchers.
+/// Maximum pause between two rounds of waking watchers. Below this limit, the pause grows with the duration
+/// of the previous round.
 const WAKE_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Interval between heartbeats to idle watchers.
@@ -87,7 +88,7 @@ pub struct Watches {
 #[derive(Default)]
 struct Topics {
     everything: Topic,
-    /// The topics of the services that have at least one watcher.
+    /// The watchers of each service that has any, by service name.
     services: HashMap<Arc<str>, Topic>,
     /// The services whose watchers must be woken.
     dirty: BTreeSet<Arc<str>>,
@@ -104,8 +105,9 @@ struct Topic {
 /// A channel that wakes up to [`WAKE_BATCH_SIZE`] watchers.
 type WakeGroup = Arc<watch::Sender<()>>;
 
-/// The shared snapshots of one topic, one for each wire format. The lock is held while a snapshot is encoded,
-/// so that concurrent watchers wait and reuse the result if it is recent enough.
+/// The cached state snapshots that watchers of the same service share, one for each wire format. The lock is
+/// held while a snapshot is encoded, so that concurrent watchers wait and reuse the result if it is recent
+/// enough.
 type SnapshotCells = Arc<[tokio::sync::Mutex<std::sync::Weak<Snapshot>>; Form::COUNT]>;
 
 /// The encoded state of one service, or of all services, at one index.
@@ -115,7 +117,8 @@ pub struct Snapshot {
     pub index: u64,
     /// The snapshot in its wire format.
     pub bytes: Bytes,
-    /// The ring's generation before the state was read, used to detect a concurrent reset.
+    /// The event buffer's generation before the state was read. A different generation later means that the
+    /// buffer was cleared and this snapshot is outdated.
     generation: u64,
     _memory_permit: OwnedSemaphorePermit,
 }
@@ -161,7 +164,7 @@ pub enum Refused {
 }
 
 impl Watches {
-    /// Creates a hub that buffers the changes after `index`.
+    /// Creates an empty event buffer, without watchers, for the state changes after `index`.
     #[must_use]
     pub fn new(index: u64) -> Self {
         Self {
@@ -270,7 +273,8 @@ impl Watches {
             heartbeat,
             is_stale: false,
         };
-        // Check after joining, so that a concurrent `close` is either seen here or wakes this watcher.
+        // Check for shutdown only after registering the watcher, so that a concurrent `close` is either seen
+        // here or wakes this watcher.
         if self.is_closed() { Err(Refused::Stopping) } else { Ok(watcher) }
     }
 
@@ -284,7 +288,8 @@ impl Watches {
         }
     }
 
-    /// Returns whether the hub is closed, because this node is stopping or was removed from the cluster.
+    /// Returns whether all watches have been ended, because this node is stopping or was removed from the
+    /// cluster.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
@@ -384,7 +389,8 @@ impl Topics {
         self.dirty.extend(self.services.keys().cloned());
     }
 
-    /// Returns the groups that must be woken, and clears their dirty marks.
+    /// Returns the wakeup channels of the watchers that have pending notifications, and marks those
+    /// notifications as handled.
     fn drain(&mut self) -> Vec<WakeGroup> {
         let mut groups = Vec::new();
         if std::mem::take(&mut self.everything_dirty) {
@@ -400,7 +406,7 @@ impl Topics {
 }
 
 impl Watcher {
-    /// Returns the hub that this watcher belongs to.
+    /// Returns the node-wide event distributor that this watcher is subscribed to.
     #[must_use]
     pub fn watches(&self) -> &Watches {
         &self.watches
@@ -453,8 +459,8 @@ impl Watcher {
         tokio::time::timeout_at(deadline, async {
             loop {
                 let snapshot = self.shared_snapshot(form, now, &render).await?;
-                // Retry if the ring was reset, or evicted the following events, while the snapshot was being
-                // encoded.
+                // Position the watcher at the first event after the snapshot. If that event left the buffer
+                // while the snapshot was being encoded, take another snapshot.
                 let cursor = self.watches.read_ring(|ring| {
                     let cursor = ring.cursor_after(snapshot.index);
                     cursor.filter(|_| ring.generation() == snapshot.generation)
@@ -485,7 +491,7 @@ impl Watcher {
         let (index, bytes) = render().await;
         let kib =
             u32::try_from(bytes.len() >> 10).unwrap_or(u32::MAX).saturating_add(1).min(SNAPSHOTS_KIB_MAX);
-        // The semaphore is never closed.
+        // Reserve memory for the snapshot. Acquiring cannot fail, because the semaphore is never closed.
         let permit = self.watches.snapshot_kib.clone().acquire_many_owned(kib).await.ok()?;
         let snapshot = Arc::new(Snapshot { index, bytes, generation: current, _memory_permit: permit });
         *cell = Arc::downgrade(&snapshot);
@@ -520,8 +526,8 @@ impl Watcher {
                 }
                 ReadOutcome::Nothing(last) => last.max(cursor.after),
             };
-            // The hub wakes all watchers once per `HEARTBEAT`. Compare with half that interval to tolerate
-            // timer jitter.
+            // Send a heartbeat to an idle watcher. Watchers are woken once per `HEARTBEAT`, so comparing with
+            // the full interval would skip a heartbeat whenever the wakeup is slightly early.
             if self.heartbeat.elapsed() >= HEARTBEAT / 2 {
                 self.heartbeat = Instant::now();
                 return Notification::Heartbeat(last);
@@ -562,7 +568,6 @@ mod tests {
         Change { index, kind: ChangeKind::Registered(Arc::new(instance)) }
     }
 
-    /// Creates a hub and spawns the task that wakes its watchers.
     fn start_watch_hub() -> Arc<Watches> {
         let watches = Arc::new(Watches::new(0));
         let waking = watches.clone();

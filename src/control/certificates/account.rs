@@ -47,8 +47,9 @@ impl Accounts {
         // requires it.
         let is_bound = directory_info.meta.external_account_required || acme.fallback.is_none();
         let external = acme.account.as_ref().filter(|_| is_bound);
-        // Some CAs bind an external account only once, so a changed email address must not create a second
-        // account.
+        // Identify the ACME account by its external account binding if there is one, and otherwise by the
+        // email address. Some CAs accept a binding only once, so a changed email address must not create a
+        // second account.
         let owner = external.map(|external| &external.key_id).or(acme.email.as_ref());
         let name =
             format!("accounts/{}", sha256_hex(format!("{} {}", client.url, owner.map_or("", |owner| owner))));
@@ -92,7 +93,8 @@ impl Accounts {
 impl StoredAccount {
     /// Deletes the stored credentials of an account that the CA no longer recognizes.
     pub(super) async fn forget(&self, secrets: &Secrets) {
-        // Ignore a failure, because either another attempt has removed the account or the next attempt will.
+        // Ignore a failed deletion. Either a concurrent certificate order has already deleted the
+        // credentials, or the next order tries again.
         let _ = secrets.remove(&self.name, Some(self.revision)).await;
     }
 }

@@ -33,10 +33,10 @@ use crate::{
     },
 };
 
-/// Timeout for working on an order in one attempt. After a first timeout, the next attempt resumes the same
-/// order.
+/// How long the leader waits for an ACME order to complete. After the first timeout, the retry resumes the
+/// same order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of tries of an order while the CA rejects nonces.
+/// Maximum number of times that an ACME order is tried while the CA responds with `badNonce`.
 const BAD_NONCE_TRIES_MAX: usize = 50;
 /// Maximum number of seconds by which a new certificate's `notBefore` may lie in the future.
 const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
@@ -48,12 +48,13 @@ pub(super) struct Attempt {
     pub(super) dns01: Dns01,
     pub(super) name: String,
     pub(super) acme: Acme,
-    /// The challenge types that the document allows, most promising first.
+    /// The ACME challenge types that the configuration allows, in order of preference.
     pub(super) challenges: Vec<Challenge>,
 }
 
 impl Attempt {
-    /// Runs the attempt and records its outcome. Returns an error only if the record could not be written.
+    /// Obtains or renews the certificate if necessary, and saves the outcome in the cluster. Returns an error
+    /// only if saving fails.
     pub(super) async fn run(&self, mut stored: StoredRecord) -> Result<(), OrderFailure> {
         self.apply_settings_and_requests(&mut stored).await?;
         if !stored.record.is_due(&stored.record.settings, wall_clock_s()) {
@@ -96,8 +97,9 @@ impl Attempt {
                     after_revision: stored.revision,
                     short_lived,
                 };
-                // Reset the certificate's record after issuance. That schedules the next check immediately,
-                // which fetches the CA's suggested renewal time.
+                // Store the new certificate, and clear the order, the failure counts and the retry time.
+                // Without a retry time, the next renewal check runs immediately and fetches the CA's
+                // suggested renewal time.
                 let (settings, renew_at) =
                     (stored.record.settings.clone(), Some(renewal::due_at(&new, None)));
                 stored.record = Record { issued: Some(issued), settings, renew_at, ..Record::default() };
@@ -148,8 +150,8 @@ impl Attempt {
         Ok(())
     }
 
-    /// Removes the TXT records of a finished order from DNS. Call this before saving the record without the
-    /// order, so that the next leader can repeat the cleanup after a crash.
+    /// Removes the dns-01 TXT records of a finished ACME order. Call this while the order is still stored in
+    /// the cluster, so that the next leader can repeat the cleanup after a crash.
     async fn remove_txt_records(&self, ended: Option<Order>) {
         if let (Some(solver), Some(order)) = (&self.acme.dns, ended) {
             self.dns01.clean_up(solver, &order.txt_records()).await;
@@ -178,7 +180,8 @@ impl Attempt {
             stored.save().await?;
         }
         match secrets.remove(&name, Some(revision)).await {
-            // A conflict means that another renewal request has arrived, which the next attempt handles.
+            // Ignore a conflict. It means that an operator has requested another renewal, which is handled
+            // the next time the certificate is checked.
             Ok(()) | Err(SecretError::Conflict { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -189,7 +192,8 @@ impl Attempt {
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.as_ref());
         let is_named =
             |issuer: &String| self.acme.directories().iter().any(|named| named.to_string() == *issuer);
-        // Stop presenting a domain that was ordered earlier and has since been removed from the document.
+        // A certificate must be replaced if it lists a domain that has since been removed from the
+        // configuration.
         let mut ordered = record.issued.iter().flat_map(|issued| &issued.domains);
         let has_removed_domain = ordered.any(|domain| !self.acme.domains.contains(domain));
         record.order.is_none()
@@ -216,18 +220,19 @@ impl Attempt {
             advice.map_or((None, ARI_INTERVAL_DEFAULT), |advice| (advice.window, advice.refetch_after));
         let mut due_at = renewal::due_at(current, window);
         if window.is_none() {
-            // If the CA suggests no renewal window now, keep the earlier renewal time, because the CA may
-            // have moved it forward for a revoked certificate.
+            // The CA suggested no renewal window this time. Do not postpone the stored renewal time, because
+            // the CA may previously have requested an early renewal of a revoked certificate.
             due_at = due_at.min(record.renew_at.unwrap_or(due_at));
         }
         if issuer == Directory::Internal.to_string() && current.not_before() > ca_now + CLOCK_SKEW_SECONDS_MAX
         {
-            // The certificate was issued by a leader whose clock was ahead, so replace it now.
+            // The certificate is not valid yet, because the internal CA issued it on a node whose clock was
+            // ahead. Renew it now.
             due_at = ca_now;
         }
         record.renew_at = Some(due_at);
-        // If the CA keeps issuing certificates that are due immediately, back off as if it had refused the
-        // orders.
+        // Enforce a growing minimum delay between issuance and renewal. Otherwise, a CA whose new
+        // certificates are immediately due for renewal would receive orders in a tight loop.
         let rest = Some(issued.at + refusal_backoff(issued.short_lived + 1) - wall_clock_s())
             .filter(|rest| *rest <= ATTEMPT_DELAY_SECONDS_MAX);
         let left = (due_at - ca_now).max(rest.unwrap_or(0));
@@ -259,8 +264,8 @@ impl Attempt {
         let time = ORDER_TIMEOUT + self.acme.dns.as_ref().map_or(Duration::ZERO, |dns| dns.wait);
         let late = || format!("the CA has not finished the order within {} s", time.as_secs());
         let ended = tokio::time::timeout(time, tries).await;
-        // After a repeated failure, abandon the order. A stuck order would otherwise be kept for days until
-        // it expires.
+        // A timed-out ACME order is resumed if this is the first failure, and abandoned otherwise, because a
+        // stuck order would take days to expire.
         let kind = if stored.record.failures == 0 { FailureKind::Interrupted } else { FailureKind::Refused };
         ended.map_err(|_| OrderFailure::new(kind, late()))?
     }

@@ -125,7 +125,8 @@ impl HttpClient for Client {
         Box::pin(async move {
             let response = client.send(request).await.map_err(|reason| Error::Other(reason.into()))?;
             let (mut parts, body) = response.into_parts();
-            // `instant_acme` panics on a very large `Retry-After` and on a `newNonce` that is not a URL.
+            // Remove `Retry-After` and validate the `newNonce` URL, because `instant_acme` panics on a very
+            // large delay or an invalid URL.
             parts.headers.remove(header::RETRY_AFTER);
             let fields: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
             if fields["newNonce"].as_str().is_some_and(|url| url.parse::<Uri>().is_err()) {

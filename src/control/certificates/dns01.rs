@@ -17,12 +17,12 @@ use crate::config::{
     sha256,
 };
 
-/// Manages the TXT records of one certificate attempt.
+/// Publishes and removes the TXT records for the dns-01 challenges of one certificate.
 pub(super) struct Dns01 {
     /// The programs that `acme.dns_commands` allows this node to run.
     allowed_commands: Vec<PathBuf>,
-    /// The records that are already published, so that a retry after a rejected nonce does not wait for
-    /// propagation again.
+    /// The TXT records that are already in DNS. When an ACME order is retried, it does not wait for these to
+    /// propagate again.
     presented: Mutex<Vec<TxtRecord>>,
 }
 

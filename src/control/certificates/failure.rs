@@ -46,7 +46,7 @@ pub(super) enum FailureKind {
     NoAccount,
     /// The order has failed permanently.
     Refused,
-    /// The certificate record could not be written. The current leader continues from the stored record.
+    /// The certificate's state could not be saved in the cluster. The retry starts from the last saved state.
     NotSaved,
 }
 

@@ -25,11 +25,11 @@ const CERTIFICATE_SECRET_PREFIX: &str = "imported//";
 const RETENTION_DAYS: i64 = 90;
 const DAY: i64 = 24 * 3600;
 
-/// Maximum number of imported certificates. `IMPORT_SECRETS_MAX` limits certificates and index entries together.
 const IMPORTED_CERTIFICATES_MAX: usize = 1000;
 const IMPORT_SECRETS_MAX: usize = 5000;
 
-/// Maximum size of chain and key together, which leaves space for an order in the certificate's record.
+/// Maximum size of an imported chain and its key together. They are later stored in one size-limited secret
+/// along with a pending ACME order.
 const CHAIN_AND_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum number of domains in one certificate, which is also the limit of common CAs.
@@ -91,7 +91,8 @@ pub async fn import(
         secrets.put(&name, b"", None).await.map_err(ImportError::Store)?;
     }
     for (name, replaced) in replaceable_certificates(secrets, table, &certified) {
-        // A renewal request cancels the backoff from earlier failed orders.
+        // Request a renewal, so that the leader picks up the imported certificate now instead of waiting out
+        // the backoff of earlier failed orders.
         secrets
             .put(&format!("{RENEWAL_REQUEST_PREFIX}{name}"), replaced.as_bytes(), None)
             .await
@@ -100,8 +101,8 @@ pub async fn import(
     Ok(certified)
 }
 
-/// Lists the managed certificates that are missing or invalid and that `certified` could replace, by name and
-/// current fingerprint.
+/// Returns the name and fingerprint of each ACME-managed certificate that is missing or invalid, and whose
+/// domains the imported certificate `certified` covers.
 fn replaceable_certificates(
     secrets: &Secrets,
     table: &RoutingTable,

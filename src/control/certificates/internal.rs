@@ -87,7 +87,8 @@ impl Authority {
             .await
         {
             Ok(_) => Ok(new),
-            // A concurrent attempt has created the root first.
+            // Another task has stored a root certificate first, so use that root instead of the one generated
+            // here.
             Err(error @ SecretError::Conflict { .. }) => Self::read(secrets).ok_or_else(|| error.into()),
             Err(error) => Err(error.into()),
         }

@@ -1,8 +1,8 @@
-//! Starts an attempt for each certificate that is due, and deletes unused certificates.
+//! Schedules certificate orders and renewals, and deletes unused certificates.
 //!
-//! Attempts start only while this node is the leader and runs the current document. Their concurrency is
-//! limited, and no two share a domain. A certificate that is removed from the document is kept until it
-//! expires, so that a rollback needs no new order.
+//! Orders start only while this node is the Raft leader and runs the current configuration. Their concurrency
+//! is limited, and no two running orders share a domain. A certificate that is removed from the configuration
+//! is kept until it expires, so that a rollback needs no new order.
 
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -48,7 +48,7 @@ pub struct Leader {
     accounts: Arc<Accounts>,
     dns_commands: Vec<PathBuf>,
     tasks: JoinSet<()>,
-    /// The running attempts, by certificate name.
+    /// The running tasks that order or renew a certificate, by certificate name.
     running: HashMap<String, (Acme, AbortHandle)>,
     swept_at: Instant,
     /// The time at which to transfer the leadership. Set only while this node cannot decrypt secrets.
@@ -145,7 +145,8 @@ impl Leader {
         self.hands_over_at = Some(Instant::now() + pause);
     }
 
-    /// Cancels the attempts whose certificate is missing from `table` or has different settings there.
+    /// Cancels the running order of each certificate that has been removed from the routing table, or whose
+    /// ACME settings have changed.
     fn cancel_obsolete_attempts(&mut self, table: Option<&RoutingTable>) {
         let wanted: HashMap<_, _> =
             table.iter().flat_map(|table| table.routing.certificates.managed()).collect();
@@ -170,7 +171,8 @@ impl Leader {
             if !is_due && secrets.revision(&format!("{RENEWAL_REQUEST_PREFIX}{name}")).is_none() {
                 continue;
             }
-            // Attempts must not share a domain, because only one challenge response per domain can be served.
+            // Do not order two certificates with a common domain at once, because the proxy can serve only
+            // one ACME challenge response per domain.
             let overlaps =
                 |(other, _): &(Acme, _)| other.domains.iter().any(|domain| acme.domains.contains(domain));
             if self.running.values().any(overlaps) {
@@ -212,7 +214,8 @@ impl Leader {
 }
 
 async fn run(attempt: Attempt, cluster: Cluster) {
-    // A new leader may not yet have applied its predecessor's writes.
+    // Catch up with the Raft log before reading the certificate's state, because a new leader may not yet
+    // have applied its predecessor's writes.
     let is_current = cluster.linearizable(READ_TIMEOUT).await.is_ok();
     let stored =
         is_current.then(|| StoredRecord::read(attempt.certificates.secrets(), &attempt.name)).flatten();

@@ -28,7 +28,6 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Timeout for the challenge responses to reach all live nodes.
 const CHALLENGE_REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The context for completing one ACME order.
 pub(super) struct OrderContext<'a> {
     pub(super) certificates: &'a Certificates,
     pub(super) dns01: &'a Dns01,
@@ -100,7 +99,8 @@ impl OrderContext<'_> {
         let key = KeyPair::generate()?.serialize_pem();
         let domains = self.acme.domains.clone();
         let identifiers: Vec<Identifier> = domains.iter().cloned().map(Identifier::Dns).collect();
-        // Save the record first, so that no order is placed that the cluster has no space to store.
+        // Store the order in the cluster before sending it to the CA, so that a full store is detected before
+        // the CA has created an order.
         let directory = self.client.url.clone();
         let mut record =
             Order { directory, url: String::new(), domains, key: key.clone(), answers: Vec::new() };
@@ -113,8 +113,9 @@ impl OrderContext<'_> {
             let new = replaces.into_iter().fold(new, NewOrder::replaces);
             match self.account.new_order(&new).await {
                 Ok(order) => break order,
-                // Retry without `replaces`. The CA may attribute the old certificate to another account,
-                // regard it as replaced by a failed order, or omit the field from its response.
+                // Retry the order without the ACME `replaces` field, which identifies the certificate being
+                // renewed. Some CAs do not echo the field. Others reject it if the old certificate belongs to
+                // another account or a failed order has already named it.
                 Err(Error::Other(error)) if is_renewal && error.to_string().starts_with("replaces") => {}
                 Err(error) => match OrderFailure::from(error) {
                     failure if is_renewal && failure.kind == FailureKind::Refused => {}
@@ -148,7 +149,8 @@ impl OrderContext<'_> {
             let challenge = authorization.challenge(challenge_type(chosen));
             if let Some(mut challenge) = challenge.filter(|one| one.status == ChallengeStatus::Pending) {
                 let result = challenge.set_ready().await;
-                // Some CAs validate before they respond, and leave the order pending if validation fails.
+                // Report a failed domain validation right away. Some CAs return it in this response and leave
+                // the order pending, so polling the order would never reveal it.
                 if let Err(Error::Api(problem)) = &result
                     && is_validation_error(problem)
                 {
@@ -159,8 +161,8 @@ impl OrderContext<'_> {
                     ));
                 }
                 match result.map_err(OrderFailure::from) {
-                    // Ignore a refusal, because the previous leader may have just triggered this challenge.
-                    // The order's status shows the result.
+                    // Return any error except the CA's refusal to start the validation. The previous leader
+                    // may have started it already, and polling the order reveals the result.
                     Err(failure) if failure.kind != FailureKind::Refused => return Err(failure),
                     Ok(()) | Err(_) => {}
                 }

@@ -23,10 +23,10 @@ pub(super) const RECORD_PREFIX: &str = "certificates/";
 /// replace.
 pub(super) const RENEWAL_REQUEST_PREFIX: &str = "renewals/";
 
-/// Maximum wait between attempts, in seconds. A stored time far beyond it must come from a wrong clock.
+/// Maximum delay until a certificate is next ordered or checked for renewal. A stored time that is much
+/// further in the future was written by a node with a wrong clock.
 pub(super) const ATTEMPT_DELAY_SECONDS_MAX: i64 = 24 * 3600;
 
-/// Maximum number of tries to write a record.
 const SAVE_TRIES: usize = 5;
 const SAVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -48,7 +48,8 @@ pub(super) struct Record {
     pub(super) error: Option<String>,
     /// The time at which each CA's rate limit ends, by directory URL.
     pub(super) limited: BTreeMap<String, i64>,
-    /// The time at which the leader next processes this record.
+    /// The Unix time at which the leader next retries the order or checks whether the certificate needs
+    /// renewal.
     pub(super) next_step: i64,
     /// The planned renewal time, as of the latest check.
     pub(super) renew_at: Option<i64>,
@@ -113,8 +114,8 @@ pub(super) fn fingerprint(acme: &Acme) -> String {
 }
 
 impl Record {
-    /// Returns whether the leader must process this record now. `settings` is the fingerprint of the current
-    /// settings.
+    /// Returns whether the certificate must be ordered or checked for renewal now. `settings` is the hash of
+    /// its current ACME settings.
     pub(super) fn is_due(&self, settings: &str, now: i64) -> bool {
         self.settings != settings
             || !(now + 1..=now + 2 * ATTEMPT_DELAY_SECONDS_MAX).contains(&self.next_step)

@@ -25,9 +25,10 @@ use crate::{
     telemetry::metrics,
 };
 
-/// A node that does not respond within this time is considered down, and is not waited for.
+/// Timeout for querying which certificate a peer serves. A peer that does not respond in time is considered
+/// down.
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Interval for polling nodes that do not have the latest record yet.
+/// Interval for polling the peers that have not yet received a new certificate or ACME challenge response.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// This node's view of the certificates that the cluster manages. Cheap to clone.
@@ -41,9 +42,10 @@ struct Inner {
     /// The stored state of each managed certificate in the most recently updated routing table, by
     /// certificate name.
     cached: Mutex<BTreeMap<String, CachedRecord>>,
-    /// The numbers of failed and of successful attempts on this node, by certificate name.
+    /// The numbers of failed and of successful certificate orders on this node, by certificate name.
     counts: Mutex<BTreeMap<String, [u64; 2]>>,
-    /// Serializes updates of routing tables. This is the only lock here that is held across an await.
+    /// Ensures that only one task at a time installs certificates in a routing table. It is an async mutex
+    /// because it is held across an await.
     update_lock: tokio::sync::Mutex<()>,
     refreshes: watch::Sender<()>,
 }
@@ -62,7 +64,8 @@ pub struct Progress {
     pub issuer: Option<String>,
     /// Whether the current certificate covers all domains, and was imported or issued by a configured CA.
     pub is_issued: bool,
-    /// A node serves the current certificate if it has at least this revision of the record.
+    /// The revision of this certificate's stored state that a node must have applied in order to serve the
+    /// current certificate.
     pub issued_revision: u64,
     /// Whether the latest attempt failed, or renewal is impossible because secrets cannot be decrypted.
     pub is_failing: bool,
@@ -129,8 +132,8 @@ impl Certificates {
             .answers
             .store(Arc::new(collect_challenge_responses(cached.values().map(|one| &*one.record))));
         for (name, managed) in certificates.managed() {
-            // The set of managed certificates may have changed during the await, because it depends on
-            // certificate files.
+            // `name` may be missing from `cached`, because a change to a certificate file during the await
+            // above can add an ACME-managed certificate.
             let CachedRecord { certified, revision, .. } = cached.get(name).cloned().unwrap_or_default();
             managed.show(certified, revision);
         }
@@ -150,8 +153,8 @@ impl Certificates {
             Some(issued) if record.issued != before.record.issued => {
                 Certified::new(&issued.chain, &issued.key).ok().map(Arc::new).or(before.certified)
             }
-            // If a restore has removed the certificate from the record, keep serving it rather than a
-            // self-signed one.
+            // Keep serving the cached certificate if the stored one is unchanged, or if restoring a backup
+            // has removed it. The only alternative would be a self-signed certificate.
             _ => before.certified,
         };
         CachedRecord { revision, record: Arc::new(record), certified }
@@ -212,8 +215,8 @@ impl Certificates {
             Some(_) => Some(record.next_step).filter(|at| *at > 0),
             None => record.renew_at.filter(|_| is_issued),
         };
-        // Nodes briefly lack a newly created encryption key, so that alone is not a failure before the first
-        // issuance.
+        // Being unable to decrypt the cluster's secrets counts as a failure only once a certificate has been
+        // issued. Before that, the encryption key may be new and still on its way to this node.
         let problem = self.0.secrets.problem();
         Progress {
             is_failing: record.error.is_some() || (is_issued && problem.is_some()),

@@ -106,8 +106,8 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiErro
     }
 }
 
-/// Copies a Consul token from the query or `X-Consul-Token` to `Authorization`. This does not exempt the
-/// request from the cross-origin check.
+/// Copies a Consul token from the query or `X-Consul-Token` to the `Authorization` header. The admin API
+/// still rejects such a request if it is cross-origin.
 pub(crate) fn move_token(head: &mut Parts) {
     let in_query = Parameters::from_request(head).get("token").map(String::into_bytes);
     let in_header = head.headers.get("x-consul-token").map(|token| token.as_bytes().to_vec());

@@ -39,7 +39,6 @@ const USER_AGENT: &str = "Consul Health Check";
 /// Maximum size of a response head.
 const RESPONSE_HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// The resources that all probes share.
 pub(super) struct Prober {
     proxy: Arc<Proxy>,
     dns_servers: Vec<SocketAddr>,

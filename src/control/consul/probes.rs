@@ -27,12 +27,13 @@ use crate::proxy::Proxy;
 /// Interval for checking whether this node is the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of concurrent probes in each pool of [`ProbePermits`], across all services.
+/// Maximum number of concurrent health probes across all services. The limit applies separately to passing
+/// and to failing checks.
 const CONCURRENT_PROBES_MAX: usize = 128;
 const CONCURRENT_PROBES_PER_SERVICE_MAX: usize = 32;
 
-/// Separate concurrency limits for passing and failing checks, because dead instances stay registered and may
-/// use their whole timeout.
+/// Separate concurrency limits for the probes of passing and of failing health checks, so that probes that
+/// hang on dead instances cannot delay those of healthy instances.
 type ProbePermits = [Semaphore; 2];
 
 /// Timeout for proposing a status change. After a failure, the check is probed again within `RETRY_INTERVAL`.
@@ -115,7 +116,8 @@ async fn probe_loop(
         // Acquiring cannot fail, because the semaphores are never closed.
         let permit = (permits[pool].acquire().await, shared.permits[pool].acquire().await);
         due = Instant::now() + Duration::from_millis(probe.interval_ms);
-        // The check may already have been changed or removed, although this task has not been aborted yet.
+        // Skip the probe if the health check has been changed or removed, which can happen shortly before
+        // this task is aborted.
         let is_same = |check: &&Check| check.definition == definition;
         let Some(listed) = read_instance() else { continue };
         let Some(current) = listed.check(&definition.id).filter(is_same) else {

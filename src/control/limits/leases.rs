@@ -1,11 +1,12 @@
-//! Supplies the rate limiters with this node's leases of the cluster-wide budgets.
+//! Supplies the rate limiters with this node's share of each cluster-wide rate limit (budget). The leader
+//! grants shares for a limited time, as leases.
 //!
-//! [`LeaseKeeper`] applies the node's share from the replicated state and reports its demand to the leader
-//! about five times per second. Idle budgets are left out of the report. [`FirstLeases`] delays the
-//! activation of a document until its new budgets are leased.
+//! [`LeaseKeeper`] applies the node's shares from the replicated state, and reports its request rates to the
+//! leader about five times per second. Idle rate limits are left out of the report. [`FirstLeases`] delays
+//! the activation of a configuration until the node has a share of each new rate limit.
 //!
 //! Requests never wait for this module. A share is applied before the next lease is requested, so that the
-//! cluster knows how much this node may be spending. Without a leader, leases simply expire.
+//! cluster knows how many requests this node may be admitting. Without a leader, leases simply expire.
 
 use std::{
     collections::BTreeMap,
@@ -23,40 +24,42 @@ use crate::proxy::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, Pr
 /// Interval between measurements of this node's request rate for each cluster-wide rate limit.
 const DEMAND_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long activation of a configuration waits for the first lease of each new budget. If a member is
-/// unreachable, the lease takes one leader tick. There is a leader, because one has just committed this
-/// configuration.
+/// How long activation of a configuration waits for the leader to grant this node a share of each new
+/// cluster-wide rate limit. It allows for the leader's delay in granting shares while a member is
+/// unreachable.
 const FIRST_LEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Delays the activation of a gateway document until this node has its share of each new cluster-wide rate
 /// limit.
 #[derive(Debug)]
 pub struct FirstLeases {
-    /// The budgets of the staged routing table. The reference is weak, so that they are dropped with the
-    /// table.
+    /// The cluster-wide rate limits of the routing table that awaits activation. The reference is weak, so
+    /// that they are dropped with the table.
     staged: Mutex<Weak<ClusterBudgets>>,
     wanted: Notify,
     /// Incremented whenever the rate limiters are updated with this node's leased shares.
     rounds: watch::Sender<u64>,
 }
 
-/// The task that renews this node's leases and applies them to the limiters.
+/// The task that renews this node's shares of the cluster-wide rate limits and applies them to the proxy's
+/// rate limiters.
 pub struct LeaseKeeper {
     leases: Leases,
     proxy: Arc<Proxy>,
     first_leases: Arc<FirstLeases>,
     owners: mpsc::Sender<OwnerQuestion>,
     weight: u32,
-    /// Shared with the callback that produces budget reports.
+    /// The measured request rates, shared with the callback that reports rate limit usage.
     usage: Arc<Mutex<Usage>>,
     in_use: watch::Sender<bool>,
-    /// The budgets of the active and the staged routing table, from which `usage` was built.
+    /// The rate limits of the active routing table and of the table that awaits activation. `usage` is
+    /// rebuilt when either changes.
     sources: [Weak<ClusterBudgets>; 2],
-    /// The lease that was last applied to the limiters.
+    /// The rate limit shares that were last applied to the proxy's rate limiters.
     applied: Option<Lease>,
-    /// Whether the warning about a missing lease has been logged.
+    /// Whether the warning that this node has no share of the cluster-wide rate limits has been logged.
     has_warned: bool,
-    /// Whether this node has ever held a lease.
+    /// Whether the leader has ever granted this node a share of the cluster-wide rate limits.
     was_leased: bool,
 }
 
@@ -65,20 +68,20 @@ pub struct LeaseKeeper {
 struct Usage {
     budgets: Vec<BudgetUsage>,
     measured_at: Instant,
-    /// The time since which this node has had no lease.
+    /// The time since which this node has had no valid share of the cluster-wide rate limits.
     unleased_since: Option<Instant>,
 }
 
 struct BudgetUsage {
     budget: ClusterBudget,
-    /// Whether the rate limit is divided among the nodes. It is `false` for a rate limit that awaits
-    /// activation and replaces an active one, because no request uses it yet.
+    /// Whether this node requests a share of this rate limit from the leader. It does not for per-client
+    /// limits, very small limits, or the not yet active replacement of an active limit.
     is_divided: bool,
-    /// Whether the budget limits concurrent requests instead of a rate.
     limits_concurrency: bool,
     /// The number of admitted and refused requests at the last measurement.
     requests: u64,
-    /// The demand in the last two measurements, newest first, as a share of the whole budget.
+    /// This node's last two measured request rates, newest first, each as a fraction of the cluster-wide
+    /// limit.
     parts: [u32; 2],
 }
 
@@ -96,8 +99,9 @@ impl Default for FirstLeases {
 }
 
 impl FirstLeases {
-    /// Waits, with a timeout, until this node has leases for the cluster-wide budgets that `table` adds to
-    /// `before`. If `is_staged`, the budgets start full, because no node can have used them yet.
+    /// Waits, with a timeout, until this node has a share of each cluster-wide rate limit that is in `table`
+    /// but not in `before`. `is_staged` means that no node runs `table` yet, so the new limits start with
+    /// their full burst allowance.
     pub async fn wait(&self, table: &RoutingTable, before: &RoutingTable, is_staged: bool) {
         let budgets = table.cluster_budgets();
         let new: Vec<_> =
@@ -113,15 +117,16 @@ impl FirstLeases {
         let mut rounds = self.rounds.subscribe();
         let leased = rounds.wait_for(|_| new.iter().all(|budget| budget.was_leased()));
         let _ = tokio::time::timeout(FIRST_LEASE_TIMEOUT, leased).await;
-        // Stop treating the new rate limits as unused, because other nodes may admit requests under them from
-        // now on.
+        // A share that is granted after this point must not start with a full burst allowance, because other
+        // nodes may already be admitting requests under the new rate limits.
         new.iter().for_each(|budget| budget.set_unspent(false));
     }
 }
 
 impl LeaseKeeper {
-    /// Creates the task. `owners` is the queue that `ask_owners` reads. `weight` sets this node's relative
-    /// share when demand exceeds a budget.
+    /// Creates the task. `owners` queues the requests that another node must admit because their rate limit
+    /// is too small to divide. `weight` sets this node's relative share when the cluster's traffic exceeds a
+    /// rate limit.
     #[must_use]
     pub fn new(
         cluster: &Cluster,
@@ -154,13 +159,13 @@ impl LeaseKeeper {
         }
     }
 
-    /// Returns a channel that reports whether this node has any cluster-wide budget.
+    /// Returns a channel that reports whether this node's configuration has any cluster-wide rate limit.
     #[must_use]
     pub fn in_use(&self) -> watch::Receiver<bool> {
         self.in_use.subscribe()
     }
 
-    /// Renews leases until the task is dropped.
+    /// Renews this node's rate limit shares until the future is dropped.
     pub async fn run(mut self) {
         loop {
             self.sync_with_routing_tables();
@@ -183,8 +188,8 @@ impl LeaseKeeper {
     }
 
     fn sync_with_routing_tables(&mut self) {
-        // Read the staged table first; otherwise a table that is activated between the two reads would be
-        // missed.
+        // Read the routing table that awaits activation before the active table. In the opposite order, a
+        // table that is activated between the two reads would be missed.
         let staged = self.first_leases.staged.lock().upgrade();
         let running = self.proxy.table().cluster_budgets().clone();
         let sources = [Arc::downgrade(&running), staged.as_ref().map_or_else(Weak::new, Arc::downgrade)];
@@ -210,7 +215,8 @@ impl LeaseKeeper {
         self.first_leases.rounds.send_modify(|rounds| *rounds += 1);
     }
 
-    /// Logs once when the leases expire without renewal, and once when they are renewed again.
+    /// Logs once when this node's rate limit shares expire without renewal, and once when they are granted
+    /// again.
     fn log_lease_status(&mut self, lease: &Lease, now: Instant) {
         let mut usage = self.usage.lock();
         let is_leased = lease.places == 1 || lease.until.is_some_and(|until| until > now);
@@ -234,7 +240,8 @@ impl LeaseKeeper {
 }
 
 impl Usage {
-    /// Rebuilds the list of budgets, keeping the measurements of those whose name is unchanged.
+    /// Rebuilds the list of rate limits after a configuration change. A limit whose name is unchanged keeps
+    /// its measured request rates.
     fn rebuild_budget_list(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
         let before = std::mem::take(&mut self.budgets);
         let before = before.iter().filter(|watched| watched.is_divided);
@@ -257,8 +264,9 @@ impl Usage {
             .extend(new.map(|budget| watch(budget, !running.get(&budget.name).is_some_and(is_divided))));
     }
 
-    /// Returns, for each rate limit, the share to request from the leader and the share that in-flight
-    /// requests occupy. The requested share exceeds recent demand by an eighth, so that traffic can grow.
+    /// Returns two maps by limit name: the share to request from the leader and, for concurrency limits, the
+    /// share that in-flight requests occupy. The requested share exceeds recent usage by an eighth, so that
+    /// traffic can grow.
     fn requested_and_held_shares(&mut self, lease: &Lease, now: Instant) -> (Shares, Shares) {
         let time = now.saturating_duration_since(self.measured_at);
         // If the interval is too short to measure a rate, the previous measurement is reused.
@@ -273,7 +281,8 @@ impl Usage {
                 held.insert(budget.name.clone(), part);
             }
             if is_long || under_way.is_some() {
-                // The subtraction saturates because the counters of a reconfigured budget restart at 0.
+                // Compute the fraction of the limit that this node has needed since the last measurement. The
+                // subtraction saturates because reconfiguring a limit resets its request counter.
                 let part = match (under_way, requests.saturating_sub(seen.requests)) {
                     (Some((part, _)), _) => part,
                     (None, 0) => 0,

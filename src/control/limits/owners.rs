@@ -1,8 +1,9 @@
-//! Cluster-wide budgets that are counted by one owner node instead of being divided into leases.
+//! Cluster-wide rate limits whose requests are counted by one designated node, the owner, instead of each
+//! node receiving a share.
 //!
-//! [`share_keys`] exchanges the usage of per-client budgets with the owners in the background. [`ask_owners`]
-//! requests admission for budgets that are too small to divide. Only those requests wait for another node,
-//! and the wait has a timeout.
+//! [`share_keys`] exchanges the request counts of per-client limits with the owners in the background.
+//! [`ask_owners`] has the owner admit each request under a limit that is too small to divide. Only those
+//! requests wait for another node, and the wait has a timeout.
 
 use std::{
     collections::BTreeMap,
@@ -16,15 +17,16 @@ use tokio::sync::{mpsc, watch};
 
 use crate::proxy::{OwnerQuestion, Proxy};
 
-/// Interval between reports of per-key usage to the owner nodes.
+/// Interval at which this node sends its request counts for per-client rate limits to the nodes that sum
+/// them.
 const KEY_USAGE_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Maximum number of requests that wait for admission by an owner node. Beyond it, the budget's
-/// `on_partition` setting applies.
+/// Maximum number of requests that wait for another node's rate limit decision. Further requests are handled
+/// according to the rate limit's `on_partition` setting.
 pub const OWNER_QUEUE: usize = 4096;
 
-/// Reports this node's per-key usage to the owner nodes and applies the totals that they return. Pauses while
-/// `in_use` is false, and returns when that channel closes.
+/// Sends this node's request counts for per-client rate limits to the nodes that sum them, and applies the
+/// totals that they return. Pauses while `in_use` is false, and returns when that channel closes.
 pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::Receiver<bool>) {
     let counting = proxy.clone();
     cluster.count_with(move |name, spent| {
@@ -49,8 +51,8 @@ pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::
     }
 }
 
-/// Requests admission from the owner nodes of small budgets. Requests that arrive while a call is in flight
-/// are batched into the next call.
+/// For rate limits that are too small to divide among the nodes, queries the node that counts the limit
+/// whether to admit each request. Requests that arrive during a query are batched into the next query.
 pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc::Receiver<OwnerQuestion>) {
     cluster.admit_with(move |name, requests| {
         proxy.table().cluster_budgets().get(name)?.admit(requests, Instant::now())
@@ -71,7 +73,8 @@ pub async fn ask_owners(cluster: Cluster, proxy: Arc<Proxy>, mut questions: mpsc
                 let requests = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
                 let admitted = cluster.ask_owner(&budget, requests).await;
                 for (index, question) in (0..).zip(waiting) {
-                    // If the client has disconnected, its admission still counts against the budget.
+                    // Ignore a send error, which means that the client has disconnected. Its request still
+                    // counts against the rate limit.
                     let _ = question.reply.send(admitted.map(|admitted| index < admitted));
                 }
             }

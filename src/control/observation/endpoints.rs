@@ -93,7 +93,6 @@ pub struct SelectedEndpoints {
 #[derive(Debug, Default)]
 pub struct AllEndpoints(Vec<ServiceEndpoints>);
 
-/// A service and its endpoints.
 #[derive(Debug)]
 struct ServiceEndpoints {
     service: SeenService,
@@ -104,7 +103,8 @@ struct ServiceEndpoints {
 
 #[derive(Debug)]
 enum Endpoints {
-    /// This node's endpoints, which are copied only if they are selected.
+    /// A reference to a service in this node's proxy. An endpoint's state is copied only if the query returns
+    /// that endpoint.
     Local(ServiceView),
     Remote(Vec<SeenBackend>),
 }
@@ -163,7 +163,8 @@ impl AllEndpoints {
         Self(services)
     }
 
-    /// Groups by service the unfiltered list that nodes up to 0.2.0 send.
+    /// Groups a flat list of endpoints by service. Peers that run version 0.2.0 or older report their
+    /// endpoints in that form.
     #[must_use]
     pub fn of_list(endpoints: Vec<SeenBackend>) -> Self {
         let mut services: BTreeMap<Arc<str>, Vec<SeenBackend>> = BTreeMap::new();

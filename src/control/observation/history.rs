@@ -16,7 +16,7 @@ const SAMPLES_MAX: usize = 60;
 /// Maximum number of routes in a sample. The busiest routes are included.
 pub const ROUTES_MAX: usize = 100;
 
-/// The traffic of one period.
+/// The traffic during one sampling interval of five seconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Sample {
     /// Requests per second.

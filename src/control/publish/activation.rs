@@ -44,7 +44,8 @@ impl PreparedDocument {
         parsed: Option<Document>,
     ) -> Result<Self, PrepareError> {
         let (document, warnings) = match parsed {
-            // The client that proposed the document has already received the warnings.
+            // An already parsed document was submitted through this node. Omit its validation warnings,
+            // because the submitting client has received them.
             Some(document) => (document, Vec::new()),
             None => parse_stored_document(content.clone()).await.map_err(PrepareError::Whole)?,
         };

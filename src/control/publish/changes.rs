@@ -29,12 +29,12 @@ pub(super) const ENDPOINT_UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(
 /// Interval of the publisher's retries and periodic checks.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The documents that the publisher must process.
+/// Flags for the configuration changes that this node has yet to compile.
 #[derive(Debug, Default)]
 pub(super) struct DocumentChanges {
-    /// Whether the active document must be published.
+    /// Whether the cluster's active configuration must be loaded into the proxy.
     pub(super) active: bool,
-    /// Whether a document was staged, or the staged document was rejected.
+    /// Whether a new configuration awaits activation, or the one that awaited activation was rejected.
     pub(super) staged: bool,
 }
 

@@ -1,7 +1,7 @@
-//! Collects the inputs of a routing table from the document and the registry, and checks that a document
-//! compiles.
+//! Collects the inputs of a routing table from the gateway document and the service registry, and checks that
+//! a document compiles.
 //!
-//! Only services that the document uses get endpoints, so other instances cost nothing here.
+//! Registered instances are read only for the services that the document refers to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,8 @@ fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<En
         let (weight, is_checked, epoch) = endpoints.entry(&instance.address).or_insert((0, true, 0));
         *epoch = instance.epoch.max(*epoch);
         *weight = instance.weight.max(*weight);
-        // The address is trusted if an unrestricted caller registered any of its instances.
+        // Check the address against the forbidden addresses only if every instance at that address requires
+        // it. One registration by a trusted caller exempts the address.
         *is_checked &= checked;
     }
     let endpoint = |(address, (weight, is_checked, epoch)): (&str, _)| Endpoint {

@@ -72,9 +72,11 @@ pub(super) fn remove_failed(document: &mut Document, failure: &PrepareError) -> 
     }
 }
 
-/// Removes a policy and makes its routes reject all requests, because anything except error pages may be
-/// access control. References from listeners and `any_of` remain, so that routes that inherit the policy also
-/// reject requests, but only on that listener.
+/// Removes a policy that cannot be loaded. Unless it only defines error pages, the policy may be access
+/// control, so the routes that use it reject all requests.
+///
+/// Listeners and `any_of` policies keep their references to it. A route that inherits the policy from a
+/// listener therefore rejects requests on that listener only.
 fn without_policy(document: &mut Document, name: &str) {
     let policy = document.policies.remove(name);
     let may_restrict_access = policy
@@ -110,7 +112,8 @@ fn without_certificate(document: &mut Document, name: &str) {
 
 fn without_listener(document: &mut Document, name: &str) {
     document.listeners.remove(name);
-    // An empty list means all listeners, so a route that loses its last listener must be removed.
+    // Remove the routes that used only this listener, because a route with an empty `listeners` list would
+    // apply to all listeners.
     document.routes.retain_mut(|route| {
         let was_on_some = !route.listeners.is_empty();
         route.listeners.retain(|listener| listener != name);

@@ -71,7 +71,7 @@ fn is_same_endpoint(was: &Instance, now: &Instance) -> bool {
         && (&was.tags, &was.metadata) == (&now.tags, &now.metadata)
 }
 
-/// Returns the service `name` and its subsets, as far as `services` contains them.
+/// Returns the entries of `services` that are either the service `name` or a subset of its instances.
 fn with_subsets<'a>(
     services: &'a BTreeSet<String>,
     name: &str,

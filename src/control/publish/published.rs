@@ -35,13 +35,15 @@ impl Published {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Whether the state that this node started with has been published.
+    /// Returns whether this node has finished its first attempt since startup to load the stored
+    /// configuration into the proxy.
     #[must_use]
     pub fn once(&self) -> bool {
         *self.once.borrow()
     }
 
-    /// Waits until the state that this node started with has been published.
+    /// Waits until this node has finished its first attempt since startup to load the stored configuration
+    /// into the proxy.
     pub async fn first(&self) {
         // The wait cannot fail, because `self` holds the sender.
         let _ = self.once.subscribe().wait_for(|once| *once).await;

@@ -1,10 +1,12 @@
-//! Maintains this node's access to the cluster's encryption key.
+//! Maintains this node's access to the key that encrypts the cluster's secrets.
 //!
-//! [`keep`] wraps the key again when this node's key files change. If the operator has configured no secret,
-//! each node generates its own; a node that lacks the key requests it, and another node grants it. A node
-//! with a configured secret never grants the key, because the recipient could then decrypt it from its data
-//! directory alone. Persistent secrets are deleted only if the operator sets `secrets.start_over` and no live
-//! node has the key.
+//! The cluster stores that key wrapped (encrypted) with each node's key files, and [`keep`] wraps it again
+//! when those files change. If the operator has configured no key file, each node generates its own, and a
+//! new node obtains the encryption key from a peer. A node with a configured key file never sends the key to
+//! a peer, because the peer's data directory alone would then be enough to decrypt the secrets.
+//!
+//! Persistent secrets are deleted only if the operator sets `secrets.start_over` and no live node has the
+//! key.
 
 use std::time::Duration;
 
@@ -18,15 +20,15 @@ use super::{
     store::{OPERATION_TIMEOUT, SecretError, Secrets},
 };
 
-/// Retry interval after a failure, and while this node lacks the key.
+/// Retry interval for obtaining or storing the cluster's encryption key.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a node may lack the cluster's encryption key before it reports an error. Its replica may be
 /// lagging, or another node may be about to send the key.
 const MISSING_KEY_GRACE: Duration = Duration::from_secs(3);
 
-/// A request for the encryption key normally contains the requester's public key. A request of this length
-/// only checks whether any node has the encryption key, and such nodes respond with an empty value.
+/// Length of the probe that a node sends to find out whether any peer has the cluster's encryption key. Peers
+/// distinguish it by its length from a real key request, and acknowledge it without sending the key.
 const KEY_PROBE_BYTES: usize = 8;
 
 /// How long to wait for another node to confirm that it has the cluster's encryption key.
@@ -34,15 +36,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct KeyMaintainer {
     secrets: Secrets,
-    /// The setting `secrets.start_over`. It is cleared once this node has obtained the key.
+    /// Whether this node may delete secrets that no node can decrypt (`secrets.start_over`). It is cleared
+    /// once this node has obtained the encryption key.
     may_start_over: bool,
     locked_since: Option<Instant>,
     /// The last logged problem, to avoid logging it again.
     logged: Option<String>,
 }
 
-/// Maintains this node's access to the key until dropped. With `may_start_over`, secrets that no live node
-/// can decrypt at startup are deleted.
+/// Maintains this node's access to the cluster's encryption key until dropped. With `may_start_over`, secrets
+/// that no live node can decrypt at startup are deleted.
 pub async fn keep(secrets: Secrets, may_start_over: bool) {
     let mut changes = secrets.cluster.sealed_changes();
     let mut keeper =
@@ -170,13 +173,14 @@ impl KeyMaintainer {
         while !cluster.read(has_response) && sent_at.elapsed() < PROBE_TIMEOUT {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        // Confirm the quorum, because a partitioned node would have missed the responses.
+        // Catch up with the leader before concluding that no peer has the encryption key, because a
+        // partitioned node would have missed their responses.
         cluster.linearizable(OPERATION_TIMEOUT).await.map_err(|error| SecretError::NotDone(error.reason))?;
         Ok(cluster.read(has_response))
     }
 
-    /// Logs that this node lacks the key, or replaces the key if no persistent secret is lost or the operator
-    /// has accepted the loss.
+    /// Handles a missing encryption key. Generates a new key if all stored secrets can be regenerated or the
+    /// operator has set `secrets.start_over`, and logs an error otherwise.
     async fn handle_missing_key(&mut self, cause: Option<&SecretError>) -> Result<(), SecretError> {
         let Secrets { cluster, .. } = &self.secrets;
         let is_current = cluster.linearizable(OPERATION_TIMEOUT).await.is_ok();
@@ -185,8 +189,8 @@ impl KeyMaintainer {
             self.secrets.key(sealed).is_none().then(|| (sealed.revision(), sealed.has_backed_up_values()))
         });
         let Some((revision, has_lasting)) = locked else { return Ok(()) };
-        // Only the leader replaces the key on its own; otherwise nodes with different secrets would keep
-        // replacing each other's keys.
+        // Unless `secrets.start_over` is set, only the leader generates a new encryption key. Otherwise,
+        // nodes with different key files would keep replacing each other's keys.
         let leads = cluster.leads();
         if is_current && (self.may_start_over || (leads && !has_lasting)) {
             self.secrets.replace_key(revision).await?;

@@ -1,8 +1,9 @@
 //! The key that encrypts the cluster's secrets.
 //!
-//! Values are encrypted with AES-256-GCM, using a random nonce and their name as associated data. The key is
-//! wrapped with AES key wrap (RFC 3394), which is deterministic, so a node can check whether its stored wraps
-//! are current. A grant is a wrap under a secret agreed by X25519.
+//! Values are encrypted with AES-256-GCM, using a random nonce and their name as associated data. The key
+//! itself is stored encrypted with AES key wrap (RFC 3394), which is deterministic, so a node can check
+//! whether the stored copy matches its key files. For transfer to another node (a grant), the key is wrapped
+//! with a secret agreed by X25519.
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey},
@@ -101,8 +102,10 @@ fn key_encryption_key(secret: &[u8], id: u64) -> AesKek {
     AesKek::new(&AES_256, key.as_ref()).expect("an AES-256 key has 32 bytes")
 }
 
-/// Derives a key for one purpose. The secret is the HMAC message, because the peer secret is already the key
-/// of other MACs, which must never produce this value.
+/// Derives a key from `secret` with HMAC-SHA256, using `purpose` for domain separation.
+///
+/// `secret` is deliberately the HMAC message and not the HMAC key. Peer authentication may use the same
+/// secret as an HMAC key, and must never be able to output a derived key.
 fn derive_key(secret: &[u8], purpose: &str) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, format!("gogate secrets: {purpose}").as_bytes()), secret)
 }

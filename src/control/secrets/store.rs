@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::timeout};
 
 use super::{key::Key, key_files::KeyFiles};
 
-/// Timeout of a write, and separately of waiting for the encryption key.
+/// Timeout for writing a secret to the cluster. The same timeout applies to waiting for the encryption key.
 pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 const OLD_FORMAT_MESSAGE: &str = "the cluster's storage format cannot hold secrets yet: upgrade all nodes, \
@@ -36,8 +36,8 @@ const UNDECRYPTABLE_BACKUP_MESSAGE: &str = "the backup's certificates are encryp
 pub struct Secrets {
     pub(super) cluster: Cluster,
     pub(super) files: Arc<KeyFiles>,
-    /// The cached encryption key. It outlives the rotation of a key file, so that it can be wrapped with the
-    /// new secret.
+    /// The cluster's encryption key, cached so that it is still available for re-wrapping after the operator
+    /// replaces the key file that protected it.
     key: Arc<Mutex<Option<Key>>>,
     pub(super) changes: watch::Sender<()>,
 }
@@ -126,8 +126,9 @@ impl Secrets {
         self.cluster.read(|state| self.usable_key(state).err().map(str::to_owned))
     }
 
-    /// Re-encrypts the secrets of a backup with this cluster's key. From the cluster's own backup, only
-    /// missing secrets are taken, because a certificate may have been renewed or revoked since.
+    /// Re-encrypts the secrets of a backup with this cluster's key. If the backup comes from this same
+    /// cluster, secrets that still exist are skipped, because a certificate may have been renewed or revoked
+    /// since the backup.
     pub async fn adopt(&self, backup: SealedBackup) -> Result<SealedBackup, SecretError> {
         let cached = self.cluster.read(|state| self.key(state.sealed())).filter(|key| key.id() == backup.key);
         let theirs = cached.or_else(|| self.unwrap_key(backup.key, &backup.wraps));
@@ -158,8 +159,8 @@ impl Secrets {
         self.propose(Seal::Put { key: key.id(), name: name.into(), bytes, is_backed_up, expected }).await
     }
 
-    /// Returns the cluster's key, generating it on first use. Waits briefly, because a new cluster must first
-    /// raise its storage format.
+    /// Returns the cluster's encryption key, generating it on first use. May wait briefly for a new cluster
+    /// to upgrade to a storage format that supports secrets.
     async fn get_or_create_key(&self) -> Result<Key, SecretError> {
         let mut changes = self.changes();
         loop {

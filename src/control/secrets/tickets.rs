@@ -1,7 +1,7 @@
 //! Shares TLS session ticket keys between nodes, so that a session can resume on any node.
 //!
-//! The leader rotates the keys while the document has a TLS listener. Every node accepts a key for one period
-//! before and after the period in which it encrypts. Keys that are not rotated go out of use, so that a
+//! The leader rotates the keys while the configuration has a TLS listener. Nodes encrypt tickets with the
+//! current key, and also accept the previous and the next key. If rotation stops, the keys expire, so that a
 //! stolen key exposes at most a day of sessions.
 
 use std::{sync::Arc, time::Duration};
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long each key is used to encrypt new tickets.
 const ROTATION_INTERVAL: Duration = TICKET_LIFETIME;
 
-/// Keys of this age are no longer used.
+/// Session ticket keys that have not been rotated for this long are no longer used.
 const KEY_AGE_MAX: Duration = ROTATION_INTERVAL.saturating_mul(3);
 
 #[derive(Clone, Copy)]
@@ -78,8 +78,8 @@ impl Keys {
         Some(Self { rotated_ms: now_ms, previous, current, next: rand::random() })
     }
 
-    /// Returns the time since the last rotation. A timestamp in the future also counts as age; otherwise a
-    /// leader with a wrong clock could stop all rotation.
+    /// Returns the absolute difference between now and the last key rotation. It is absolute so that a future
+    /// timestamp, written by a leader with a wrong clock, cannot block rotation.
     fn age(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.abs_diff(self.rotated_ms))
     }

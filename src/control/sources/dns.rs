@@ -43,8 +43,8 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between lookups of a name, used after a failure and for very short TTLs.
 const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// Lookup interval for names with longer TTLs, because a recreated container changes its address long before
-/// the TTL expires.
+/// Interval between DNS lookups of a name, even if its TTL is longer, because a recreated container changes
+/// its address long before the TTL expires.
 const LOOKUP_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Maximum backoff between lookups of a failing name, reached only if very many names fail.
@@ -54,7 +54,7 @@ const LOOKUP_BACKOFF_MAX: Duration = Duration::from_secs(3600);
 /// started may report that for any name.
 const NXDOMAIN_GRACE: Duration = Duration::from_secs(30);
 
-/// How long the names of a staged document stay cached while it is not active.
+/// How long DNS results stay cached for a configuration that has been prepared but not activated.
 const STAGED_RETENTION: Duration = Duration::from_secs(120);
 
 /// Timeout of a whole lookup, including the targets of SRV records.
@@ -86,7 +86,8 @@ enum LookupCommand {
     Follow(ServicesByName),
     /// Requests to these addresses have failed.
     Failed(BTreeSet<SocketAddr>),
-    /// Resolves the names of a staged document. The sender is dropped once each name has been looked up.
+    /// Resolves the host names of a configuration that awaits activation. The sender is dropped once each
+    /// name has been looked up.
     Prepare(BTreeSet<DnsName>, oneshot::Sender<()>),
 }
 
@@ -118,7 +119,7 @@ struct CachedLookup {
     /// The time of the next lookup, or `None` while a lookup is in flight.
     due: Option<Instant>,
     addresses: Addresses,
-    /// The addresses that were last published.
+    /// The addresses of this name that were last made available to the proxy.
     found: Option<Arc<[Found]>>,
     was_looked_up: bool,
     /// The number of consecutive lookups that failed completely or for some SRV targets.
@@ -136,7 +137,6 @@ struct Response {
 /// Creates the handle and its lookup task. If `servers` is not empty, it replaces the system's name servers.
 #[must_use]
 pub fn channel(servers: Vec<SocketAddr>) -> (Discovery, Lookups) {
-    // A capacity of one is enough, because senders wait for space.
     let (commands, receiver) = mpsc::channel(1);
     let (found, names) = watch::channel(Arc::new(Names::new(!servers.is_empty())));
     let errors = Arc::<Mutex<_>>::default();
@@ -182,7 +182,8 @@ impl Discovery {
         let _ = self.commands.send(LookupCommand::Failed(addresses)).await;
     }
 
-    /// Resolves the names of a staged document, waiting up to a second for the results.
+    /// Resolves the host names of a configuration that awaits activation, waiting up to a second for the
+    /// results.
     pub async fn prepare(&self, wanted: ServicesByName) {
         let (sender, done) = oneshot::channel();
         if self.commands.send(LookupCommand::Prepare(wanted.into_keys().collect(), sender)).await.is_ok() {
@@ -199,7 +200,8 @@ impl Discovery {
 }
 
 impl Source for Lookups {
-    /// DNS may give each node different addresses, so they go to this node's publisher and are not replicated.
+    /// Returns the DNS lookup task. Its results stay on this node and are not replicated, because DNS may
+    /// give each node different addresses.
     fn tasks(self, _: &NodeConfig, _: &Sink) -> Vec<Task> {
         vec![("discovery", self.run().boxed())]
     }
@@ -235,8 +237,8 @@ impl Lookups {
             LookupCommand::Follow(wanted) => {
                 let now = Instant::now();
                 for (name, cached) in &mut self.cached {
-                    // Evict a name that is no longer used even if it was staged, because the next instance
-                    // with that name may have another address.
+                    // Expire the cache entry as soon as the last service stops using this host name, because
+                    // an instance that reuses the name later may have another address.
                     if !cached.services.is_empty() && !wanted.contains_key(name) {
                         cached.staged_until = now;
                     }
@@ -261,7 +263,8 @@ impl Lookups {
             }
             LookupCommand::Prepare(names, done) => {
                 for name in &names {
-                    // Schedule the lookup ahead of all others, because a document is waiting for it.
+                    // Use a due time in the past to put this lookup first in the queue, because the
+                    // activation of a configuration is waiting for it.
                     self.entry(name.clone(), self.started).staged_until = Instant::now() + STAGED_RETENTION;
                 }
                 self.waiting.push((names, done));
@@ -278,7 +281,7 @@ impl Lookups {
         })
     }
 
-    /// Evicts the names that neither a service nor a staged document uses.
+    /// Evicts the host names that neither the active configuration nor one that awaits activation uses.
     fn evict_unused(&mut self) {
         let now = Instant::now();
         let is_wanted = |cached: &CachedLookup| !cached.services.is_empty() || cached.staged_until > now;
@@ -298,7 +301,6 @@ impl Lookups {
         });
     }
 
-    /// Starts the next scheduled lookup.
     fn start_next_lookup(&mut self) {
         let Some((due, name)) = self.due.pop_first() else { return };
         let Some(cached) = self.cached.get_mut(&name).filter(|cached| cached.due == Some(due)) else {
@@ -349,7 +351,8 @@ impl Lookups {
             if cached.failures == 0 {
                 warn!(%name, reason, "cannot look up the name of an endpoint: its last addresses stay in use");
             }
-            // Back off so that persistently failing names occupy at most half of the lookup slots.
+            // Lengthen the retry delay with the number of failing names, so that their lookups use at most
+            // half of `CONCURRENT_LOOKUPS_MAX`.
             let pause = LOOKUP_TIMEOUT * self.failing / (CONCURRENT_LOOKUPS_MAX as u32 / 2);
             let pause = pause.min(LOOKUP_INTERVAL_MIN * 2_u32.saturating_pow(cached.failures));
             cached.failures = cached.failures.saturating_add(1);
@@ -398,13 +401,14 @@ impl Lookups {
         }
     }
 
-    /// Drops stale addresses before their TTL expires, because container engines reuse the address of a
-    /// stopped container.
+    /// Drops stale addresses before their DNS TTL expires, because container engines reuse the address of a
+    /// stopped container. A host name loses an address in these cases:
     ///
-    /// An address that is missing from its name's last response is dropped if another name has it, or if
-    /// requests to it have `failed`. Failed requests are ignored after NXDOMAIN, because the server may have
-    /// lost all its names. If a name's lookups fail, it also loses the addresses that another name has
-    /// acquired since its last response.
+    /// - DNS no longer returns the address for this name, but does for another name.
+    /// - DNS no longer returns the address, and it is in `failed`, the addresses to which requests have
+    ///   failed. This does not apply after NXDOMAIN, because the DNS server may have lost all its names.
+    /// - Lookups of this name are failing, and another name has acquired the address since the last
+    ///   successful lookup.
     fn drop_missing(&mut self, failed: &BTreeSet<SocketAddr>) {
         if !self.cached.values().any(|cached| cached.addresses.has_missing() || cached.failures > 0) {
             return;

@@ -33,8 +33,8 @@ use crate::config::{
 /// Timeout of one proposal or linearizable read.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a staged document to be activated or rejected. It is longer than the leader's own wait for the
-/// nodes.
+/// How long to wait for the cluster to activate or reject a submitted configuration. It exceeds the time that
+/// the leader gives the nodes to compile the configuration.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Retry interval while the cluster has no leader.
@@ -65,7 +65,7 @@ pub struct Reload {
     pub refused: watch::Sender<String>,
 }
 
-/// The source that delivers `gateway.file` as the default part of the document.
+/// Watches the file named by `gateway.file` and submits its content to the cluster as configuration.
 pub(super) struct GatewayFile {
     pub(super) hangup: Arc<Notify>,
     pub(super) refused: watch::Sender<String>,
@@ -123,7 +123,8 @@ impl Reload {
         }
     }
 
-    /// Loads the saved reload state. Without one, the file's current content counts as unchanged.
+    /// Loads the saved result of the last reload of the gateway file. If none was saved, the file's current
+    /// content is treated as already processed.
     async fn load_state(&self) -> ReloadState {
         if let Some(saved) = ReloadState::load(&self.memory).await {
             return saved;
@@ -171,9 +172,10 @@ impl Reload {
         let sha256 = sha256_hex(content.as_bytes());
         let mut step = next_action(&self.cluster, saved, &content, &sha256).await;
         if matches!(step, FileAction::Propose(_)) {
-            // Clear the error of the previous content.
+            // The gateway file is valid, so clear any error that was reported for its previous content.
             self.report_error(String::new());
-            // Decide again after a linearizable read, because the local replica may be stale.
+            // Catch up with the leader and then check again whether the file must be submitted, because the
+            // local replica may be stale.
             if self.cluster.linearizable(TIMEOUT).await.is_err() {
                 return false;
             }
@@ -205,8 +207,8 @@ impl Reload {
         };
         self.report_error(refused.clone());
         let version = match saved.sha256 == sha256 {
-            // The file is unchanged, so keep its saved document version. Documents applied since then must
-            // still count as newer than the file.
+            // The gateway file is unchanged, so keep the configuration version that was saved for it.
+            // Advancing that version would hide that other configurations were applied after the file.
             true if refused.is_empty() => saved.version,
             _ => self
                 .version_of(&sha256)
@@ -251,7 +253,8 @@ impl Reload {
         let version = match self.cluster.propose(Command::PutDocument(document), TIMEOUT).await {
             Ok(Outcome::Staged { version }) => version,
             Ok(Outcome::Documented { .. }) => return Some(String::new()),
-            // Another document is staged. Wait for its outcome, and then decide about the file again.
+            // Another configuration awaits activation. Wait until it is activated or rejected, and then check
+            // again whether the file must be submitted.
             Ok(Outcome::Refused(Refusal::Staging { version })) => {
                 self.cluster.activation_status(version, ACTIVATION_TIMEOUT).await;
                 return None;

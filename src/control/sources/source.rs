@@ -27,13 +27,15 @@ const DOCUMENT_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A task that runs as long as the node. If the task returns or panics, the node exits with an error that contains its name.
 pub(crate) type Task = (&'static str, BoxFuture<'static, ()>);
 
-/// An external system that provides instances, a part of the gateway document, or both.
+/// An external system, such as Docker or DNS, that provides service instances, gateway configuration, or
+/// both.
 pub(super) trait Source {
     /// Returns the tasks that watch the external system and deliver to `sink`, or none if `node` does not need them.
     fn tasks(self, node: &NodeConfig, sink: &Sink) -> Vec<Task>;
 }
 
-/// Receives the instances, document parts and notices that sources deliver.
+/// The handle through which a discovery source, such as Docker, registers instances, writes configuration and
+/// reports warnings.
 #[derive(Clone)]
 pub(super) struct Sink {
     pub(super) cluster: Cluster,
@@ -71,7 +73,8 @@ impl Sink {
         named_parts::replace(&self.cluster, &self.published, part, author, deadline, make).await
     }
 
-    /// Replaces all notices of `source`. They appear in the log, in `gogate config status` and in the console.
+    /// Replaces all warnings of the discovery source `source`. They appear in the log, in
+    /// `gogate config status` and in the console.
     pub(super) fn report(&self, source: &'static str, notices: BTreeSet<Notice>) {
         self.status.set_notices(source, notices);
     }

@@ -1,7 +1,8 @@
-//! The notices of this node's sources, for `gogate config status`, the console and the log.
+//! Collects this node's service discovery warnings (notices) for `gogate config status`, the console and the
+//! log.
 //!
-//! A notice is logged once, when it appears. It may name labels and rules, but never middleware values, which
-//! can contain passwords.
+//! A warning is logged once, when it appears. It may name container labels and routing rules, but never
+//! middleware values, which can contain passwords.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,15 +16,15 @@ use tracing::warn;
 
 /// The name under which peers request a node's service discovery warnings.
 pub const NOTICES: &str = "docker notices";
-/// The name under which peers request a node's [`Duties`].
+/// The name of the peer query that returns which Docker engine a node watches and whether it has a gateway
+/// file.
 pub const DUTIES: &str = "docker duties";
 
-/// Maximum number of notices that a node reports.
+/// Maximum number of service discovery warnings that a node reports.
 const NOTICES_MAX: usize = 500;
-/// Timeout for requesting the [`Duties`] of a peer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A problem that a source reports to the operator.
+/// A service discovery warning for the operator, such as an invalid container label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Notice {
     /// The affected container, or an empty string if the problem concerns the whole source.
@@ -41,15 +42,17 @@ pub struct Duties {
     pub(super) has_file: bool,
 }
 
-/// The status of this node's sources, shared by their tasks.
+/// This node's service discovery warnings and the Docker engine that it watches, shared by the discovery
+/// tasks.
 #[derive(Debug)]
 pub struct Status {
     duties: Mutex<Duties>,
-    /// The current notices of each source.
+    /// The current warnings, by the name of the discovery source that reported them.
     notices: Mutex<BTreeMap<&'static str, BTreeSet<Notice>>>,
 }
 
-/// Requests the [`Duties`] of all members. The entry of a member that does not respond is `None`.
+/// Queries each cluster member for the Docker engine that it watches and whether it has a gateway file. The
+/// entry of a member that does not respond is `None`.
 pub(super) async fn query_sources_of_members(cluster: &Cluster) -> Vec<Option<Duties>> {
     let responses = cluster.member_observations(DUTIES, REQUEST_TIMEOUT).await;
     responses.into_iter().map(|(_, json)| serde_json::from_slice(&json?).ok()).collect()
@@ -71,12 +74,12 @@ impl Status {
         Self { duties: Mutex::new(Duties { engine: None, has_file }), notices: Mutex::default() }
     }
 
-    /// Returns the sources that this node is responsible for.
+    /// Returns which Docker engine this node watches, and whether it has a gateway file.
     pub fn duties(&self) -> Duties {
         self.duties.lock().clone()
     }
 
-    /// Returns the current notices of all sources, up to a limit.
+    /// Returns the current service discovery warnings, up to 500.
     pub fn notices(&self) -> Vec<Notice> {
         self.notices.lock().values().flatten().take(NOTICES_MAX).cloned().collect()
     }
@@ -85,7 +88,7 @@ impl Status {
         self.duties.lock().engine = Some(engine.to_owned());
     }
 
-    /// Replaces the notices of `source`, and logs the new ones.
+    /// Replaces the warnings of one discovery source, and logs those that are new.
     pub(super) fn set_notices(&self, source: &'static str, notices: BTreeSet<Notice>) {
         let mut by_source = self.notices.lock();
         let previous = by_source.entry(source).or_default();

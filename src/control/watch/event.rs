@@ -66,7 +66,8 @@ enum Audience {
     ServiceOnly,
     /// Only watchers of all changes.
     Everything,
-    /// Like `Service`, but only watchers that subscribed to updates of health checks.
+    /// Watchers of the instance's service or of all changes, provided that they subscribed to health check
+    /// updates.
     Checks,
 }
 
@@ -130,7 +131,8 @@ impl Event {
                 )]
             }
             ChangeKind::Document(version) => vec![event(EventKind::Config(*version), Audience::Everything)],
-            // Staged and refused versions are invisible to watchers, and the ring handles resets itself.
+            // These changes produce no event. Watchers see a configuration only once it is active, and
+            // `Ring::push` handles a state reset by clearing the event buffer.
             ChangeKind::Staged(_) | ChangeKind::Refused(_) | ChangeKind::Reset => Vec::new(),
         }
     }

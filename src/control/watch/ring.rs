@@ -1,8 +1,9 @@
-//! The ring buffer of recent events that watchers read from, in index order.
+//! A ring buffer of recent change events, which each watcher reads at its own pace.
 //!
-//! The ring contains all received changes that are newer than `base`. Positions only increase, and a reset
-//! skips a position, so a cursor alone shows whether its watcher missed a reset or fell behind. The ring is
-//! bounded by count and by bytes, regardless of slow readers.
+//! Every event gets an increasing sequence number, its position, and each watcher remembers the next position
+//! to read. The oldest events are evicted at a count or byte limit, even if a slow watcher has not read them.
+//! When the whole state is replaced, as by a Raft snapshot, the buffer is cleared and one position is
+//! skipped, so that even an up-to-date watcher notices the gap.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -25,14 +26,15 @@ const READ_BYTES_MAX: usize = 16 << 10;
 pub(super) struct Ring {
     events: VecDeque<Arc<Event>>,
     bytes: usize,
-    /// The position of the first event, or of the next one if there is none.
+    /// The sequence number of the oldest buffered event or, if the buffer is empty, of the next event to be
+    /// added.
     first: u64,
     /// The position of the first event after the buffer was last cleared. A watcher with an earlier position
     /// needs a new snapshot.
     reset: u64,
     /// The index of the newest change that is no longer buffered.
     base: u64,
-    /// The index of the last change.
+    /// The index of the newest state change that this buffer has received.
     last: u64,
 }
 
@@ -93,7 +95,8 @@ impl Ring {
         }
     }
 
-    /// Returns a number that changes with every reset. A snapshot from another generation is outdated.
+    /// Returns a number that changes whenever the buffer is cleared because the whole state was replaced. A
+    /// state snapshot taken under a different number is outdated.
     pub(super) fn generation(&self) -> u64 {
         self.reset
     }

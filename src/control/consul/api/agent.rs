@@ -36,14 +36,13 @@ use crate::{
 /// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// The number of path segments before the id.
+/// The number of segments before the id in a path such as `/v1/agent/check/pass/{id}`.
 const SEGMENTS_BEFORE_ID: usize = 4;
 
-/// Interval for polling the cluster's format version while it is too old for a command.
+/// Polling interval while a write waits for the cluster to upgrade to a storage format that supports it.
 const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// The context of a Consul write request.
 struct WriteRequest<'a> {
     context: &'a Context,
     caller: &'a Caller,
@@ -155,7 +154,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     write.propose(CheckChange::Remove { id: instance.id.clone(), check: check.into() }, &[], subject).await
 }
 
-/// `PUT /v1/agent/check/pass/{id}`, `warn` and `fail`
+/// Handles `PUT /v1/agent/check/{pass,warn,fail}/{id}`, which renews a TTL check and sets its status.
 pub(super) async fn report(request: Request<'_>, status: CheckStatus) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
     let note = Parameters::from_request(write.head).get("note").unwrap_or_default();
@@ -171,8 +170,8 @@ pub(super) async fn update_ttl_check(request: Request<'_>) -> Result<Response, A
     write.report(object.status()?.ok_or_else(missing)?, object.free_text("Output", BODY_BYTES_MAX)?).await
 }
 
-/// Rejects changes to the checks of an instance that was registered by gogate's own API and has only an
-/// implied TTL check.
+/// Returns an error if the instance was registered with a TTL through gogate's own API. Consul clients see
+/// that TTL as a health check, but cannot change the instance's checks.
 fn reject_implied_check(listed: &InstanceHealth) -> Result<(), ApiError> {
     if implied_ttl_check_id(listed).is_none() {
         return Ok(());
@@ -218,8 +217,8 @@ impl<'a> WriteRequest<'a> {
         Ok(id)
     }
 
-    /// Proposes a change to the cluster. `payload` distinguishes requests to the same path for idempotency,
-    /// and `subject` goes to the audit log.
+    /// Submits a change through Raft. The request body `payload` is used to recognize a retried request, and
+    /// `subject` names the changed object in the audit log.
     async fn propose(
         &self,
         change: CheckChange,
@@ -247,9 +246,10 @@ impl<'a> WriteRequest<'a> {
         }
     }
 
-    /// Renews a TTL check and updates its status. The heartbeat is sent first, because it also works on a
-    /// node that cannot read linearizably, for example with a full disk. A linearizable read then shows
-    /// whether the status has changed.
+    /// Renews a Consul TTL check, and stores `status` if it differs from the current status.
+    ///
+    /// Comparing the statuses needs a linearizable read, which can fail, for example on a node with a full
+    /// disk. The TTL is therefore renewed first, so that the check does not expire in that case.
     async fn report(&self, status: CheckStatus, output: &str) -> Result<Response, ApiError> {
         let Self { context, caller, head, deadline } = *self;
         let check = rest_of_path(head, SEGMENTS_BEFORE_ID)?;

@@ -50,10 +50,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of instances in one chunk of a streamed response.
 const INSTANCES_PER_CHUNK: usize = 64;
 
-/// The number of path segments before the name.
+/// The number of segments before the name in a path such as `/v1/catalog/service/{name}`.
 const SEGMENTS_BEFORE_NAME: usize = 3;
 
-/// The context of a Consul read request.
 struct ReadRequest<'a> {
     context: &'a Context,
     parameters: Parameters<'a>,
@@ -253,8 +252,8 @@ impl<'a> ReadRequest<'a> {
             false => cluster.linearizable(TIMEOUT_DEFAULT).await.map(|()| true)?,
         };
         let mut unchanged = None;
-        // Do not block on an index that is ahead of the leader. It comes from another cluster, such as the
-        // Consul that gogate replaced.
+        // Wait for a change after the client's index, unless that index is higher than any in this cluster.
+        // Such an index comes from another cluster, such as the Consul that gogate replaced.
         if let Some((client_index, watcher)) =
             client_index.zip(watcher).filter(|_| !(is_up_to_date && is_ahead()))
             && !wait_for_change(watcher.stale(is_stale), client_index, wait).await?
@@ -268,8 +267,8 @@ impl<'a> ReadRequest<'a> {
         Ok(found)
     }
 
-    /// Returns the instances that have the requested tags, of all services or of `service`, whose case is
-    /// ignored.
+    /// Returns the instances that have all tags in the query. If `service` is given, returns only instances
+    /// of that service, matching its name case-insensitively.
     async fn instances(&mut self, service: Option<&str>) -> Result<Vec<InstanceHealth>, ApiError> {
         let select = |state: &State| -> Vec<InstanceHealth> {
             let registry = state.registry();

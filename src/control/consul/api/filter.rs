@@ -17,7 +17,8 @@ const DEPTH_MAX: usize = 32;
 /// Maximum size of one compiled regex.
 const PATTERN_BYTES_MAX: usize = 64 << 10;
 
-/// Suffixes of the names of map fields, below which a selector may use any key.
+/// A field whose name has one of these suffixes is a map, so a filter may refer to any key in it, as in
+/// `ServiceMeta.version`.
 const MAP_FIELD_SUFFIXES: [&str; 2] = ["Meta", "TaggedAddresses"];
 
 pub(super) enum Filter {

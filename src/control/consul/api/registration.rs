@@ -50,7 +50,8 @@ const UNSUPPORTED_CHECK_KEYS: [&str; 9] = [
     "OSService",
 ];
 
-/// Hosts by which a client refers to its own machine. Probes send these to the instance's host.
+/// Host names and addresses that mean "this machine". A health check that targets one of them is sent to the
+/// registered instance's host instead.
 const LOCAL_HOSTS: [&str; 5] = ["", "localhost", "127.0.0.1", "[::1]", "0.0.0.0"];
 
 /// A JSON object in a request body, with Consul's lenient key matching.
@@ -319,7 +320,8 @@ impl<'a> Object<'a> {
         self.0.iter().find(|(own, value)| is_key(own) && !is_none(value)).map(|(_, value)| value)
     }
 
-    /// Returns whether the check has no type, which some clients send when there is no check.
+    /// Returns whether a check definition specifies no check type, such as `TTL` or `HTTP`. Some Consul
+    /// clients send such a definition to mean "no health check".
     fn is_empty_check(self) -> bool {
         let mut kinds = ["TTL", "HTTP", "TCP", "GRPC", "Interval"].iter().chain(&UNSUPPORTED_CHECK_KEYS);
         kinds.all(|key| self.get(key).is_none())

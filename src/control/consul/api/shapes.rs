@@ -16,7 +16,7 @@ const STATUSES: [CheckStatus; 3] = [CheckStatus::Passing, CheckStatus::Warning, 
 /// The Consul version that the agent reports. Clients use it to decide which calls are available.
 const VERSION: &str = "1.15.0";
 
-/// The fields of a rendered check that do not come from its instance.
+/// The fields that describe a health check in a Consul response, apart from those about its node and service.
 struct CheckView<'a> {
     id: &'a str,
     name: &'a str,

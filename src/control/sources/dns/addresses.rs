@@ -63,7 +63,8 @@ impl Addresses {
         !self.missing.is_empty()
     }
 
-    /// Drops the missing addresses that match the predicate, and returns whether there were any.
+    /// Drops the addresses that the last DNS response no longer contained and that match `is_over`. Returns
+    /// whether any were dropped.
     pub(super) fn drop_missing(&mut self, is_over: impl Fn(&Found) -> bool) -> bool {
         let before = self.missing.len();
         self.missing.retain(|(found, _)| !is_over(found));

@@ -20,7 +20,8 @@ pub(super) struct NodeLocation {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ContainerAddress {
     pub(super) address: SocketAddr,
-    /// Whether the address is a host port, which another container cannot inherit by accident.
+    /// Whether the address is a port published on the host. Unlike a container's IP address, Docker does not
+    /// reassign it to another container by accident.
     pub(super) is_published: bool,
     /// A warning for the operator if some nodes may be unable to reach the address.
     pub(super) warning: Option<&'static str>,
@@ -40,8 +41,8 @@ impl NodeLocation {
         port: u16,
         network: Option<&str>,
     ) -> Option<ContainerAddress> {
-        // If the node advertises its container's address, the nodes share a container network and that
-        // address is not the host's.
+        // Use the node's advertised IP address as the Docker host's address, unless it is the address of the
+        // container that this node runs in.
         let machine = self.advertised.filter(|own| self.networks.values().all(|known| known.address != *own));
         let gateway = self.networks.values().find_map(|network| network.gateway);
         let host = machine.or(gateway).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
@@ -75,7 +76,8 @@ impl NodeLocation {
         named: Option<&str>,
     ) -> Option<(&'a String, &'a Network)> {
         let all = &container.networks;
-        // Compose prefixes network names with the project name.
+        // Also look for the network as `PROJECT_NAME`, because Docker Compose prefixes network names with the
+        // project name.
         let of_project = container.label("com.docker.compose.project").zip(named);
         let of_project = of_project.map(|(project, name)| format!("{project}_{name}"));
         let named = named.into_iter().chain(of_project.as_deref()).find_map(|name| all.get_key_value(name));

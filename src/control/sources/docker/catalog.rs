@@ -1,9 +1,9 @@
-//! This node's index of the label records of all engines. It decides which definition wins when several
-//! containers use one name.
+//! This node's index of the container labels that the cluster stores for all Docker engines. It decides which
+//! definition applies when several containers define the same router, service or middleware.
 //!
-//! Identical labels share one [`Entry`]. An entry with a running container beats one without, and then the
-//! older entry wins, so that a new container cannot break working routes. Within one Compose service, the
-//! newer entry replaces the older. A refresh loads only the records that changed.
+//! Containers with identical labels share one [`Entry`]. An entry with a running container takes precedence,
+//! and then the older entry, so that a new container cannot break working routes. Within one Compose service,
+//! the newer entry replaces the older. A refresh loads only the labels that changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,9 +22,9 @@ use crate::control::secrets::Secrets;
 
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    /// The revision of the secret store at the last refresh.
+    /// The revision of the secret store, which holds the container labels, when they were last loaded.
     revision: u64,
-    /// The revision and size of each record, by name.
+    /// The revision and size in bytes of each secret that stores container labels, by secret name.
     stored: BTreeMap<Arc<str>, (u64, usize)>,
     bytes: usize,
     entries: BTreeMap<String, Entry>,
@@ -32,12 +32,12 @@ pub(super) struct Catalog {
     holders: BTreeMap<(DefinitionKind, String), BTreeSet<String>>,
 }
 
-/// A set of labels, with the records of all engines that report it.
+/// One distinct set of container labels, which containers on several Docker engines may share.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) digest: String,
     pub(super) labels: Arc<Labels>,
-    /// The revision and record of each engine; never empty.
+    /// The stored copy of these labels and its revision, by Docker engine id. The map is never empty.
     pub(super) records: BTreeMap<String, (u64, Record)>,
 }
 
@@ -53,10 +53,11 @@ pub(super) enum DefinitionKind {
 /// The changes that [`Catalog::refresh`] found.
 #[derive(Debug, Default)]
 pub(super) struct Changed {
-    /// The entries whose records changed, and the entries that share a router, rule or service with them.
+    /// The digests of the label sets that changed, and of those that define the same router, rule or service
+    /// as a changed set.
     pub(super) digests: BTreeSet<String>,
-    /// Whether the routes must be rebuilt. Stopping or restarting a container that shares no names does not
-    /// require that.
+    /// Whether the container routes must be rebuilt. A container that merely stops or restarts needs no
+    /// rebuild, unless other labels define the same router, service or middleware.
     pub(super) concerns_routes: bool,
     pub(super) has_removals: bool,
 }
@@ -81,7 +82,8 @@ pub(super) fn local_name(reference: &str) -> Option<String> {
 }
 
 impl Catalog {
-    /// Loads the changed records and adds them to `changed`. After an error, some records remain out of date.
+    /// Reloads the container labels that have changed in the cluster, and notes them in `changed`. After an
+    /// error, some labels remain out of date.
     pub(super) fn refresh(
         &mut self,
         cluster: &Cluster,
@@ -103,7 +105,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns the names of the records that were added, removed or updated.
+    /// Returns the names of the secrets with container labels that were added, removed or updated since the
+    /// last refresh.
     fn changed_record_names(&self, state: &State) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         if state.sealed().revision() == self.revision {
@@ -113,7 +116,8 @@ impl Catalog {
         let all = state.sealed().values().range::<str, _>(from);
         let mut known = self.stored.iter().peekable();
         for (name, value) in all.take_while(|(name, _)| name.starts_with(records::SECRET_NAME_PREFIX)) {
-            // Revisions are unique, so an equal revision identifies the same, unchanged record.
+            // Skip a secret that is already cached. Its name need not be compared, because no two secrets
+            // have the same revision.
             if known.next_if(|(_, (revision, _))| *revision == value.revision).is_some() {
                 continue;
             }
@@ -186,14 +190,18 @@ impl Catalog {
         }
     }
 
-    /// Returns the revision of the secret store at the last refresh.
+    /// Returns the revision of the secret store, which holds the container labels, when they were last
+    /// loaded.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the latest revision among the label set `entry` and the label sets that define one of the same
-    /// services, or `None` if no service is shared. Until the gateway document reflects that revision,
-    /// another container's routes may reach the service without the authentication that `entry` requires.
+    /// Returns the highest storage revision among `entry` and the other label sets that define one of its
+    /// services, or `None` if there are no such sets.
+    ///
+    /// The containers of `entry` must not be registered until the routes have been rebuilt from that
+    /// revision. Otherwise, another container's route could reach them without the authentication that their
+    /// labels require.
     pub(super) fn latest_revision_sharing_service(&self, entry: &Entry) -> Option<u64> {
         let holders = entry
             .labels
@@ -205,7 +213,7 @@ impl Catalog {
         records.map(|(revision, _)| *revision).max()
     }
 
-    /// Returns the number of records and their total size in bytes.
+    /// Returns the number of stored label sets and their total size in bytes.
     pub(super) fn size(&self) -> (usize, usize) {
         (self.stored.len(), self.bytes)
     }
@@ -234,16 +242,17 @@ impl Catalog {
         Some(first.newest_version(holders))
     }
 
-    /// Returns the entry that defines a middleware for routers that only refer to it. A stopped container
-    /// still counts, so that no other container can take over the middleware during a restart.
+    /// Returns the label set whose definition of the middleware `name` applies to containers that use the
+    /// middleware without defining it. Labels of stopped containers count too, so that no other container can
+    /// redefine the middleware during a restart.
     pub(super) fn middleware_owner(&self, name: &str) -> Option<&Entry> {
         let holders = self.entries_defining(DefinitionKind::Middleware, name);
         let first = holders.clone().min_by_key(|entry| entry.since_ms())?;
         Some(first.newest_version(holders))
     }
 
-    /// Returns the services that the entry's containers must not join, because they would receive the
-    /// requests of a conflicting router.
+    /// Returns the services in which the containers with these labels must not be registered, because they
+    /// would receive requests meant for another container's conflicting router.
     pub(super) fn services_blocked_by_conflicts(&self, entry: &Entry) -> BTreeSet<String> {
         let Labels { routers, services, .. } = &*entry.labels;
         let rival = |kind, name: &str| {
@@ -285,13 +294,14 @@ impl Entry {
         records.min_by_key(|record| !record.is_present).map_or("", |record| &record.container)
     }
 
-    /// Returns whether both entries are identical or are versions of the same Compose service.
+    /// Returns whether two label sets are identical or belong to the same Docker Compose service.
     pub(super) fn is_same_compose_service(&self, other: &Self) -> bool {
         self.digest == other.digest
             || self.labels.compose.is_some() && self.labels.compose == other.labels.compose
     }
 
-    /// Returns the newest version of this entry's Compose service, preferring one that is running.
+    /// Returns the newest label set of the same Docker Compose service, preferring one with a running
+    /// container.
     fn newest_version<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
         let versions = all.filter(|other| other.is_same_compose_service(self));
         versions.max_by_key(|other| (other.is_present(), other.since_ms())).unwrap_or(self)

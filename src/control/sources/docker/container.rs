@@ -108,7 +108,7 @@ impl Container {
         ["", "9", "15", signal_number(&self.stop_signal)].contains(&signal_number(signal))
     }
 
-    /// Returns whether the container can already connect to the host's loopback addresses.
+    /// Returns whether the container shares the host's loopback interface.
     pub(super) fn shares_loopback(&self) -> bool {
         self.network_mode == "host" || self.networks.values().any(|network| network.address.is_loopback())
     }

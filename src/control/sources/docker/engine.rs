@@ -28,8 +28,8 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 const RESPONSE_HEAD_BYTES_MAX: usize = 408 << 10;
 /// Maximum size of one event, which includes the container's labels.
 const EVENT_BYTES_MAX: usize = 8 << 20;
-/// Capacity of the event queue. If the engine drops events while the queue is full, the next listing finds
-/// the changes.
+/// Capacity of the queue of Docker events. If Docker drops events while the queue is full, the periodic
+/// listing of all containers finds the missed changes.
 const EVENT_QUEUE_CAPACITY: usize = 4096;
 /// The path of the event stream, with the URL-encoded filter `{"type":["container","network"]}`.
 const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";

@@ -12,7 +12,8 @@ pub(super) enum OptionSupport {
     Unknown,
 }
 
-/// Two space-separated lists, of the translated and the ignored options. A trailing `*` matches any suffix.
+/// Two space-separated lists of Traefik option names: those that gogate supports, and those that it ignores.
+/// A trailing `*` matches any suffix.
 type Options = (&'static str, &'static str);
 
 const SERVICE_OPTIONS: Options = (

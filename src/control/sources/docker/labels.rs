@@ -18,7 +18,7 @@ use super::{
 };
 use crate::config::{docker::DockerConfig, reach};
 
-/// The maximum number of notices per container. Further problems appear once these are fixed.
+/// The maximum number of label warnings per container. Further problems are reported once these are fixed.
 const NOTICES_MAX: usize = 16;
 
 /// Option values by dotted name.
@@ -176,8 +176,8 @@ impl LabelParser {
         }
     }
 
-    /// Adds a notice if a label is ignored or unknown. Returns `true` if it is unknown, so that its routers
-    /// must fail closed.
+    /// Warns the operator if a label is ignored or unknown. Returns `true` if it is unknown, in which case
+    /// the affected routers must deny all requests.
     fn report_label(&mut self, key: &str, treatment: OptionSupport, what: &str) -> bool {
         match treatment {
             OptionSupport::Translated => {}
@@ -223,7 +223,8 @@ impl LabelParser {
                 self.has_udp = true;
                 self.add_notice("labels `traefik.udp.*` are left out: gogate has no UDP".to_owned());
             }
-            // Traefik ignores other labels too; most are left over from version 1.
+            // Warn about any other `traefik.*` label and ignore it, as Traefik does. Most such labels are
+            // left over from Traefik 1.
             _ => drop(self.report_label(key, OptionSupport::LeftOut, "")),
         }
     }
@@ -272,8 +273,8 @@ impl LabelParser {
         }
     }
 
-    /// Rewrites a `forwardAuth` URL to refer to a service. The real address is registered as an instance, so
-    /// that nodes check it before they connect.
+    /// Replaces the host of a `forwardAuth` URL with a generated service name. The real address becomes an
+    /// instance of that service, so that nodes check it against the forbidden addresses before they connect.
     fn register_auth_service(&mut self, url: &str) -> Option<String> {
         let url: Uri = url.parse().ok()?;
         let scheme = url.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
@@ -283,8 +284,9 @@ impl LabelParser {
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| ip.to_canonical());
         let is_loopback = host.rsplit('.').next() == Some("localhost")
             || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
-        // Reject loopback addresses here. Nodes allow them when only local callers can register, but a
-        // container is not a local caller.
+        // Reject a loopback `forwardAuth` address unless the container shares the host's network. The proxy
+        // may allow loopback endpoints, so a label could otherwise reach services that are private to the
+        // host.
         if is_loopback && !self.shares_loopback {
             return None;
         }
@@ -377,7 +379,8 @@ impl LabelParser {
         let has_route = ["host", "path", "policies"].iter().any(|key| self.shorthand.contains_key(*key));
         if has_route {
             let service = if self.shorthand.contains_key("port") { own } else { "" };
-            // The suffix cannot collide, because router names in Traefik labels contain no dot.
+            // Append `.short` if a Traefik router already has this name. The result is unique, because router
+            // names in Traefik labels contain no dot.
             let name = if labels.routers.contains_key(own) { format!("{own}.short") } else { own.to_owned() };
             labels.routers.insert(name, Router::from_gogate_labels(&self.shorthand, default_rule, service));
         } else if labels.routers.is_empty() && labels.services.len() == 1 && !container.is_gateway {
@@ -465,8 +468,8 @@ impl Router {
             (hosts, None | Some("")) => hosts,
             (hosts, Some(path)) => format!("({hosts}) && {}", folder(path)),
         };
-        // Traefik uses a rule's length as its default priority. Use the length of a rule with only one host,
-        // so that the longer path wins regardless of the number of hosts.
+        // Compute the router's priority from the length of its rule, as Traefik does. Count only the shortest
+        // host, so that a router with many hosts does not outrank one with a longer path.
         let host = items("host").iter().map(|host| "Host(``)".len() + host.len()).min();
         let path = path.filter(|path| !path.is_empty()).map(|path| "PathPrefix(``)".len() + path.len());
         let priority = host.unwrap_or(0) + path.unwrap_or(0);

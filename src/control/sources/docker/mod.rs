@@ -38,7 +38,8 @@ use crate::config::node::NodeConfig;
 pub(super) struct Docker;
 
 impl Source for Docker {
-    /// The leader's tasks also run on nodes without an engine, because any node may become the leader.
+    /// Returns the Docker discovery tasks. Those that generate routes and remove orphaned containers start
+    /// even on a node without Docker, because any node may become the leader.
     fn tasks(self, node: &NodeConfig, sink: &Sink) -> Vec<Task> {
         let reporter = Reporter::with_sink(node, sink.clone());
         let mut tasks = Vec::from_iter(reporter.map(|reporter| ("containers", reporter.run().boxed())));

@@ -5,7 +5,8 @@
 
 use crate::config::{docker::ENDING, sha256_hex};
 
-/// The name of the document part that holds the routes of containers.
+/// The name of the section of the gateway configuration (a named part) that holds the routes generated from
+/// container labels.
 pub(super) const DOCUMENT_PART_NAME: &str = "docker";
 
 /// The prefix of every instance ID that Docker discovery registers.
@@ -22,8 +23,8 @@ pub(super) const ADDRESS_KIND_NETWORK: &str = "network";
 /// Marks the address of a `forwardAuth` service.
 pub(super) const ADDRESS_KIND_FORWARD_AUTH: &str = "login";
 
-/// The maximum length of a normalized name, chosen so that two names and a suffix still form a valid name in
-/// the document.
+/// The maximum length of a router, service or middleware name taken from a label. Generated names join two
+/// such names and a suffix, and must stay within the configuration's limit on name length.
 const NAME_MAX: usize = 56;
 
 /// Normalizes a name from a label to a valid document name without dots.

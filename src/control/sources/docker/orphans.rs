@@ -1,9 +1,11 @@
-//! Removes, on the leader, the containers of Docker engines that no node watches any more.
+//! Deregisters the containers of Docker engines that no gogate node watches any more. It acts only on the
+//! leader.
 //!
-//! A published port stays in use while it accepts connections, because the node may have failed while its
-//! machine still runs. An address in a container network is removed after 30 s, because its reuse by another
-//! container would go unnoticed. Labels stay as long as one of their instances. A node that returns restores
-//! whatever is missing.
+//! A container with a published host port stays registered while that port accepts connections, because its
+//! machine may have outlived the node. A container with only a container network address is deregistered
+//! after 30 s, because the reuse of that address by another container would go unnoticed. Stored labels are
+//! kept while a container with those labels is registered. When the node returns, it registers its containers
+//! again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +33,8 @@ use crate::control::secrets::Secrets;
 
 /// Interval between checks for orphaned containers, and the connect timeout of a probe.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long an engine may go unwatched before cleanup, which gives its node time to restart.
+/// How long the containers of a Docker engine stay registered after no gogate node watches it, which gives
+/// the node time to restart.
 const RESTART_GRACE: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent TCP probes.
@@ -62,8 +65,9 @@ fn address_kind(instance: &Instance) -> &str {
     instance.metadata.get(names::ADDRESS_KIND_METADATA_KEY).map_or("", String::as_str)
 }
 
-/// Returns the instances of an engine. Instances from restricted callers are excluded, because a caller could
-/// forge the id to make the leader probe a forbidden address.
+/// Returns the instances that were registered for a Docker engine's containers. Excludes instances registered
+/// with a restricted token, whose holder could imitate a container's id to make the leader probe a forbidden
+/// address.
 fn instances(cluster: &Cluster, engine: &str) -> Vec<Arc<Instance>> {
     cluster.read(|state| {
         let (registry, start) = (state.registry(), names::engine_instance_id_prefix(engine));

@@ -1,8 +1,10 @@
-//! Builds the `docker` part of the gateway document from the routers of all containers.
+//! Builds the generated `docker` section of the gateway configuration from the Traefik routers in container
+//! labels.
 //!
-//! gogate matches the host first, so each host's routers are translated separately, together with the
-//! wildcard and hostless routers. A change therefore retranslates only the affected hosts. A partly
-//! unsupported rule normally gets the lowest priority, so that it closes no route of another container.
+//! gogate matches the host first, so each host's routers are translated separately, together with the routers
+//! for wildcard hosts or any host. A change therefore retranslates only the affected hosts. A rule with an
+//! unsupported condition normally gets the lowest priority, because it would otherwise make overlapping
+//! routes of other containers deny their requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +22,8 @@ use crate::config::{
     spec::{DocumentSpec, HealthCheckSpec, Map, RespondSpec, RouteSpec},
 };
 
-/// The maximum number of matchers in a rule. This and `RULE_OR_GROUPS_MAX` bound the translation time, which grows
-/// with the product of the alternatives.
+/// The maximum number of matchers, such as `Host(...)`, in a Traefik rule. It bounds the translation time,
+/// because every combination of `||` alternatives is expanded.
 const MATCHERS_MAX: usize = 64;
 const RULE_OR_GROUPS_MAX: usize = 6;
 /// The maximum number of routes that one rule may expand to.
@@ -47,8 +49,8 @@ struct HostCoverage {
     hosts: BTreeSet<String>,
     /// Whether the rule also matches a wildcard host or any host.
     has_wildcard: bool,
-    /// Whether gogate supports only some conditions of the rule. Lower-priority routes that overlap with such
-    /// a rule would deny their requests.
+    /// Whether the Traefik rule has a condition that gogate cannot evaluate. Overlapping routes with a lower
+    /// priority must then deny requests, because those requests might be meant for this router.
     is_partly_unsupported: bool,
 }
 
@@ -83,7 +85,7 @@ fn belong_to_same_container(one: &Router<'_>, other: &Router<'_>) -> bool {
     one.entry.digest == other.entry.digest && one.name != other.name
 }
 
-/// Returns candidate names for a document entry, in order of preference.
+/// Returns candidate names for a generated route, policy or rate limit, in order of preference.
 fn candidate_names<'n>(name: &'n str, other: &'n str) -> impl Iterator<Item = String> + 'n {
     let longer = (1..).map(move |number| match number {
         1 => format!("{}-{}{ENDING}", document_name(name), document_name(other)),
@@ -93,7 +95,7 @@ fn candidate_names<'n>(name: &'n str, other: &'n str) -> impl Iterator<Item = St
 }
 
 impl Builder<'_> {
-    /// Builds the part and returns it as JSON text.
+    /// Translates the containers' routers into gateway configuration, and returns it as JSON text.
     pub(super) fn build(&mut self, routers: &[Router<'_>]) -> String {
         let routers = self.check_routers(routers);
         let mut by_host: BTreeMap<Option<&str>, BTreeSet<usize>> = BTreeMap::new();
@@ -137,7 +139,8 @@ impl Builder<'_> {
         let (mut screened, mut left_out) = (Vec::<(Router<'a>, HostCoverage)>::new(), Vec::new());
         for router in routers {
             let verdict = self.verdicts.get(&router_key(router));
-            // Wildcard and hostless routers are limited, because each is translated again for every host.
+            // Limit the number of routers that match a wildcard host or any host, because each of them is
+            // translated again for every exact host.
             let wide =
                 screened.iter().rev().take_while(|(other, _)| other.entry.digest == router.entry.digest);
             let is_full = wide.filter(|(_, coverage)| coverage.has_wildcard).count() >= WILDCARD_ROUTERS_MAX;
@@ -211,13 +214,14 @@ impl Builder<'_> {
             coverage.is_partly_unsupported |= is_closed || !route.policies.is_empty();
             match exact_host_of(route) {
                 Some(host) => coverage.hosts.extend([host.to_owned()]),
-                // An unsupported rule becomes a route that responds with 503. Drop it if it has no exact
-                // host, because it would capture requests meant for other containers.
+                // Reject a router whose rule is unsupported and names no exact host. Its route would respond
+                // with 503 to requests meant for other containers.
                 None if is_closed => return Err(format!("its rule is not understood: {rule}")),
                 None => coverage.has_wildcard = true,
             }
-            // Drop the whole router. Removing only this route would still leave lower-priority routers
-            // shadowed.
+            // Reject the router if its wildcard host overlaps a host that is configured outside of container
+            // labels. Omitting only this route is not enough, because the router would still hide
+            // lower-priority routers during translation.
             if let Some(wildcard) = host_of(route).filter(|host| host.starts_with('*'))
                 && let Some(part) = self.surroundings.owner_of(wildcard)
             {
@@ -253,7 +257,8 @@ impl Builder<'_> {
 }
 
 impl Part {
-    /// Adds a translated route, and copies the services, policies and budgets that it uses from `source`.
+    /// Adds a route generated from container labels, and copies the services, policies and rate limits that
+    /// it uses from `source`.
     fn add_route(
         &mut self,
         mut route: RouteSpec,
@@ -266,9 +271,9 @@ impl Part {
             .find(|name| self.route_names.insert(name.clone()));
         route.name = name;
         if route.service.take_if(|service| *service == noop_service()).is_some() {
-            // Traefik's `noop@internal` service responds with 418. Set that status after translation, because
-            // the importer drops the policies of error responses, and the router may exist solely for its
-            // `forwardAuth`.
+            // Respond with 418, like Traefik's `noop@internal` service. The status is set only after
+            // translation, because the translator would strip the policies, such as `forwardAuth`, from a
+            // route that always returns an error.
             route.respond = Some(RespondSpec { status: Some(418), ..Default::default() });
         } else if let Some(service) = &route.service
             && let Some(Router { action: Action::Forward { declared: Some(declared), .. }, .. }) = router
@@ -285,7 +290,8 @@ impl Part {
         self.document.routes.push(route);
     }
 
-    /// Copies a policy with its budget and authentication service from `source`, and returns the policy's name in this part.
+    /// Copies a policy, with its rate limit and authentication service, from `source` into the generated
+    /// configuration. Returns the name of the copy.
     fn copy_policy(&mut self, name: &str, router: &str, source: &DocumentSpec) -> String {
         let mut policy = source.policies[name].clone();
         if let Some(budget) = policy.rate_limit.as_mut().and_then(|limit| limit.budget.as_mut()) {
@@ -298,7 +304,8 @@ impl Part {
         insert_entry(&mut self.document.policies, name, router, policy)
     }
 
-    /// Serializes the part for storage, retaining earlier entries that other parts still refer to.
+    /// Serializes the generated configuration. Previously generated services, policies and rate limits are
+    /// retained if the rest of the gateway configuration still refers to them.
     fn into_json_text(self, surroundings: &OtherDocumentParts) -> String {
         let mut part = self.document.to_json();
         for ((section, name), value) in &surroundings.used {

@@ -10,7 +10,8 @@ use crate::{config::sha256_hex, control::secrets::Secrets};
 
 pub(super) const SECRET_NAME_PREFIX: &str = "docker/";
 
-/// The name of the secret that stores the record revision from which the active routes were built.
+/// The name of the secret that stores the revision of the container labels from which the active routes were
+/// built.
 const ROUTED_REVISION_SECRET: &str = "docker-routed";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,7 +19,8 @@ pub(super) struct Record {
     pub(super) labels: Arc<Labels>,
     /// The name of a container that has these labels, or that had them last.
     pub(super) container: String,
-    /// The wall-clock time at which a node first saw these labels. In a name conflict, the older record wins.
+    /// The wall-clock time at which a node first saw these labels. If two containers define the same router
+    /// or service, the older labels take precedence.
     pub(super) since_ms: u64,
     /// Whether a container with these labels is running.
     pub(super) is_present: bool,
@@ -34,18 +36,20 @@ pub(super) fn name(engine: &str, digest: &str) -> String {
     format!("{SECRET_NAME_PREFIX}{engine}/{digest}")
 }
 
-/// Splits a record name into engine and digest.
+/// Splits the secret name `docker/ENGINE/DIGEST` into the Docker engine id and the digest of the labels.
 pub(super) fn split_record_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix(SECRET_NAME_PREFIX)?.split_once('/')
 }
 
-/// Loads a record with its revision. Returns `None` if the record is missing or this node cannot decode it.
+/// Loads a stored set of container labels with its revision. Returns `None` if it is missing or this node
+/// cannot decode it.
 pub(super) fn load(secrets: &Secrets, name: &str) -> Option<(u64, Record)> {
     let (revision, json) = secrets.get(name)?;
     Some((revision, serde_json::from_slice(&json).ok()?))
 }
 
-/// Stores a record if its current revision is `revision`, where 0 means that the record must not exist yet.
+/// Stores a set of container labels by compare-and-swap on `revision`, where 0 means that the set must not be
+/// stored yet.
 pub(super) async fn store(
     secrets: &Secrets,
     name: &str,
@@ -56,14 +60,14 @@ pub(super) async fn store(
     secrets.put_transient(name, &json, Some(revision)).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Returns the revision of the stored container labels up to which the routes of shared services are known to
-/// be in the gateway document.
+/// Returns the latest revision of the stored container labels for which the leader has confirmed that their
+/// routes are active.
 pub(super) fn load_routed_revision(secrets: &Secrets) -> u64 {
     secrets.get(ROUTED_REVISION_SECRET).and_then(|(_, json)| serde_json::from_slice(&json).ok()).unwrap_or(0)
 }
 
-/// Stores the record revision that the routes reflect. Returns `false` if the write failed or its outcome is
-/// unknown.
+/// Confirms to all nodes that the active routes reflect the container labels up to `revision`. Returns
+/// `false` if the write failed or its outcome is unknown.
 pub(super) async fn store_routed_revision(secrets: &Secrets, revision: u64) -> bool {
     secrets.put_transient(ROUTED_REVISION_SECRET, revision.to_string().as_bytes(), None).await.is_ok()
 }

@@ -44,18 +44,16 @@ use crate::{
     },
 };
 
-/// Retry interval after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between reconciliations with the cluster's state.
+/// Interval for comparing the running containers with the instances and labels that the cluster stores.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between full container listings, which make up for lost events.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
-/// Timeout of a linearizable read.
 const CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent inspect calls to the engine.
 const CONCURRENT_INSPECTIONS_MAX: usize = 8;
-/// Maximum count and total bytes of the label records of all engines. It is a quarter of the capacity for
-/// secrets, to leave space for certificates.
+/// Maximum number and total bytes of the container label sets that the cluster stores. They may use a quarter
+/// of the secret store, which leaves space for certificates.
 const RECORDS_MAX: (usize, usize) = (5000, 8 << 20);
 
 const NOTICE_SOURCE: &str = "docker engine";
@@ -117,11 +115,11 @@ impl Reporter {
         loop {
             let start = Instant::now();
             let Err(error) = self.watch_engine(&mut stopping).await;
-            // Report only connections that fail quickly, because socket proxies close every connection after
-            // a few minutes.
+            // Warn the operator only if the connection to Docker failed soon after it was opened. A later
+            // disconnect is normal, because Docker socket proxies close every connection after a few minutes.
             if start.elapsed() < RECONCILE_INTERVAL {
-                // Forget the stopping containers, because their restart events would be missed while
-                // disconnected.
+                // Forget which containers have received a stop signal, because they may restart unnoticed
+                // while Docker is unreachable.
                 stopping.clear();
                 let text = format!(
                     "the engine at {} cannot be read, so its containers stay as they are: {error}",
@@ -228,8 +226,9 @@ impl<'a> EngineSession<'a> {
         let catalog = Catalog::default();
         let mut session =
             Self { reporter, engine_id, wanted, catalog, changed, unread, unrouted, stopping, failure: None };
-        // Find the containers that stopped while disconnected, so that they are deregistered before their
-        // addresses are reused.
+        // Catch up with the leader, then compare the registered instances with the running containers.
+        // Containers that stopped while Docker was unreachable must be deregistered before their addresses
+        // are reused.
         let _ = reporter.sink.cluster.linearizable(CLUSTER_READ_TIMEOUT).await;
         session.reconcile_with_cluster();
         session.changed.clear();
@@ -249,7 +248,8 @@ impl<'a> EngineSession<'a> {
                 Some(container) if container.is_stop_signal(signal) => {
                     container.stop_timeout + RECONCILE_INTERVAL
                 }
-                // The container has just started and has not been inspected yet.
+                // The signalled container has not been inspected yet, so its configured stop signal is
+                // unknown. Assume Docker's default.
                 None if self.changed.contains(id) && Container::default().is_stop_signal(signal) => {
                     RECONCILE_INTERVAL
                 }
@@ -289,15 +289,16 @@ impl<'a> EngineSession<'a> {
         Ok(())
     }
 
-    /// Compares the cluster's instances and records of this engine with the desired state, and queues the
-    /// corrections.
+    /// Compares this Docker engine's running containers with the instances and labels that the cluster
+    /// stores, and queues the corrections.
     fn reconcile_with_cluster(&mut self) {
         let start = names::engine_instance_id_prefix(&self.engine_id);
         let registered: BTreeSet<Arc<str>> = self.reporter.sink.cluster.read(|state| {
             state.registry().with_id_prefix(&start).map(|instance| instance.id.clone()).collect()
         });
         let (lacking, mut surplus) = self.wanted.diff_against_registered(registered);
-        // Inspect a container before registering it again, because another node may have seen it stop first.
+        // Inspect the containers that are missing from the registry before registering them again. Another
+        // node may have deregistered them because it saw them stop first.
         self.changed.extend(lacking);
         for id in self.unread.iter().chain(&self.changed) {
             let start = names::container_instance_id_prefix(&self.engine_id, id);
@@ -306,8 +307,8 @@ impl<'a> EngineSession<'a> {
         self.wanted.pending.obsolete.extend(surplus);
         let _ = self.read_catalog();
         let stored = self.catalog.entries().filter(|entry| entry.records.contains_key(&self.engine_id));
-        // Do not retire stored labels while an inspection has failed, because that container may still have
-        // them.
+        // Check for stored labels that no container uses any more only if every container could be inspected,
+        // because an uninspected container may still use them.
         let stored = stored.map(|entry| &entry.digest).filter(|_| self.unread.is_empty());
         let all = stored.chain(self.wanted.digests());
         let wrong: Vec<String> =
@@ -315,7 +316,8 @@ impl<'a> EngineSession<'a> {
         self.wanted.pending.digests.extend(wrong);
     }
 
-    /// Refreshes the label catalog, and queues records that the cluster has lost to be stored again.
+    /// Reloads the container labels that the cluster stores. Labels of running containers that are missing
+    /// there are queued to be stored again.
     fn read_catalog(&mut self) -> Result<(), String> {
         let mut changed = Changed::default();
         let read =
@@ -343,7 +345,8 @@ impl<'a> EngineSession<'a> {
         }
     }
 
-    /// Returns the record to store and the revision that it replaces, or `None` if the cluster is up to date.
+    /// Returns the container labels to write to the cluster and the revision that they replace, or `None` if
+    /// the stored copy is up to date.
     fn record_to_store(&self, digest: &str) -> Option<(Record, u64)> {
         let entry = self.catalog.get(digest);
         let stored = entry.and_then(|entry| entry.records.get(&self.engine_id));
@@ -367,8 +370,8 @@ impl<'a> EngineSession<'a> {
             Ok(()) if self.wanted.pending.is_empty() => None,
             _ => self.write().await.err(),
         };
-        // Report only repeated failures, because a single one is usually an election or a race with another
-        // node.
+        // Warn the operator only if the previous write to the cluster failed too, because a single failure is
+        // usually caused by an election or a race with another node.
         let lasting = failure.as_ref().filter(|_| self.failure.is_some());
         let lasting = lasting
             .map(|why| Notice::new("", format!("cannot write container changes to the cluster: {why}")));
@@ -378,7 +381,8 @@ impl<'a> EngineSession<'a> {
 
     async fn write(&mut self) -> Result<(), String> {
         let reporter = self.reporter;
-        // Catch up first, so that the comparisons below see all earlier writes.
+        // Catch up with the leader first, because the local replica is used to decide which instances and
+        // labels must be written.
         reporter.sink.cluster.linearizable(CLUSTER_READ_TIMEOUT).await.map_err(|error| error.reason)?;
         self.deregister().await?;
         self.read_catalog()?;

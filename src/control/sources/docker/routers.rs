@@ -30,8 +30,8 @@ pub(super) struct Router<'a> {
     pub(super) definition: &'a labels::Router,
     /// The name of each listener, and whether that listener uses TLS.
     pub(super) listeners: Vec<(&'a str, bool)>,
-    /// Routers with a higher priority are tried first. Resolution yields at least 2, which leaves 1 for
-    /// demoted routers.
+    /// Routers with a higher priority are tried first. The value 1 is reserved for routers that are moved
+    /// behind all others because their rule is partly unsupported.
     pub(super) priority: u64,
     pub(super) action: Action<'a>,
 }
@@ -41,7 +41,8 @@ pub(super) enum Action<'a> {
     Forward {
         /// The name of the service in the gateway document.
         service: String,
-        /// The service's labels, or `None` if another part declares the service or it is `noop@internal`.
+        /// The service's labels, or `None` if the service is configured outside of container labels or is
+        /// Traefik's `noop@internal`.
         declared: Option<&'a Service>,
         steps: Vec<Step<'a>>,
     },
@@ -52,20 +53,20 @@ pub(super) enum Action<'a> {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Step<'a> {
     Middleware(String, &'a Middleware),
-    /// The name of a policy that another part of the document declares.
+    /// The name of a gateway policy that is configured outside of container labels.
     Policy(String),
 }
 
 struct Resolver<'a> {
     catalog: &'a Catalog,
     surroundings: &'a OtherDocumentParts,
-    /// A cache of the winning entry for each name, because a thousand containers may define the same
-    /// middleware.
+    /// Caches which container's labels define each router, service or middleware, because a thousand
+    /// containers may define the same name.
     winners: RefCell<BTreeMap<DefinitionCacheKey, Option<&'a Entry>>>,
 }
 
-/// The kind and name of a definition, and whether the lookup is for a container that uses it without defining
-/// it.
+/// Identifies a router, service or middleware by kind and name. The flag is true if the container that needs
+/// it only refers to it, and false if that container also defines it.
 type DefinitionCacheKey = (DefinitionKind, String, bool);
 
 /// Resolves the routers of all containers and returns them oldest first.
@@ -158,15 +159,16 @@ impl<'a> Resolver<'a> {
         let length = i64::try_from(definition.rule.len()).unwrap_or(0);
         let priority = if definition.priority == 0 { length } else { definition.priority };
         let priority = priority.clamp(-(1 << 40), 1 << 40).abs_diff(-(1 << 41));
-        // The loser of a name conflict gets a low priority, unless its requests could then bypass its
-        // middlewares through another router.
+        // If another container's router of the same name takes precedence, give this router a low priority.
+        // The exception is a router with middlewares and a different rule, because a broader router could
+        // then take its requests and bypass those middlewares.
         let is_same_rule = winner.labels.routers.get(name).is_some_and(|other| other.rule == definition.rule);
         let priority = if is_own || definition.may_restrict_access() && !is_same_rule { priority } else { 2 };
         Some(Router { entry, name, definition, listeners, priority, action })
     }
 
-    /// Returns whether the entry's containers have stopped and a running container has a router for the same
-    /// requests.
+    /// Returns whether all containers with the labels `entry` have stopped, and a running container has a
+    /// router for the same requests.
     fn is_replaced(&self, entry: &Entry, definition: &labels::Router) -> bool {
         let is_same = |other: &labels::Router| {
             (&other.rule, &other.entry_points, other.tls, other.priority)
@@ -192,9 +194,9 @@ impl<'a> Resolver<'a> {
         let has_plain = all.values().any(|listener| !listener.is_tls && !listener.redirects);
         let has_acme = all.values().any(|listener| listener.has_acme);
         let names_none = definition.entry_points.is_empty();
-        // In Traefik, an entry point can enable TLS for all its routers, but a gogate listener does not show
-        // whether that is intended. A router without a `tls` label therefore uses a TLS listener only if it
-        // names the listener or no plaintext listener serves requests.
+        // Select the listeners that match the router's `tls` label. A router without that label uses a TLS
+        // listener only if it names the listener or no plaintext listener serves requests. This approximates
+        // Traefik, where an entry point can enable TLS for all its routers.
         let fits = |listener: &Listener| match definition.tls {
             Tls::Only => listener.is_tls,
             Tls::Never => !listener.is_tls,
@@ -226,7 +228,8 @@ impl<'a> Resolver<'a> {
         report: &mut dyn FnMut(String),
     ) -> Result<Action<'a>, String> {
         if definition.is_closed {
-            // The unknown label has already been reported, so add no second notice.
+            // Deny all requests, because the router has an unknown label. The label parser has already warned
+            // about it.
             return Ok(Action::Closed);
         } else if definition.service.is_empty() {
             report("responds with 404: it names no service, and the container has several".to_owned());
@@ -245,8 +248,8 @@ impl<'a> Resolver<'a> {
         let of_labels = local_name(&definition.service)
             .and_then(|name| Some((self.winner(DefinitionKind::Service, &name)?, name)));
         let (service, declared) = match of_labels {
-            // The router's container has stopped, and the containers that now provide its service do not
-            // define this router.
+            // Deny the requests of a stopped container's router if containers with different labels now
+            // provide its service, because they did not define this route.
             Some((owner, name))
                 if !entry.is_present() && owner.is_present() && entry.labels.services.contains_key(&name) =>
             {
@@ -267,8 +270,8 @@ impl<'a> Resolver<'a> {
         Ok(Action::Forward { service, declared, steps })
     }
 
-    /// Returns the service that `owner` declares, if a router of `entry` may use it without bypassing access
-    /// control.
+    /// Returns the service `name` from the container labels `owner`. Fails if a router from the labels
+    /// `entry` would bypass the service's access control.
     fn permitted_service(
         &self,
         entry: &Entry,
@@ -318,8 +321,8 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    /// Checks that a router bypasses no access policy that other parts of the document put in front of
-    /// `service`.
+    /// Returns an error if a container's router would reach `service` without an access control policy that
+    /// the operator's own routes apply to that service.
     fn check_auth_bypass(
         &self,
         service: &str,
@@ -392,8 +395,8 @@ impl<'a> Resolver<'a> {
         Ok(Step::Middleware(name, middleware))
     }
 
-    /// Returns a notice for a TCP router unless a listener already forwards to its service. Labels cannot
-    /// configure TCP listeners.
+    /// Returns a warning for a Traefik TCP router unless a listener already forwards to its service, because
+    /// labels cannot create TCP listeners.
     fn tcp_router_notice(&self, name: &str, definition: &labels::Router) -> Option<String> {
         let Some(service) = local_name(&definition.service).filter(|_| !definition.service.is_empty()) else {
             return Some(format!("TCP router `{name}` is not served: name one of the container's services"));

@@ -12,7 +12,7 @@ use crate::config::{
     document::{Document, HostPattern, PathPattern, PolicyKind, Route, declared_name, default_listeners},
 };
 
-/// The sections with named entries that the `docker` part can have in addition to routes.
+/// The configuration sections, other than `routes`, in which container labels can create entries.
 const SECTIONS: [&str; 3] = ["services", "policies", "budgets"];
 
 #[derive(Debug, Default, PartialEq)]
@@ -29,12 +29,14 @@ pub(super) struct OtherDocumentParts {
     /// Services that container routers may not target, because they handle forward authentication or TCP
     /// streams.
     pub(super) reserved: BTreeSet<String>,
-    /// Whether an operator wrote a part named `docker`. Such a part is left alone while there are no labels.
+    /// Whether an operator has written a configuration part with the name `docker`, which generated routes
+    /// also use. It is not overwritten while no container has labels.
     pub(super) has_foreign_part: bool,
-    /// The hosts that other parts route, including wildcards such as `*.example.com`.
+    /// The hosts of the routes that do not come from container labels, including wildcards such as
+    /// `*.example.com`.
     hosts: BTreeMap<String, Host>,
-    /// Entries of the `docker` part that other parts refer to, by section and name. They must be retained, or
-    /// the document would become invalid.
+    /// The generated services, policies and rate limits that the rest of the configuration refers to, by
+    /// section and name. Removing them would make the configuration invalid.
     pub(super) used: BTreeMap<(&'static str, String), Value>,
 }
 
@@ -66,7 +68,8 @@ fn is_catch_all(route: &Route) -> bool {
     is_any_path && matches.methods.is_empty() && matches.headers.is_empty() && matches.query.is_empty()
 }
 
-/// Collects the strings in `value` that may refer to an entry of the `docker` part.
+/// Collects the strings in `value` that may name a service, policy or rate limit generated from container
+/// labels.
 fn collect_references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::String(text) if text.contains(ENDING) => found.push(text.clone()),
@@ -79,7 +82,8 @@ fn collect_references(value: &Value, found: &mut Vec<String>) {
 }
 
 impl OtherDocumentParts {
-    /// Summarizes the document `whole`, which is empty if the cluster has no document yet.
+    /// Extracts the listeners, hosts, services and policies from the configuration text `whole`. The text is
+    /// empty if the cluster has no configuration yet.
     pub(super) fn from_document(whole: &str) -> Result<Self, String> {
         let mut own = Self::default();
         if whole.is_empty() {
@@ -178,7 +182,8 @@ impl OtherDocumentParts {
         }
     }
 
-    /// Returns the part that would lose requests to a new route for this host or wildcard.
+    /// Returns the name of the configuration part whose routes would lose requests if a container added a
+    /// route for this host or wildcard.
     pub(super) fn owner_of(&self, host: &str) -> Option<&str> {
         let above = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
         let mut names = [host.to_owned()].into_iter().chain(above);

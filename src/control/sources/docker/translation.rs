@@ -1,6 +1,8 @@
-//! Passes the routers of containers to the `import` crate, and caches the translations.
+//! Converts the Traefik routers in container labels to gogate routes with the `import` crate, and caches the
+//! results.
 //!
-//! Labels are untrusted, so this file alone decides what the translation receives: only options that `known` lists, and no addresses.
+//! Labels are untrusted, so the importer receives only the options on the allowlist in `known.rs`, and no
+//! addresses.
 
 use std::{collections::HashMap, mem, sync::Arc};
 
@@ -36,7 +38,8 @@ impl Translator {
     }
 }
 
-/// Returns the reasons for which a translation made routes fail closed.
+/// Returns the reasons why Traefik routers could not be translated safely and became routes that deny all
+/// requests.
 pub(super) fn fail_closed_reasons(translation: &Translation) -> impl Iterator<Item = String> {
     translation.origins.iter().filter_map(|origin| Some(origin.note.as_ref()?.message()))
 }
@@ -88,7 +91,8 @@ fn convert_middleware(name: &str, kind: &str, mut options: Options) -> traefik::
                 traefik::Service { name: service.into(), scheme: scheme.into(), sticky_cookie: None };
             traefik::Step::ForwardAuth(middleware, service, path.into())
         }
-        // A `forwardAuth` without an address also takes this branch, and then fails closed.
+        // Pass any other middleware on unchanged. That includes a `forwardAuth` without an address, whose
+        // route will deny all requests.
         None => traefik::Step::Middleware(middleware),
     }
 }

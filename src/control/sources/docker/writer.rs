@@ -1,8 +1,10 @@
-//! Maintains, on the leader, the part `docker` of the gateway document from the labels of all engines.
+//! Generates routes from the container labels of all Docker engines, and writes them to the gateway
+//! configuration as the named part `docker`. It acts only on the leader.
 //!
-//! The part depends only on the catalog and the other parts, so every leader writes the same text and
-//! restores it if it is overwritten. A router that makes the document invalid is isolated and denies all
-//! requests, without blocking other routers. Labels are retained for 30 s after their last container stops.
+//! The output depends only on the stored labels and the rest of the configuration, so every leader writes the
+//! same text and restores it if it is overwritten. A router that would make the configuration invalid denies
+//! all its requests, without blocking other routers. Labels are retained for 30 s after their last container
+//! stops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +42,8 @@ use crate::{
     },
 };
 
-/// How long a router outlives its last container.
+/// How long the routes generated from container labels are kept after the last container with those labels
+/// stops.
 const STOPPED_CONTAINER_GRACE: Duration = Duration::from_secs(30);
 /// Polling interval for leadership and the document version.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,17 +51,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of invalid routers of one container after which its remaining routers are omitted.
 const INVALID_ROUTERS_PER_CONTAINER_MAX: usize = 3;
-/// Maximum number of label records that are removed concurrently.
 const CONCURRENT_REMOVALS_MAX: usize = 256;
 const NOTICE_SOURCE: &str = "docker labels";
 
-/// The task that writes the part `docker`. It runs on every node, but acts only on the leader.
+/// The task that writes the routes generated from container labels to the gateway configuration. It runs on
+/// every node, but acts only on the leader.
 pub struct Writer {
     /// The cluster whose document is updated.
     pub cluster: Cluster,
     /// Caches the validated document, so that the publisher need not parse it again.
     pub published: Arc<Published>,
-    /// The store that holds the label records.
+    /// The encrypted store that holds the container labels.
     pub secrets: Secrets,
     /// Receives notices about invalid labels.
     pub status: Arc<Status>,
@@ -76,7 +79,8 @@ struct LeaderState {
     /// The latest version of the gateway document whose container routes are known to be up to date with both
     /// the labels and the rest of the document.
     version: Option<u64>,
-    /// Records without a running container, by digest and engine, with their revision and removal time.
+    /// The stored label sets that no running container has, keyed by label digest and Docker engine. Each
+    /// value is the stored revision and the time at which to delete the set.
     absent: BTreeMap<(String, String), (u64, Instant)>,
     /// Whether the generated routes failed validation, so that the next rebuild must identify the invalid
     /// routers.
@@ -85,9 +89,11 @@ struct LeaderState {
     /// routes are in the gateway document.
     is_awaited: bool,
     has_seen_labels: bool,
-    /// The time since which labels have been waiting for the cluster's first document.
+    /// The time since which writing the container routes has been postponed, because a node may still submit
+    /// its gateway file as the first configuration.
     waiting_since: Option<Instant>,
-    /// The time since which the document has had container routes while the catalog is empty.
+    /// The time since which the configuration has contained container routes although no container labels are
+    /// stored, as happens after a restore.
     unexplained_since: Option<Instant>,
     not_before: Option<Instant>,
 }
@@ -161,8 +167,8 @@ impl PartWriter {
             } else if !term.has_seen_labels
                 && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < STOPPED_CONTAINER_GRACE
             {
-                // A restored backup contains the container routes but not their labels, so give the nodes
-                // time to report the labels again.
+                // Leave the existing container routes unchanged for now. A restored backup contains the
+                // routes but not the labels, so the nodes need time to report the labels again.
             } else if version == 0 && self.must_wait_for_gateway_file().await {
                 let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
                 if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY_INTERVAL {
@@ -183,9 +189,9 @@ impl PartWriter {
         Ok(())
     }
 
-    /// Returns whether any node has a `gateway.file` or does not respond. The container routes must not
-    /// become the cluster's first document then, because an unchanged file is applied automatically only to a
-    /// cluster without a document.
+    /// Returns whether a node may still submit its `gateway.file` as the cluster's first configuration, which
+    /// is assumed of unresponsive nodes too. Container routes must wait for that, because the file is applied
+    /// at startup only if the cluster has no configuration yet.
     async fn must_wait_for_gateway_file(&self) -> bool {
         query_sources_of_members(&self.sink.cluster)
             .await
@@ -200,8 +206,8 @@ impl PartWriter {
         let (before, base) = (planner.text.clone(), whole.clone());
         let planned = tokio::task::spawn_blocking(move || {
             if has_removals {
-                // Check the rejected routers again, because the routers that they conflicted with may have
-                // been removed.
+                // Some container labels were removed, which may have resolved conflicts. Forget which routers
+                // were invalid, so that they are validated again.
                 planner.verdicts.clear();
             }
             let read = if is_known { Ok(()) } else { planner.read(&base) };
@@ -224,8 +230,8 @@ impl PartWriter {
         Ok(())
     }
 
-    /// Writes the container routes to the gateway document and sets `term.version` on success. If the version
-    /// stays unset, the routes are built again.
+    /// Writes the container routes to the gateway configuration. Sets `term.version` only on success, so that
+    /// a failed write makes the next poll rebuild the routes.
     async fn replace(
         &self,
         term: &mut LeaderState,
@@ -233,8 +239,9 @@ impl PartWriter {
         whole: Arc<str>,
         text: Arc<str>,
     ) -> Result<(), String> {
-        // If the document has changed since planning, keep the old part, because the new one could take a
-        // host that another part now owns.
+        // Write the new container routes only if the configuration is still the one that they were built
+        // against. Otherwise keep the old routes, because the new ones could take over a host that an
+        // operator has just configured.
         let (stale, is_stale) = tokio::sync::watch::channel(false);
         let make = move |current: &str| {
             if current == &*whole {
@@ -264,7 +271,7 @@ impl PartWriter {
             due.map(|((digest, engine), (revision, _))| (records::name(engine, digest), *revision)).collect();
         let removals: Vec<_> =
             due.iter().map(|(name, revision)| self.sink.secrets.remove(name, Some(*revision))).collect();
-        // Failed removals are retried on the next tick.
+        // Ignore failures, because labels that are still stored are deleted on the next poll.
         join_all(removals).await;
     }
 }
@@ -305,8 +312,9 @@ impl Planner {
         Ok(())
     }
 
-    /// Builds the part. If `rejected_by` is a document in which the part was invalid, bisects for the
-    /// offending routers and disables or omits them until the part is valid.
+    /// Generates the configuration for all container routers. `rejected_by` is the gateway document with
+    /// which the previous result failed validation, if any. In that case, the invalid routers are found by
+    /// bisection and are disabled or omitted.
     fn build_docker_part(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
         let Self { catalog, surroundings, translator, verdicts, .. } = self;
         let mut notices = BTreeSet::new();
@@ -334,7 +342,8 @@ impl Planner {
             let verdict = match verdicts.remove(&key) {
                 None => InvalidRouterAction::Closed(why),
                 Some(InvalidRouterAction::Closed(_)) => InvalidRouterAction::LeftOut(why),
-                // The router is already omitted, so the problem has another cause.
+                // Validation still fails although this router is already omitted, so the router is not the
+                // cause. Give up.
                 Some(InvalidRouterAction::LeftOut(_)) => return Err(why),
             };
             // Give up on a container with too many invalid routers, because finding each of them by bisection

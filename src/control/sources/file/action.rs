@@ -1,6 +1,7 @@
-//! Decides whether a valid gateway file is proposed to the cluster.
+//! Decides whether a valid gateway file is submitted to the cluster.
 //!
-//! A file that is unchanged, or that reaches this node late, must never undo a document that was applied elsewhere.
+//! A file that is unchanged, or that is deployed to this node later than to others, must never undo a newer
+//! configuration from another node or the admin API.
 
 use std::sync::Arc;
 
@@ -11,7 +12,6 @@ use super::{
     state::ReloadState,
 };
 
-/// The decision about a valid gateway file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FileAction {
     /// Propose the file as the successor of this version, or as the first document if the version is 0.
@@ -20,7 +20,8 @@ pub(super) enum FileAction {
     AlreadyActive,
     /// The file has not changed since this node last processed it.
     Unchanged,
-    /// The same content was applied elsewhere as this version, and has been replaced since.
+    /// The cluster has already run the file's content as this configuration version, and a newer
+    /// configuration has replaced it.
     Replaced(u64),
 }
 
@@ -56,9 +57,9 @@ impl FileAction {
             let is_pending = !saved.refused.is_empty() && saved.version == current.version;
             return if is_pending { Self::Propose(current.version) } else { Self::Unchanged };
         }
-        // A rollout reaches the nodes at different times, so this content may already have been applied and
-        // replaced. Its version is then newer than that of the file's previous content. A deliberate revert
-        // has an older version, and is proposed.
+        // Skip the changed file if the cluster has already run its content since this node last processed the
+        // file. That happens when a rollout reaches this node late, and submitting the file would undo newer
+        // changes. Content that last ran before then is a deliberate revert, and is submitted.
         match documents.last_version_of(sha256).filter(|version| *version > saved.version) {
             Some(version) => Self::Replaced(version),
             None => Self::Propose(current.version),
@@ -105,7 +106,8 @@ mod tests {
         };
         check(&[], ("a", 0), "a", FileAction::Propose(0));
         check(&["a"], ("a", 1), "a", FileAction::AlreadyActive);
-        // Another document was applied or rolled back elsewhere.
+        // An unchanged file does not undo a configuration that was applied or rolled back through the admin
+        // API.
         check(&["a", "b"], ("a", 1), "a", FileAction::Unchanged);
         check(&["a", "b"], ("a", 1), "c", FileAction::Propose(2));
         // A rejected file is retried only until another document is applied.
@@ -113,11 +115,13 @@ mod tests {
         check(&["a", "c"], ("b refused", 1), "b", FileAction::Unchanged);
         // The operator reverts the file to its earlier content.
         check(&["a", "b"], ("b", 2), "a", FileAction::Propose(2));
-        // Another node applied the same file, and it was replaced before the file reached this node.
+        // File `b` is skipped, because another node applied it and a newer configuration replaced it before
+        // `b` reached this node.
         check(&["a", "b", "a"], ("a", 1), "b", FileAction::Replaced(2));
         check(&["a", "b", "c"], ("a", 1), "b", FileAction::Replaced(2));
         check(&["a", "b", "c"], ("b", 2), "c", FileAction::AlreadyActive);
-        // The version is so old that the history no longer has its text.
+        // A previously applied file is still recognized after so many newer versions that its text has left
+        // the configuration history.
         let many: Vec<String> = (3..=100).map(|number| number.to_string()).collect();
         let many: Vec<&str> = ["a", "b"].into_iter().chain(many.iter().map(|text| &**text)).collect();
         check(&many, ("a", 1), "b", FileAction::Replaced(2));

@@ -18,20 +18,22 @@ use crate::{
     control::publish::compile,
 };
 
-/// The result of searching earlier versions of the gateway document for the named parts that the gateway file
-/// defines. Comparing document hashes is not enough, because each version also contains other parts.
+/// Whether and when the gateway file's content was active, in a configuration that is divided into named
+/// parts. Only the parts that the file defines are compared.
 pub(super) enum HistoryMatch {
-    /// The file's parts match the active document.
+    /// The active configuration already contains exactly what the gateway file defines.
     Current,
-    /// No retained document version has any content in the named parts that the gateway file defines.
+    /// The gateway file is applied for the first time, because the configuration parts that it defines are
+    /// empty in all retained versions.
     First,
-    /// The file's parts were last active in this version.
+    /// The gateway file's content was last active in this configuration version.
     Was(u64),
     /// No matching version was found, so the caller falls back to comparing the hashes of whole documents.
     Inconclusive,
 }
 
-/// Searches `versions`, newest first, for the parts of `file`.
+/// Searches the configuration `versions`, newest first, for one in which the content of the gateway `file`
+/// was active.
 pub(super) fn find_file_in_history(versions: &[Arc<Version>], file: &str) -> HistoryMatch {
     let is_divided = versions.first().is_some_and(|current| has_named_parts(&current.content));
     let Some(file) = is_divided.then(|| Entries::parse(file).ok()).flatten() else {

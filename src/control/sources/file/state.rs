@@ -12,10 +12,10 @@ use tracing::warn;
 /// The result of the last reload of the gateway file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReloadState {
-    /// The hash of the content that was last processed, or of the initial content.
+    /// The hash of the gateway file at the last reload, or at the first startup if there has been no reload.
     pub(super) sha256: String,
-    /// The document version that had this content when the file changed, or else the version that was active
-    /// then.
+    /// The configuration version that contains the gateway file's content. If there is none, it is the
+    /// version that was active when the file was processed.
     pub(super) version: u64,
     /// The reason why the cluster rejected the content, or an empty string.
     pub(super) refused: String,

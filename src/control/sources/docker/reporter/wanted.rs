@@ -1,7 +1,8 @@
-//! The desired instances and label records of one engine, and the changes that have not been written yet.
+//! Computes the instances and labels that the cluster should store for the containers of one Docker engine,
+//! and tracks the changes that have not been written yet.
 //!
-//! This module does no I/O. A container is registered only once the cluster has its labels and they conflict
-//! with no others. No instance is both desired and obsolete.
+//! This module does no I/O. A container is registered only once the cluster has stored its labels and they
+//! conflict with no other container's. No instance is queued for both registration and deregistration.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +35,7 @@ pub(super) struct DesiredState<'a> {
     containers: BTreeMap<String, RunningContainer>,
     /// The groups of containers with equal labels, by label digest.
     groups: BTreeMap<String, LabelGroup>,
-    /// The current notices, by container id or label digest.
+    /// The current warnings for the operator, by container id or label digest.
     notices: BTreeMap<String, Vec<Notice>>,
     pub(super) pending: PendingChanges,
 }
@@ -43,7 +44,7 @@ pub(super) struct DesiredState<'a> {
 pub(super) struct PendingChanges {
     /// The ids of containers whose instances may need to be registered.
     pub(super) containers: BTreeSet<String>,
-    /// The digests of label sets whose stored record may be outdated.
+    /// The digests of the label sets whose copy in the cluster may be outdated.
     pub(super) digests: BTreeSet<String>,
     /// The ids of the instances to deregister.
     pub(super) obsolete: BTreeSet<Arc<str>>,
@@ -72,7 +73,8 @@ struct LabelGroup {
     labels: Arc<Labels>,
     /// The name and id of each container.
     containers: BTreeSet<(String, String)>,
-    /// The services that these containers must not join, or `None` until the cluster has stored the labels.
+    /// The services in which these containers must not be registered, for example because of a label
+    /// conflict. It is `None` until the cluster has stored the labels.
     withheld: Option<BTreeSet<String>>,
 }
 
@@ -211,8 +213,9 @@ impl<'a> DesiredState<'a> {
         instances
     }
 
-    /// Records that the cluster has these labels, so their containers may join all services except
-    /// `withheld`. They join no additional service until the document has their routes.
+    /// Allows the containers with the label set `digest` to be registered in all their services except those
+    /// in `withheld`. While `is_routed` is false, their routes are not active yet, so they are not added to
+    /// any new service.
     pub(super) fn admit(&mut self, digest: &str, mut withheld: BTreeSet<String>, is_routed: bool) {
         let Some(group) = self.groups.get_mut(digest) else { return };
         if !is_routed {
@@ -228,15 +231,15 @@ impl<'a> DesiredState<'a> {
         ids.iter().for_each(|id| self.queue_instances(id));
     }
 
-    /// Adds a notice that explains why these labels are not stored.
+    /// Adds a warning for the operator that explains why a container's labels are not stored in the cluster.
     pub(super) fn report_rejected_labels(&mut self, digest: &str, why: &str) {
         if let Some((_, container)) = self.labels(digest) {
             self.notices.insert(digest.to_owned(), vec![Notice::new(container, why)]);
         }
     }
 
-    /// Queues the instances of a container for registration, or for deregistration if their service is
-    /// withheld.
+    /// Queues the instances of a container for registration, or for deregistration if the container is not
+    /// allowed in their service.
     fn queue_instances(&mut self, id: &str) {
         let Some(RunningContainer { digest: Some(digest), instances, .. }) = self.containers.get(id) else {
             return;
@@ -252,8 +255,8 @@ impl<'a> DesiredState<'a> {
         self.pending.containers.insert(id.to_owned());
     }
 
-    /// Returns each desired instance of a container and whether it may be registered, or `None` if that is
-    /// undecided.
+    /// Returns the instances of a container, each with whether it may be registered. That flag is `None`
+    /// until the cluster has stored the container's labels.
     fn instances_with_eligibility<'b>(
         &'b self,
         running: &'b RunningContainer,
@@ -271,7 +274,8 @@ impl<'a> DesiredState<'a> {
         instances.filter(|(_, is_admitted)| *is_admitted == Some(true)).map(|(desired, _)| desired)
     }
 
-    /// Returns the containers with a missing instance, and the registered instances that are not desired.
+    /// Returns the running containers that are missing from the registry, and the registered instances that
+    /// should be removed.
     pub(super) fn diff_against_registered(
         &self,
         mut registered: BTreeSet<Arc<str>>,
