@@ -35,7 +35,7 @@ pub fn inspect(bytes: &[u8]) -> Result<Value, String> {
 /// Fails if the directory cannot be recovered.
 pub fn survivor(data_dir: &Path) -> Result<(String, String), String> {
     let survivor = gogate_cluster::survivor(data_dir).map_err(|error| error.to_string())?;
-    Ok((survivor.cluster.clone(), describe(&survivor)))
+    Ok((survivor.cluster.clone(), describe_surviving_node(&survivor)))
 }
 
 /// Makes the node of this data directory the only member of a new cluster.
@@ -50,7 +50,7 @@ pub fn recover(data_dir: &Path) -> Result<String, String> {
     ))
 }
 
-fn describe(survivor: &Survivor) -> String {
+fn describe_surviving_node(survivor: &Survivor) -> String {
     let Survivor { cluster, cluster_uuid, name, node, last_log, committed, instances, version, others } =
         survivor;
     let mut text = format!(

@@ -155,7 +155,7 @@ impl Watched {
 
     /// Watches the TLS files of the admin API.
     pub fn admin_tls(files: TlsFiles, server: Arc<ArcSwap<ServerConfig>>) -> Self {
-        Self::new("admin.tls", paths(&files), move || {
+        Self::new("admin.tls", tls_file_paths(&files), move || {
             server.store(read_admin_tls(&files)?);
             Ok(())
         })
@@ -163,7 +163,7 @@ impl Watched {
 
     /// Watches the files for mutual TLS between peers.
     pub fn peer_tls(files: TlsFiles, advertise: String, peer_tls: Arc<PeerTls>) -> Self {
-        Self::new("peer.tls", paths(&files), move || {
+        Self::new("peer.tls", tls_file_paths(&files), move || {
             let (client, server) = read_peer_tls(&files, &advertise)?;
             peer_tls.replace(client, server);
             Ok(())
@@ -210,6 +210,6 @@ impl Watched {
     }
 }
 
-fn paths(files: &TlsFiles) -> Vec<PathBuf> {
+fn tls_file_paths(files: &TlsFiles) -> Vec<PathBuf> {
     [&files.cert, &files.key].into_iter().chain(&files.ca).cloned().collect()
 }

@@ -13,11 +13,11 @@ use crate::proxy::Proxy;
 
 /// Timeout of the leadership transfer. After it, the other nodes hold an election as they would after a
 /// crash.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to keep running after a leadership transfer. Followers forward writes here until they learn of
 /// the new leader, and stopping sooner would leave those writes with an unknown outcome.
-const TRANSFER_GRACE_PERIOD: Duration = Duration::from_millis(250);
+const LEADERSHIP_TRANSFER_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Coordinates the graceful shutdown of a node.
 pub struct Drain {
@@ -71,10 +71,10 @@ pub async fn hand_over(cluster: &Cluster) {
     if status.leader != Some(status.node) || !others {
         return;
     }
-    match cluster.transfer_leader(None, TRANSFER_TIMEOUT).await {
+    match cluster.transfer_leader(None, LEADERSHIP_TRANSFER_TIMEOUT).await {
         Ok(leader) => {
             info!(leader, "leadership transferred to another node");
-            tokio::time::sleep(TRANSFER_GRACE_PERIOD).await;
+            tokio::time::sleep(LEADERSHIP_TRANSFER_GRACE_PERIOD).await;
         }
         Err(ManageError::Refused(reason) | ManageError::NotDone(reason)) => {
             warn!(

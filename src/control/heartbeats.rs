@@ -28,7 +28,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A queued heartbeat is abandoned this long before its deadline, to leave time for the error response. The
 /// margin is at most a quarter of the caller's timeout.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(30);
+const REPLY_MARGIN_BEFORE_DEADLINE: Duration = Duration::from_millis(30);
 
 /// A handle for submitting heartbeats. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -98,14 +98,16 @@ impl Heartbeats {
         epoch: u64,
         deadline: Instant,
     ) -> Result<Renewal, ProposeError> {
-        let not_done = |reason: &str| ProposeError::NotDone { reason: reason.to_owned() };
+        let not_applied_error = |reason: &str| ProposeError::NotDone { reason: reason.to_owned() };
         let (reply, replied) = oneshot::channel();
         let arrived = Instant::now();
-        let give_up = deadline - DEADLINE_MARGIN.min((deadline - arrived) / 4);
+        let give_up = deadline - REPLY_MARGIN_BEFORE_DEADLINE.min((deadline - arrived) / 4);
         let heartbeat = PendingHeartbeat { id, epoch, arrived, give_up, may_be_delivered: false, reply };
         self.queue.try_send(heartbeat).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => not_done("too many heartbeats wait for the leader"),
-            mpsc::error::TrySendError::Closed(_) => not_done("this node is stopping"),
+            mpsc::error::TrySendError::Full(_) => {
+                not_applied_error("too many heartbeats wait for the leader")
+            }
+            mpsc::error::TrySendError::Closed(_) => not_applied_error("this node is stopping"),
         })?;
         match tokio::time::timeout_at(deadline, replied).await {
             Ok(Ok(reply)) => reply,
@@ -235,7 +237,7 @@ mod tests {
         }
     }
 
-    fn not_done(reason: &str) -> ProposeError {
+    fn not_applied_error(reason: &str) -> ProposeError {
         ProposeError::NotDone { reason: reason.into() }
     }
 
@@ -263,7 +265,7 @@ mod tests {
         let mut call = Box::pin(heartbeats.renew(&instance, Instant::now() + TIMEOUT));
         assert!((&mut call).now_or_never().is_none());
         assert!(forwarder.receive_queued_heartbeats().await);
-        forwarder.reply(1, Err(not_done("no leader is known")));
+        forwarder.reply(1, Err(not_applied_error("no leader is known")));
         tokio::time::advance(Duration::from_secs(3)).await;
         forwarder.fail_overdue_heartbeats();
         assert_eq!(forwarder.build_batch(1)[0].age_ms, 3000);
@@ -274,7 +276,7 @@ mod tests {
         let unknown = ProposeError::Unknown { waited_ms: 4980 };
         let left = Duration::from_millis(20);
         for (failure, outcome) in [
-            (not_done("no leader is known"), not_done("no leader is known")),
+            (not_applied_error("no leader is known"), not_applied_error("no leader is known")),
             (ProposeError::Unknown { waited_ms: 500 }, unknown),
         ] {
             let (heartbeats, mut forwarder) = channel();
@@ -302,6 +304,6 @@ mod tests {
             (0..QUEUED_HEARTBEATS_MAX).map(|_| Box::pin(heartbeats.renew(&instance, deadline))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
         let reply = heartbeats.renew(&instance, deadline).now_or_never();
-        assert_eq!(reply, Some(Err(not_done("too many heartbeats wait for the leader"))));
+        assert_eq!(reply, Some(Err(not_applied_error("too many heartbeats wait for the leader"))));
     }
 }

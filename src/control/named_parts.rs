@@ -128,14 +128,14 @@ pub async fn replace(
             by: by.to_owned(),
             at_ms: wall_clock_ms(),
         };
-        let outcome = cluster.propose(Command::PutDocument(document), remaining(deadline)).await;
+        let outcome = cluster.propose(Command::PutDocument(document), time_until(deadline)).await;
         let version = match outcome.map_err(unavailable)? {
             Outcome::Staged { version } => version,
             Outcome::Documented { version, .. } => return Ok(Replaced { version, changed: false }),
             Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. }) => continue,
             outcome => return Err(unavailable(format!("the cluster responded with {outcome:?}"))),
         };
-        return match cluster.activation_status(version, remaining(deadline)).await {
+        return match cluster.activation_status(version, time_until(deadline)).await {
             ActivationStatus::Activated => Ok(Replaced { version, changed: true }),
             ActivationStatus::Refused { reason } => {
                 Err(ReplaceError::Refused(format!("refused by {reason}")))
@@ -147,7 +147,7 @@ pub async fn replace(
     }
 }
 
-fn remaining(deadline: Instant) -> Duration {
+fn time_until(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
@@ -164,13 +164,13 @@ impl MergeBase {
             wait_for_format_upgrade(cluster, deadline).await?;
         }
         while Instant::now() < deadline {
-            cluster.linearizable(remaining(deadline)).await.map_err(|error| unavailable(error.reason))?;
+            cluster.linearizable(time_until(deadline)).await.map_err(|error| unavailable(error.reason))?;
             let (current, staged) = cluster.read(|state| {
                 let documents = state.documents();
                 (documents.current().cloned(), documents.staged().map(|staged| staged.version))
             });
             let Some(staged) = staged else { return Ok(Self { current }) };
-            cluster.activation_status(staged, remaining(deadline)).await;
+            cluster.activation_status(staged, time_until(deadline)).await;
         }
         Err(unavailable(CONTENTION_TIMEOUT_MESSAGE))
     }
@@ -184,9 +184,9 @@ impl MergeBase {
 /// Waits until the cluster's storage format supports dividing the configuration into named parts. Until then,
 /// the cluster may have a member of an older release that could not parse such a configuration.
 async fn wait_for_format_upgrade(cluster: &Cluster, deadline: Instant) -> Result<(), ReplaceError> {
-    let until = Instant::now() + remaining(deadline) / 2;
+    let until = Instant::now() + time_until(deadline) / 2;
     while cluster.read(State::format) < NAMED_PARTS_MIN_FORMAT {
-        cluster.linearizable(remaining(deadline)).await.map_err(|error| unavailable(error.reason))?;
+        cluster.linearizable(time_until(deadline)).await.map_err(|error| unavailable(error.reason))?;
         if Instant::now() >= until {
             return Err(ReplaceError::Refused(format!(
                 "named parts require the storage format {NAMED_PARTS_MIN_FORMAT}: upgrade every node first; nothing was changed"

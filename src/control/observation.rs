@@ -21,7 +21,7 @@ use tokio::{runtime::Handle, task::spawn_blocking};
 
 use self::{
     endpoints::{AllEndpoints, Selection},
-    history::{History, rate},
+    history::{History, counter_rate_per_second},
 };
 use super::docker::status::{self as docker, Status as DockerStatus};
 use crate::{
@@ -121,13 +121,13 @@ pub struct Observer {
     endpoints: Fresh<AllEndpoints>,
 }
 
-type LabelPair = (Arc<str>, Arc<str>);
+type MetricLabelPair = (Arc<str>, Arc<str>);
 
 /// A snapshot of the traffic counters, from which a later query computes rates.
 #[derive(Debug, Default)]
 struct CounterSnapshot {
-    routes: BTreeMap<LabelPair, RequestCounters>,
-    endpoints: BTreeMap<LabelPair, RequestCounters>,
+    routes: BTreeMap<MetricLabelPair, RequestCounters>,
+    endpoints: BTreeMap<MetricLabelPair, RequestCounters>,
     /// For each rate limit, the numbers of requests that were admitted, rejected, and admitted only because
     /// of `enforce: false`. The first number includes the third.
     budgets: BTreeMap<Arc<str>, [u64; 3]>,
@@ -197,19 +197,21 @@ impl Observer {
     /// unknown.
     async fn render_named_report(&self, view: &str) -> Option<Bytes> {
         let report = match view {
-            TRAFFIC => self.traffic.get(async { json(&self.report_traffic().await) }).await,
-            FAILURES => self.failures.get(async { json(&self.proxy.failures().await) }).await,
+            TRAFFIC => self.traffic.get(async { to_json_bytes(&self.report_traffic().await) }).await,
+            FAILURES => self.failures.get(async { to_json_bytes(&self.proxy.failures().await) }).await,
             HISTORY => {
-                return Some(json(&self.history.lock().samples));
+                return Some(to_json_bytes(&self.history.lock().samples));
             }
-            docker::NOTICES => return Some(json(&self.docker.notices())),
-            docker::DUTIES => return Some(json(&self.docker.duties())),
+            docker::NOTICES => return Some(to_json_bytes(&self.docker.notices())),
+            docker::DUTIES => return Some(to_json_bytes(&self.docker.duties())),
             BACKENDS => {
-                return self.report_endpoints(|all| json(&all.select(&Selection::default()).endpoints)).await;
+                return self
+                    .report_endpoints(|all| to_json_bytes(&all.select(&Selection::default()).endpoints))
+                    .await;
             }
             _ => {
                 let selection: Selection = serde_json::from_str(view.strip_prefix(SELECTED)?).ok()?;
-                return self.report_endpoints(move |all| json(&all.select(&selection))).await;
+                return self.report_endpoints(move |all| to_json_bytes(&all.select(&selection))).await;
             }
         };
         Some(Bytes::clone(&report))
@@ -231,12 +233,12 @@ impl Observer {
         let mut refused_keys = self.proxy.activity().await.refusals;
         let traffic = self.proxy.traffic().await;
         let counters = Arc::new(CounterSnapshot::from_traffic(&traffic));
-        let (before, window) = self.advance_window(&counters);
+        let (before, window) = self.rotate_counter_snapshots(&counters);
         let nothing = CounterSnapshot::default();
         let before = before.as_deref().unwrap_or(&nothing);
-        let flows = |now: &BTreeMap<LabelPair, RequestCounters>,
-                     before: &BTreeMap<LabelPair, RequestCounters>| {
-            let flow = |(names, requests): (&LabelPair, &RequestCounters)| {
+        let flows = |now: &BTreeMap<MetricLabelPair, RequestCounters>,
+                     before: &BTreeMap<MetricLabelPair, RequestCounters>| {
+            let flow = |(names, requests): (&MetricLabelPair, &RequestCounters)| {
                 let flow = requests.stats_since(before.get(names), window);
                 (Arc::clone(&names.0), Arc::clone(&names.1), flow)
             };
@@ -246,15 +248,20 @@ impl Observer {
         let mut all = Flow::default();
         routes.iter().for_each(|(_, _, flow)| all.add(flow));
         let omitted_routes = routes.len().saturating_sub(REPORT_ROWS_MAX);
-        keep_busiest(&mut routes);
+        truncate_to_busiest_rows(&mut routes);
         let mut endpoints = flows(&counters.endpoints, &before.endpoints);
-        keep_busiest(&mut endpoints);
+        truncate_to_busiest_rows(&mut endpoints);
         let budgets = counters.budgets.iter().map(|(name, now)| {
             let [admitted, refused, _] = before.budgets.get(name).copied().unwrap_or_default();
-            (Arc::clone(name), rate(now[0], admitted, window), rate(now[1], refused, window))
+            (
+                Arc::clone(name),
+                counter_rate_per_second(now[0], admitted, window),
+                counter_rate_per_second(now[1], refused, window),
+            )
         });
         let refusals = counters.budgets.iter().map(|(name, &[.., tolerated])| {
-            let tolerated_rate = rate(tolerated, before.budgets.get(name).map_or(0, |old| old[2]), window);
+            let tolerated_rate =
+                counter_rate_per_second(tolerated, before.budgets.get(name).map_or(0, |old| old[2]), window);
             let keys = refused_keys.remove(name).unwrap_or_default();
             (Arc::clone(name), BudgetRefusals { tolerated_rate, tolerated, keys })
         });
@@ -282,7 +289,10 @@ impl Observer {
 
     /// Returns the counter snapshot from about [`RATE_WINDOW`] ago and its age, and stores `now` for later
     /// queries.
-    fn advance_window(&self, now: &Arc<CounterSnapshot>) -> (Option<Arc<CounterSnapshot>>, Duration) {
+    fn rotate_counter_snapshots(
+        &self,
+        now: &Arc<CounterSnapshot>,
+    ) -> (Option<Arc<CounterSnapshot>>, Duration) {
         let at = Instant::now();
         let mut stored = self.counters.lock();
         stored.retain(|(before, _)| at.duration_since(*before) < RATE_WINDOW + SNAPSHOT_INTERVAL);
@@ -298,11 +308,11 @@ impl Observer {
     }
 }
 
-fn json(view: &impl Serialize) -> Bytes {
+fn to_json_bytes(view: &impl Serialize) -> Bytes {
     serde_json::to_vec(view).expect("a view has only string and integer keys").into()
 }
 
-fn keep_busiest(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
+fn truncate_to_busiest_rows(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
     if rows.len() > REPORT_ROWS_MAX {
         rows.sort_by(|(_, _, a), (_, _, b)| {
             b.rate.total_cmp(&a.rate).then_with(|| b.requests().cmp(&a.requests()))
@@ -343,8 +353,8 @@ impl RequestCounters {
         let old = |from| before.map_or(0, |before| count(&before.codes, from));
         Flow {
             codes: self.codes.clone(),
-            rate: rate(count(&self.codes, 0), old(0), window),
-            error_rate: rate(count(&self.codes, 500), old(500), window),
+            rate: counter_rate_per_second(count(&self.codes, 0), old(0), window),
+            error_rate: counter_rate_per_second(count(&self.codes, 500), old(500), window),
             durations: before.map_or(self.durations, |before| self.durations.since(&before.durations)),
         }
     }

@@ -26,7 +26,7 @@ use tracing::{error, info, warn};
 
 pub use self::published::Published;
 use self::{
-    activation::{PreparedDocument, check_format},
+    activation::{PreparedDocument, reject_settings_newer_than_storage_format},
     changes::{DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_state_changes, retry_timer},
     degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
@@ -131,7 +131,7 @@ impl Publisher {
             self.published.clone(),
             pending.clone(),
         ));
-        self.publish(DocumentChanges { active: true, staged: true }).await;
+        self.process_document_changes(DocumentChanges { active: true, staged: true }).await;
         self.published.once.send_replace(true);
         let mut retry = retry_timer();
         loop {
@@ -141,14 +141,14 @@ impl Publisher {
                 () = pending.added.notified() => work = pending.take(),
                 _ = retry.tick() => {
                     self.update_node_addresses();
-                    self.warn_of_certificates();
+                    self.log_new_certificate_warnings();
                     work.active = self.retries_at.is_some_and(|at| at <= Instant::now());
                 }
                 // Postpone dry runs while a configuration awaits activation, because they could fail on the
                 // ports that it has reserved.
                 Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
             }
-            self.publish(work).await;
+            self.process_document_changes(work).await;
         }
     }
 
@@ -162,7 +162,7 @@ impl Publisher {
 
     /// Logs each new certificate warning once. Warnings can appear at any time, when a file is replaced or
     /// expiry approaches.
-    fn warn_of_certificates(&mut self) {
+    fn log_new_certificate_warnings(&mut self) {
         let warnings = self.proxy.table().routing.certificates.warnings();
         for (certificate, warning) in &warnings {
             if self.warned.get(certificate) != Some(warning) {
@@ -172,22 +172,22 @@ impl Publisher {
         self.warned = warnings;
     }
 
-    async fn publish(&mut self, work: DocumentChanges) {
+    async fn process_document_changes(&mut self, work: DocumentChanges) {
         if work.active {
             let begun = Instant::now();
-            let is_whole = self.publish_active().await;
+            let is_whole = self.load_active_document().await;
             // Scale the delay with the compile time, so that retrying a large document uses little CPU.
             self.retries_at = (!is_whole)
                 .then(|| Instant::now() + (begun.elapsed() * 20).clamp(RETRY_INTERVAL, RETRY_DELAY_MAX));
         }
         if work.staged {
-            self.prepare().await;
+            self.prepare_staged_document().await;
         }
     }
 
     /// Compiles the configuration that awaits activation, and reports to the leader whether this node can run
     /// it. Discards a compiled configuration that no longer awaits activation.
-    async fn prepare(&mut self) {
+    async fn prepare_staged_document(&mut self) {
         let staged = self.cluster.read(|state| state.documents().staged().cloned());
         let Some(staged) = staged else {
             self.ready = None;
@@ -217,7 +217,7 @@ impl Publisher {
         content: &Arc<str>,
         parsed: Option<Document>,
     ) -> Result<PreparedDocument, PrepareError> {
-        check_format(&self.cluster, content.clone()).await?;
+        reject_settings_newer_than_storage_format(&self.cluster, content.clone()).await?;
         PreparedDocument::prepare(&self.cluster, &self.proxy, &self.discovery, version, content, parsed).await
     }
 
@@ -252,15 +252,15 @@ impl Publisher {
     }
 
     /// Runs the active document on this node. Reports the error and returns `false` if any of it cannot run.
-    async fn publish_active(&mut self) -> bool {
+    async fn load_active_document(&mut self) -> bool {
         let Some(current) = self.cluster.read(|state| state.documents().current().cloned()) else {
             self.set_placeholder_listener(true).await;
             return true;
         };
         self.set_placeholder_listener(false).await;
-        let failure = match self.run_version(&current).await {
+        let failure = match self.compile_and_activate_version(&current).await {
             Ok(()) => {
-                self.report(current.version, String::new(), Vec::new());
+                self.report_config_status(current.version, String::new(), Vec::new());
                 return true;
             }
             Err(failure) => failure,
@@ -269,7 +269,7 @@ impl Publisher {
         // taking over from an old gogate process, which still serves the complete configuration.
         let failure = match self.proxy.is_taking_over() {
             true => Some(failure),
-            false => self.run_degraded(&current).await.err(),
+            false => self.run_without_failed_components(&current).await.err(),
         };
         if let Some(reason) = failure {
             let running = self.published.version();
@@ -277,14 +277,14 @@ impl Publisher {
             if refused != self.published.error() {
                 error!(version = current.version, running, %reason, "this node cannot run the gateway document: retrying");
             }
-            self.report(running, refused, Vec::new());
+            self.report_config_status(running, refused, Vec::new());
         }
         false
     }
 
     /// Runs the active configuration without the components that fail on this node. Does nothing if it is
     /// already running without the same components.
-    async fn run_degraded(&mut self, current: &Arc<Version>) -> Result<(), PrepareError> {
+    async fn run_without_failed_components(&mut self, current: &Arc<Version>) -> Result<(), PrepareError> {
         let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
         let prepared =
             PreparedDocument::prepare_degraded(cluster, proxy, discovery, current.version, &current.content);
@@ -296,15 +296,15 @@ impl Publisher {
         for FailedPart { part, reason } in &failed {
             error!(version = current.version, %part, %reason, "a part of the gateway document cannot run on this node: its requests are refused, retrying");
         }
-        self.report(
+        self.report_config_status(
             current.version,
-            refusal(current.version, &degraded_config::describe_all(&failed)),
+            refusal(current.version, &degraded_config::describe_failed_components(&failed)),
             failed,
         );
         Ok(())
     }
 
-    async fn run_version(&mut self, version: &Arc<Version>) -> Result<(), PrepareError> {
+    async fn compile_and_activate_version(&mut self, version: &Arc<Version>) -> Result<(), PrepareError> {
         let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
         let ready = match self.ready.take_if(|ready| ready.version == version.version) {
             Some(ready) => ready.recompile_if_stale(cluster, proxy, discovery).await?,
@@ -333,7 +333,7 @@ impl Publisher {
         Ok(())
     }
 
-    fn report(&self, version: u64, error: String, failed: Vec<FailedPart>) {
+    fn report_config_status(&self, version: u64, error: String, failed: Vec<FailedPart>) {
         *self.published.failed_parts.lock() = failed;
         self.published.error.lock().clone_from(&error);
         self.cluster.report(version, error);

@@ -137,7 +137,7 @@ impl Resolver {
         let mut failure = LookupError::not_found();
         for name in self.expand_search_domains(host) {
             for kind in [TYPE::A, TYPE::AAAA] {
-                match self.lookup(&name, kind, address).await {
+                match self.lookup(&name, kind, ip_from_record_data).await {
                     Err(error) if error.is_gone => {}
                     // A server failure does not prove that there is no A record, so do not fall back to AAAA.
                     Err(error) => {
@@ -152,10 +152,10 @@ impl Resolver {
     }
 
     /// The SRV records of a name.
-    pub(super) async fn servers(&self, name: &str) -> Result<Records<SrvRecord>, LookupError> {
+    pub(super) async fn lookup_srv(&self, name: &str) -> Result<Records<SrvRecord>, LookupError> {
         let mut failure = LookupError::not_found();
         for name in self.expand_search_domains(name) {
-            match self.lookup(&name, TYPE::SRV, server).await {
+            match self.lookup(&name, TYPE::SRV, srv_from_record_data).await {
                 Err(error) if error.is_gone => {}
                 Err(error) => failure = error,
                 found => return found,
@@ -232,7 +232,7 @@ impl Resolver {
             let next = servers.next().filter(|_| gone.is_none());
             if let Some((index, server)) = next {
                 pending.insert(index);
-                let response = timeout(SERVER_TIMEOUT, exchange(*server, name, kind));
+                let response = timeout(SERVER_TIMEOUT, query_name_server(*server, name, kind));
                 queries.push(async move { (index, response.await) });
             }
             tokio::select! {
@@ -252,7 +252,7 @@ impl Resolver {
     }
 }
 
-fn address(data: &RData<'_>) -> Option<IpAddr> {
+fn ip_from_record_data(data: &RData<'_>) -> Option<IpAddr> {
     match data {
         RData::A(data) => Some(Ipv4Addr::from_bits(data.address).into()),
         RData::AAAA(data) => Some(Ipv6Addr::from_bits(data.address).into()),
@@ -260,14 +260,14 @@ fn address(data: &RData<'_>) -> Option<IpAddr> {
     }
 }
 
-fn server(data: &RData<'_>) -> Option<SrvRecord> {
+fn srv_from_record_data(data: &RData<'_>) -> Option<SrvRecord> {
     let RData::SRV(data) = data else { return None };
     let host = format!("{}.", data.target);
     Some(SrvRecord { host, port: data.port, weight: data.weight, priority: data.priority })
 }
 
 /// Sends one query to one name server and validates the response.
-async fn exchange(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
+async fn query_name_server(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
     let id = rand::random();
     let mut query = Packet::new_query(id);
     let name = Name::new(name).map_err(|error| LookupError::new(&error.to_string()))?;
@@ -370,13 +370,13 @@ mod tests {
         assert_eq!(resolver.addresses("IP6.").await, found(&["::1"]));
         assert_eq!(resolver.addresses("db.localhost").await, found(&["127.0.0.1"]));
         assert_eq!(resolver.addresses("x.invalid").await, Err(LookupError::not_found()));
-        assert_eq!(resolver.servers("localhost").await, Err(LookupError::not_found()));
+        assert_eq!(resolver.lookup_srv("localhost").await, Err(LookupError::not_found()));
         assert!(!resolver.addresses("x.example").await.unwrap_err().is_gone);
     }
 
     /// Builds the mock server's response. `big.example` has 200 addresses, and `alias.example` is a CNAME for
     /// it.
-    fn response(query: &[u8], is_whole: bool) -> Vec<u8> {
+    fn mock_dns_response(query: &[u8], is_whole: bool) -> Vec<u8> {
         let query = Packet::parse(query).unwrap();
         let question = query.questions[0].clone();
         let mut response = Packet::new_reply(query.id());
@@ -411,13 +411,13 @@ mod tests {
                         let (length, client) = received.unwrap();
                         // Send a datagram with the wrong id first, which the resolver must ignore.
                         udp.send_to(&[0; 12], client).await.unwrap();
-                        udp.send_to(&response(&buffer[..length], false), client).await.unwrap();
+                        udp.send_to(&mock_dns_response(&buffer[..length], false), client).await.unwrap();
                     }
                     accepted = tcp.accept() => {
                         let mut client = accepted.unwrap().0;
                         let length = client.read_u16().await.unwrap();
                         client.read_exact(&mut buffer[..length.into()]).await.unwrap();
-                        let response = response(&buffer[..length.into()], true);
+                        let response = mock_dns_response(&buffer[..length.into()], true);
                         client.write_u16(response.len() as u16).await.unwrap();
                         client.write_all(&response).await.unwrap();
                     }

@@ -67,12 +67,12 @@ pub const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Memory limit in KiB for all snapshots that are being sent. At the limit, a new snapshot waits.
-const SNAPSHOTS_KIB_MAX: u32 = 256 << 10;
+const SNAPSHOT_MEMORY_KIB_MAX: u32 = 256 << 10;
 
 /// The hub that buffers change events and wakes this node's watchers.
 pub struct Watches {
     ring: RwLock<Ring>,
-    topics: Mutex<Topics>,
+    topics: Mutex<WatchersByService>,
     /// Notified when there are watchers to wake.
     dirty: Notify,
     closed: AtomicBool,
@@ -86,7 +86,7 @@ pub struct Watches {
 
 /// The watchers, grouped by the service that they watch.
 #[derive(Default)]
-struct Topics {
+struct WatchersByService {
     everything: Topic,
     /// The watchers of each service that has any, by service name.
     services: HashMap<Arc<str>, Topic>,
@@ -99,7 +99,7 @@ struct Topics {
 struct Topic {
     watchers: usize,
     groups: Vec<WakeGroup>,
-    snapshots: SnapshotCells,
+    snapshots: SnapshotCacheByFormat,
 }
 
 /// A channel that wakes up to [`WAKE_BATCH_SIZE`] watchers.
@@ -108,7 +108,7 @@ type WakeGroup = Arc<watch::Sender<()>>;
 /// The cached state snapshots that watchers of the same service share, one for each wire format. The lock is
 /// held while a snapshot is encoded, so that concurrent watchers wait and reuse the result if it is recent
 /// enough.
-type SnapshotCells = Arc<[tokio::sync::Mutex<std::sync::Weak<Snapshot>>; Form::COUNT]>;
+type SnapshotCacheByFormat = Arc<[tokio::sync::Mutex<std::sync::Weak<Snapshot>>; Form::COUNT]>;
 
 /// The encoded state of one service, or of all services, at one index.
 #[derive(Debug)]
@@ -129,7 +129,7 @@ pub struct Watcher {
     service: Option<Arc<str>>,
     woken: watch::Receiver<()>,
     cursor: Option<Cursor>,
-    snapshots: SnapshotCells,
+    snapshots: SnapshotCacheByFormat,
     heartbeat: Instant,
     is_stale: bool,
 }
@@ -176,7 +176,7 @@ impl Watches {
             without_leader_ms: AtomicU64::new(0),
             watchers: AtomicUsize::new(0),
             cut: AtomicU64::new(0),
-            snapshot_kib: Arc::new(Semaphore::new(SNAPSHOTS_KIB_MAX as usize)),
+            snapshot_kib: Arc::new(Semaphore::new(SNAPSHOT_MEMORY_KIB_MAX as usize)),
         }
     }
 
@@ -283,7 +283,7 @@ impl Watches {
         self.closed.store(true, Ordering::SeqCst);
         let mut topics = self.topics.lock();
         topics.mark_all_dirty();
-        for group in topics.drain() {
+        for group in topics.take_groups_to_wake() {
             group.send_replace(());
         }
     }
@@ -328,7 +328,7 @@ impl Watches {
                 _ = heartbeat.tick() => self.topics.lock().mark_all_dirty(),
             }
             let began = Instant::now();
-            let groups = self.topics.lock().drain();
+            let groups = self.topics.lock().take_groups_to_wake();
             let mut batch_size = 0;
             for group in groups {
                 batch_size += group.receiver_count();
@@ -343,8 +343,8 @@ impl Watches {
     }
 }
 
-impl Topics {
-    fn join(&mut self, service: Option<&Arc<str>>) -> (watch::Receiver<()>, SnapshotCells) {
+impl WatchersByService {
+    fn join(&mut self, service: Option<&Arc<str>>) -> (watch::Receiver<()>, SnapshotCacheByFormat) {
         let topic = match service {
             None => &mut self.everything,
             Some(service) => self.services.entry(service.clone()).or_default(),
@@ -391,7 +391,7 @@ impl Topics {
 
     /// Returns the wakeup channels of the watchers that have pending notifications, and marks those
     /// notifications as handled.
-    fn drain(&mut self) -> Vec<WakeGroup> {
+    fn take_groups_to_wake(&mut self) -> Vec<WakeGroup> {
         let mut groups = Vec::new();
         if std::mem::take(&mut self.everything_dirty) {
             groups.extend(self.everything.groups.iter().cloned());
@@ -489,8 +489,10 @@ impl Watcher {
             return Some(shared);
         }
         let (index, bytes) = render().await;
-        let kib =
-            u32::try_from(bytes.len() >> 10).unwrap_or(u32::MAX).saturating_add(1).min(SNAPSHOTS_KIB_MAX);
+        let kib = u32::try_from(bytes.len() >> 10)
+            .unwrap_or(u32::MAX)
+            .saturating_add(1)
+            .min(SNAPSHOT_MEMORY_KIB_MAX);
         // Reserve memory for the snapshot. Acquiring cannot fail, because the semaphore is never closed.
         let permit = self.watches.snapshot_kib.clone().acquire_many_owned(kib).await.ok()?;
         let snapshot = Arc::new(Snapshot { index, bytes, generation: current, _memory_permit: permit });
@@ -553,7 +555,7 @@ mod tests {
 
     use super::*;
 
-    fn registered(index: u64, name: &str) -> Change {
+    fn registration_change(index: u64, name: &str) -> Change {
         let instance = Instance {
             id: format!("i{index}").into(),
             name: name.into(),
@@ -575,7 +577,7 @@ mod tests {
         watches
     }
 
-    fn indexes(notification: Notification) -> Vec<u64> {
+    fn event_indexes(notification: Notification) -> Vec<u64> {
         match notification {
             Notification::Events(events) => events.iter().map(|event| event.index).collect(),
             other => panic!("{other:?}"),
@@ -588,12 +590,12 @@ mod tests {
         let mut watchers: Vec<_> =
             [None, Some("a"), Some("b")].map(|service| watches.join(service).unwrap()).into();
         watchers.iter_mut().for_each(|watcher| assert!(watcher.resume(0)));
-        watches.publish(&[registered(1, "a"), registered(2, "c")]);
-        assert_eq!(indexes(watchers[0].next().await), [1, 2]);
-        assert_eq!(indexes(watchers[1].next().await), [1]);
+        watches.publish(&[registration_change(1, "a"), registration_change(2, "c")]);
+        assert_eq!(event_indexes(watchers[0].next().await), [1, 2]);
+        assert_eq!(event_indexes(watchers[1].next().await), [1]);
         assert!(watchers[2].next().now_or_never().is_none());
-        watches.publish(&[registered(3, "b")]);
-        assert_eq!(indexes(watchers[2].next().await), [3]);
+        watches.publish(&[registration_change(3, "b")]);
+        assert_eq!(event_indexes(watchers[2].next().await), [3]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -601,7 +603,7 @@ mod tests {
         let watches = start_watch_hub();
         let mut watcher = watches.join(Some("a")).unwrap();
         assert!(watcher.resume(0));
-        watches.publish(&[registered(7, "b")]);
+        watches.publish(&[registration_change(7, "b")]);
         let began = Instant::now();
         assert!(matches!(watcher.next().await, Notification::Heartbeat(7)));
         assert!(began.elapsed() <= HEARTBEAT * 2);
@@ -618,8 +620,8 @@ mod tests {
         let render = || async { (5, Bytes::from_static(b"state")) };
         let snapshot = watcher.snapshot(Form::Json, Instant::now() + HEARTBEAT, 5, render).await.unwrap();
         assert_eq!(snapshot.index, 5);
-        watches.publish(&[registered(6, "a")]);
-        assert_eq!(indexes(watcher.next().await), [6]);
+        watches.publish(&[registration_change(6, "a")]);
+        assert_eq!(event_indexes(watcher.next().await), [6]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -651,7 +653,7 @@ mod tests {
         for cut in 1..=2 {
             let mut watcher = watches.join(None).unwrap();
             assert!(watcher.resume(0) && stale.resume(0));
-            watches.publish(&[registered(cut, "a")]);
+            watches.publish(&[registration_change(cut, "a")]);
             assert!(
                 matches!(watcher.next().await, Notification::Events(_)),
                 "{cut}: the watch must continue until the timeout"

@@ -36,7 +36,7 @@ pub(super) struct StoredAccount {
 
 impl Accounts {
     /// Loads the stored account, or creates an account and thereby agrees to the CA's terms of service.
-    pub(super) async fn open(
+    pub(super) async fn load_or_create_account(
         &self,
         secrets: &Secrets,
         client: &Client,
@@ -92,7 +92,7 @@ impl Accounts {
 
 impl StoredAccount {
     /// Deletes the stored credentials of an account that the CA no longer recognizes.
-    pub(super) async fn forget(&self, secrets: &Secrets) {
+    pub(super) async fn delete_credentials(&self, secrets: &Secrets) {
         // Ignore a failed deletion. Either a concurrent certificate order has already deleted the
         // credentials, or the next order tries again.
         let _ = secrets.remove(&self.name, Some(self.revision)).await;

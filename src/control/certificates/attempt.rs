@@ -13,7 +13,7 @@ use super::{
     account::Accounts,
     client::Client,
     dns01::Dns01,
-    failure::{FailureKind, OrderFailure, refusal_backoff},
+    failure::{FailureKind, OrderFailure, refused_order_backoff_seconds},
     imported::{self, ImportedCertificate},
     internal,
     order::OrderContext,
@@ -21,7 +21,7 @@ use super::{
         ATTEMPT_DELAY_SECONDS_MAX, IssuedCertificate, Order, RENEWAL_REQUEST_PREFIX, Record, StoredRecord,
         fingerprint,
     },
-    renewal::{self, ARI_INTERVAL_DEFAULT},
+    renewal::{self, ARI_POLL_SECONDS_DEFAULT},
     serving::Certificates,
 };
 use crate::control::secrets::SecretError;
@@ -56,7 +56,7 @@ impl Attempt {
     /// Obtains or renews the certificate if necessary, and saves the outcome in the cluster. Returns an error
     /// only if saving fails.
     pub(super) async fn run(&self, mut stored: StoredRecord) -> Result<(), OrderFailure> {
-        self.apply_settings_and_requests(&mut stored).await?;
+        self.reschedule_if_reconfigured_or_renewal_requested(&mut stored).await?;
         if !stored.record.is_due(&stored.record.settings, wall_clock_s()) {
             return Ok(());
         }
@@ -64,13 +64,15 @@ impl Attempt {
             stored.record.issued.as_ref().and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
         let is_served =
             current.as_ref().is_some_and(|current| imported::is_valid_for(current, &self.acme.domains));
-        if !is_served && let Some(imported) = imported::find(self.certificates.secrets(), &self.acme.domains)
+        if !is_served
+            && let Some(imported) =
+                imported::find_certificate_for_domains(self.certificates.secrets(), &self.acme.domains)
         {
-            return self.adopt_imported(imported, stored).await;
+            return self.use_imported_certificate(imported, stored).await;
         }
         let record = &mut stored.record;
         if let Some(current) = current.as_ref().filter(|current| self.can_keep_certificate(record, current))
-            && let Some(seconds) = self.seconds_until_next_check(record, current).await
+            && let Some(seconds) = self.seconds_until_renewal_check(record, current).await
         {
             record.reset_failures();
             record.next_step = wall_clock_s() + seconds;
@@ -81,8 +83,12 @@ impl Attempt {
         let mut client = None;
         let got = self.obtain_certificate(directory, current.as_ref(), &mut client, &mut stored).await;
         let checked = got.and_then(|(chain, key)| {
-            self.validate_issued(&chain, &key, client.as_ref().map_or_else(wall_clock_s, Client::now))
-                .map(|new| (new, chain, key))
+            self.validate_issued_certificate(
+                &chain,
+                &key,
+                client.as_ref().map_or_else(wall_clock_s, Client::now),
+            )
+            .map(|new| (new, chain, key))
         });
         let order = stored.record.order.clone();
         match checked {
@@ -105,7 +111,7 @@ impl Attempt {
                 stored.record = Record { issued: Some(issued), settings, renew_at, ..Record::default() };
                 self.remove_txt_records(order).await;
                 stored.save().await?;
-                self.certificates.count(&self.name, true);
+                self.certificates.count_order_outcome(&self.name, true);
                 info!(certificate = self.name, %directory, "a certificate was issued");
             }
             Err(failure) if failure.kind == FailureKind::NotSaved => return Err(failure),
@@ -118,7 +124,7 @@ impl Attempt {
                     retry_after,
                     wall_clock_s(),
                 );
-                self.certificates.count(&self.name, false);
+                self.certificates.count_order_outcome(&self.name, false);
                 let retry_in_s = stored.record.next_step - wall_clock_s();
                 warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "certificate order failed; retrying later");
                 self.remove_txt_records(order.filter(|_| stored.record.order.is_none())).await;
@@ -128,7 +134,7 @@ impl Attempt {
         Ok(())
     }
 
-    async fn adopt_imported(
+    async fn use_imported_certificate(
         &self,
         ImportedCertificate { chain, key }: ImportedCertificate,
         mut stored: StoredRecord,
@@ -160,7 +166,10 @@ impl Attempt {
 
     /// Schedules an immediate attempt for the certificate if its ACME settings have changed or an operator
     /// has requested a renewal.
-    async fn apply_settings_and_requests(&self, stored: &mut StoredRecord) -> Result<(), OrderFailure> {
+    async fn reschedule_if_reconfigured_or_renewal_requested(
+        &self,
+        stored: &mut StoredRecord,
+    ) -> Result<(), OrderFailure> {
         let (record, settings) = (&mut stored.record, fingerprint(&self.acme));
         if record.settings != settings {
             let directories = self.acme.directories();
@@ -204,7 +213,7 @@ impl Attempt {
     }
 
     /// Returns the seconds until the next renewal check, or `None` if the certificate must be renewed now.
-    async fn seconds_until_next_check(&self, record: &mut Record, current: &Certified) -> Option<i64> {
+    async fn seconds_until_renewal_check(&self, record: &mut Record, current: &Certified) -> Option<i64> {
         let issued = record.issued.as_ref()?;
         let issuer = issued.directory.clone().unwrap_or_else(|| self.acme.directories()[0].to_string());
         let is_rate_limited = is_rate_limited(record, &issuer, wall_clock_s());
@@ -217,7 +226,7 @@ impl Attempt {
             ca_now = client.now();
         }
         let (window, refetch_after) =
-            advice.map_or((None, ARI_INTERVAL_DEFAULT), |advice| (advice.window, advice.refetch_after));
+            advice.map_or((None, ARI_POLL_SECONDS_DEFAULT), |advice| (advice.window, advice.refetch_after));
         let mut due_at = renewal::due_at(current, window);
         if window.is_none() {
             // The CA suggested no renewal window this time. Do not postpone the stored renewal time, because
@@ -233,7 +242,7 @@ impl Attempt {
         record.renew_at = Some(due_at);
         // Enforce a growing minimum delay between issuance and renewal. Otherwise, a CA whose new
         // certificates are immediately due for renewal would receive orders in a tight loop.
-        let rest = Some(issued.at + refusal_backoff(issued.short_lived + 1) - wall_clock_s())
+        let rest = Some(issued.at + refused_order_backoff_seconds(issued.short_lived + 1) - wall_clock_s())
             .filter(|rest| *rest <= ATTEMPT_DELAY_SECONDS_MAX);
         let left = (due_at - ca_now).max(rest.unwrap_or(0));
         (left > 0).then(|| left.min(refetch_after))
@@ -254,12 +263,12 @@ impl Attempt {
         let client = &*client.insert(Client::new(url, &self.acme).await?);
         let tries = async {
             for _ in 1..BAD_NONCE_TRIES_MAX {
-                match self.order(client, current, stored).await {
+                match self.run_acme_order(client, current, stored).await {
                     Err(failure) if failure.kind == FailureKind::BadNonce => {}
                     ended => return ended,
                 }
             }
-            self.order(client, current, stored).await
+            self.run_acme_order(client, current, stored).await
         };
         let time = ORDER_TIMEOUT + self.acme.dns.as_ref().map_or(Duration::ZERO, |dns| dns.wait);
         let late = || format!("the CA has not finished the order within {} s", time.as_secs());
@@ -270,7 +279,7 @@ impl Attempt {
         ended.map_err(|_| OrderFailure::new(kind, late()))?
     }
 
-    async fn order(
+    async fn run_acme_order(
         &self,
         client: &Client,
         current: Option<&Certified>,
@@ -278,7 +287,8 @@ impl Attempt {
     ) -> Result<(String, String), OrderFailure> {
         let secrets = self.certificates.secrets();
         let directory_info = client.directory_info().await?;
-        let opened = self.accounts.open(secrets, client, &directory_info, &self.acme).await?;
+        let opened =
+            self.accounts.load_or_create_account(secrets, client, &directory_info, &self.acme).await?;
         let issuer = stored.record.issued.as_ref().and_then(|issued| issued.directory.as_ref());
         let replaced =
             current.filter(|_| directory_info.renewal_info.is_some() && issuer == Some(&client.url));
@@ -294,18 +304,23 @@ impl Attempt {
             client,
             account: &opened.account,
             challenges: &challenges,
-            replaces: replaced.and_then(renewal::identifier),
+            replaces: replaced.and_then(renewal::ari_identifier),
             is_urgent: current.is_some_and(|current| current.life_left() < 1.0 / 6.0),
             stored,
         };
         let ended = ordering.finish().await;
         if ended.as_ref().is_err_and(|failure| failure.kind == FailureKind::NoAccount) {
-            opened.forget(secrets).await;
+            opened.delete_credentials(secrets).await;
         }
         ended
     }
 
-    fn validate_issued(&self, chain: &str, key: &str, now: i64) -> Result<Certified, OrderFailure> {
+    fn validate_issued_certificate(
+        &self,
+        chain: &str,
+        key: &str,
+        now: i64,
+    ) -> Result<Certified, OrderFailure> {
         let unusable =
             |reason: &str| OrderFailure::refused(format!("the CA's certificate is not used: {reason}"));
         if chain.len() > 24 << 10 {

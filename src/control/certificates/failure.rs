@@ -17,13 +17,13 @@ use crate::{
 const REFUSAL_BACKOFF_SECONDS: [i64; 8] = [5, 30, 180, 900, 3600, 7200, 14_400, 21_600];
 /// Maximum backoff in seconds after failures that do not count against the CA's rate limits. This backoff
 /// doubles from one second.
-const TRANSIENT_BACKOFF_MAX: i64 = 600;
+const TRANSIENT_BACKOFF_SECONDS_MAX: i64 = 600;
 /// Seconds to wait after a rate limit error without `Retry-After`.
-const RATE_LIMIT_WAIT_DEFAULT: i64 = 3600;
+const RATE_LIMIT_WAIT_SECONDS_DEFAULT: i64 = 3600;
 /// Number of failed attempts after which an order is abandoned in favour of the fallback CA.
 const FAILURES_BEFORE_FALLBACK_CA: u32 = 3;
 /// Maximum number of characters quoted from a CA's error.
-const DETAIL_CHARS_MAX: usize = 600;
+const CA_ERROR_CHARS_MAX: usize = 600;
 
 /// The cause of a failed attempt to obtain a certificate.
 #[derive(Debug)]
@@ -51,14 +51,15 @@ pub(super) enum FailureKind {
 }
 
 /// Returns the backoff in seconds after `count` consecutive refused orders.
-pub(super) fn refusal_backoff(count: u32) -> i64 {
+pub(super) fn refused_order_backoff_seconds(count: u32) -> i64 {
     REFUSAL_BACKOFF_SECONDS[(count.saturating_sub(1) as usize).min(REFUSAL_BACKOFF_SECONDS.len() - 1)]
 }
 
 impl OrderFailure {
     pub(super) fn new(kind: FailureKind, reason: impl Display) -> Self {
         let reason = reason.to_string();
-        let reason = reason.chars().take(2 * DETAIL_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c });
+        let reason =
+            reason.chars().take(2 * CA_ERROR_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c });
         Self { kind, reason: reason.collect() }
     }
 
@@ -97,7 +98,7 @@ impl OrderFailure {
         Self::refused(format!(
             "{} failed for {domain}: {}; {remedy}",
             challenge.name(),
-            quote_problem(problem)
+            format_acme_problem(problem)
         ))
     }
 
@@ -121,12 +122,12 @@ impl OrderFailure {
             record.order.take_if(|_| !keeps_order).is_some() && self.kind != FailureKind::NoAccount;
         let pause = if self.kind == FailureKind::Refused || is_given_up {
             record.refusals = record.refusals.saturating_add(1);
-            refusal_backoff(record.refusals)
+            refused_order_backoff_seconds(record.refusals)
         } else {
-            2_i64.saturating_pow(record.failures - 1).min(TRANSIENT_BACKOFF_MAX)
+            2_i64.saturating_pow(record.failures - 1).min(TRANSIENT_BACKOFF_SECONDS_MAX)
         };
-        let limited_for =
-            retry_after.or((self.kind == FailureKind::RateLimited).then_some(RATE_LIMIT_WAIT_DEFAULT));
+        let limited_for = retry_after
+            .or((self.kind == FailureKind::RateLimited).then_some(RATE_LIMIT_WAIT_SECONDS_DEFAULT));
         if let Some(seconds) = limited_for.filter(|_| self.kind != FailureKind::Refused) {
             record.limited.insert(directory.to_string(), now + seconds.clamp(0, ATTEMPT_DELAY_SECONDS_MAX));
         }
@@ -161,7 +162,7 @@ impl From<Error> for OrderFailure {
             _ if problem.status.is_some_and(|status| status >= 500) => (FailureKind::Interrupted, ""),
             _ => (FailureKind::Refused, ""),
         };
-        Self::new(kind, format!("{}{remedy}", quote_problem(&problem)))
+        Self::new(kind, format!("{}{remedy}", format_acme_problem(&problem)))
     }
 }
 
@@ -190,11 +191,11 @@ fn problem_type(problem: &Problem) -> &str {
     problem.r#type.as_deref().and_then(|urn| urn.rsplit(':').next()).unwrap_or_default()
 }
 
-fn quote_problem(problem: &Problem) -> String {
+fn format_acme_problem(problem: &Problem) -> String {
     let details =
         problem.detail.iter().chain(problem.subproblems.iter().filter_map(|sub| sub.detail.as_ref()));
     let details = details.map(String::as_str).collect::<Vec<_>>().join("; ");
-    format!("the CA says \"{details:.DETAIL_CHARS_MAX$}\" ({:.40})", problem_type(problem))
+    format!("the CA says \"{details:.CA_ERROR_CHARS_MAX$}\" ({:.40})", problem_type(problem))
 }
 
 #[cfg(test)]
@@ -237,7 +238,7 @@ mod tests {
         assert_eq!(simulate_attempt_times(FailureKind::RateLimited, Some(5000), &both[..1])[1], 5000);
         assert_eq!(
             simulate_attempt_times(FailureKind::RateLimited, None, &both[..1])[1],
-            RATE_LIMIT_WAIT_DEFAULT
+            RATE_LIMIT_WAIT_SECONDS_DEFAULT
         );
         assert_eq!(
             simulate_attempt_times(FailureKind::RateLimited, Some(i64::MAX), &both[..1])[1],

@@ -16,24 +16,24 @@ use crate::{
 
 /// Name prefix of the entries in the secret store that index imported certificates by domain. The entries
 /// have no value, and are named `imported/DOMAIN/RETAINED_UNTIL/FINGERPRINT`.
-const INDEX_PREFIX: &str = "imported/";
+const DOMAIN_INDEX_SECRET_PREFIX: &str = "imported/";
 
 /// Name prefix of the secrets that hold imported certificates, `imported//RETAINED_UNTIL/FINGERPRINT`. These
 /// names cannot clash with the index entries `imported/DOMAIN/…`, because no domain is empty.
 const CERTIFICATE_SECRET_PREFIX: &str = "imported//";
 
 const RETENTION_DAYS: i64 = 90;
-const DAY: i64 = 24 * 3600;
+const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 const IMPORTED_CERTIFICATES_MAX: usize = 1000;
-const IMPORT_SECRETS_MAX: usize = 5000;
+const CERTIFICATES_AND_INDEX_ENTRIES_MAX: usize = 5000;
 
 /// Maximum size of an imported chain and its key together. They are later stored in one size-limited secret
 /// along with a pending ACME order.
 const CHAIN_AND_KEY_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum number of domains in one certificate, which is also the limit of common CAs.
-const DOMAINS_MAX: usize = 100;
+const DOMAINS_PER_CERTIFICATE_MAX: usize = 100;
 
 /// A certificate and its key, both in PEM.
 #[derive(Serialize, Deserialize)]
@@ -70,14 +70,15 @@ pub async fn import(
     let domains = certified.domains();
     if certified.not_after() <= wall_clock_s() {
         return unusable("the certificate has expired");
-    } else if !(1..=DOMAINS_MAX).contains(&domains.len()) {
+    } else if !(1..=DOMAINS_PER_CERTIFICATE_MAX).contains(&domains.len()) {
         return unusable("the certificate is for no domain, or for more than 100");
     }
-    let retained_until = certified.not_after().min((wall_clock_s() / DAY + RETENTION_DAYS) * DAY);
+    let retained_until =
+        certified.not_after().min((wall_clock_s() / SECONDS_PER_DAY + RETENTION_DAYS) * SECONDS_PER_DAY);
     let end = format!("{retained_until}/{:.16}", sha256_hex(&chain));
     let content = format!("{CERTIFICATE_SECRET_PREFIX}{end}");
     let is_full = secrets.names(CERTIFICATE_SECRET_PREFIX).len() >= IMPORTED_CERTIFICATES_MAX
-        || secrets.names(INDEX_PREFIX).len() >= IMPORT_SECRETS_MAX;
+        || secrets.names(DOMAIN_INDEX_SECRET_PREFIX).len() >= CERTIFICATES_AND_INDEX_ENTRIES_MAX;
     if is_full && secrets.revision(&content).is_none() {
         return unusable(
             "the cluster keeps 1000 imported certificates with 4000 domains, for 90 days: let it order this one",
@@ -87,7 +88,7 @@ pub async fn import(
         .expect("JSON serialization cannot fail with string keys");
     secrets.put(&content, &bytes, None).await.map_err(ImportError::Store)?;
     for domain in domains {
-        let name = format!("{INDEX_PREFIX}{}/{end}", domain.to_ascii_lowercase());
+        let name = format!("{DOMAIN_INDEX_SECRET_PREFIX}{}/{end}", domain.to_ascii_lowercase());
         secrets.put(&name, b"", None).await.map_err(ImportError::Store)?;
     }
     for (name, replaced) in replaceable_certificates(secrets, table, &certified) {
@@ -125,19 +126,22 @@ fn replaceable_certificates(
 }
 
 /// Finds the imported certificate that covers all `domains` and is retained longest.
-pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<ImportedCertificate> {
+pub(super) fn find_certificate_for_domains(
+    secrets: &Secrets,
+    domains: &[String],
+) -> Option<ImportedCertificate> {
     let first = domains.first()?;
     let wildcard = first.split_once('.').map(|(_, parent)| format!("*.{parent}"));
     let names = [first]
         .into_iter()
         .chain(&wildcard)
-        .flat_map(|domain| secrets.names(&format!("{INDEX_PREFIX}{domain}/")));
+        .flat_map(|domain| secrets.names(&format!("{DOMAIN_INDEX_SECRET_PREFIX}{domain}/")));
     let mut names: Vec<String> = names.map(|(name, _)| name).collect();
-    names.sort_by_key(|name| retained_until(name));
+    names.sort_by_key(|name| retention_end_from_secret_name(name));
     let read = |name: &String| {
         let (_, bytes) = secrets.get(&format!(
             "{CERTIFICATE_SECRET_PREFIX}{}/{}",
-            retained_until(name),
+            retention_end_from_secret_name(name),
             name.rsplit('/').next()?
         ))?;
         serde_json::from_slice::<ImportedCertificate>(&bytes).ok()
@@ -147,8 +151,10 @@ pub(super) fn find(secrets: &Secrets, domains: &[String]) -> Option<ImportedCert
 
 /// Removes imported certificates whose retention period has ended.
 pub(super) async fn remove_expired(secrets: &Secrets) {
-    for (name, revision) in secrets.names(INDEX_PREFIX) {
-        if retained_until(&name) < wall_clock_s() && secrets.remove(&name, Some(revision)).await.is_err() {
+    for (name, revision) in secrets.names(DOMAIN_INDEX_SECRET_PREFIX) {
+        if retention_end_from_secret_name(&name) < wall_clock_s()
+            && secrets.remove(&name, Some(revision)).await.is_err()
+        {
             return;
         }
     }
@@ -163,6 +169,6 @@ fn pem_is_valid_for(chain: &str, key: &str, domains: &[String]) -> bool {
     Certified::new(chain, key).is_ok_and(|certified| is_valid_for(&certified, domains))
 }
 
-fn retained_until(name: &str) -> i64 {
+fn retention_end_from_secret_name(name: &str) -> i64 {
     name.rsplit('/').nth(1).and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
 }

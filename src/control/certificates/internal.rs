@@ -32,7 +32,7 @@ struct Authority {
 }
 
 /// Returns the root certificate in PEM, or `None` if the CA has not been used yet.
-pub(super) fn root(secrets: &Secrets) -> Option<String> {
+pub(super) fn root_certificate_pem(secrets: &Secrets) -> Option<String> {
     Authority::read(secrets).map(|authority| authority.root)
 }
 

@@ -17,7 +17,7 @@ use super::{
     attempt::Attempt,
     dns01::Dns01,
     imported,
-    record::{RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, StoredRecord, fingerprint},
+    record::{CERTIFICATE_RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, StoredRecord, fingerprint},
     serving::Certificates,
 };
 use crate::{
@@ -34,11 +34,11 @@ const CONCURRENT_ATTEMPTS_MAX: usize = 16;
 /// Interval for checking the leadership and which certificates are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for deleting unused certificates.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a leader may lack the key that decrypts secrets before it transfers the leadership.
 const MISSING_ENCRYPTION_KEY_GRACE: Duration = Duration::from_secs(20);
 const LEADERSHIP_TRANSFER_BACKOFF: Duration = Duration::from_secs(600);
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The scheduler for certificate orders. It runs on every node, but is idle except on the leader.
 pub struct Leader {
@@ -91,7 +91,7 @@ impl Leader {
                     if ended.is_err_and(|error| error.is_panic()) {
                         // Pause after a panic, because the same attempt would otherwise restart in a tight
                         // loop.
-                        tokio::time::sleep(SWEEP_INTERVAL).await;
+                        tokio::time::sleep(CLEANUP_INTERVAL).await;
                     }
                 }
             }
@@ -102,10 +102,10 @@ impl Leader {
             self.cancel_obsolete_attempts(leads.then_some(&*table));
             self.transfer_leadership_if_key_missing(&table).await;
             if leads && current == Some(table.version()) {
-                self.start_due_attempts(&table);
-                if self.swept_at.elapsed() >= SWEEP_INTERVAL {
+                self.start_due_orders_and_renewals(&table);
+                if self.swept_at.elapsed() >= CLEANUP_INTERVAL {
                     self.swept_at = Instant::now();
-                    self.delete_unused_records(&table).await;
+                    self.delete_unused_certificates(&table).await;
                     imported::remove_expired(self.certificates.secrets()).await;
                 }
             }
@@ -137,10 +137,10 @@ impl Leader {
             to,
             "this node cannot decrypt the cluster's certificates, so another one is asked to lead and renew them"
         );
-        let pause = if self.cluster.transfer_leader(Some(to), READ_TIMEOUT).await.is_ok() {
+        let pause = if self.cluster.transfer_leader(Some(to), CLUSTER_CALL_TIMEOUT).await.is_ok() {
             LEADERSHIP_TRANSFER_BACKOFF
         } else {
-            SWEEP_INTERVAL
+            CLEANUP_INTERVAL
         };
         self.hands_over_at = Some(Instant::now() + pause);
     }
@@ -160,7 +160,7 @@ impl Leader {
         });
     }
 
-    fn start_due_attempts(&mut self, table: &RoutingTable) {
+    fn start_due_orders_and_renewals(&mut self, table: &RoutingTable) {
         let secrets = self.certificates.secrets();
         for (name, managed) in table.routing.certificates.managed() {
             if self.running.len() >= CONCURRENT_ATTEMPTS_MAX {
@@ -186,17 +186,17 @@ impl Leader {
                 acme: acme.clone(),
                 challenges: usable_challenge_types(acme, table.routing.listeners.values()),
             };
-            let task = self.tasks.spawn(run(attempt, self.cluster.clone()));
+            let task = self.tasks.spawn(run_certificate_attempt(attempt, self.cluster.clone()));
             self.running.insert(name.to_owned(), (acme.clone(), task));
         }
     }
 
     /// Deletes the renewal requests and expired records of certificates that are no longer in the document.
-    async fn delete_unused_records(&self, table: &RoutingTable) {
+    async fn delete_unused_certificates(&self, table: &RoutingTable) {
         let secrets = self.certificates.secrets();
         let wanted: HashMap<_, _> = table.routing.certificates.managed().collect();
         for (secret, revision) in
-            secrets.names(RECORD_PREFIX).into_iter().chain(secrets.names(RENEWAL_REQUEST_PREFIX))
+            secrets.names(CERTIFICATE_RECORD_PREFIX).into_iter().chain(secrets.names(RENEWAL_REQUEST_PREFIX))
         {
             let name = secret.split_once('/').map_or("", |(_, name)| name);
             if wanted.contains_key(name) {
@@ -213,10 +213,10 @@ impl Leader {
     }
 }
 
-async fn run(attempt: Attempt, cluster: Cluster) {
+async fn run_certificate_attempt(attempt: Attempt, cluster: Cluster) {
     // Catch up with the Raft log before reading the certificate's state, because a new leader may not yet
     // have applied its predecessor's writes.
-    let is_current = cluster.linearizable(READ_TIMEOUT).await.is_ok();
+    let is_current = cluster.linearizable(CLUSTER_CALL_TIMEOUT).await.is_ok();
     let stored =
         is_current.then(|| StoredRecord::read(attempt.certificates.secrets(), &attempt.name)).flatten();
     if let Some(stored) = stored {
@@ -231,7 +231,7 @@ async fn run(attempt: Attempt, cluster: Cluster) {
                 );
             }
         }
-        let secret = format!("{RECORD_PREFIX}{}", attempt.name);
+        let secret = format!("{CERTIFICATE_RECORD_PREFIX}{}", attempt.name);
         if attempt.certificates.secrets().revision(&secret).unwrap_or(0) != revision {
             // Saving the certificate's record conflicted with another write, probably by the previous leader.
             // The cluster evidently accepts writes, so retry soon.
@@ -240,7 +240,7 @@ async fn run(attempt: Attempt, cluster: Cluster) {
     }
     // The retry time could not be saved in the certificate's record. Sleep here instead, so that retries do
     // not flood the CA.
-    tokio::time::sleep(if is_current { SWEEP_INTERVAL } else { POLL_INTERVAL }).await;
+    tokio::time::sleep(if is_current { CLEANUP_INTERVAL } else { POLL_INTERVAL }).await;
 }
 
 /// Returns the configured challenge type, or else the types that the listeners can answer, preferring ports

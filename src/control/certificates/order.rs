@@ -65,7 +65,7 @@ impl OrderContext<'_> {
         loop {
             match order.state().status {
                 OrderStatus::Pending if !is_validating => {
-                    self.validate(&mut order).await?;
+                    self.publish_and_trigger_challenges(&mut order).await?;
                     is_validating = true;
                 }
                 OrderStatus::Ready if !is_finalized => {
@@ -133,7 +133,10 @@ impl OrderContext<'_> {
 
     /// Publishes the challenge responses on all live nodes or in DNS, then asks the CA to validate the
     /// pending challenges.
-    async fn validate(&mut self, order: &mut instant_acme::Order) -> Result<(), OrderFailure> {
+    async fn publish_and_trigger_challenges(
+        &mut self,
+        order: &mut instant_acme::Order,
+    ) -> Result<(), OrderFailure> {
         let answers = self.compute_challenge_answers(order).await?;
         match &self.acme.dns {
             Some(solver) => self.publish_challenges_in_dns(solver, answers).await?,

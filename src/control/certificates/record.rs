@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Prefix of the secrets that hold certificate records. The certificate's name follows.
-pub(super) const RECORD_PREFIX: &str = "certificates/";
+pub(super) const CERTIFICATE_RECORD_PREFIX: &str = "certificates/";
 /// Prefix of the secrets that hold renewal requests. Each contains the fingerprint of the certificate to
 /// replace.
 pub(super) const RENEWAL_REQUEST_PREFIX: &str = "renewals/";
@@ -27,7 +27,7 @@ pub(super) const RENEWAL_REQUEST_PREFIX: &str = "renewals/";
 /// further in the future was written by a node with a wrong clock.
 pub(super) const ATTEMPT_DELAY_SECONDS_MAX: i64 = 24 * 3600;
 
-const SAVE_TRIES: usize = 5;
+const SAVE_ATTEMPTS_MAX: usize = 5;
 const SAVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The stored state of a managed certificate. Times are Unix seconds.
@@ -144,7 +144,7 @@ impl StoredRecord {
     /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted
     /// or parsed.
     pub(super) fn read(secrets: &Secrets, certificate: &str) -> Option<Self> {
-        let name = format!("{RECORD_PREFIX}{certificate}");
+        let name = format!("{CERTIFICATE_RECORD_PREFIX}{certificate}");
         let (revision, record) = match secrets.get(&name) {
             Some((revision, bytes)) => (revision, serde_json::from_slice(&bytes).ok()?),
             None if secrets.revision(&name).is_some() => return None,
@@ -170,7 +170,7 @@ impl StoredRecord {
                     return Ok(());
                 }
                 Err(error @ SecretError::Conflict { .. }) => return Err(error),
-                Err(error) if tries == SAVE_TRIES => return Err(error),
+                Err(error) if tries == SAVE_ATTEMPTS_MAX => return Err(error),
                 Err(_) => tokio::time::sleep(SAVE_RETRY_DELAY).await,
             }
         }

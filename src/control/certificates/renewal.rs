@@ -16,8 +16,8 @@ use crate::config::{certificates::Certified, sha256};
 /// Certificates with a shorter lifetime than this, in seconds, are renewed halfway through.
 const SHORT_LIFETIME_SECONDS: i64 = 10 * 24 * 3600;
 /// Seconds between requests for renewal information if the CA sends no `Retry-After`.
-pub(super) const ARI_INTERVAL_DEFAULT: i64 = 6 * 3600;
-const ARI_INTERVAL_MIN: i64 = 5;
+pub(super) const ARI_POLL_SECONDS_DEFAULT: i64 = 6 * 3600;
+const ARI_POLL_SECONDS_MIN: i64 = 5;
 
 /// The CA's renewal information for a certificate.
 pub(super) struct RenewalAdvice {
@@ -40,7 +40,7 @@ struct RenewalWindow {
 }
 
 /// Returns the certificate's ARI identifier (RFC 9773, section 4.1).
-pub(super) fn identifier(certified: &Certified) -> Option<CertificateIdentifier<'static>> {
+pub(super) fn ari_identifier(certified: &Certified) -> Option<CertificateIdentifier<'static>> {
     let (_, parsed) = X509Certificate::from_der(certified.key.cert.first()?).ok()?;
     let issuer = parsed.iter_extensions().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref(),
@@ -52,12 +52,12 @@ pub(super) fn identifier(certified: &Certified) -> Option<CertificateIdentifier<
 /// Fetches renewal information. Returns `None` if the CA is unreachable or does not support ARI.
 pub(super) async fn fetch_renewal_advice(client: &Client, certified: &Certified) -> Option<RenewalAdvice> {
     let base = client.directory_info().await.ok()?.renewal_info?;
-    let url = format!("{}/{}", base.trim_end_matches('/'), identifier(certified)?);
+    let url = format!("{}/{}", base.trim_end_matches('/'), ari_identifier(certified)?);
     let info = client.get::<RenewalInfo>(&url).await.ok();
     let refetch_after = client
         .retry_after()
-        .unwrap_or(ARI_INTERVAL_DEFAULT)
-        .clamp(ARI_INTERVAL_MIN, ATTEMPT_DELAY_SECONDS_MAX);
+        .unwrap_or(ARI_POLL_SECONDS_DEFAULT)
+        .clamp(ARI_POLL_SECONDS_MIN, ATTEMPT_DELAY_SECONDS_MAX);
     let time = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp);
     let window =
         info.and_then(|info| time(&info.suggested_window.start).zip(time(&info.suggested_window.end)));

@@ -13,7 +13,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     internal,
-    record::{RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, Record, StoredRecord},
+    record::{CERTIFICATE_RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, Record, StoredRecord},
 };
 use crate::{
     config::{
@@ -120,7 +120,7 @@ impl Certificates {
     async fn install_certificates(&self, table: &RoutingTable) {
         let certificates = &table.routing.certificates;
         let before = self.0.cached.lock().clone();
-        let read = |name: &str| (name.to_owned(), self.read(name, before.get(name)));
+        let read = |name: &str| (name.to_owned(), self.reload_certificate_if_changed(name, before.get(name)));
         let cached: BTreeMap<String, CachedRecord> =
             certificates.managed().map(|(name, _)| read(name)).collect();
         let revisions =
@@ -141,9 +141,11 @@ impl Certificates {
         *self.0.cached.lock() = cached;
     }
 
-    fn read(&self, name: &str, before: Option<&CachedRecord>) -> CachedRecord {
+    fn reload_certificate_if_changed(&self, name: &str, before: Option<&CachedRecord>) -> CachedRecord {
         let before = before.cloned().unwrap_or_default();
-        if self.0.secrets.revision(&format!("{RECORD_PREFIX}{name}")).unwrap_or(0) == before.revision {
+        if self.0.secrets.revision(&format!("{CERTIFICATE_RECORD_PREFIX}{name}")).unwrap_or(0)
+            == before.revision
+        {
             return before;
         }
         let Some(StoredRecord { revision, record, .. }) = StoredRecord::read(&self.0.secrets, name) else {
@@ -174,7 +176,7 @@ impl Certificates {
         self.0.cached.lock().get(name).map(|cached| Arc::clone(&cached.record)).unwrap_or_default()
     }
 
-    pub(super) fn count(&self, name: &str, is_issued: bool) {
+    pub(super) fn count_order_outcome(&self, name: &str, is_issued: bool) {
         self.0.counts.lock().entry(name.to_owned()).or_default()[usize::from(is_issued)] += 1;
     }
 
@@ -205,7 +207,8 @@ impl Certificates {
     #[must_use]
     pub fn progress(&self, name: &str, acme: &Acme) -> Progress {
         let before = self.0.cached.lock().get(name).cloned();
-        let CachedRecord { revision, record, certified } = self.read(name, before.as_ref());
+        let CachedRecord { revision, record, certified } =
+            self.reload_certificate_if_changed(name, before.as_ref());
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.clone());
         let is_issued = certified.is_some_and(|one| acme.domains.iter().all(|domain| one.covers(domain)))
             && issuer
@@ -264,7 +267,7 @@ impl Certificates {
     /// Returns the internal CA's root certificate in PEM, or `None` if that CA has not been used yet.
     #[must_use]
     pub fn root(&self) -> Option<String> {
-        internal::root(&self.0.secrets)
+        internal::root_certificate_pem(&self.0.secrets)
     }
 
     /// Returns the ACME metrics for a Prometheus scrape.

@@ -54,12 +54,18 @@ static CALLS: &[Call] = &[
     }),
     put("/v1/agent/check/register", Some(Register), |call| Box::pin(agent::add_check(call))),
     put("/v1/agent/check/deregister/{id}", Some(Register), |call| Box::pin(agent::remove_check(call))),
-    put("/v1/agent/check/pass/{id}", Some(Register), |call| Box::pin(agent::report(call, Passing)))
-        .heartbeat(),
-    put("/v1/agent/check/warn/{id}", Some(Register), |call| Box::pin(agent::report(call, Warning)))
-        .heartbeat(),
-    put("/v1/agent/check/fail/{id}", Some(Register), |call| Box::pin(agent::report(call, Critical)))
-        .heartbeat(),
+    put("/v1/agent/check/pass/{id}", Some(Register), |call| {
+        Box::pin(agent::set_ttl_check_status(call, Passing))
+    })
+    .heartbeat(),
+    put("/v1/agent/check/warn/{id}", Some(Register), |call| {
+        Box::pin(agent::set_ttl_check_status(call, Warning))
+    })
+    .heartbeat(),
+    put("/v1/agent/check/fail/{id}", Some(Register), |call| {
+        Box::pin(agent::set_ttl_check_status(call, Critical))
+    })
+    .heartbeat(),
     put("/v1/agent/check/update/{id}", Some(Register), |call| Box::pin(agent::update_ttl_check(call)))
         .heartbeat(),
     get("/v1/agent/self", Some(Read), |call| Box::pin(catalog::agent_self(call))),
@@ -67,15 +73,15 @@ static CALLS: &[Call] = &[
     get("/v1/agent/services", Some(Read), |call| Box::pin(catalog::agent_services(call))),
     get("/v1/agent/service/{id}", Some(Read), |call| Box::pin(catalog::agent_service(call))),
     get("/v1/agent/checks", Some(Read), |call| Box::pin(catalog::agent_checks(call))),
-    get("/v1/catalog/datacenters", Some(Read), |_| Box::pin(catalog::datacenters())),
-    get("/v1/catalog/nodes", Some(Read), |call| Box::pin(catalog::nodes(call))),
-    get("/v1/catalog/services", Some(Read), |call| Box::pin(catalog::services(call))),
-    get("/v1/catalog/service/{name}", Some(Read), |call| Box::pin(catalog::service(call))),
-    get("/v1/health/service/{name}", Some(Read), |call| Box::pin(catalog::health(call))),
-    get("/v1/health/checks/{name}", Some(Read), |call| Box::pin(catalog::checks(call))),
-    get("/v1/health/state/{state}", Some(Read), |call| Box::pin(catalog::state(call))),
-    get("/v1/status/leader", Some(Read), |call| Box::pin(catalog::leader(call))),
-    get("/v1/status/peers", Some(Read), |call| Box::pin(catalog::peers(call))),
+    get("/v1/catalog/datacenters", Some(Read), |_| Box::pin(catalog::list_datacenters())),
+    get("/v1/catalog/nodes", Some(Read), |call| Box::pin(catalog::list_nodes(call))),
+    get("/v1/catalog/services", Some(Read), |call| Box::pin(catalog::list_services(call))),
+    get("/v1/catalog/service/{name}", Some(Read), |call| Box::pin(catalog::list_service_instances(call))),
+    get("/v1/health/service/{name}", Some(Read), |call| Box::pin(catalog::list_service_health(call))),
+    get("/v1/health/checks/{name}", Some(Read), |call| Box::pin(catalog::list_service_checks(call))),
+    get("/v1/health/state/{state}", Some(Read), |call| Box::pin(catalog::list_checks_in_state(call))),
+    get("/v1/status/leader", Some(Read), |call| Box::pin(catalog::get_leader_address(call))),
+    get("/v1/status/peers", Some(Read), |call| Box::pin(catalog::list_peer_addresses(call))),
 ];
 
 /// The fallback for unsupported Consul calls, which responds with 501 to any method.

@@ -35,10 +35,10 @@ const UDP_BYTES_MAX: u16 = 1232;
 const UDP_BYTES_WITHOUT_EDNS: u16 = 512;
 
 /// Maximum number of instances in one response. Larger services return a random sample.
-const INSTANCES_MAX: usize = 500;
+const INSTANCES_PER_RESPONSE_MAX: usize = 500;
 
 /// Maximum number of TCP connections. Further connections are closed immediately.
-const CONNECTIONS_MAX: usize = 64;
+const TCP_CONNECTIONS_MAX: usize = 64;
 
 /// Timeout for receiving a query over TCP and sending the response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ pub struct Sockets {
 }
 
 #[derive(Clone)]
-struct Zone {
+struct ConsulDnsResponder {
     cluster: Cluster,
     cluster_name: Arc<str>,
 }
@@ -75,11 +75,11 @@ enum QueryName {
 }
 
 /// The host, port and weight of an instance.
-type Target = (String, u16, u16);
+type HostPortWeight = (String, u16, u16);
 
 /// Answers DNS queries until the future is dropped.
 pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
-    let zone = Zone { cluster, cluster_name: cluster_name.into() };
+    let zone = ConsulDnsResponder { cluster, cluster_name: cluster_name.into() };
     let (mut connections, mut query) = (JoinSet::new(), [0; UDP_BYTES_MAX as usize]);
     loop {
         tokio::select! {
@@ -93,7 +93,7 @@ pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
             accepted = sockets.tcp.accept() => {
                 while connections.try_join_next().is_some() {}
                 match accepted {
-                    Ok((stream, _)) if connections.len() < CONNECTIONS_MAX => {
+                    Ok((stream, _)) if connections.len() < TCP_CONNECTIONS_MAX => {
                         connections.spawn(zone.clone().serve(stream));
                     }
                     Ok(_) => {}
@@ -141,11 +141,11 @@ fn healthy_instances(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<
     healthy.map(|listed| listed.instance).filter(has_tag).collect()
 }
 
-fn record<'a>(name: &Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
+fn resource_record<'a>(name: &Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
     ResourceRecord::new(name.clone(), CLASS::IN, 0, data)
 }
 
-fn address_data(address: IpAddr) -> RData<'static> {
+fn a_or_aaaa_record_data(address: IpAddr) -> RData<'static> {
     match address {
         IpAddr::V4(address) => RData::A(address.into()),
         IpAddr::V6(address) => RData::AAAA(address.into()),
@@ -160,18 +160,21 @@ fn owned_name(name: &str) -> Name<'static> {
 fn answer_records<'a>(
     name: &Name<'a>,
     kind: QTYPE,
-    targets: &[Target],
+    targets: &[HostPortWeight],
 ) -> Vec<(ResourceRecord<'a>, Option<ResourceRecord<'a>>)> {
     if kind == QTYPE::TYPE(TYPE::SRV) {
-        let server = |(host, port, weight): &Target| {
+        let server = |(host, port, weight): &HostPortWeight| {
             let address = host.parse::<IpAddr>().ok();
             let target = owned_name(&match address {
                 Some(IpAddr::V4(address)) => format!("{:08x}.addr.{DATACENTER}.consul", address.to_bits()),
                 Some(IpAddr::V6(address)) => format!("{:032x}.addr.{DATACENTER}.consul", address.to_bits()),
                 None => host.clone(),
             });
-            let additional = address.map(|address| record(&target, address_data(address)));
-            (record(name, RData::SRV(SRV { priority: 1, weight: *weight, port: *port, target })), additional)
+            let additional = address.map(|address| resource_record(&target, a_or_aaaa_record_data(address)));
+            (
+                resource_record(name, RData::SRV(SRV { priority: 1, weight: *weight, port: *port, target })),
+                additional,
+            )
         };
         return targets.iter().map(server).collect();
     }
@@ -180,20 +183,24 @@ fn answer_records<'a>(
         // Return a single CNAME, because a name with a CNAME may have no other records (RFC 1034, section
         // 3.6.2).
         let alias = targets.first().map(|(host, ..)| RData::CNAME(CNAME(owned_name(host))));
-        return alias.map(|alias| (record(name, alias), None)).into_iter().collect();
+        return alias.map(|alias| (resource_record(name, alias), None)).into_iter().collect();
     }
     let mut seen = BTreeSet::new();
-    let is_asked =
-        |address: &IpAddr| kind == QTYPE::ANY || kind == QTYPE::TYPE(address_data(*address).type_code());
+    let is_asked = |address: &IpAddr| {
+        kind == QTYPE::ANY || kind == QTYPE::TYPE(a_or_aaaa_record_data(*address).type_code())
+    };
     addresses.retain(|address| is_asked(address) && seen.insert(*address));
-    addresses.into_iter().map(|address| (record(name, address_data(address)), None)).collect()
+    addresses
+        .into_iter()
+        .map(|address| (resource_record(name, a_or_aaaa_record_data(address)), None))
+        .collect()
 }
 
 /// Builds the SOA record for negative responses. Its TTL of 0 disables negative caching (RFC 2308).
 fn start_of_authority() -> ResourceRecord<'static> {
     let (mname, rname) = (owned_name("ns.consul"), owned_name("hostmaster.consul"));
     let data = SOA { mname, rname, serial: 1, refresh: 3600, retry: 600, expire: 86_400, minimum: 0 };
-    record(&owned_name("consul"), RData::SOA(data))
+    resource_record(&owned_name("consul"), RData::SOA(data))
 }
 
 impl Sockets {
@@ -208,7 +215,7 @@ impl Sockets {
     }
 }
 
-impl Zone {
+impl ConsulDnsResponder {
     /// Serves a TCP connection until it closes or times out.
     async fn serve(self, mut stream: TcpStream) {
         while let Ok(Some(())) = tokio::time::timeout(QUERY_TIMEOUT, self.serve_tcp_query(&mut stream)).await
@@ -269,7 +276,7 @@ impl Zone {
     }
 
     /// Resolves a query name to its targets, or to an error code.
-    fn resolve_targets(&self, name: &str) -> Result<Vec<Target>, RCODE> {
+    fn resolve_targets(&self, name: &str) -> Result<Vec<HostPortWeight>, RCODE> {
         let find = |name: &str, tag: Option<&str>| {
             self.cluster.read(|state| healthy_instances(state.registry(), name, tag))
         };
@@ -286,7 +293,7 @@ impl Zone {
                 (found, _) => found,
             },
         };
-        let (some, _) = instances.partial_shuffle(&mut rand::rng(), INSTANCES_MAX);
+        let (some, _) = instances.partial_shuffle(&mut rand::rng(), INSTANCES_PER_RESPONSE_MAX);
         let target = |instance: &Arc<Instance>| {
             let (host, port) = host_and_port(&instance.address);
             (host.to_owned(), port, u16::try_from(instance.weight).unwrap_or(u16::MAX))

@@ -51,19 +51,19 @@ pub(super) struct Prober {
 pub(super) type ProbeResult = (CheckStatus, String);
 
 /// Why a probe got no response.
-enum Failure {
+enum ProbeError {
     /// This node has run out of file descriptors, so the instance's health is unknown.
     Local,
     Instance(String),
 }
 
-impl From<&str> for Failure {
+impl From<&str> for ProbeError {
     fn from(why: &str) -> Self {
         Self::Instance(why.to_owned())
     }
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for ProbeError {
     fn from(error: io::Error) -> Self {
         if Descriptors::is_exhaustion_error(&error) {
             Self::Local
@@ -80,12 +80,12 @@ impl Prober {
 
     /// Runs one probe. Returns `None` if a problem on this node prevented it.
     pub(super) async fn run_probe(&self, listed: &InstanceHealth, probe: &Probe) -> Option<ProbeResult> {
-        let addresses = self.addresses(host_and_port(&listed.instance.address).0).await?;
+        let addresses = self.resolve_host(host_and_port(&listed.instance.address).0).await?;
         let result = self.connect_and_probe(listed, addresses, probe);
         match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), result).await {
             Ok(Ok(verdict)) => Some(verdict),
-            Ok(Err(Failure::Local)) => None,
-            Ok(Err(Failure::Instance(why))) => Some((CheckStatus::Critical, why)),
+            Ok(Err(ProbeError::Local)) => None,
+            Ok(Err(ProbeError::Instance(why))) => Some((CheckStatus::Critical, why)),
             Err(_) => Some((CheckStatus::Critical, "no response in time".to_owned())),
         }
     }
@@ -95,7 +95,7 @@ impl Prober {
         listed: &InstanceHealth,
         addresses: Vec<IpAddr>,
         probe: &Probe,
-    ) -> Result<ProbeResult, Failure> {
+    ) -> Result<ProbeResult, ProbeError> {
         let (host, _) = host_and_port(&listed.instance.address);
         let authority = if host.contains(':') {
             format!("[{host}]:{}", probe.port)
@@ -124,7 +124,7 @@ impl Prober {
     }
 
     /// Resolves `host`. Returns `None` if no name server responds, which must not count against the instance.
-    async fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
+    async fn resolve_host(&self, host: &str) -> Option<Vec<IpAddr>> {
         if let Ok(address) = host.parse() {
             return Some(vec![address]);
         }
@@ -143,11 +143,11 @@ impl Prober {
         addresses: Vec<IpAddr>,
         port: u16,
         is_checked: bool,
-    ) -> Result<TcpStream, Failure> {
-        let mut failure = Failure::from("its name does not resolve");
+    ) -> Result<TcpStream, ProbeError> {
+        let mut failure = ProbeError::from("its name does not resolve");
         for address in addresses.into_iter().map(|ip| SocketAddr::new(ip, port)) {
             if is_checked && let Some(reason) = self.proxy.forbidden().check_resolved(address).await {
-                failure = Failure::Instance(format!("not connected to: {reason}"));
+                failure = ProbeError::Instance(format!("not connected to: {reason}"));
                 continue;
             }
             match TcpStream::connect(address).await {
@@ -163,7 +163,7 @@ async fn probe_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     authority: &str,
     probe: &Probe,
-) -> Result<ProbeResult, Failure> {
+) -> Result<ProbeResult, ProbeError> {
     match &probe.protocol {
         ProbeProtocol::Tcp => Ok((CheckStatus::Passing, "connected".to_owned())),
         ProbeProtocol::Grpc { service } => {

@@ -50,7 +50,7 @@ pub struct LeaseKeeper {
     owners: mpsc::Sender<OwnerQuestion>,
     weight: u32,
     /// The measured request rates, shared with the callback that reports rate limit usage.
-    usage: Arc<Mutex<Usage>>,
+    usage: Arc<Mutex<RateLimitUsageTable>>,
     in_use: watch::Sender<bool>,
     /// The rate limits of the active routing table and of the table that awaits activation. `usage` is
     /// rebuilt when either changes.
@@ -65,14 +65,14 @@ pub struct LeaseKeeper {
 
 /// The measured demand for each cluster-wide rate limit of the active configuration, followed by those of the
 /// configuration that awaits activation.
-struct Usage {
-    budgets: Vec<BudgetUsage>,
+struct RateLimitUsageTable {
+    budgets: Vec<RateLimitUsage>,
     measured_at: Instant,
     /// The time since which this node has had no valid share of the cluster-wide rate limits.
     unleased_since: Option<Instant>,
 }
 
-struct BudgetUsage {
+struct RateLimitUsage {
     budget: ClusterBudget,
     /// Whether this node requests a share of this rate limit from the leader. It does not for per-client
     /// limits, very small limits, or the not yet active replacement of an active limit.
@@ -86,9 +86,9 @@ struct BudgetUsage {
 }
 
 /// This node's share of each cluster-wide rate limit, by the limit's name.
-type Shares = BTreeMap<Arc<str>, u32>;
+type SharesByRateLimit = BTreeMap<Arc<str>, u32>;
 
-fn is_divided(budget: &ClusterBudget) -> bool {
+fn is_divided_among_nodes(budget: &ClusterBudget) -> bool {
     !budget.is_by_key() && !budget.budget().is_small()
 }
 
@@ -135,7 +135,7 @@ impl LeaseKeeper {
         owners: mpsc::Sender<OwnerQuestion>,
         weight: u32,
     ) -> Self {
-        let usage = Arc::new(Mutex::new(Usage {
+        let usage = Arc::new(Mutex::new(RateLimitUsageTable {
             budgets: Vec::new(),
             measured_at: Instant::now(),
             unleased_since: None,
@@ -171,7 +171,7 @@ impl LeaseKeeper {
             self.sync_with_routing_tables();
             let lease = self.leases.held();
             let now = Instant::now();
-            self.apply_lease(&lease, now);
+            self.apply_lease_to_rate_limiters(&lease, now);
             self.log_lease_status(&lease, now);
             if !*self.in_use.borrow() {
                 self.first_leases.wanted.notified().await;
@@ -197,18 +197,18 @@ impl LeaseKeeper {
             return;
         }
         let mut usage = self.usage.lock();
-        usage.rebuild_budget_list(&running, &staged.unwrap_or_default());
+        usage.rebuild_rate_limit_list(&running, &staged.unwrap_or_default());
         usage.budgets.iter().for_each(|watched| watched.budget.ask_at(&self.owners));
         self.in_use.send_replace(!usage.budgets.is_empty());
         (self.sources, self.applied) = (sources, None);
     }
 
-    fn apply_lease(&mut self, lease: &Lease, now: Instant) {
+    fn apply_lease_to_rate_limiters(&mut self, lease: &Lease, now: Instant) {
         if self.applied.as_ref() == Some(lease) {
             return;
         }
         let Lease { until, floor, places, .. } = *lease;
-        for BudgetUsage { budget, .. } in &self.usage.lock().budgets {
+        for RateLimitUsage { budget, .. } in &self.usage.lock().budgets {
             budget.share(BudgetShare { part: lease.part(&budget.name), until, floor, places }, now);
         }
         self.applied = Some(lease.clone());
@@ -239,20 +239,20 @@ impl LeaseKeeper {
     }
 }
 
-impl Usage {
+impl RateLimitUsageTable {
     /// Rebuilds the list of rate limits after a configuration change. A limit whose name is unchanged keeps
     /// its measured request rates.
-    fn rebuild_budget_list(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
+    fn rebuild_rate_limit_list(&mut self, running: &ClusterBudgets, staged: &ClusterBudgets) {
         let before = std::mem::take(&mut self.budgets);
         let before = before.iter().filter(|watched| watched.is_divided);
-        let before: BTreeMap<&str, &BudgetUsage> =
+        let before: BTreeMap<&str, &RateLimitUsage> =
             before.map(|watched| (&*watched.budget.name, watched)).collect();
         let watch = |budget: &ClusterBudget, is_first: bool| {
             let (admitted, refused) = budget.counts();
             let seen = before.get(&*budget.name).filter(|_| is_first);
-            BudgetUsage {
+            RateLimitUsage {
                 budget: budget.clone(),
-                is_divided: is_first && is_divided(budget),
+                is_divided: is_first && is_divided_among_nodes(budget),
                 limits_concurrency: budget.budget().in_flight.is_some(),
                 requests: seen.map_or(admitted + refused, |seen| seen.requests),
                 parts: seen.map_or([0; 2], |seen| seen.parts),
@@ -260,18 +260,23 @@ impl Usage {
         };
         self.budgets.extend(running.all().iter().map(|budget| watch(budget, true)));
         let new = staged.all().iter().filter(|budget| !running.contains(budget));
-        self.budgets
-            .extend(new.map(|budget| watch(budget, !running.get(&budget.name).is_some_and(is_divided))));
+        self.budgets.extend(
+            new.map(|budget| watch(budget, !running.get(&budget.name).is_some_and(is_divided_among_nodes))),
+        );
     }
 
     /// Returns two maps by limit name: the share to request from the leader and, for concurrency limits, the
     /// share that in-flight requests occupy. The requested share exceeds recent usage by an eighth, so that
     /// traffic can grow.
-    fn requested_and_held_shares(&mut self, lease: &Lease, now: Instant) -> (Shares, Shares) {
+    fn requested_and_held_shares(
+        &mut self,
+        lease: &Lease,
+        now: Instant,
+    ) -> (SharesByRateLimit, SharesByRateLimit) {
         let time = now.saturating_duration_since(self.measured_at);
         // If the interval is too short to measure a rate, the previous measurement is reused.
         let is_long = time >= DEMAND_SAMPLE_INTERVAL / 4;
-        let (mut wanted, mut held) = (Shares::new(), Shares::new());
+        let (mut wanted, mut held) = (SharesByRateLimit::new(), SharesByRateLimit::new());
         for seen in self.budgets.iter_mut().filter(|watched| watched.is_divided) {
             let budget = &seen.budget;
             let (admitted, refused) = budget.counts();
@@ -304,7 +309,7 @@ impl Usage {
     fn report(&self, now: Instant) -> Vec<BudgetReport> {
         let floor_ms =
             self.unleased_since.map(|since| now.saturating_duration_since(since).as_millis() as u64);
-        let report = self.budgets.iter().map(|BudgetUsage { budget, parts, .. }| {
+        let report = self.budgets.iter().map(|RateLimitUsage { budget, parts, .. }| {
             let (admitted, refused) = budget.counts();
             let name = budget.name.to_string();
             BudgetReport { name, part: budget.part(now), wanted: parts[0], admitted, refused, floor_ms }

@@ -39,7 +39,7 @@ pub(super) struct History {
 }
 
 /// Returns the increase of a counter per second, or 0 if the window is empty.
-pub(super) fn rate(now: u64, before: u64, window: Duration) -> f64 {
+pub(super) fn counter_rate_per_second(now: u64, before: u64, window: Duration) -> f64 {
     if window.is_zero() { 0.0 } else { now.saturating_sub(before) as f64 / window.as_secs_f64() }
 }
 
@@ -50,9 +50,9 @@ impl History {
         let mut sample = Sample { durations, connections: now.connections, ..Sample::default() };
         for (route, [requests, errors]) in &now.routes {
             let [requests_before, errors_before] = self.before.routes.get(route).copied().unwrap_or_default();
-            let own = rate(*requests, requests_before, passed);
+            let own = counter_rate_per_second(*requests, requests_before, passed);
             sample.rate += own;
-            sample.error_rate += rate(*errors, errors_before, passed);
+            sample.error_rate += counter_rate_per_second(*errors, errors_before, passed);
             if own > 0.0 {
                 sample.routes.push((Arc::clone(route), own));
             }

@@ -70,7 +70,9 @@ impl PreparedDocument {
             {
                 Ok(ready) => return Ok((Self { warnings, ..ready }, failed)),
                 Err(failure) => {
-                    failed.push(degraded_config::remove_failed(&mut document, &failure).ok_or(failure)?);
+                    failed.push(
+                        degraded_config::remove_failed_component(&mut document, &failure).ok_or(failure)?,
+                    );
                 }
             }
         }
@@ -112,7 +114,10 @@ impl PreparedDocument {
 
 /// Rejects a new gateway document if it uses a setting that is newer than the cluster's storage format,
 /// because members of an older release could not parse it.
-pub(super) async fn check_format(cluster: &Cluster, content: Arc<str>) -> Result<(), PrepareError> {
+pub(super) async fn reject_settings_newer_than_storage_format(
+    cluster: &Cluster,
+    content: Arc<str>,
+) -> Result<(), PrepareError> {
     let (format, current) = cluster.read(|state| (state.format(), state.documents().current().cloned()));
     let checked = tokio::task::spawn_blocking(move || {
         check_key_formats(&content, current.as_ref().map_or("", |current| &current.content), format)

@@ -23,12 +23,15 @@ pub fn registered<'a>(
     names: impl IntoIterator<Item = &'a String>,
     subset_of: impl Fn(&str) -> Option<&'a Subset>,
 ) -> BTreeMap<String, Vec<Endpoint>> {
-    names.into_iter().map(|name| (name.clone(), endpoints(registry, name, subset_of(name)))).collect()
+    names
+        .into_iter()
+        .map(|name| (name.clone(), registered_service_endpoints(registry, name, subset_of(name))))
+        .collect()
 }
 
 /// Returns the registered endpoints of a service, sorted by address. Instances with the same address become
 /// one endpoint.
-fn endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<Endpoint> {
+fn registered_service_endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<Endpoint> {
     let mut endpoints: BTreeMap<&str, (u32, bool, u64)> = BTreeMap::new();
     for (instance, checked) in registry.endpoints_of(declared_name(name)) {
         if subset.is_some_and(|subset| !subset.has(&instance.tags, &instance.metadata)) {

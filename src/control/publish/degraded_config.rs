@@ -31,7 +31,7 @@ pub(super) enum PrepareError {
 }
 
 /// Removes the component that caused the error. Returns `None` if no single component is at fault.
-pub(super) fn remove_failed(document: &mut Document, failure: &PrepareError) -> Option<FailedPart> {
+pub(super) fn remove_failed_component(document: &mut Document, failure: &PrepareError) -> Option<FailedPart> {
     let failed = |part: String, reason: &str| Some(FailedPart { part, reason: reason.to_owned() });
     match failure {
         PrepareError::Compile(CompileError::Policy { policy, pages, reason }) if !pages.is_empty() => {
@@ -43,23 +43,23 @@ pub(super) fn remove_failed(document: &mut Document, failure: &PrepareError) -> 
             failed(format!("policy {policy}.error_pages"), reason)
         }
         PrepareError::Compile(CompileError::Policy { policy, reason, .. }) => {
-            without_policy(document, policy);
+            remove_policy(document, policy);
             failed(format!("policy {policy}"), reason)
         }
         PrepareError::Compile(CompileError::Certificate { certificate, reason }) => {
-            without_certificate(document, certificate);
+            remove_certificate(document, certificate);
             failed(format!("certificate {certificate}"), reason)
         }
         PrepareError::Compile(CompileError::ServiceTls { service, reason }) => {
-            without_service(document, service);
+            remove_service(document, service);
             failed(format!("service {service}"), reason)
         }
         PrepareError::Compile(CompileError::ListenerTls { listener, reason }) => {
-            without_listener(document, listener);
+            remove_listener(document, listener);
             failed(format!("listener {listener}"), reason)
         }
         PrepareError::Listener(error) => {
-            without_listener(document, &error.listener);
+            remove_listener(document, &error.listener);
             failed(
                 format!("listener {}", error.listener),
                 &format!("cannot open {}: {}", error.address, error.reason),
@@ -77,7 +77,7 @@ pub(super) fn remove_failed(document: &mut Document, failure: &PrepareError) -> 
 ///
 /// Listeners and `any_of` policies keep their references to it. A route that inherits the policy from a
 /// listener therefore rejects requests on that listener only.
-fn without_policy(document: &mut Document, name: &str) {
+fn remove_policy(document: &mut Document, name: &str) {
     let policy = document.policies.remove(name);
     let may_restrict_access = policy
         .is_none_or(|policy| policy.kinds.iter().any(|kind| !matches!(kind, PolicyKind::ErrorPages(_))));
@@ -97,7 +97,7 @@ fn without_policy(document: &mut Document, name: &str) {
 }
 
 /// Removes a certificate, and every listener that has no other certificate.
-fn without_certificate(document: &mut Document, name: &str) {
+fn remove_certificate(document: &mut Document, name: &str) {
     document.certificates.remove(name);
     let mut closed = Vec::new();
     for (listener, settings) in &mut document.listeners {
@@ -107,10 +107,10 @@ fn without_certificate(document: &mut Document, name: &str) {
             closed.push(listener.clone());
         }
     }
-    closed.iter().for_each(|listener| without_listener(document, listener));
+    closed.iter().for_each(|listener| remove_listener(document, listener));
 }
 
-fn without_listener(document: &mut Document, name: &str) {
+fn remove_listener(document: &mut Document, name: &str) {
     document.listeners.remove(name);
     // Remove the routes that used only this listener, because a route with an empty `listeners` list would
     // apply to all listeners.
@@ -122,7 +122,7 @@ fn without_listener(document: &mut Document, name: &str) {
 }
 
 /// Removes a service whose TLS settings cannot be loaded, and disables everything that sends traffic to it.
-fn without_service(document: &mut Document, name: &str) {
+fn remove_service(document: &mut Document, name: &str) {
     document.services.remove(name);
     for route in &mut document.routes {
         if route.mirror.as_ref().is_some_and(|mirror| mirror.service == name) {
@@ -136,18 +136,18 @@ fn without_service(document: &mut Document, name: &str) {
         |kind: &PolicyKind| matches!(kind, PolicyKind::ForwardAuth(auth) if auth.service == name);
     let guards = document.policies.iter().filter(|(_, policy)| policy.kinds.iter().any(calls_service));
     for guard in guards.map(|(policy, _)| policy.clone()).collect::<Vec<_>>() {
-        without_policy(document, &guard);
+        remove_policy(document, &guard);
     }
     let streams = document.listeners.iter().filter(|(_, listener)| {
         !matches!(listener.protocol, Protocol::Http) && listener.services().any(|service| service == name)
     });
     for listener in streams.map(|(listener, _)| listener.clone()).collect::<Vec<_>>() {
-        without_listener(document, &listener);
+        remove_listener(document, &listener);
     }
 }
 
 /// Formats the failed components as one line.
-pub(super) fn describe_all(parts: &[FailedPart]) -> String {
+pub(super) fn describe_failed_components(parts: &[FailedPart]) -> String {
     parts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
@@ -195,9 +195,9 @@ routes:
 
     /// Returns the listeners, routes and document that remain after `error`. Routes that reject all requests
     /// are marked with ` x`.
-    fn degrade(error: CompileError) -> (Vec<String>, Vec<String>, Document) {
+    fn config_remaining_after_error(error: CompileError) -> (Vec<String>, Vec<String>, Document) {
         let mut document = check::document(DOCUMENT).unwrap();
-        remove_failed(&mut document, &PrepareError::Compile(error)).unwrap();
+        remove_failed_component(&mut document, &PrepareError::Compile(error)).unwrap();
         let refuses = |action: &Action| if *action == Action::Unavailable { " x" } else { "" };
         let routes = document.routes.iter().map(|route| format!("{}{}", route.name, refuses(&route.action)));
         (document.listeners.keys().cloned().collect(), routes.collect(), document.clone())
@@ -205,7 +205,7 @@ routes:
 
     #[test]
     fn a_failed_auth_policy_closes_only_its_own_routes() {
-        let (_, routes, _) = degrade(CompileError::Policy {
+        let (_, routes, _) = config_remaining_after_error(CompileError::Policy {
             policy: "login".into(),
             pages: Vec::new(),
             reason: String::new(),
@@ -215,7 +215,7 @@ routes:
 
     #[test]
     fn a_missing_error_page_is_left_out() {
-        let (_, routes, document) = degrade(CompileError::Policy {
+        let (_, routes, document) = config_remaining_after_error(CompileError::Policy {
             policy: "pages".into(),
             pages: vec!["sorry.html".into()],
             reason: String::new(),
@@ -230,17 +230,19 @@ routes:
     fn losing_its_last_certificate_removes_a_listener_and_its_routes() {
         let certificate =
             |name: &str| CompileError::Certificate { certificate: name.into(), reason: String::new() };
-        let (listeners, _, mut document) = degrade(certificate("a"));
+        let (listeners, _, mut document) = config_remaining_after_error(certificate("a"));
         assert_eq!(listeners, ["cache", "secure", "web"]);
-        remove_failed(&mut document, &PrepareError::Compile(certificate("b"))).unwrap();
+        remove_failed_component(&mut document, &PrepareError::Compile(certificate("b"))).unwrap();
         assert_eq!(document.listeners.keys().collect::<Vec<_>>(), ["cache", "web"]);
         assert!(!document.routes.iter().any(|route| route.name == "inner"));
     }
 
     #[test]
     fn a_service_with_failed_tls_settings_receives_no_traffic() {
-        let (listeners, routes, document) =
-            degrade(CompileError::ServiceTls { service: "store".into(), reason: String::new() });
+        let (listeners, routes, document) = config_remaining_after_error(CompileError::ServiceTls {
+            service: "store".into(),
+            reason: String::new(),
+        });
         assert_eq!(listeners, ["secure", "web"]);
         assert_eq!(routes, ["admin", "asked x", "inner", "store x", "open"]);
         assert!(document.routes.iter().all(|route| route.services().all(|service| service != "store")));

@@ -72,7 +72,7 @@ fn is_same_endpoint(was: &Instance, now: &Instance) -> bool {
 }
 
 /// Returns the entries of `services` that are either the service `name` or a subset of its instances.
-fn with_subsets<'a>(
+fn service_and_subset_names<'a>(
     services: &'a BTreeSet<String>,
     name: &str,
 ) -> impl Iterator<Item = &'a String> + use<'a> {
@@ -95,7 +95,7 @@ impl Endpoints {
             let is_checked = self.cluster.read(|state| state.registry().is_checked(id));
             let includes_instance =
                 |service: &&String| before.subset_of(service).is_none_or(|subset| subset.has(tags, metadata));
-            let mut services = with_subsets(&active, name).filter(includes_instance);
+            let mut services = service_and_subset_names(&active, name).filter(includes_instance);
             if !services.all(|service| before.note_registration(service, address, *epoch, is_checked)) {
                 changed.mark_changed(name);
             }
@@ -105,7 +105,9 @@ impl Endpoints {
         }
         let services: BTreeSet<&String> = match changed.all {
             true => active.iter().collect(),
-            false => changed.services.iter().flat_map(|name| with_subsets(&active, name)).collect(),
+            false => {
+                changed.services.iter().flat_map(|name| service_and_subset_names(&active, name)).collect()
+            }
         };
         if services.is_empty() {
             return false;

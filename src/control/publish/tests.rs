@@ -18,10 +18,10 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn cluster_of_one(folder: &tempfile::TempDir) -> Cluster {
-    cluster_in_format(folder, FORMAT).await
+    cluster_with_storage_format(folder, FORMAT).await
 }
 
-async fn cluster_in_format(folder: &tempfile::TempDir, format: u8) -> Cluster {
+async fn cluster_with_storage_format(folder: &tempfile::TempDir, format: u8) -> Cluster {
     let config = ClusterConfig {
         name: "n1".into(),
         data_dir: folder.path().join("data"),
@@ -44,7 +44,7 @@ async fn cluster_in_format(folder: &tempfile::TempDir, format: u8) -> Cluster {
     Cluster::start(config).await.unwrap()
 }
 
-fn publisher(cluster: &Cluster) -> (Arc<Proxy>, Publisher) {
+fn new_proxy_and_publisher(cluster: &Cluster) -> (Arc<Proxy>, Publisher) {
     let config = ProxyConfig {
         workers: 1,
         bind: BTreeMap::new(),
@@ -76,13 +76,13 @@ fn publisher(cluster: &Cluster) -> (Arc<Proxy>, Publisher) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_document_with_a_key_of_a_newer_format_is_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let cluster = cluster_in_format(&folder, 5).await;
+    let cluster = cluster_with_storage_format(&folder, 5).await;
     cluster.propose(Command::RaiseFormat { to: 5 }, TIMEOUT).await.unwrap();
-    let (_, mut publisher) = publisher(&cluster);
+    let (_, mut publisher) = new_proxy_and_publisher(&cluster);
     let content = document_with_ephemeral_port("limits: { streams: 10 }");
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
-    publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
+    publisher.process_document_changes(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
     let ActivationStatus::Refused { reason } = cluster.activation_status(1, TIMEOUT).await else {
         panic!("it was not refused")
     };
@@ -94,15 +94,15 @@ async fn a_document_with_a_key_of_a_newer_format_is_refused() {
 async fn a_document_that_an_older_release_accepted_runs() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_of_one(&folder).await;
-    let (_, mut publisher) = publisher(&cluster);
+    let (_, mut publisher) = new_proxy_and_publisher(&cluster);
     let text = "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: a, match: { path: /a/* }, respond: {} }]";
     assert!(compile::check(text).is_err());
     let document = NewDocument { expected: None, content: text.into(), by: String::new(), at_ms: 0 };
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
-    publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
+    publisher.process_document_changes(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
     assert_eq!(cluster.activation_status(1, TIMEOUT).await, ActivationStatus::Activated);
-    publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
+    publisher.process_document_changes(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
     assert_eq!(publisher.published.version(), 1);
     cluster.shutdown().await;
 }
@@ -111,12 +111,12 @@ async fn a_document_that_an_older_release_accepted_runs() {
 async fn an_instance_registered_during_staging_is_an_endpoint_after_activation() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_of_one(&folder).await;
-    let (proxy, mut publisher) = publisher(&cluster);
+    let (proxy, mut publisher) = new_proxy_and_publisher(&cluster);
     let content = document_with_ephemeral_port("services: { new: {} }");
     let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));
-    publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
+    publisher.process_document_changes(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
 
     let registration = Registration {
         id: "a".into(),
@@ -130,7 +130,7 @@ async fn an_instance_registered_during_staging_is_an_endpoint_after_activation()
     cluster.propose(Command::Register(registration), TIMEOUT).await.unwrap();
 
     assert_eq!(cluster.activation_status(1, TIMEOUT).await, ActivationStatus::Activated);
-    publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
+    publisher.process_document_changes(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
     let backends = proxy.backends();
     let addresses: Vec<&str> =
         backends.iter().flat_map(|service| &service.endpoints).map(|endpoint| &*endpoint.address).collect();
@@ -142,7 +142,7 @@ fn document_with_ephemeral_port(rest: &str) -> Arc<str> {
     format!("listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\n{rest}").into()
 }
 
-async fn until_endpoints_are(proxy: &Proxy, expected: &[&str]) {
+async fn wait_for_endpoints(proxy: &Proxy, expected: &[&str]) {
     let addresses = || {
         let endpoints = proxy.backends().into_iter().flat_map(|service| service.endpoints);
         endpoints.map(|endpoint| endpoint.address.to_string()).collect::<Vec<_>>()
@@ -163,7 +163,7 @@ fn endpoints_change_while_a_document_is_compiled() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let folder = tempfile::tempdir().unwrap();
         let cluster = cluster_of_one(&folder).await;
-        let (proxy, publisher) = publisher(&cluster);
+        let (proxy, publisher) = new_proxy_and_publisher(&cluster);
         control.spawn(publisher.run(cluster.changes()));
         let stage = async |content: &str| {
             let document = NewDocument {
@@ -188,16 +188,16 @@ fn endpoints_change_while_a_document_is_compiled() {
         };
         stage("services: { a: {} }").await;
         register("a", "127.0.0.1:1").await;
-        until_endpoints_are(&proxy, &["127.0.0.1:1"]).await;
+        wait_for_endpoints(&proxy, &["127.0.0.1:1"]).await;
 
         let (release, released) = std::sync::mpsc::channel::<()>();
         control.spawn_blocking(move || released.recv());
         assert_eq!(stage("services: { a: {}, b: {} }").await, Outcome::Staged { version: 2 });
         register("b", "127.0.0.1:2").await;
         register("a", "127.0.0.1:3").await;
-        until_endpoints_are(&proxy, &["127.0.0.1:3"]).await;
+        wait_for_endpoints(&proxy, &["127.0.0.1:3"]).await;
         drop(release);
-        until_endpoints_are(&proxy, &["127.0.0.1:3", "127.0.0.1:2"]).await;
+        wait_for_endpoints(&proxy, &["127.0.0.1:3", "127.0.0.1:2"]).await;
         cluster.shutdown().await;
     });
 }
@@ -206,7 +206,7 @@ fn endpoints_change_while_a_document_is_compiled() {
 async fn a_new_document_reuses_unchanged_services_and_keeps_the_instances_of_changed_ones() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_of_one(&folder).await;
-    let (proxy, mut publisher) = publisher(&cluster);
+    let (proxy, mut publisher) = new_proxy_and_publisher(&cluster);
     for (name, address) in [("a", "127.0.0.1:1"), ("b", "127.0.0.1:2")] {
         let registration = Registration {
             id: name.into(),
@@ -224,10 +224,14 @@ async fn a_new_document_reuses_unchanged_services_and_keeps_the_instances_of_cha
         let content = document_with_ephemeral_port(&format!("services: {{ a: {{}}, b: {b} }}"));
         let document = NewDocument { expected: None, content, by: String::new(), at_ms: 0 };
         cluster.propose(Command::PutDocument(document), TIMEOUT).await.unwrap();
-        publisher.publish(DocumentChanges { staged: true, ..DocumentChanges::default() }).await;
+        publisher
+            .process_document_changes(DocumentChanges { staged: true, ..DocumentChanges::default() })
+            .await;
         assert_eq!(cluster.activation_status(version, TIMEOUT).await, ActivationStatus::Activated);
-        publisher.publish(DocumentChanges { active: true, ..DocumentChanges::default() }).await;
-        until_endpoints_are(&proxy, &["127.0.0.1:1", "127.0.0.1:2"]).await;
+        publisher
+            .process_document_changes(DocumentChanges { active: true, ..DocumentChanges::default() })
+            .await;
+        wait_for_endpoints(&proxy, &["127.0.0.1:1", "127.0.0.1:2"]).await;
         plans.push(proxy.table().upstreams[0].clone());
     }
     assert!(plans.iter().all(|plan| Arc::ptr_eq(plan, &plans[0])));

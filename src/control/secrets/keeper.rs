@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::{
-    key::{Key, public_key},
+    key::{Key, derive_public_key},
     store::{OPERATION_TIMEOUT, SecretError, Secrets},
 };
 
@@ -25,14 +25,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a node may lack the cluster's encryption key before it reports an error. Its replica may be
 /// lagging, or another node may be about to send the key.
-const MISSING_KEY_GRACE: Duration = Duration::from_secs(3);
+const MISSING_KEY_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Length of the probe that a node sends to find out whether any peer has the cluster's encryption key. Peers
 /// distinguish it by its length from a real key request, and acknowledge it without sending the key.
 const KEY_PROBE_BYTES: usize = 8;
 
 /// How long to wait for another node to confirm that it has the cluster's encryption key.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const KEY_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct KeyMaintainer {
     secrets: Secrets,
@@ -68,7 +68,7 @@ impl KeyMaintainer {
     async fn run(&mut self) {
         let mut changes = self.secrets.changes();
         loop {
-            let result = self.reconcile().await;
+            let result = self.maintain_encryption_key().await;
             if let Err(error) = &result {
                 tracing::debug!(%error, "cannot obtain or store the encryption key of the cluster's secrets; retrying");
             }
@@ -79,7 +79,7 @@ impl KeyMaintainer {
         }
     }
 
-    async fn reconcile(&mut self) -> Result<(), SecretError> {
+    async fn maintain_encryption_key(&mut self) -> Result<(), SecretError> {
         let Secrets { cluster, .. } = &self.secrets;
         let found = cluster.read(|state| Some((state.sealed().key()?, self.secrets.key(state.sealed()))));
         match found {
@@ -89,12 +89,12 @@ impl KeyMaintainer {
                 if self.logged.take().is_some() {
                     info!("this node obtained the encryption key and can decrypt the cluster's secrets now");
                 }
-                self.wrap(&key).await
+                self.store_and_share_wrapped_key(&key).await
             }
             Some((id, None)) => {
                 let since = *self.locked_since.get_or_insert_with(Instant::now);
                 let requested = self.request_key_from_peers(id).await;
-                if since.elapsed() >= MISSING_KEY_GRACE {
+                if since.elapsed() >= MISSING_KEY_GRACE_PERIOD {
                     if self.may_start_over && self.another_node_has_key(id).await? {
                         self.may_start_over = false;
                         error!(
@@ -108,7 +108,7 @@ impl KeyMaintainer {
         }
     }
 
-    async fn wrap(&self, key: &Key) -> Result<(), SecretError> {
+    async fn store_and_share_wrapped_key(&self, key: &Key) -> Result<(), SecretError> {
         let Secrets { cluster, files, .. } = &self.secrets;
         let node = cluster.node_id();
         let secrets = self.secrets.key_wrapping_secrets().await?;
@@ -132,7 +132,7 @@ impl KeyMaintainer {
         for (node, public) in requests {
             let wrap = match public.len() {
                 KEY_PROBE_BYTES => Some(Bytes::new()),
-                _ if files.is_configured() => None,
+                _ if files.has_configured_wrapping_secret() => None,
                 _ => key.wrap_for_public_key(&public),
             };
             if let Some(wrap) = wrap {
@@ -144,11 +144,11 @@ impl KeyMaintainer {
 
     async fn request_key_from_peers(&self, key: u64) -> Result<(), SecretError> {
         let Secrets { cluster, files, .. } = &self.secrets;
-        if files.is_configured() {
+        if files.has_configured_wrapping_secret() {
             return Ok(());
         }
         let node = cluster.node_id();
-        let public = public_key(self.secrets.key_wrapping_secrets().await?[0].as_bytes());
+        let public = derive_public_key(self.secrets.key_wrapping_secrets().await?[0].as_bytes());
         let is_done = |state: &State| {
             let own = state.sealed().holders().get(&node);
             !state.members().has(node) || own.is_some_and(|own| own.request.as_ref() == Some(&public))
@@ -170,7 +170,7 @@ impl KeyMaintainer {
         let has_response =
             |state: &State| state.sealed().holders().get(&node).is_some_and(|own| own.grant.is_some());
         let sent_at = Instant::now();
-        while !cluster.read(has_response) && sent_at.elapsed() < PROBE_TIMEOUT {
+        while !cluster.read(has_response) && sent_at.elapsed() < KEY_PROBE_TIMEOUT {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         // Catch up with the leader before concluding that no peer has the encryption key, because a

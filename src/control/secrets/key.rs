@@ -58,7 +58,7 @@ impl Key {
     }
 
     /// Unwraps a key. Returns `None` if it was not wrapped with `secret`.
-    pub(super) fn from_wrap(id: u64, wrap: &[u8], secret: &[u8]) -> Option<Self> {
+    pub(super) fn from_wrapped_key(id: u64, wrap: &[u8], secret: &[u8]) -> Option<Self> {
         let wrap: &[u8; WRAPPED_KEY_BYTES] = wrap.try_into().ok()?;
         let mut bytes = [0; KEY_BYTES];
         key_encryption_key(secret, id).unwrap(wrap, &mut bytes).ok()?;
@@ -68,12 +68,12 @@ impl Key {
     /// Wraps the key for the owner of an X25519 public key. Returns `None` if `public` is invalid.
     pub(super) fn wrap_for_public_key(&self, public: &[u8]) -> Option<Bytes> {
         let ephemeral: [u8; KEY_BYTES] = rand::random();
-        Some([public_key(&ephemeral), self.wrap(&shared_secret(&ephemeral, public)?)].concat().into())
+        Some([derive_public_key(&ephemeral), self.wrap(&shared_secret(&ephemeral, public)?)].concat().into())
     }
 
-    pub(super) fn from_grant(id: u64, grant: &[u8], secret: &[u8]) -> Option<Self> {
+    pub(super) fn unwrap_key_sent_by_peer(id: u64, grant: &[u8], secret: &[u8]) -> Option<Self> {
         let (public, wrap) = grant.split_at_checked(KEY_BYTES)?;
-        Self::from_wrap(id, wrap, &shared_secret(secret, public)?)
+        Self::from_wrapped_key(id, wrap, &shared_secret(secret, public)?)
     }
 
     fn cipher(&self) -> RandomizedNonceKey {
@@ -82,19 +82,20 @@ impl Key {
 }
 
 /// Derives the X25519 public key that a node sends when it requests the cluster's key.
-pub(super) fn public_key(secret: &[u8]) -> Bytes {
-    let public = private_key(secret).compute_public_key().expect("every X25519 private key has a public key");
+pub(super) fn derive_public_key(secret: &[u8]) -> Bytes {
+    let public =
+        derive_private_key(secret).compute_public_key().expect("every X25519 private key has a public key");
     Bytes::copy_from_slice(public.as_ref())
 }
 
-fn private_key(secret: &[u8]) -> PrivateKey {
+fn derive_private_key(secret: &[u8]) -> PrivateKey {
     PrivateKey::from_private_key(&X25519, derive_key(secret, "request").as_ref())
         .expect("any 32 bytes are a valid X25519 key")
 }
 
 fn shared_secret(secret: &[u8], public: &[u8]) -> Option<Vec<u8>> {
     let public = UnparsedPublicKey::new(&X25519, public);
-    agreement::agree(&private_key(secret), public, (), |shared| Ok(shared.to_vec())).ok()
+    agreement::agree(&derive_private_key(secret), public, (), |shared| Ok(shared.to_vec())).ok()
 }
 
 fn key_encryption_key(secret: &[u8], id: u64) -> AesKek {
@@ -131,13 +132,14 @@ mod tests {
     #[test]
     fn wraps_and_grants_require_the_matching_secret() {
         let key = Key::generate();
-        let (wrap, grant) = (key.wrap(b"one"), key.wrap_for_public_key(&public_key(b"one")).unwrap());
-        assert_eq!(Key::from_wrap(key.id, &wrap, b"one").unwrap().bytes, key.bytes);
-        assert_eq!(Key::from_grant(key.id, &grant, b"one").unwrap().bytes, key.bytes);
-        assert!(Key::from_wrap(key.id, &wrap, b"two").is_none());
-        assert!(Key::from_grant(key.id, &grant, b"two").is_none());
+        let (wrap, grant) = (key.wrap(b"one"), key.wrap_for_public_key(&derive_public_key(b"one")).unwrap());
+        assert_eq!(Key::from_wrapped_key(key.id, &wrap, b"one").unwrap().bytes, key.bytes);
+        assert_eq!(Key::unwrap_key_sent_by_peer(key.id, &grant, b"one").unwrap().bytes, key.bytes);
+        assert!(Key::from_wrapped_key(key.id, &wrap, b"two").is_none());
+        assert!(Key::unwrap_key_sent_by_peer(key.id, &grant, b"two").is_none());
         assert!(
-            Key::from_wrap(key.id, b"", b"one").is_none() && Key::from_grant(key.id, b"", b"one").is_none()
+            Key::from_wrapped_key(key.id, b"", b"one").is_none()
+                && Key::unwrap_key_sent_by_peer(key.id, b"", b"one").is_none()
         );
         assert!(key.wrap_for_public_key(b"short").is_none() && key.wrap_for_public_key(&[0; 32]).is_none());
     }

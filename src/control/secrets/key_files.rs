@@ -93,7 +93,7 @@ impl KeyFiles {
     }
 
     /// Returns all secrets to try when unwrapping the key.
-    pub(super) fn all(&self) -> Vec<String> {
+    pub(super) fn key_unwrapping_secrets(&self) -> Vec<String> {
         self.secrets.lock().values().flatten().cloned().collect()
     }
 
@@ -104,7 +104,7 @@ impl KeyFiles {
     }
 
     /// Returns whether the operator has configured a secret for wrapping the key.
-    pub(super) fn is_configured(&self) -> bool {
+    pub(super) fn has_configured_wrapping_secret(&self) -> bool {
         self.secrets.lock().keys().any(|source| matches!(source, KeySource::KeyFile | KeySource::Peers))
     }
 

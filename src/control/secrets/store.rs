@@ -15,7 +15,7 @@ use super::{key::Key, key_files::KeyFiles};
 /// Timeout for writing a secret to the cluster. The same timeout applies to waiting for the encryption key.
 pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-const OLD_FORMAT_MESSAGE: &str = "the cluster's storage format cannot hold secrets yet: upgrade all nodes, \
+const STORAGE_FORMAT_TOO_OLD_MESSAGE: &str = "the cluster's storage format cannot hold secrets yet: upgrade all nodes, \
     and if the format is held, run `gogate cluster upgrade --finish`";
 
 const WRONG_KEY_MESSAGE: &str = "this node has no key for the cluster's secrets: give it the `secrets.key_file` or \
@@ -69,7 +69,7 @@ impl Secrets {
     /// Stores up to 64 KiB and returns the new revision once this node has applied it. If `expected` is set,
     /// the secret must have that revision, where 0 means that it must not exist.
     pub async fn put(&self, name: &str, clear: &[u8], expected: Option<u64>) -> Result<u64, SecretError> {
-        self.store(name, clear, expected, true).await
+        self.encrypt_and_store(name, clear, expected, true).await
     }
 
     /// Like [`Self::put`], but excludes the secret from backups. Use it for values that can be regenerated.
@@ -79,7 +79,7 @@ impl Secrets {
         clear: &[u8],
         expected: Option<u64>,
     ) -> Result<u64, SecretError> {
-        self.store(name, clear, expected, false).await
+        self.encrypt_and_store(name, clear, expected, false).await
     }
 
     /// Removes a secret. If `expected` is set, the secret must have that revision.
@@ -147,7 +147,7 @@ impl Secrets {
         Ok(SealedBackup { key: ours.id(), wraps: Vec::new(), values })
     }
 
-    async fn store(
+    async fn encrypt_and_store(
         &self,
         name: &str,
         clear: &[u8],
@@ -244,12 +244,14 @@ impl Secrets {
     /// Returns the encryption key, or `Ok(None)` if the cluster has not generated one yet.
     fn usable_key(&self, state: &State) -> Result<Option<Key>, &'static str> {
         if state.format() < SEALED_SINCE {
-            return Err(OLD_FORMAT_MESSAGE);
+            return Err(STORAGE_FORMAT_TOO_OLD_MESSAGE);
         }
         match self.key(state.sealed()) {
-            None if state.sealed().key().is_some() => {
-                Err(if self.files.is_configured() { WRONG_KEY_MESSAGE } else { AWAITING_KEY_MESSAGE })
-            }
+            None if state.sealed().key().is_some() => Err(if self.files.has_configured_wrapping_secret() {
+                WRONG_KEY_MESSAGE
+            } else {
+                AWAITING_KEY_MESSAGE
+            }),
             key => Ok(key),
         }
     }
@@ -261,16 +263,20 @@ impl Secrets {
         if cached.as_ref().is_none_or(|key| key.id() != id) {
             *cached = self.unwrap_key(id, sealed.wraps()).or_else(|| {
                 let grant = sealed.holders().get(&self.cluster.node_id())?.grant.as_ref()?;
-                self.files.all().iter().find_map(|secret| Key::from_grant(id, grant, secret.as_bytes()))
+                self.files
+                    .key_unwrapping_secrets()
+                    .iter()
+                    .find_map(|secret| Key::unwrap_key_sent_by_peer(id, grant, secret.as_bytes()))
             });
         }
         cached.clone()
     }
 
     fn unwrap_key<'a>(&self, id: u64, wraps: impl IntoIterator<Item = &'a Bytes>) -> Option<Key> {
-        let secrets = self.files.all();
-        let unwrap =
-            |wrap: &Bytes| secrets.iter().find_map(|secret| Key::from_wrap(id, wrap, secret.as_bytes()));
+        let secrets = self.files.key_unwrapping_secrets();
+        let unwrap = |wrap: &Bytes| {
+            secrets.iter().find_map(|secret| Key::from_wrapped_key(id, wrap, secret.as_bytes()))
+        };
         wraps.into_iter().find_map(unwrap)
     }
 }

@@ -28,7 +28,7 @@ const ROTATION_INTERVAL: Duration = TICKET_LIFETIME;
 const KEY_AGE_MAX: Duration = ROTATION_INTERVAL.saturating_mul(3);
 
 #[derive(Clone, Copy)]
-struct Keys {
+struct RotatingTicketKeys {
     /// The time of the last rotation, by the leader's wall clock.
     rotated_ms: u64,
     previous: [u8; 32],
@@ -42,7 +42,7 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
     let mut in_use = None;
     loop {
         let (stored, now_ms) = (secrets.get(SECRET_NAME), wall_clock_ms());
-        let keys = stored.as_ref().and_then(|(_, bytes)| Keys::decode(bytes));
+        let keys = stored.as_ref().and_then(|(_, bytes)| RotatingTicketKeys::decode(bytes));
         let fresh = keys.filter(|keys| keys.age(now_ms) < KEY_AGE_MAX);
         if fresh.map(|keys| keys.next) != in_use {
             in_use = fresh.map(|keys| keys.next);
@@ -50,7 +50,7 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
                 fresh.map(|keys| TicketKeys::new(&keys.current, &[keys.previous, keys.next])),
             );
         }
-        if let Some(rotated) = Keys::rotate_if_due(fresh, now_ms)
+        if let Some(rotated) = RotatingTicketKeys::rotate_if_due(fresh, now_ms)
             && proxy.has_tls()
             && cluster.leads()
             && secrets.problem().is_none()
@@ -67,7 +67,7 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
     }
 }
 
-impl Keys {
+impl RotatingTicketKeys {
     /// Returns the next set of keys, or `None` if no rotation is due.
     fn rotate_if_due(keys: Option<Self>, now_ms: u64) -> Option<Self> {
         let (previous, current) = match keys {
@@ -102,11 +102,17 @@ mod tests {
     #[test]
     fn each_key_is_known_for_a_period_before_and_after_it_encrypts() {
         let period_ms = u64::try_from(ROTATION_INTERVAL.as_millis()).unwrap();
-        let first = Keys::decode(&Keys::rotate_if_due(None, 10 * period_ms).unwrap().encode()).unwrap();
-        assert!(Keys::rotate_if_due(Some(first), 11 * period_ms - 1).is_none());
-        let second = Keys::rotate_if_due(Some(first), 11 * period_ms).unwrap();
+        let first = RotatingTicketKeys::decode(
+            &RotatingTicketKeys::rotate_if_due(None, 10 * period_ms).unwrap().encode(),
+        )
+        .unwrap();
+        assert!(RotatingTicketKeys::rotate_if_due(Some(first), 11 * period_ms - 1).is_none());
+        let second = RotatingTicketKeys::rotate_if_due(Some(first), 11 * period_ms).unwrap();
         assert_eq!([second.previous, second.current], [first.current, first.next]);
         assert!(![first.previous, first.current, first.next].contains(&second.next));
-        assert!(Keys::rotate_if_due(Some(second), 10 * period_ms).is_some(), "the clock was set back");
+        assert!(
+            RotatingTicketKeys::rotate_if_due(Some(second), 10 * period_ms).is_some(),
+            "the clock was set back"
+        );
     }
 }

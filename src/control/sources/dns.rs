@@ -55,7 +55,7 @@ const LOOKUP_BACKOFF_MAX: Duration = Duration::from_secs(3600);
 const NXDOMAIN_GRACE: Duration = Duration::from_secs(30);
 
 /// How long DNS results stay cached for a configuration that has been prepared but not activated.
-const STAGED_RETENTION: Duration = Duration::from_secs(120);
+const PENDING_CONFIG_CACHE_RETENTION: Duration = Duration::from_secs(120);
 
 /// Timeout of a whole lookup, including the targets of SRV records.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,7 +67,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 64;
 const CONCURRENT_SRV_LOOKUPS_MAX: usize = 8;
 
 /// Maximum number of addresses per name.
-const ADDRESSES_MAX: usize = 1000;
+const ADDRESSES_PER_NAME_MAX: usize = 1000;
 
 /// The services that use each DNS name.
 type ServicesByName = BTreeMap<DnsName, BTreeSet<String>>;
@@ -217,7 +217,7 @@ impl Lookups {
                 self.due.first().map(|(due, _)| *due).filter(|_| self.running.len() < CONCURRENT_LOOKUPS_MAX);
             tokio::select! {
                 command = self.commands.recv() => match command {
-                    Some(command) => self.handle(command),
+                    Some(command) => self.handle_command(command),
                     None => return,
                 },
                 Some((name, result)) = self.running.next() => self.record_lookup_result(name, result),
@@ -232,7 +232,7 @@ impl Lookups {
         }
     }
 
-    fn handle(&mut self, command: LookupCommand) {
+    fn handle_command(&mut self, command: LookupCommand) {
         match command {
             LookupCommand::Follow(wanted) => {
                 let now = Instant::now();
@@ -247,12 +247,12 @@ impl Lookups {
                 let services: BTreeSet<_> = wanted.values().flatten().collect();
                 self.errors.lock().retain(|service, _| services.contains(service));
                 for (name, services) in wanted {
-                    self.entry(name, Instant::now()).services = services;
+                    self.get_or_insert_cache_entry(name, Instant::now()).services = services;
                 }
                 self.evict_unused();
             }
             LookupCommand::Failed(addresses) => {
-                self.drop_missing(&addresses);
+                self.drop_stale_addresses(&addresses);
                 self.refresh_now(|cached| {
                     cached
                         .found
@@ -265,7 +265,8 @@ impl Lookups {
                 for name in &names {
                     // Use a due time in the past to put this lookup first in the queue, because the
                     // activation of a configuration is waiting for it.
-                    self.entry(name.clone(), self.started).staged_until = Instant::now() + STAGED_RETENTION;
+                    self.get_or_insert_cache_entry(name.clone(), self.started).staged_until =
+                        Instant::now() + PENDING_CONFIG_CACHE_RETENTION;
                 }
                 self.waiting.push((names, done));
             }
@@ -274,7 +275,7 @@ impl Lookups {
     }
 
     /// Returns the cache entry of a name. A new entry gets its first lookup at `due`.
-    fn entry(&mut self, name: DnsName, due: Instant) -> &mut CachedLookup {
+    fn get_or_insert_cache_entry(&mut self, name: DnsName, due: Instant) -> &mut CachedLookup {
         self.cached.entry(name.clone()).or_insert_with(|| {
             self.due.insert((due, name));
             CachedLookup::new(due)
@@ -330,15 +331,19 @@ impl Lookups {
                 // Sort the addresses, so that all nodes have the same list whatever order DNS returned.
                 response.found.sort_unstable();
                 response.found.dedup_by_key(|found| found.address);
-                response.found.truncate(ADDRESSES_MAX);
+                response.found.truncate(ADDRESSES_PER_NAME_MAX);
                 let failure = response.unknown.first().map(|host| format!("no response for its host {host}"));
-                cached.addresses.record(response.found, response.ttl, now);
-                (cached.addresses.all(ADDRESSES_MAX), response.ttl, failure)
+                cached.addresses.record_response(response.found, response.ttl, now);
+                (cached.addresses.usable_addresses(ADDRESSES_PER_NAME_MAX), response.ttl, failure)
             }
             Err(failure) if failure.is_gone => {
                 let gone_since = *cached.gone_since.get_or_insert(now);
                 cached.addresses.record_nxdomain(gone_since + NXDOMAIN_GRACE, now);
-                (cached.addresses.all(ADDRESSES_MAX), LOOKUP_BACKOFF_MAX, Some(failure.reason))
+                (
+                    cached.addresses.usable_addresses(ADDRESSES_PER_NAME_MAX),
+                    LOOKUP_BACKOFF_MAX,
+                    Some(failure.reason),
+                )
             }
             Err(failure) => (cached.found.clone(), LOOKUP_BACKOFF_MAX, Some(failure.reason)),
         };
@@ -409,13 +414,17 @@ impl Lookups {
     ///   failed. This does not apply after NXDOMAIN, because the DNS server may have lost all its names.
     /// - Lookups of this name are failing, and another name has acquired the address since the last
     ///   successful lookup.
-    fn drop_missing(&mut self, failed: &BTreeSet<SocketAddr>) {
-        if !self.cached.values().any(|cached| cached.addresses.has_missing() || cached.failures > 0) {
+    fn drop_stale_addresses(&mut self, failed: &BTreeSet<SocketAddr>) {
+        if !self
+            .cached
+            .values()
+            .any(|cached| cached.addresses.has_addresses_missing_from_last_response() || cached.failures > 0)
+        {
             return;
         }
         // The latest time at which a name acquired each IP address.
         let mut used = BTreeMap::new();
-        for (found, since) in self.cached.values().flat_map(|cached| cached.addresses.last()) {
+        for (found, since) in self.cached.values().flat_map(|cached| cached.addresses.last_response()) {
             let newest = used.entry(found.address.ip()).or_insert(*since);
             *newest = (*newest).max(*since);
         }
@@ -427,7 +436,7 @@ impl Lookups {
             let has_lost = cached.failures > 0
                 && cached.addresses.drop_reassigned_addresses(|found| used.get(&found.address.ip()).copied());
             if cached.addresses.drop_missing(is_over) || has_lost {
-                cached.found = cached.addresses.all(ADDRESSES_MAX);
+                cached.found = cached.addresses.usable_addresses(ADDRESSES_PER_NAME_MAX);
                 let found = cached.found.clone();
                 self.names.send_modify(|names| Arc::make_mut(names).set(name.clone(), found));
             }
@@ -458,15 +467,16 @@ async fn look_up(resolver: &Resolver, name: &DnsName, deadline: Instant) -> Resu
     match name {
         DnsName::Host(address) => {
             let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-            with_deadline(deadline, addresses(resolver, host, port.parse().unwrap_or(0), 1, 0)).await
+            with_deadline(deadline, resolve_host_addresses(resolver, host, port.parse().unwrap_or(0), 1, 0))
+                .await
         }
         DnsName::Srv(name) => {
-            let Records { mut records, ttl } = with_deadline(deadline, resolver.servers(name)).await?;
-            records.truncate(ADDRESSES_MAX);
+            let Records { mut records, ttl } = with_deadline(deadline, resolver.lookup_srv(name)).await?;
+            records.truncate(ADDRESSES_PER_NAME_MAX);
             let lookups = records.into_iter().map(|SrvRecord { host, port, weight, priority }| async move {
                 // Time out each target separately, so that one unresponsive server does not fail the other
                 // targets.
-                let found = addresses(resolver, &host, port, u32::from(weight).max(1), priority);
+                let found = resolve_host_addresses(resolver, &host, port, u32::from(weight).max(1), priority);
                 let found = with_deadline(deadline, found).await;
                 (host_and_port(&host, port), found)
             });
@@ -499,7 +509,7 @@ async fn with_deadline<T>(
     timeout_at(deadline, lookup).await.unwrap_or_else(|_| Err(LookupError::new("no response in time")))
 }
 
-async fn addresses(
+async fn resolve_host_addresses(
     resolver: &Resolver,
     host: &str,
     port: u16,
@@ -521,13 +531,13 @@ fn host_and_port(host: &str, port: u16) -> Arc<str> {
 mod tests {
     use super::*;
 
-    fn name(host: &str) -> DnsName {
+    fn dns_name(host: &str) -> DnsName {
         DnsName::Host(format!("{host}:80"))
     }
 
-    fn follow(lookups: &mut Lookups, hosts: &[&str]) {
-        let wanted = hosts.iter().map(|host| (name(host), BTreeSet::from([(*host).to_owned()])));
-        lookups.handle(LookupCommand::Follow(wanted.collect()));
+    fn track_hosts(lookups: &mut Lookups, hosts: &[&str]) {
+        let wanted = hosts.iter().map(|host| (dns_name(host), BTreeSet::from([(*host).to_owned()])));
+        lookups.handle_command(LookupCommand::Follow(wanted.collect()));
     }
 
     /// Completes a lookup of `host` with the address `10.0.0.{last}`, or with a failure if `last` is `None`.
@@ -540,11 +550,11 @@ mod tests {
         };
         let ttl = Duration::from_secs(600);
         let response = last.map(|last| Response { found: vec![found(last)], unknown: Vec::new(), ttl });
-        lookups.record_lookup_result(name(host), response.ok_or(LookupError::new("no response")));
+        lookups.record_lookup_result(dns_name(host), response.ok_or(LookupError::new("no response")));
     }
 
-    fn last_octet(discovery: &Discovery, host: &str) -> Option<u8> {
-        match discovery.names().get(&name(host))?[0].address.ip() {
+    fn resolved_last_octet(discovery: &Discovery, host: &str) -> Option<u8> {
+        match discovery.names().get(&dns_name(host))?[0].address.ip() {
             std::net::IpAddr::V4(ip) => Some(ip.octets()[3]),
             std::net::IpAddr::V6(_) => None,
         }
@@ -553,46 +563,51 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unused_name_is_evicted_even_if_it_was_recently_staged() {
         let (discovery, mut lookups) = channel(Vec::new());
-        lookups.handle(LookupCommand::Prepare([name("shop")].into(), oneshot::channel().0));
+        lookups.handle_command(LookupCommand::Prepare([dns_name("shop")].into(), oneshot::channel().0));
         complete_lookup(&mut lookups, "shop", Some(1));
-        follow(&mut lookups, &["shop"]);
-        assert_eq!(last_octet(&discovery, "shop"), Some(1));
-        follow(&mut lookups, &[]);
-        follow(&mut lookups, &["shop"]);
-        assert_eq!(last_octet(&discovery, "shop"), None);
+        track_hosts(&mut lookups, &["shop"]);
+        assert_eq!(resolved_last_octet(&discovery, "shop"), Some(1));
+        track_hosts(&mut lookups, &[]);
+        track_hosts(&mut lookups, &["shop"]);
+        assert_eq!(resolved_last_octet(&discovery, "shop"), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_nonexistent_name_expires_despite_intermittent_lookup_failures() {
         let (discovery, mut lookups) = channel(Vec::new());
-        follow(&mut lookups, &["shop"]);
+        track_hosts(&mut lookups, &["shop"]);
         for round in 0..2 {
             complete_lookup(&mut lookups, "shop", Some(1));
             for second in 0..=NXDOMAIN_GRACE.as_secs() {
-                assert_eq!(last_octet(&discovery, "shop"), Some(1), "round {round}, second {second}");
+                assert_eq!(
+                    resolved_last_octet(&discovery, "shop"),
+                    Some(1),
+                    "round {round}, second {second}"
+                );
                 match second % 4 {
                     1 => complete_lookup(&mut lookups, "shop", None),
-                    _ => lookups.record_lookup_result(name("shop"), Err(LookupError::not_found())),
+                    _ => lookups.record_lookup_result(dns_name("shop"), Err(LookupError::not_found())),
                 }
                 tokio::time::advance(Duration::from_secs(1)).await;
             }
-            assert_eq!(last_octet(&discovery, "shop"), None);
+            assert_eq!(resolved_last_octet(&discovery, "shop"), None);
         }
         // The error count of a removed service is dropped, even if another service uses the same name.
-        lookups.handle(LookupCommand::Follow([(name("shop"), ["other".to_owned()].into())].into()));
+        lookups
+            .handle_command(LookupCommand::Follow([(dns_name("shop"), ["other".to_owned()].into())].into()));
         assert_eq!(discovery.errors(), BTreeMap::new());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_failing_name_loses_an_address_that_another_name_acquires() {
         let (discovery, mut lookups) = channel(Vec::new());
-        follow(&mut lookups, &["shop", "blog", "both"]);
+        track_hosts(&mut lookups, &["shop", "blog", "both"]);
         for (host, last) in [("shop", 1), ("blog", 2), ("both", 1)] {
             complete_lookup(&mut lookups, host, Some(last));
         }
         let seen = |lookups: &mut Lookups| {
-            lookups.handle(LookupCommand::Failed(BTreeSet::new()));
-            ["shop", "blog", "both"].map(|host| last_octet(&discovery, host))
+            lookups.handle_command(LookupCommand::Failed(BTreeSet::new()));
+            ["shop", "blog", "both"].map(|host| resolved_last_octet(&discovery, host))
         };
         tokio::time::advance(Duration::from_secs(5)).await;
         complete_lookup(&mut lookups, "shop", None);

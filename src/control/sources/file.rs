@@ -31,7 +31,7 @@ use crate::config::{
 };
 
 /// Timeout of one proposal or linearizable read.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for the cluster to activate or reject a submitted configuration. It exceeds the time that
 /// the leader gives the nodes to compile the configuration.
@@ -144,7 +144,7 @@ impl Reload {
     }
 
     /// Returns the latest document version with this content hash.
-    fn version_of(&self, sha256: &str) -> Option<u64> {
+    fn latest_version_with_hash(&self, sha256: &str) -> Option<u64> {
         self.cluster.read(|state| state.documents().last_version_of(sha256))
     }
 
@@ -162,7 +162,7 @@ impl Reload {
     /// Reads the file and proposes it if necessary. Returns `false` if the attempt must be retried.
     async fn reload(&self, saved: &mut ReloadState, why: &str) -> bool {
         let file = self.file.display();
-        let content = match reader::read(&self.file, why).await {
+        let content = match reader::read_and_validate(&self.file, why).await {
             Ok(content) => content,
             Err(refused) => {
                 self.report_error(refused);
@@ -176,7 +176,7 @@ impl Reload {
             self.report_error(String::new());
             // Catch up with the leader and then check again whether the file must be submitted, because the
             // local replica may be stale.
-            if self.cluster.linearizable(TIMEOUT).await.is_err() {
+            if self.cluster.linearizable(CLUSTER_CALL_TIMEOUT).await.is_err() {
                 return false;
             }
             step = next_action(&self.cluster, saved, &content, &sha256).await;
@@ -201,7 +201,7 @@ impl Reload {
                 String::new()
             }
             FileAction::Replaced(version) => {
-                info!(%file, why, version, "the gateway file was applied elsewhere and replaced since; `gogate config apply` applies it again");
+                info!(%file, why, version, "skipping the changed gateway file, because it would undo a newer configuration (the same content was applied elsewhere and replaced since); use `gogate config apply` to apply it anyway");
                 String::new()
             }
         };
@@ -211,7 +211,7 @@ impl Reload {
             // Advancing that version would hide that other configurations were applied after the file.
             true if refused.is_empty() => saved.version,
             _ => self
-                .version_of(&sha256)
+                .latest_version_with_hash(&sha256)
                 .filter(|_| refused.is_empty())
                 .unwrap_or_else(|| self.current_version()),
         };
@@ -250,7 +250,7 @@ impl Reload {
         };
         let by = format!("{file} on {}", self.node);
         let document = NewDocument { expected: Some(current), content, by, at_ms: wall_clock_ms() };
-        let version = match self.cluster.propose(Command::PutDocument(document), TIMEOUT).await {
+        let version = match self.cluster.propose(Command::PutDocument(document), CLUSTER_CALL_TIMEOUT).await {
             Ok(Outcome::Staged { version }) => version,
             Ok(Outcome::Documented { .. }) => return Some(String::new()),
             // Another configuration awaits activation. Wait until it is activated or rejected, and then check

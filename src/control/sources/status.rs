@@ -21,8 +21,8 @@ pub const NOTICES: &str = "docker notices";
 pub const DUTIES: &str = "docker duties";
 
 /// Maximum number of service discovery warnings that a node reports.
-const NOTICES_MAX: usize = 500;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const REPORTED_WARNINGS_MAX: usize = 500;
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A service discovery warning for the operator, such as an invalid container label.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub struct Status {
 /// Queries each cluster member for the Docker engine that it watches and whether it has a gateway file. The
 /// entry of a member that does not respond is `None`.
 pub(super) async fn query_sources_of_members(cluster: &Cluster) -> Vec<Option<Duties>> {
-    let responses = cluster.member_observations(DUTIES, REQUEST_TIMEOUT).await;
+    let responses = cluster.member_observations(DUTIES, PEER_QUERY_TIMEOUT).await;
     responses.into_iter().map(|(_, json)| serde_json::from_slice(&json?).ok()).collect()
 }
 
@@ -81,7 +81,7 @@ impl Status {
 
     /// Returns the current service discovery warnings, up to 500.
     pub fn notices(&self) -> Vec<Notice> {
-        self.notices.lock().values().flatten().take(NOTICES_MAX).cloned().collect()
+        self.notices.lock().values().flatten().take(REPORTED_WARNINGS_MAX).cloned().collect()
     }
 
     pub(super) fn set_engine(&self, engine: &str) {

@@ -12,14 +12,14 @@ use gogate_cluster::state::{Change, ChangeKind};
 use super::event::Event;
 
 /// Maximum number of buffered events. At 200 changes per second, a watcher has over a minute to reconnect.
-pub(super) const EVENTS_MAX: usize = 16_384;
+pub(super) const BUFFERED_EVENTS_MAX: usize = 16_384;
 
 /// Maximum total size of the buffered events, as estimated by [`Event::size`].
-pub(super) const BYTES_MAX: usize = 32 << 20;
+pub(super) const BUFFERED_BYTES_MAX: usize = 32 << 20;
 
 /// Maximum number of events that one read returns.
-const READ_EVENTS_MAX: usize = 128;
-const READ_BYTES_MAX: usize = 16 << 10;
+const EVENTS_PER_READ_MAX: usize = 128;
+const BYTES_PER_READ_MAX: usize = 16 << 10;
 
 /// A bounded buffer of the most recent events.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Ring {
             self.bytes += event.size();
             self.events.push_back(Arc::new(event));
         }
-        while self.events.len() > EVENTS_MAX || self.bytes > BYTES_MAX {
+        while self.events.len() > BUFFERED_EVENTS_MAX || self.bytes > BUFFERED_BYTES_MAX {
             let Some(event) = self.events.pop_front() else { break };
             self.first += 1;
             self.bytes -= event.size();
@@ -132,7 +132,7 @@ impl Ring {
         for event in
             self.events.range(usize::try_from(skipped).unwrap_or(usize::MAX).min(self.events.len())..)
         {
-            if found.len() >= READ_EVENTS_MAX || bytes >= READ_BYTES_MAX {
+            if found.len() >= EVENTS_PER_READ_MAX || bytes >= BYTES_PER_READ_MAX {
                 break;
             }
             cursor.position += 1;
@@ -166,7 +166,7 @@ mod tests {
         })
     }
 
-    fn registered(index: u64, name: &str) -> Change {
+    fn registration_change(index: u64, name: &str) -> Change {
         let kind = ChangeKind::Registered(instance(&format!("i{index}"), name, "h:1"));
         Change { index, kind }
     }
@@ -189,8 +189,9 @@ mod tests {
 
     #[test]
     fn a_read_returns_only_newer_events_of_the_watched_service() {
-        let ring =
-            ring_with((1..=300).map(|index| registered(index, if index % 3 == 0 { "a" } else { "b" })));
+        let ring = ring_with(
+            (1..=300).map(|index| registration_change(index, if index % 3 == 0 { "a" } else { "b" })),
+        );
         assert_eq!(received_indexes(&ring, 0, None), (1..=300).collect::<Vec<_>>());
         assert_eq!(received_indexes(&ring, 297, None), [298, 299, 300]);
         assert_eq!(received_indexes(&ring, 291, Some("a")), [294, 297, 300]);
@@ -199,12 +200,12 @@ mod tests {
 
     #[test]
     fn duplicate_changes_are_delivered_once() {
-        let twice = (1..=3).chain(2..=4).map(|index| registered(index, "a"));
+        let twice = (1..=3).chain(2..=4).map(|index| registration_change(index, "a"));
         assert_eq!(received_indexes(&ring_with(twice), 0, None), [1, 2, 3, 4]);
         // The watcher read the state at index 6, before the ring received the changes 5 and 6.
-        let mut ring = ring_with((1..=4).map(|index| registered(index, "a")));
+        let mut ring = ring_with((1..=4).map(|index| registration_change(index, "a")));
         let mut cursor = ring.cursor_after(6).unwrap();
-        (5..=7).for_each(|index| ring.push(&registered(index, "a"), |_| {}));
+        (5..=7).for_each(|index| ring.push(&registration_change(index, "a"), |_| {}));
         let ReadOutcome::Events(events) = ring.read(&mut cursor, None) else {
             panic!("expected the event at index 7")
         };
@@ -233,13 +234,13 @@ mod tests {
 
     #[test]
     fn a_watcher_cannot_read_or_resume_at_an_evicted_event() {
-        let mut ring = ring_with([registered(1, "a")]);
+        let mut ring = ring_with([registration_change(1, "a")]);
         let mut cursor = ring.cursor_after(0).unwrap();
-        let count = EVENTS_MAX as u64;
-        (2..=count + 1).for_each(|index| ring.push(&registered(index, "a"), |_| {}));
+        let count = BUFFERED_EVENTS_MAX as u64;
+        (2..=count + 1).for_each(|index| ring.push(&registration_change(index, "a"), |_| {}));
         assert!(matches!(ring.read(&mut cursor, None), ReadOutcome::Lagged));
         assert_eq!(ring.cursor_after(0), None);
-        assert_eq!(received_indexes(&ring, 1, None).len(), EVENTS_MAX);
+        assert_eq!(received_indexes(&ring, 1, None).len(), BUFFERED_EVENTS_MAX);
     }
 
     #[test]
@@ -249,25 +250,25 @@ mod tests {
             let kind = ChangeKind::Registered(instance("i", "a", &"x".repeat(100_000)));
             ring.push(&Change { index, kind }, |_| {});
         }
-        assert!(ring.bytes <= BYTES_MAX && ring.events.len() > 100, "{}", ring.events.len());
+        assert!(ring.bytes <= BUFFERED_BYTES_MAX && ring.events.len() > 100, "{}", ring.events.len());
         let events: usize = ring.events.iter().map(|event| event.size()).sum();
         assert_eq!(events, ring.bytes);
     }
 
     #[test]
     fn a_reset_invalidates_only_earlier_cursors() {
-        let mut ring = ring_with((1..=3).map(|index| registered(index, "a")));
+        let mut ring = ring_with((1..=3).map(|index| registration_change(index, "a")));
         let (mut at_the_start, mut at_the_end) =
             (ring.cursor_after(0).unwrap(), ring.cursor_after(3).unwrap());
         ring.push(&Change { index: 9, kind: ChangeKind::Reset }, |_| {});
         assert!(matches!(ring.read(&mut at_the_start, None), ReadOutcome::Reset));
         assert!(matches!(ring.read(&mut at_the_end, None), ReadOutcome::Reset));
         assert_eq!(ring.cursor_after(8), None, "a watcher cannot resume before a reset");
-        ring.push(&registered(10, "a"), |_| {});
+        ring.push(&registration_change(10, "a"), |_| {});
         assert_eq!(received_indexes(&ring, 9, None), [10]);
         // Reset to a lower index, as after a restore.
         ring.push(&Change { index: 2, kind: ChangeKind::Reset }, |_| {});
-        ring.push(&registered(3, "a"), |_| {});
+        ring.push(&registration_change(3, "a"), |_| {});
         assert_eq!(received_indexes(&ring, 2, None), [3]);
     }
 }

@@ -15,19 +15,19 @@ use tokio::{
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of bytes of the program's stderr that are logged.
-const OUTPUT_BYTES_MAX: u64 = 2048;
+const LOGGED_STDERR_BYTES_MAX: u64 = 2048;
 
 /// How long to keep reading stderr after the program exits. A background process may hold the pipe open.
-const OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
+const STDERR_READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A child process whose process group is killed on drop, unless the child has been reaped.
 struct ProcessGroup(Child);
 
 pub(super) async fn run(program: &Path, arguments: [&str; 3]) -> Result<(), String> {
-    run_within(COMMAND_TIMEOUT, program, arguments).await
+    run_with_timeout(COMMAND_TIMEOUT, program, arguments).await
 }
 
-async fn run_within(time: Duration, program: &Path, arguments: [&str; 3]) -> Result<(), String> {
+async fn run_with_timeout(time: Duration, program: &Path, arguments: [&str; 3]) -> Result<(), String> {
     let failed = |how: String| format!("`{} {} {}` {how}", program.display(), arguments[0], arguments[1]);
     let mut command = Command::new(program);
     command
@@ -41,14 +41,14 @@ async fn run_within(time: Duration, program: &Path, arguments: [&str; 3]) -> Res
     let (mut stderr, mut output) = (running.0.stderr.take().expect("stderr is piped"), Vec::new());
     let ended = {
         let mut read = std::pin::pin!(async {
-            let _ = (&mut stderr).take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await;
+            let _ = (&mut stderr).take(LOGGED_STDERR_BYTES_MAX).read_to_end(&mut output).await;
             let _ = copy(&mut stderr, &mut sink()).await;
         });
         let wait = async {
             tokio::select! {
                 () = &mut read => running.0.wait().await,
                 status = running.0.wait() => {
-                    let _ = timeout(OUTPUT_TIMEOUT, &mut read).await;
+                    let _ = timeout(STDERR_READ_TIMEOUT, &mut read).await;
                     status
                 }
             }
@@ -79,14 +79,15 @@ impl Drop for ProcessGroup {
 mod tests {
     use super::*;
 
-    async fn shell(time: Duration, script: &str, argument: &str) -> Result<(), String> {
-        run_within(time, Path::new("/bin/sh"), ["-c", script, argument]).await
+    async fn run_shell_script(time: Duration, script: &str, argument: &str) -> Result<(), String> {
+        run_with_timeout(time, Path::new("/bin/sh"), ["-c", script, argument]).await
     }
 
     #[tokio::test]
     async fn exit_status_decides_the_result_regardless_of_output_size() {
-        assert_eq!(shell(COMMAND_TIMEOUT, "head -c 1000000 /dev/zero >&2", "").await, Ok(()));
-        let failed = shell(COMMAND_TIMEOUT, "echo $0 >&2; exit 3", "credential").await.unwrap_err();
+        assert_eq!(run_shell_script(COMMAND_TIMEOUT, "head -c 1000000 /dev/zero >&2", "").await, Ok(()));
+        let failed =
+            run_shell_script(COMMAND_TIMEOUT, "echo $0 >&2; exit 3", "credential").await.unwrap_err();
         assert!(failed.contains("exit status: 3") && !failed.contains("credential"), "{failed}");
         let missing = run(Path::new("/no/such/program"), ["present", "a.", "b"]).await.unwrap_err();
         assert!(missing.contains("cannot be started"), "{missing}");
@@ -94,7 +95,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hanging_command_times_out() {
-        let failed = shell(Duration::from_millis(50), "sleep 600", "").await.unwrap_err();
+        let failed = run_shell_script(Duration::from_millis(50), "sleep 600", "").await.unwrap_err();
         assert!(failed.contains("did not end"), "{failed}");
     }
 }

@@ -16,12 +16,12 @@ use crate::{
 };
 
 /// Timeout for one exchange with the name server.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const DNS_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum length of a CNAME chain.
 const CNAME_CHAIN_MAX: usize = 8;
 
-const TTL_S: u32 = 60;
+const TXT_RECORD_TTL_SECONDS: u32 = 60;
 
 /// The permitted clock skew for TSIG signatures, as RFC 8945 recommends.
 const TSIG_FUDGE_SECONDS: u16 = 300;
@@ -44,10 +44,11 @@ pub(super) async fn update_txt_record(
 ) -> Result<(), String> {
     let changed = async {
         let (name, zone) = find_zone(server, name).await?;
-        let (class, ttl_s) = if adds { (CLASS_IN, TTL_S) } else { (CLASS_NONE, 0) };
+        let (class, ttl_s) = if adds { (CLASS_IN, TXT_RECORD_TTL_SECONDS) } else { (CLASS_NONE, 0) };
         let mut update = encode_soa_message(OPCODE_UPDATE, 1, &zone)?;
         update.extend(encode_record(&name, TYPE_TXT, class, ttl_s, &encode_label(text)?)?);
-        let response = exchange(server, &append_tsig(update, server, wall_clock_ms() / 1000)?).await?;
+        let response =
+            send_dns_message(server, &append_tsig(update, server, wall_clock_ms() / 1000)?).await?;
         match header_buffer::rcode(&response).map_err(|error| error.to_string())? {
             RCODE::NoError => Ok(()),
             code @ (RCODE::NOTAUTH | RCODE::Refused) => Err(format!(
@@ -66,7 +67,7 @@ pub(super) async fn update_txt_record(
 async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), String> {
     let mut name = name.to_owned();
     for _ in 0..CNAME_CHAIN_MAX {
-        let response = exchange(server, &encode_soa_message(0, 0, &name)?).await?;
+        let response = send_dns_message(server, &encode_soa_message(0, 0, &name)?).await?;
         let response =
             Packet::parse(&response).map_err(|error| format!("its response is malformed: {error}"))?;
         let mut records = response.answers.iter().chain(&response.name_servers);
@@ -80,8 +81,8 @@ async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), S
     Err("too many aliases".to_owned())
 }
 
-async fn exchange(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String> {
-    let response = timeout(TIMEOUT, query_over_tcp(server.address.as_str(), message)).await;
+async fn send_dns_message(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String> {
+    let response = timeout(DNS_EXCHANGE_TIMEOUT, query_over_tcp(server.address.as_str(), message)).await;
     let response =
         response.map_err(|_| "no response in time".to_owned())?.map_err(|error| error.to_string())?;
     // Check that the message id matches and that the response flag is set.

@@ -10,7 +10,7 @@ use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
 use super::{
-    parameters::{Parameters, deadline, rest_of_path},
+    parameters::{Parameters, default_request_deadline, rest_of_path},
     registration::{self, CheckedInstance, Object},
     shapes::{implied_ttl_check_id, status_name},
 };
@@ -37,7 +37,7 @@ use crate::{
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The number of segments before the id in a path such as `/v1/agent/check/pass/{id}`.
-const SEGMENTS_BEFORE_ID: usize = 4;
+const PATH_SEGMENTS_BEFORE_ID: usize = 4;
 
 /// Polling interval while a write waits for the cluster to upgrade to a storage format that supports it.
 const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -50,11 +50,11 @@ struct WriteRequest<'a> {
     deadline: Instant,
 }
 
-fn empty_ok() -> Response {
+fn empty_ok_response() -> Response {
     text(StatusCode::OK, "")
 }
 
-fn unknown_check(check: &str) -> ApiError {
+fn unknown_check_error(check: &str) -> ApiError {
     Refusal::UnknownCheck { check: check.into() }.into()
 }
 
@@ -69,12 +69,13 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
     let write = WriteRequest::new(&request);
     let WriteRequest { context, caller, head, deadline } = write;
     let body = read_body(request.body, BODY_BYTES_MAX, deadline).await?;
-    let parsed = registration::parse(&body)?;
+    let parsed = registration::parse_json_object(&body)?;
     let (registration, checks) =
         registration::parse_service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
     let keeps_others = !Parameters::from_request(head).flag("replace-existing-checks")?;
     caller.check_may_change_service(&registration.name)?;
-    let previous = if caller.is_limited() { write.find(&registration.id).await? } else { None };
+    let previous =
+        if caller.is_limited() { write.find_authorized_instance(&registration.id).await? } else { None };
     let previous = previous
         .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
     let subject = format!("{} of {}", registration.id, registration.name);
@@ -110,7 +111,7 @@ pub(super) async fn set_maintenance_mode(request: Request<'_>) -> Result<Respons
 pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
     let body = read_body(request.body, BODY_BYTES_MAX, write.deadline).await?;
-    let parsed = registration::parse(&body)?;
+    let parsed = registration::parse_json_object(&body)?;
     let object = Object::new(&parsed);
     let missing = |problem: &str| ApiError::Malformed(format!("{problem}; nothing was done"));
     let id = object.text("ServiceID", TEXT_BYTES_MAX)?;
@@ -118,8 +119,11 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
     let check_id = object.text("ID", TEXT_BYTES_MAX)?.or(object.text("CheckID", TEXT_BYTES_MAX)?);
     let check_id =
         check_id.or(object.text("Name", TEXT_BYTES_MAX)?).ok_or_else(|| missing("`Name` is missing"))?;
-    let listed = write.find(id).await?.ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?;
-    reject_implied_check(&listed)?;
+    let listed = write
+        .find_authorized_instance(id)
+        .await?
+        .ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?;
+    reject_instance_with_native_ttl(&listed)?;
     let (name, address) = (&*listed.instance.name, &*listed.instance.address);
     let check = registration::parse_check(
         object,
@@ -135,12 +139,12 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
 /// `PUT /v1/agent/check/deregister/{id}`
 pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
-    let check = rest_of_path(write.head, SEGMENTS_BEFORE_ID)?;
+    let check = rest_of_path(write.head, PATH_SEGMENTS_BEFORE_ID)?;
     write.context.cluster.linearizable(time_left(write.deadline)).await?;
     let owners: Vec<InstanceHealth> =
         write.context.cluster.read(|state| state.registry().with_check(&check).take(2).collect());
     let instance = match &*owners {
-        [] => return Err(unknown_check(&check)),
+        [] => return Err(unknown_check_error(&check)),
         [listed] => &listed.instance,
         _ => {
             return Err(ApiError::Refused(format!(
@@ -155,24 +159,33 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
 }
 
 /// Handles `PUT /v1/agent/check/{pass,warn,fail}/{id}`, which renews a TTL check and sets its status.
-pub(super) async fn report(request: Request<'_>, status: CheckStatus) -> Result<Response, ApiError> {
+pub(super) async fn set_ttl_check_status(
+    request: Request<'_>,
+    status: CheckStatus,
+) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
     let note = Parameters::from_request(write.head).get("note").unwrap_or_default();
-    write.report(status, &note).await
+    write.renew_ttl_and_set_status(status, &note).await
 }
 
 /// `PUT /v1/agent/check/update/{id}`
 pub(super) async fn update_ttl_check(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
-    let parsed = registration::parse(&read_body(request.body, BODY_BYTES_MAX, write.deadline).await?)?;
+    let parsed =
+        registration::parse_json_object(&read_body(request.body, BODY_BYTES_MAX, write.deadline).await?)?;
     let object = Object::new(&parsed);
     let missing = || ApiError::Malformed("`Status` is missing: write passing, warning or critical".into());
-    write.report(object.status()?.ok_or_else(missing)?, object.free_text("Output", BODY_BYTES_MAX)?).await
+    write
+        .renew_ttl_and_set_status(
+            object.status()?.ok_or_else(missing)?,
+            object.unrestricted_string_field("Output", BODY_BYTES_MAX)?,
+        )
+        .await
 }
 
 /// Returns an error if the instance was registered with a TTL through gogate's own API. Consul clients see
 /// that TTL as a health check, but cannot change the instance's checks.
-fn reject_implied_check(listed: &InstanceHealth) -> Result<(), ApiError> {
+fn reject_instance_with_native_ttl(listed: &InstanceHealth) -> Result<(), ApiError> {
     if implied_ttl_check_id(listed).is_none() {
         return Ok(());
     }
@@ -184,7 +197,12 @@ fn reject_implied_check(listed: &InstanceHealth) -> Result<(), ApiError> {
 
 impl<'a> WriteRequest<'a> {
     fn new(request: &Request<'a>) -> Self {
-        Self { context: request.context, caller: request.caller, head: request.head, deadline: deadline() }
+        Self {
+            context: request.context,
+            caller: request.caller,
+            head: request.head,
+            deadline: default_request_deadline(),
+        }
     }
 
     /// Returns the host at which other machines reach the caller. For a caller on loopback, this is the
@@ -199,7 +217,7 @@ impl<'a> WriteRequest<'a> {
 
     /// Looks up an instance with a linearizable read. Fails if the caller may not change the instance's
     /// service.
-    async fn find(&self, id: &str) -> Result<Option<InstanceHealth>, ApiError> {
+    async fn find_authorized_instance(&self, id: &str) -> Result<Option<InstanceHealth>, ApiError> {
         self.context.cluster.linearizable(time_left(self.deadline)).await?;
         let found = self.context.cluster.read(|state| state.registry().listed(id));
         if let Some(found) = &found {
@@ -210,8 +228,8 @@ impl<'a> WriteRequest<'a> {
 
     /// Returns the instance id from the path, after checking that the caller may change that instance.
     async fn authorized_instance_id(&self) -> Result<String, ApiError> {
-        let id = rest_of_path(self.head, SEGMENTS_BEFORE_ID)?;
-        if self.caller.is_limited() && self.find(&id).await?.is_none() {
+        let id = rest_of_path(self.head, PATH_SEGMENTS_BEFORE_ID)?;
+        if self.caller.is_limited() && self.find_authorized_instance(&id).await?.is_none() {
             return Err(Refusal::UnknownInstance { id: id.into() }.into());
         }
         Ok(id)
@@ -238,7 +256,7 @@ impl<'a> WriteRequest<'a> {
         }
         match self.context.cluster.propose(command, time_left(self.deadline)).await? {
             Outcome::Checked => {
-                let mut response = empty_ok();
+                let mut response = empty_ok_response();
                 response.extensions_mut().insert(AuditSubject(subject));
                 Ok(response)
             }
@@ -250,9 +268,13 @@ impl<'a> WriteRequest<'a> {
     ///
     /// Comparing the statuses needs a linearizable read, which can fail, for example on a node with a full
     /// disk. The TTL is therefore renewed first, so that the check does not expire in that case.
-    async fn report(&self, status: CheckStatus, output: &str) -> Result<Response, ApiError> {
+    async fn renew_ttl_and_set_status(
+        &self,
+        status: CheckStatus,
+        output: &str,
+    ) -> Result<Response, ApiError> {
         let Self { context, caller, head, deadline } = *self;
-        let check = rest_of_path(head, SEGMENTS_BEFORE_ID)?;
+        let check = rest_of_path(head, PATH_SEGMENTS_BEFORE_ID)?;
         let mut renewed = None;
         for is_linearizable in [false, true] {
             if is_linearizable {
@@ -278,7 +300,7 @@ impl<'a> WriteRequest<'a> {
                 renewed = (renewal == Renewal::Lives).then_some(heartbeat);
             }
         }
-        let listed = self.find_by_ttl_check(&check).ok_or_else(|| unknown_check(&check))?;
+        let listed = self.find_by_ttl_check(&check).ok_or_else(|| unknown_check_error(&check))?;
         let id = listed.instance.id.clone();
         caller.check_may_change_service(&listed.instance.name)?;
         let current_status = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
@@ -287,10 +309,10 @@ impl<'a> WriteRequest<'a> {
             false => renewed.is_some_and(|(_, epoch)| epoch == listed.instance.epoch),
         };
         if is_recorded && current_status == status {
-            return Ok(empty_ok());
+            return Ok(empty_ok_response());
         }
         if current_status != status {
-            reject_implied_check(&listed)?;
+            reject_instance_with_native_ttl(&listed)?;
         }
         let (subject, output) = (format!("{id} is {}", status_name(status)), truncate(output).to_owned());
         let change = CheckChange::Report { id, epoch: None, check: check.into(), status, output };

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::{
     filter::Filter,
-    parameters::{Parameters, duration, rest_of_path},
+    parameters::{Parameters, parse_go_duration, rest_of_path},
     shapes,
 };
 use crate::{
@@ -51,7 +51,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const INSTANCES_PER_CHUNK: usize = 64;
 
 /// The number of segments before the name in a path such as `/v1/catalog/service/{name}`.
-const SEGMENTS_BEFORE_NAME: usize = 3;
+const PATH_SEGMENTS_BEFORE_NAME: usize = 3;
 
 struct ReadRequest<'a> {
     context: &'a Context,
@@ -80,14 +80,15 @@ pub(super) async fn agent_members(Request { context, .. }: Request<'_>) -> Resul
 /// `GET /v1/agent/services`
 pub(super) async fn agent_services(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
-    let all = read.instances(None).await?;
-    read.respond(all, Some("ID"), |listed| vec![shapes::service_json(listed)])
+    let all = read.query_instances(None).await?;
+    read.respond_with_instances(all, Some("ID"), |listed| vec![shapes::service_json(listed)])
 }
 
 /// `GET /v1/agent/service/{id}`
 pub(super) async fn agent_service(request: Request<'_>) -> Result<Response, ApiError> {
-    let (id, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
-    let found = read.state(None, |state| state.registry().listed(&id)).await?;
+    let (id, mut read) =
+        (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
+    let found = read.run_blocking_query(None, |state| state.registry().listed(&id)).await?;
     let found = found.ok_or(Refusal::UnknownInstance { id: id.into() })?;
     Ok(read.with_consul_headers(json(StatusCode::OK, &shapes::service_json(&found))))
 }
@@ -95,19 +96,19 @@ pub(super) async fn agent_service(request: Request<'_>) -> Result<Response, ApiE
 /// `GET /v1/agent/checks`
 pub(super) async fn agent_checks(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
-    let all = read.instances(None).await?;
-    read.respond(all, Some("CheckID"), shapes::checks_json)
+    let all = read.query_instances(None).await?;
+    read.respond_with_instances(all, Some("CheckID"), shapes::checks_json)
 }
 
 /// `GET /v1/catalog/datacenters`
-pub(super) async fn datacenters() -> Result<Response, ApiError> {
+pub(super) async fn list_datacenters() -> Result<Response, ApiError> {
     Ok(json(StatusCode::OK, &[DATACENTER]))
 }
 
 /// `GET /v1/catalog/nodes` lists the members of the gogate cluster.
-pub(super) async fn nodes(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn list_nodes(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
-    read.state(None, |_| ()).await?;
+    read.run_blocking_query(None, |_| ()).await?;
     let members = read.context.cluster.status().members;
     let mut nodes: Vec<Value> =
         members.iter().map(|own| shapes::node_json(&own.name, host_and_port(&own.peer).0)).collect();
@@ -119,17 +120,17 @@ pub(super) async fn nodes(request: Request<'_>) -> Result<Response, ApiError> {
 }
 
 /// `GET /v1/catalog/services`
-pub(super) async fn services(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn list_services(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
-    let (all, filter) = (read.instances(None).await?, read.filter.take());
+    let (all, filter) = (read.query_instances(None).await?, read.filter.take());
     if let Some(filter) = &filter {
-        filter.validate_selectors(all.first().map(shapes::catalog_service).as_ref())?;
+        filter.validate_selectors(all.first().map(shapes::catalog_service_json).as_ref())?;
     }
     let _permit = scan_permit().await;
     let tags = render_list(all.len(), move || {
         let mut tags: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         for listed in &all {
-            if filter.as_ref().is_none_or(|filter| filter.matches(&shapes::catalog_service(listed))) {
+            if filter.as_ref().is_none_or(|filter| filter.matches(&shapes::catalog_service_json(listed))) {
                 tags.entry(&listed.instance.name).or_default().extend(&listed.instance.tags);
             }
         }
@@ -139,39 +140,43 @@ pub(super) async fn services(request: Request<'_>) -> Result<Response, ApiError>
 }
 
 /// `GET /v1/catalog/service/{name}`
-pub(super) async fn service(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
-    let all = read.instances(Some(&name)).await?;
-    read.respond(all, None, |listed| vec![shapes::catalog_service(listed)])
+pub(super) async fn list_service_instances(request: Request<'_>) -> Result<Response, ApiError> {
+    let (name, mut read) =
+        (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
+    let all = read.query_instances(Some(&name)).await?;
+    read.respond_with_instances(all, None, |listed| vec![shapes::catalog_service_json(listed)])
 }
 
 /// `GET /v1/health/service/{name}`
-pub(super) async fn health(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
+pub(super) async fn list_service_health(request: Request<'_>) -> Result<Response, ApiError> {
+    let (name, mut read) =
+        (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let only_passing = read.parameters.flag("passing")?;
-    let mut all = read.instances(Some(&name)).await?;
+    let mut all = read.query_instances(Some(&name)).await?;
     all.retain(|listed| !only_passing || listed.status() == CheckStatus::Passing);
-    read.respond(all, None, |listed| vec![shapes::health_json(listed)])
+    read.respond_with_instances(all, None, |listed| vec![shapes::health_json(listed)])
 }
 
 /// `GET /v1/health/checks/{name}`
-pub(super) async fn checks(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
-    let all = read.instances(Some(&name)).await?;
-    read.respond(all, None, shapes::checks_json)
+pub(super) async fn list_service_checks(request: Request<'_>) -> Result<Response, ApiError> {
+    let (name, mut read) =
+        (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
+    let all = read.query_instances(Some(&name)).await?;
+    read.respond_with_instances(all, None, shapes::checks_json)
 }
 
 /// `GET /v1/health/state/{state}`
-pub(super) async fn state(request: Request<'_>) -> Result<Response, ApiError> {
-    let (state, mut read) = (rest_of_path(request.head, SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
+pub(super) async fn list_checks_in_state(request: Request<'_>) -> Result<Response, ApiError> {
+    let (state, mut read) =
+        (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     if !matches!(&*state, "any" | "unknown") && shapes::parse_status(&state).is_none() {
         let state = shown(&state);
         return Err(ApiError::Malformed(format!(
             "`{state}` is no state: use any, passing, warning or critical"
         )));
     }
-    let all = read.instances(None).await?;
-    read.respond(all, None, move |listed| {
+    let all = read.query_instances(None).await?;
+    read.respond_with_instances(all, None, move |listed| {
         let mut checks = shapes::checks_json(listed);
         checks.retain(|check| state == "any" || check["Status"] == *state);
         checks
@@ -179,14 +184,14 @@ pub(super) async fn state(request: Request<'_>) -> Result<Response, ApiError> {
 }
 
 /// `GET /v1/status/leader` returns an empty string while there is no leader.
-pub(super) async fn leader(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn get_leader_address(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let status = context.cluster.status();
     let leader = status.members.iter().find(|member| Some(member.id) == status.leader);
     Ok(json(StatusCode::OK, &leader.map_or("", |leader| &leader.peer)))
 }
 
 /// `GET /v1/status/peers`
-pub(super) async fn peers(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn list_peer_addresses(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let voters = context.cluster.status().members.into_iter().filter(|member| member.voter);
     Ok(json(StatusCode::OK, &voters.map(|voter| json!(voter.peer)).collect::<Value>()))
 }
@@ -229,7 +234,7 @@ impl<'a> ReadRequest<'a> {
 
     /// Applies `select` to the replicated state. A blocking query first waits for a change of `service`, or
     /// of any service if that is `None`.
-    async fn state<T>(
+    async fn run_blocking_query<T>(
         &mut self,
         service: Option<&str>,
         select: impl FnOnce(&State) -> T,
@@ -237,7 +242,7 @@ impl<'a> ReadRequest<'a> {
         let (cluster, parameters) = (&self.context.cluster, self.parameters);
         let client_index = parameters.read("index", "a whole number", |text| text.parse::<u64>().ok())?;
         let client_index = client_index.filter(|client_index| *client_index > 0);
-        let wait = parameters.read("wait", "a duration such as 30s", duration)?;
+        let wait = parameters.read("wait", "a duration such as 30s", parse_go_duration)?;
         let wait = wait
             .filter(|wait| !wait.is_zero())
             .unwrap_or(BLOCKING_QUERY_WAIT_DEFAULT)
@@ -269,7 +274,7 @@ impl<'a> ReadRequest<'a> {
 
     /// Returns the instances that have all tags in the query. If `service` is given, returns only instances
     /// of that service, matching its name case-insensitively.
-    async fn instances(&mut self, service: Option<&str>) -> Result<Vec<InstanceHealth>, ApiError> {
+    async fn query_instances(&mut self, service: Option<&str>) -> Result<Vec<InstanceHealth>, ApiError> {
         let select = |state: &State| -> Vec<InstanceHealth> {
             let registry = state.registry();
             match service {
@@ -280,7 +285,7 @@ impl<'a> ReadRequest<'a> {
         let cluster = &self.context.cluster;
         let watched = service
             .map(|name| cluster.read(|state| state.registry().canonical_service_name(name).to_owned()));
-        let mut all = self.state(watched.as_deref(), select).await?;
+        let mut all = self.run_blocking_query(watched.as_deref(), select).await?;
         let tags: BTreeSet<String> = self.parameters.all("tag").filter(|tag| !tag.is_empty()).collect();
         // A `node-meta` filter matches nothing, because nodes have no metadata.
         let has_node = self.parameters.get("node-meta").is_none();
@@ -293,7 +298,7 @@ impl<'a> ReadRequest<'a> {
 
     /// Renders the instances with `shape` and applies the filter. The response is a JSON array or, with
     /// `key`, an object keyed by that field.
-    fn respond(
+    fn respond_with_instances(
         mut self,
         all: Vec<InstanceHealth>,
         key: Option<&'static str>,

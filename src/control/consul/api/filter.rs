@@ -12,10 +12,10 @@ use serde_json::Value;
 use crate::{config::problem::shown, control::admin::error::ApiError};
 
 const EXPRESSION_BYTES_MAX: usize = 2048;
-const DEPTH_MAX: usize = 32;
+const NESTING_DEPTH_MAX: usize = 32;
 
 /// Maximum size of one compiled regex.
-const PATTERN_BYTES_MAX: usize = 64 << 10;
+const COMPILED_REGEX_BYTES_MAX: usize = 64 << 10;
 
 /// A field whose name has one of these suffixes is a map, so a filter may refer to any key in it, as in
 /// `ServiceMeta.version`.
@@ -92,11 +92,13 @@ fn read_quoted(chars: &mut Peekable<Chars<'_>>, quote: char) -> Result<String, A
 }
 
 /// Returns whether `holds` is true for any value at `selector`. A missing value is treated as null.
-fn any_selected(value: &Value, selector: &[String], holds: &impl Fn(&Value) -> bool) -> bool {
+fn any_selected_value_matches(value: &Value, selector: &[String], holds: &impl Fn(&Value) -> bool) -> bool {
     match (value, selector.split_first()) {
         (_, None) => holds(value),
-        (Value::Array(items), Some(_)) => items.iter().any(|item| any_selected(item, selector, holds)),
-        (_, Some((first, rest))) => any_selected(&value[first], rest, holds),
+        (Value::Array(items), Some(_)) => {
+            items.iter().any(|item| any_selected_value_matches(item, selector, holds))
+        }
+        (_, Some((first, rest))) => any_selected_value_matches(&value[first], rest, holds),
     }
 }
 
@@ -122,7 +124,7 @@ impl Filter {
                 let map =
                     selector.iter().position(|part| MAP_FIELD_SUFFIXES.iter().any(|map| part.ends_with(map)));
                 let fields = map.map_or(&selector[..], |index| &selector[..=index]);
-                if any_selected(sample, fields, &|value| !value.is_null()) {
+                if any_selected_value_matches(sample, fields, &|value| !value.is_null()) {
                     return Ok(());
                 }
                 Err(invalid_filter(&format!("these entries have no `{}`", shown(&selector.join(".")))))
@@ -136,7 +138,7 @@ impl Filter {
             Self::All(all) => all.iter().all(|one| one.matches(entry)),
             Self::Not(filter) => !filter.matches(entry),
             Self::Match { selector, test, is_negated } => {
-                any_selected(entry, selector, &|value| test.holds(value) != *is_negated)
+                any_selected_value_matches(entry, selector, &|value| test.holds(value) != *is_negated)
             }
         }
     }
@@ -163,15 +165,15 @@ impl Predicate {
 
 impl Parser {
     /// Consumes the next token if it is `word`.
-    fn consume(&mut self, word: &str) -> bool {
+    fn consume_keyword(&mut self, word: &str) -> bool {
         self.0.next_if(|token| matches!(token, Token::Word(parts) if parts[..] == [word])).is_some()
     }
 
     fn parse_expression(&mut self, depth: usize) -> Result<Filter, ApiError> {
         let mut any = Vec::new();
-        while any.is_empty() || self.consume("or") {
+        while any.is_empty() || self.consume_keyword("or") {
             let mut all = Vec::new();
-            while all.is_empty() || self.consume("and") {
+            while all.is_empty() || self.consume_keyword("and") {
                 all.push(self.parse_term(depth)?);
             }
             any.push(Filter::All(all));
@@ -180,29 +182,30 @@ impl Parser {
     }
 
     fn parse_term(&mut self, depth: usize) -> Result<Filter, ApiError> {
-        if depth >= DEPTH_MAX {
-            return Err(invalid_filter(&format!("it is nested more than {DEPTH_MAX} deep")));
+        if depth >= NESTING_DEPTH_MAX {
+            return Err(invalid_filter(&format!("it is nested more than {NESTING_DEPTH_MAX} deep")));
         }
-        if self.consume("not") {
+        if self.consume_keyword("not") {
             return Ok(Filter::Not(Box::new(self.parse_term(depth + 1)?)));
         }
-        if self.consume("(") {
+        if self.consume_keyword("(") {
             let inner = self.parse_expression(depth + 1)?;
-            return if self.consume(")") { Ok(inner) } else { Err(invalid_filter("`)` is missing")) };
+            return if self.consume_keyword(")") { Ok(inner) } else { Err(invalid_filter("`)` is missing")) };
         }
         let first = self.next_token()?;
-        let is = self.consume("is");
-        let is_negated = self.consume("not");
+        let is = self.consume_keyword("is");
+        let is_negated = self.consume_keyword("not");
         let (selector, test, is_negated) = if is {
-            self.consume("empty")
+            self.consume_keyword("empty")
                 .then_some((first, Predicate::IsEmpty, is_negated))
                 .ok_or_else(|| invalid_filter("expected `empty`"))?
-        } else if self.consume("in") {
+        } else if self.consume_keyword("in") {
             (self.next_token()?, Predicate::Contains(first.text()), is_negated)
-        } else if self.consume("contains") {
+        } else if self.consume_keyword("contains") {
             (first, Predicate::Contains(self.next_token()?.text()), is_negated)
-        } else if self.consume("matches") {
-            let pattern = RegexBuilder::new(&self.next_token()?.text()).size_limit(PATTERN_BYTES_MAX).build();
+        } else if self.consume_keyword("matches") {
+            let pattern =
+                RegexBuilder::new(&self.next_token()?.text()).size_limit(COMPILED_REGEX_BYTES_MAX).build();
             (
                 first,
                 Predicate::Matches(
@@ -210,9 +213,9 @@ impl Parser {
                 ),
                 is_negated,
             )
-        } else if !is_negated && self.consume("==") {
+        } else if !is_negated && self.consume_keyword("==") {
             (first, Predicate::Equals(self.next_token()?.text()), false)
-        } else if !is_negated && self.consume("!=") {
+        } else if !is_negated && self.consume_keyword("!=") {
             (first, Predicate::Equals(self.next_token()?.text()), true)
         } else {
             return Err(invalid_filter("expected ==, !=, is, in, contains or matches"));

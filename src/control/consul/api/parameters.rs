@@ -33,12 +33,12 @@ pub(super) fn rest_of_path(head: &Parts, segments: usize) -> Result<String, ApiE
 }
 
 /// Returns the deadline for a request that starts now.
-pub(super) fn deadline() -> Instant {
+pub(super) fn default_request_deadline() -> Instant {
     Instant::now() + TIMEOUT_DEFAULT
 }
 
 /// Parses a Go duration such as `10s`, `1m30s`, `1.5h` or `0`.
-pub(super) fn duration(text: &str) -> Option<Duration> {
+pub(super) fn parse_go_duration(text: &str) -> Option<Duration> {
     let is_number = |char: char| char.is_ascii_digit() || char == '.';
     let (mut rest, mut total) = (text, Duration::ZERO);
     if text == "0" {
@@ -119,10 +119,10 @@ mod tests {
     fn durations_are_parsed_in_go_syntax() {
         for (text, ms) in [("0", 0), ("10s", 10_000), ("1m0s", 60_000), ("1h1.5s", 3_601_500), ("250ms", 250)]
         {
-            assert_eq!(duration(text), Some(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_go_duration(text), Some(Duration::from_millis(ms)), "{text}");
         }
         for text in ["", "10", "s", "-1s", "1d", "1s2", "1..2s", "99999999999999999999999h", "1é"] {
-            assert_eq!(duration(text), None, "{text}");
+            assert_eq!(parse_go_duration(text), None, "{text}");
         }
     }
 }

@@ -12,7 +12,7 @@ use gogate_cluster::state::{
 use http::{HeaderName, HeaderValue, Method, Uri, header};
 use serde_json::{Map, Value};
 
-use super::{parameters::duration, shapes::parse_status};
+use super::{parameters::parse_go_duration, shapes::parse_status};
 use crate::{
     config::{check_name, problem::shown, reach},
     control::{
@@ -23,7 +23,7 @@ use crate::{
 
 /// Maximum number of tags, and of metadata entries, of an instance. It is generous because Traefik labels are
 /// sent as tags.
-const LABELS_MAX: usize = 256;
+const TAGS_OR_METADATA_ENTRIES_MAX: usize = 256;
 
 /// Maximum length in bytes of a tag, metadata value, note, URL or probe body.
 const LONG_TEXT_BYTES_MAX: usize = 2048;
@@ -34,8 +34,8 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The maximum for any duration in a check definition.
 const CHECK_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const PROBE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The keys of check types that are not supported, including all that would run a program.
 const UNSUPPORTED_CHECK_KEYS: [&str; 9] = [
@@ -72,7 +72,7 @@ fn invalid_field(key: &str, problem: &str) -> ApiError {
     ApiError::Malformed(format!("`{key}` {problem}; nothing was done"))
 }
 
-fn ms(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -84,7 +84,7 @@ fn validate_text(key: &str, text: &str, max: usize) -> Result<(), ApiError> {
 }
 
 /// Parses a request body as a JSON object.
-pub(super) fn parse(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
+pub(super) fn parse_json_object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     serde_json::from_slice(body)
         .map_err(|error| ApiError::Malformed(format!("the body is not a JSON object: {error}")))
 }
@@ -97,7 +97,8 @@ pub(super) fn parse_service(
 ) -> Result<(Registration, Vec<NewCheck>), ApiError> {
     let name = body.text("Name", TEXT_BYTES_MAX)?.ok_or_else(|| invalid_field("Name", "is missing"))?;
     check_name(name).map_err(|rule| invalid_field("Name", &format!("cannot name a service: {rule}")))?;
-    let has_sidecar = body.object("Connect")?.is_some_and(|connect| connect.get("SidecarService").is_some());
+    let has_sidecar =
+        body.object_field("Connect")?.is_some_and(|connect| connect.get("SidecarService").is_some());
     if has_sidecar || body.get("Kind").is_some() || body.get("SocketPath").is_some() {
         return Err(invalid_field(
             "Kind",
@@ -106,18 +107,19 @@ pub(super) fn parse_service(
     }
     let id = body.text("ID", TEXT_BYTES_MAX)?.unwrap_or(name);
     let host = normalize_host(body.text("Address", TEXT_BYTES_MAX)?.unwrap_or(from))?;
-    let address = format!("{host}:{}", body.number::<u16>("Port")?.unwrap_or(0));
+    let address = format!("{host}:{}", body.number_field::<u16>("Port")?.unwrap_or(0));
     if is_unspecified(&address) {
         return Err(invalid_field(
             "Address",
             "says where a service listens: write the address of its machine",
         ));
     }
-    let weight = body.object("Weights")?.map(|weights| weights.number::<u16>("Passing")).transpose()?;
+    let weight =
+        body.object_field("Weights")?.map(|weights| weights.number_field::<u16>("Passing")).transpose()?;
     let (tags, metadata) = parse_tags_and_metadata(body)?;
 
-    let mut bodies: Vec<Object<'_>> = body.object("Check")?.into_iter().collect();
-    for check in body.list("Checks")?.iter().filter(|check| !check.is_null()) {
+    let mut bodies: Vec<Object<'_>> = body.object_field("Check")?.into_iter().collect();
+    for check in body.array_field("Checks")?.iter().filter(|check| !check.is_null()) {
         bodies.push(Object(
             check.as_object().ok_or_else(|| invalid_field("Checks", "must be a list of objects"))?,
         ));
@@ -160,14 +162,17 @@ fn parse_tags_and_metadata(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<St
         validate_text(key, text, LONG_TEXT_BYTES_MAX).map(|()| text.to_owned())
     };
     let tags: Vec<String> =
-        body.list("Tags")?.iter().map(|tag| text("Tags", tag)).collect::<Result<_, _>>()?;
+        body.array_field("Tags")?.iter().map(|tag| text("Tags", tag)).collect::<Result<_, _>>()?;
     let mut metadata = BTreeMap::new();
-    for (key, value) in body.object("Meta")?.into_iter().flat_map(|meta| meta.0) {
+    for (key, value) in body.object_field("Meta")?.into_iter().flat_map(|meta| meta.0) {
         validate_text("Meta", key, TEXT_BYTES_MAX)?;
         metadata.insert(key.clone(), text("Meta", value)?);
     }
-    if tags.len().max(metadata.len()) > LABELS_MAX {
-        return Err(invalid_field("Tags", &format!("and `Meta` may have {LABELS_MAX} entries each")));
+    if tags.len().max(metadata.len()) > TAGS_OR_METADATA_ENTRIES_MAX {
+        return Err(invalid_field(
+            "Tags",
+            &format!("and `Meta` may have {TAGS_OR_METADATA_ENTRIES_MAX} entries each"),
+        ));
     }
     Ok((tags, metadata))
 }
@@ -187,8 +192,8 @@ pub(super) fn parse_check(
         return Err(invalid_field("CheckID", "is that of another instance's check: leave it out"));
     }
     let probes = ["HTTP", "TCP", "GRPC"].iter().filter(|key| body.get(key).is_some()).count();
-    let kind = match (body.duration("TTL")?, probes) {
-        (Some(ttl), 0) => CheckKind::Ttl(ms(ttl.max(CHECK_INTERVAL_MIN))),
+    let kind = match (body.duration_field("TTL")?, probes) {
+        (Some(ttl), 0) => CheckKind::Ttl(duration_to_millis(ttl.max(CHECK_INTERVAL_MIN))),
         (None, 1) => CheckKind::Probe(parse_probe(body, owner)?),
         _ => return Err(invalid_field("Check", "must have exactly one of TTL, HTTP, TCP and GRPC")),
     };
@@ -196,9 +201,9 @@ pub(super) fn parse_check(
     let definition = CheckDefinition {
         id: id.into(),
         name: body.text("Name", TEXT_BYTES_MAX)?.map_or(default_name, str::to_owned),
-        notes: body.free_text("Notes", LONG_TEXT_BYTES_MAX)?.to_owned(),
+        notes: body.unrestricted_string_field("Notes", LONG_TEXT_BYTES_MAX)?.to_owned(),
         kind,
-        deregister_after_ms: body.duration("DeregisterCriticalServiceAfter")?.map(ms),
+        deregister_after_ms: body.duration_field("DeregisterCriticalServiceAfter")?.map(duration_to_millis),
     };
     Ok(NewCheck { definition: Arc::new(definition), status: body.status()? })
 }
@@ -209,22 +214,24 @@ fn parse_probe(body: Object<'_>, owner: CheckedInstance<'_>) -> Result<Probe, Ap
     } else if let Some(target) = body.text("GRPC", LONG_TEXT_BYTES_MAX)? {
         let (address, service) = target.split_once('/').unwrap_or((target, ""));
         let protocol = ProbeProtocol::Grpc { service: service.to_owned() };
-        (protocol, permitted_probe_port("GRPC", address, owner)?, body.flag("GRPCUseTLS")?)
+        (protocol, permitted_probe_port("GRPC", address, owner)?, body.bool_field("GRPCUseTLS")?)
     } else {
         let address = body.text("TCP", LONG_TEXT_BYTES_MAX)?.unwrap_or_default();
-        (ProbeProtocol::Tcp, permitted_probe_port("TCP", address, owner)?, body.flag("TCPUseTLS")?)
+        (ProbeProtocol::Tcp, permitted_probe_port("TCP", address, owner)?, body.bool_field("TCPUseTLS")?)
     };
     let server_name = body.text("TLSServerName", TEXT_BYTES_MAX)?.unwrap_or_default().to_owned();
-    let verifies = !body.flag("TLSSkipVerify")?;
-    let interval = body.duration("Interval")?.ok_or_else(|| invalid_field("Interval", "is missing"))?;
+    let verifies = !body.bool_field("TLSSkipVerify")?;
+    let interval = body.duration_field("Interval")?.ok_or_else(|| invalid_field("Interval", "is missing"))?;
     Ok(Probe {
         protocol,
         port,
         tls: has_tls.then_some(ProbeTls { server_name, verifies }),
-        interval_ms: ms(interval.max(CHECK_INTERVAL_MIN)),
-        timeout_ms: ms(body.duration("Timeout")?.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)),
-        successes: body.number("SuccessBeforePassing")?.unwrap_or(0),
-        failures: body.number("FailuresBeforeCritical")?.unwrap_or(0),
+        interval_ms: duration_to_millis(interval.max(CHECK_INTERVAL_MIN)),
+        timeout_ms: duration_to_millis(
+            body.duration_field("Timeout")?.unwrap_or(PROBE_TIMEOUT_DEFAULT).min(PROBE_TIMEOUT_MAX),
+        ),
+        successes: body.number_field("SuccessBeforePassing")?.unwrap_or(0),
+        failures: body.number_field("FailuresBeforeCritical")?.unwrap_or(0),
     })
 }
 
@@ -245,7 +252,7 @@ fn parse_http_probe(
     let port = url.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
     let port = permitted_probe_port("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
     let method = body.text("Method", TEXT_BYTES_MAX)?.unwrap_or("GET").to_ascii_uppercase();
-    let sent = body.free_text("Body", LONG_TEXT_BYTES_MAX)?;
+    let sent = body.unrestricted_string_field("Body", LONG_TEXT_BYTES_MAX)?;
     if method == "CONNECT" || method.parse::<Method>().is_err() {
         return Err(invalid_field("Method", "is not a method for a check"));
     }
@@ -256,7 +263,7 @@ fn parse_http_probe(
         ));
     }
     let mut headers = Vec::new();
-    for (name, values) in body.object("Header")?.into_iter().flat_map(|headers| headers.0) {
+    for (name, values) in body.object_field("Header")?.into_iter().flat_map(|headers| headers.0) {
         let framing =
             [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::CONNECTION, header::UPGRADE];
         let name = name
@@ -279,8 +286,8 @@ fn parse_http_probe(
             }
         }
     }
-    if headers.len() > LABELS_MAX {
-        return Err(invalid_field("Header", &format!("may have {LABELS_MAX} values")));
+    if headers.len() > TAGS_OR_METADATA_ENTRIES_MAX {
+        return Err(invalid_field("Header", &format!("may have {TAGS_OR_METADATA_ENTRIES_MAX} values")));
     }
     let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     Ok((ProbeProtocol::Http { method, target, headers, body: sent.to_owned() }, port, has_tls))
@@ -345,7 +352,7 @@ impl<'a> Object<'a> {
     }
 
     /// Reads a string field that may contain control characters. Returns an empty string if it is absent.
-    pub(super) fn free_text(self, key: &str, max: usize) -> Result<&'a str, ApiError> {
+    pub(super) fn unrestricted_string_field(self, key: &str, max: usize) -> Result<&'a str, ApiError> {
         let what = format!("a text of at most {max} bytes");
         Ok(self
             .parse_field(key, &what, |value| value.as_str().filter(|text| text.len() <= max))?
@@ -356,26 +363,27 @@ impl<'a> Object<'a> {
         self.parse_field("Status", "passing, warning or critical", |value| parse_status(value.as_str()?))
     }
 
-    fn number<T: TryFrom<u64>>(self, key: &str) -> Result<Option<T>, ApiError> {
+    fn number_field<T: TryFrom<u64>>(self, key: &str) -> Result<Option<T>, ApiError> {
         self.parse_field(key, "a whole number within its bounds", |value| value.as_u64()?.try_into().ok())
     }
 
-    fn flag(self, key: &str) -> Result<bool, ApiError> {
+    fn bool_field(self, key: &str) -> Result<bool, ApiError> {
         Ok(self.parse_field(key, "true or false", Value::as_bool)?.unwrap_or(false))
     }
 
-    fn object(self, key: &str) -> Result<Option<Self>, ApiError> {
+    fn object_field(self, key: &str) -> Result<Option<Self>, ApiError> {
         self.parse_field(key, "an object", |value| value.as_object().map(Self))
     }
 
-    fn list(self, key: &str) -> Result<&'a [Value], ApiError> {
+    fn array_field(self, key: &str) -> Result<&'a [Value], ApiError> {
         Ok(self.parse_field(key, "a list", Value::as_array)?.map_or(&[], Vec::as_slice))
     }
 
     /// Reads a duration given as a Go string or in nanoseconds. Zero counts as absent.
-    fn duration(self, key: &str) -> Result<Option<Duration>, ApiError> {
-        let read =
-            |value: &Value| value.as_u64().map(Duration::from_nanos).or_else(|| duration(value.as_str()?));
+    fn duration_field(self, key: &str) -> Result<Option<Duration>, ApiError> {
+        let read = |value: &Value| {
+            value.as_u64().map(Duration::from_nanos).or_else(|| parse_go_duration(value.as_str()?))
+        };
         let read = self.parse_field(key, "a duration such as 10s, of a year at most", |value| {
             read(value).filter(|duration| *duration <= CHECK_DURATION_MAX)
         });
@@ -387,18 +395,22 @@ impl<'a> Object<'a> {
 mod tests {
     use super::*;
 
-    fn read(body: &str, is_limited: bool) -> Result<(Registration, Vec<NewCheck>), String> {
-        let body = parse(body.as_bytes()).map_err(|error| error.to_string())?;
+    fn parse_registration_json(
+        body: &str,
+        is_limited: bool,
+    ) -> Result<(Registration, Vec<NewCheck>), String> {
+        let body = parse_json_object(body.as_bytes()).map_err(|error| error.to_string())?;
         parse_service(Object(&body), "127.0.1.9", is_limited).map_err(|error| error.to_string())
     }
 
     #[test]
     fn registration_requires_only_a_name_and_ignores_the_case_of_keys() {
-        let (bare, checks) = read(r#"{"name":"api","Check":{},"Checks":null,"Tags":null}"#, true).unwrap();
+        let (bare, checks) =
+            parse_registration_json(r#"{"name":"api","Check":{},"Checks":null,"Tags":null}"#, true).unwrap();
         assert_eq!((&*bare.id, &*bare.address, checks.len()), ("api", "127.0.1.9:0", 0));
         let body = r#"{"NAME":"api","id":"a","Address":"::1","Port":81,"Meta":{"Ver_Sion":"1"},
             "check":{"ttl":"1m0s"},"checks":[{"grpc":"[0:0::1]:81/shop","grpc_use_tls":true,"interval":"5s"}]}"#;
-        let (full, checks) = read(body, true).unwrap();
+        let (full, checks) = parse_registration_json(body, true).unwrap();
         assert_eq!((&*full.address, &*full.metadata["Ver_Sion"]), ("[::1]:81", "1"));
         let ids: Vec<_> = checks.iter().map(|check| &*check.definition.id).collect();
         assert_eq!((ids, checks[0].definition.ttl_ms()), (vec!["service:a:1", "service:a:2"], Some(60_000)));
@@ -410,7 +422,7 @@ mod tests {
             let body = format!(
                 r#"{{"Name":"a","Address":"127.0.1.1","Port":80,"Check":{{"Interval":"1s",{check}}}}}"#
             );
-            read(&body, is_limited).is_ok()
+            parse_registration_json(&body, is_limited).is_ok()
         };
         for (check, by_anybody, by_registrars) in [
             (r#""HTTP":"http://127.0.1.1/up""#, true, true),
@@ -449,7 +461,7 @@ mod tests {
             (r#"{"Name":"a","Port":1,"Check":{"TCP":":1"}}"#, "`Interval`"),
             (r#"{"Name":"a","Kind":"connect-proxy"}"#, "`Kind`"),
         ] {
-            let message = read(body, false).unwrap_err();
+            let message = parse_registration_json(body, false).unwrap_err();
             assert!(message.contains(key), "{body}: {message}");
         }
     }

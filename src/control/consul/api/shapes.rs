@@ -11,10 +11,11 @@ use serde_json::{Value, json};
 
 use crate::control::consul::{DATACENTER, host_and_port};
 
-const STATUSES: [CheckStatus; 3] = [CheckStatus::Passing, CheckStatus::Warning, CheckStatus::Critical];
+const ALL_CHECK_STATUSES: [CheckStatus; 3] =
+    [CheckStatus::Passing, CheckStatus::Warning, CheckStatus::Critical];
 
 /// The Consul version that the agent reports. Clients use it to decide which calls are available.
-const VERSION: &str = "1.15.0";
+const REPORTED_CONSUL_VERSION: &str = "1.15.0";
 
 /// The fields that describe a health check in a Consul response, apart from those about its node and service.
 struct CheckView<'a> {
@@ -35,7 +36,7 @@ pub(super) fn status_name(status: CheckStatus) -> &'static str {
 }
 
 pub(super) fn parse_status(text: &str) -> Option<CheckStatus> {
-    STATUSES.into_iter().find(|status| status_name(*status) == text)
+    ALL_CHECK_STATUSES.into_iter().find(|status| status_name(*status) == text)
 }
 
 /// Returns the id of the synthetic check that represents the TTL of an instance registered by gogate's own
@@ -61,7 +62,7 @@ pub(super) fn agent_json(own: &Member, build: &str) -> Value {
     json!({
         "Config": {
             "Datacenter": DATACENTER, "PrimaryDatacenter": DATACENTER, "NodeName": own.name, "NodeID": own.id.to_string(),
-            "Server": true, "Version": VERSION, "Revision": format!("gogate {build}"),
+            "Server": true, "Version": REPORTED_CONSUL_VERSION, "Revision": format!("gogate {build}"),
         },
         "DebugConfig": {}, "Member": member_json(own), "Meta": {}, "Stats": {},
     })
@@ -79,7 +80,7 @@ pub(super) fn service_json(listed: &InstanceHealth) -> Value {
 }
 
 /// Renders an instance for the catalog API.
-pub(super) fn catalog_service(listed: &InstanceHealth) -> Value {
+pub(super) fn catalog_service_json(listed: &InstanceHealth) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
     json!({

@@ -25,7 +25,7 @@ pub(super) struct Addresses {
 
 impl Addresses {
     /// Records a response, which must be sorted by address.
-    pub(super) fn record(&mut self, response: Vec<Found>, ttl: Duration, now: Instant) {
+    pub(super) fn record_response(&mut self, response: Vec<Found>, ttl: Duration, now: Instant) {
         let valid_until = self.valid_until.unwrap_or(now);
         let since = |found: &Found| {
             let before = self.last.binary_search_by_key(&found.address, |(found, _)| found.address);
@@ -33,7 +33,7 @@ impl Addresses {
         };
         let response =
             response.into_iter().map(|found| (since(&found), found)).map(|(since, found)| (found, since));
-        self.replace(response.collect(), valid_until, now);
+        self.replace_last_response(response.collect(), valid_until, now);
         self.received_at = Some(now);
         // A very large TTL could overflow `Instant`.
         self.valid_until = now.checked_add(ttl);
@@ -41,10 +41,10 @@ impl Addresses {
 
     /// Records that the name does not exist. Its addresses stay in use until `until`.
     pub(super) fn record_nxdomain(&mut self, until: Instant, now: Instant) {
-        self.replace(Vec::new(), until, now);
+        self.replace_last_response(Vec::new(), until, now);
     }
 
-    fn replace(&mut self, response: Vec<(Found, Instant)>, until: Instant, now: Instant) {
+    fn replace_last_response(&mut self, response: Vec<(Found, Instant)>, until: Instant, now: Instant) {
         let before = std::mem::replace(&mut self.last, response);
         self.missing.extend(before.into_iter().map(|(found, _)| (found, until)));
         let last = &self.last;
@@ -54,12 +54,12 @@ impl Addresses {
     }
 
     /// Returns the addresses of the last response, each with the time at which it appeared.
-    pub(super) fn last(&self) -> &[(Found, Instant)] {
+    pub(super) fn last_response(&self) -> &[(Found, Instant)] {
         &self.last
     }
 
     /// Returns whether any address in use is missing from the last response.
-    pub(super) fn has_missing(&self) -> bool {
+    pub(super) fn has_addresses_missing_from_last_response(&self) -> bool {
         !self.missing.is_empty()
     }
 
@@ -80,7 +80,7 @@ impl Addresses {
     }
 
     /// Returns up to `max` usable addresses, sorted so that all nodes agree, or `None` if there are none.
-    pub(super) fn all(&self, max: usize) -> Option<Arc<[Found]>> {
+    pub(super) fn usable_addresses(&self, max: usize) -> Option<Arc<[Found]>> {
         let missing = self.missing.iter().map(|(found, _)| found);
         let last = self.last.iter().map(|(found, _)| found);
         let mut all: Vec<_> = last.chain(missing).take(max).cloned().collect();
@@ -102,15 +102,15 @@ mod tests {
         let (mut addresses, start, ttl) = (Addresses::default(), Instant::now(), Duration::from_secs(600));
         let at = |second| start + Duration::from_secs(second);
         let all = |addresses: &Addresses| -> Vec<Found> {
-            addresses.all(9).iter().flat_map(|all| all.iter().cloned()).collect()
+            addresses.usable_addresses(9).iter().flat_map(|all| all.iter().cloned()).collect()
         };
-        addresses.record(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(0));
-        addresses.record(vec![address_with_last_octet(2), address_with_last_octet(3)], ttl, at(5));
+        addresses.record_response(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(0));
+        addresses.record_response(vec![address_with_last_octet(2), address_with_last_octet(3)], ttl, at(5));
         assert_eq!(all(&addresses), [1, 2, 3].map(address_with_last_octet));
         // A DNS server that returns a different subset each time does not change the addresses in use.
-        addresses.record(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(10));
+        addresses.record_response(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(10));
         assert_eq!(all(&addresses), [1, 2, 3].map(address_with_last_octet));
-        addresses.record(vec![address_with_last_octet(1)], ttl, at(606));
+        addresses.record_response(vec![address_with_last_octet(1)], ttl, at(606));
         assert_eq!(
             all(&addresses),
             [1, 2].map(address_with_last_octet),
@@ -118,12 +118,12 @@ mod tests {
         );
         assert!(
             addresses.drop_missing(|missing| *missing == address_with_last_octet(2))
-                && !addresses.has_missing()
+                && !addresses.has_addresses_missing_from_last_response()
         );
         addresses.record_nxdomain(at(640), at(610));
         addresses.record_nxdomain(at(645), at(615));
         assert_eq!(all(&addresses), [address_with_last_octet(1)]);
         addresses.record_nxdomain(at(670), at(640));
-        assert_eq!(addresses.all(9), None);
+        assert_eq!(addresses.usable_addresses(9), None);
     }
 }

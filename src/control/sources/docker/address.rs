@@ -27,7 +27,7 @@ pub(super) struct ContainerAddress {
     pub(super) warning: Option<&'static str>,
 }
 
-const HOST_LOCAL_WARNING: &str = "only nodes on its machine reach it, and on others its address may be another container's: \
+const HOST_LOCAL_ADDRESS_WARNING: &str = "only nodes on its machine reach it, and on others its address may be another container's: \
     publish its port, or put it and the nodes into one network";
 const NO_SHARED_NETWORK_WARNING: &str =
     "the container shares no network with gogate's container: add it to one";
@@ -54,11 +54,13 @@ impl NodeLocation {
             let address = if bound.is_unspecified() { host } else { bound };
             (host.is_loopback() || !address.is_loopback()).then(|| at_host(SocketAddr::new(address, port)))
         });
-        let Some((name, network)) = self.network_of(container, network) else { return published };
+        let Some((name, network)) = self.select_container_network(container, network) else {
+            return published;
+        };
         let warning = match machine {
             Some(machine) if network.subnet_contains(machine) => None,
             Some(_) if published.is_some() => return published,
-            Some(machine) if !machine.is_loopback() => Some(HOST_LOCAL_WARNING),
+            Some(machine) if !machine.is_loopback() => Some(HOST_LOCAL_ADDRESS_WARNING),
             _ if self.networks.is_empty() || self.networks.contains_key(name) => None,
             _ if published.is_some() => return published,
             _ => Some(NO_SHARED_NETWORK_WARNING),
@@ -70,7 +72,7 @@ impl NodeLocation {
         })
     }
 
-    fn network_of<'a>(
+    fn select_container_network<'a>(
         &self,
         container: &'a Container,
         named: Option<&str>,
@@ -102,7 +104,10 @@ mod tests {
         let networks: serde_json::Map<_, _> = networks.iter().map(network).collect();
         let ports =
             json!({ "80/tcp": published_at.map(|host| json!([{ "HostIp": host, "HostPort": "8000" }])) });
-        Container::of("a", &json!({ "NetworkSettings": { "Networks": networks, "Ports": ports } }))
+        Container::from_inspect_json(
+            "a",
+            &json!({ "NetworkSettings": { "Networks": networks, "Ports": ports } }),
+        )
     }
 
     fn assert_chosen_address(
@@ -143,9 +148,9 @@ mod tests {
             node,
             &[],
             &shop(Some("127.0.0.1")),
-            ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)),
+            ("172.18.0.5:80", Some(HOST_LOCAL_ADDRESS_WARNING)),
         );
-        assert_chosen_address(node, &[], &shop(None), ("172.18.0.5:80", Some(HOST_LOCAL_WARNING)));
+        assert_chosen_address(node, &[], &shop(None), ("172.18.0.5:80", Some(HOST_LOCAL_ADDRESS_WARNING)));
         assert_chosen_address(node, &[], &container(&[("lan", "10.0.0.77")], None), ("10.0.0.77:80", None));
     }
 }

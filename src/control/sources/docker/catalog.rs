@@ -73,7 +73,7 @@ fn defined_names(labels: &Labels) -> impl Iterator<Item = (DefinitionKind, Strin
 
 /// Returns the normalized name if `reference` refers to a definition in labels, and `None` for other
 /// providers such as `NAME@file`.
-pub(super) fn local_name(reference: &str) -> Option<String> {
+pub(super) fn name_in_docker_provider(reference: &str) -> Option<String> {
     match reference.rsplit_once('@') {
         None => Some(document_name(reference)),
         Some((name, "docker" | "swarm")) => Some(document_name(name)),
@@ -91,15 +91,15 @@ impl Catalog {
         changed: &mut Changed,
     ) -> Result<(), String> {
         let (revision, names) =
-            cluster.read(|state| (state.sealed().revision(), self.changed_record_names(state)));
+            cluster.read(|state| (state.sealed().revision(), self.changed_label_secret_names(state)));
         for name in names {
-            let loaded = records::load(secrets, &name);
+            let loaded = records::load_label_set(secrets, &name);
             if loaded.is_none() && secrets.revision(&name).is_some() {
                 return Err(secrets
                     .problem()
                     .unwrap_or_else(|| "labels of a newer gogate cannot be read".into()));
             }
-            self.set(name, loaded, changed);
+            self.update_label_set(name, loaded, changed);
         }
         self.revision = revision;
         Ok(())
@@ -107,7 +107,7 @@ impl Catalog {
 
     /// Returns the names of the secrets with container labels that were added, removed or updated since the
     /// last refresh.
-    fn changed_record_names(&self, state: &State) -> Vec<Arc<str>> {
+    fn changed_label_secret_names(&self, state: &State) -> Vec<Arc<str>> {
         let mut names = Vec::new();
         if state.sealed().revision() == self.revision {
             return names;
@@ -133,10 +133,17 @@ impl Catalog {
         names
     }
 
-    pub(super) fn set(&mut self, name: Arc<str>, loaded: Option<(u64, Record)>, changed: &mut Changed) {
+    pub(super) fn update_label_set(
+        &mut self,
+        name: Arc<str>,
+        loaded: Option<(u64, Record)>,
+        changed: &mut Changed,
+    ) {
         let Some((engine, digest)) = records::split_record_name(&name) else { return };
-        let before = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.precedence()));
-        let size = loaded.as_ref().map(|(revision, record)| (*revision, records::digest(&record.labels).1));
+        let before =
+            self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.conflict_precedence()));
+        let size =
+            loaded.as_ref().map(|(revision, record)| (*revision, records::digest_and_size(&record.labels).1));
         if let Some((revision, record)) = loaded {
             let labels = record.labels.clone();
             let new = || Entry { digest: digest.to_owned(), labels, records: BTreeMap::new() };
@@ -152,13 +159,13 @@ impl Catalog {
                 changed.has_removals = true;
             }
         }
-        let after = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.precedence()));
+        let after = self.entries.get(digest).map(|entry| (entry.labels.clone(), entry.conflict_precedence()));
         changed.digests.insert(digest.to_owned());
         let [was, is] = [&before, &after].map(|entry| entry.as_ref().map(|(_, precedence)| *precedence));
         if let Some((labels, _)) = after.or(before).filter(|_| was != is) {
             let is_flip = was.map(|(since, _)| since) == is.map(|(since, _)| since);
             changed.concerns_routes |= !is_flip;
-            self.mark_related_entries(digest, &labels, changed);
+            self.mark_entries_sharing_names_as_changed(digest, &labels, changed);
         }
         self.bytes -= self.stored.remove(&name).map_or(0, |(_, bytes)| bytes);
         self.bytes += size.map_or(0, |(_, bytes)| bytes);
@@ -176,7 +183,7 @@ impl Catalog {
         }
     }
 
-    fn mark_related_entries(&self, digest: &str, labels: &Labels, changed: &mut Changed) {
+    fn mark_entries_sharing_names_as_changed(&self, digest: &str, labels: &Labels, changed: &mut Changed) {
         for (kind, name) in defined_names(labels) {
             for other in self.entries_defining(kind, &name).filter(|other| other.digest != digest) {
                 if kind == DefinitionKind::Middleware {
@@ -214,7 +221,7 @@ impl Catalog {
     }
 
     /// Returns the number of stored label sets and their total size in bytes.
-    pub(super) fn size(&self) -> (usize, usize) {
+    pub(super) fn label_set_count_and_bytes(&self) -> (usize, usize) {
         (self.stored.len(), self.bytes)
     }
 
@@ -239,7 +246,7 @@ impl Catalog {
     pub(super) fn winner(&self, kind: DefinitionKind, name: &str) -> Option<&Entry> {
         let holders = self.entries_defining(kind, name);
         let first = holders.clone().min_by_key(|entry| (!entry.is_present(), entry.since_ms()))?;
-        Some(first.newest_version(holders))
+        Some(first.newest_of_same_compose_service(holders))
     }
 
     /// Returns the label set whose definition of the middleware `name` applies to containers that use the
@@ -248,7 +255,7 @@ impl Catalog {
     pub(super) fn middleware_owner(&self, name: &str) -> Option<&Entry> {
         let holders = self.entries_defining(DefinitionKind::Middleware, name);
         let first = holders.clone().min_by_key(|entry| entry.since_ms())?;
-        Some(first.newest_version(holders))
+        Some(first.newest_of_same_compose_service(holders))
     }
 
     /// Returns the services in which the containers with these labels must not be registered, because they
@@ -265,12 +272,13 @@ impl Catalog {
         let by_router = routers.iter().filter_map(|(name, own)| {
             let rival = rival(DefinitionKind::Router, name)
                 .filter(|rival| rival.labels.routers.get(name) != Some(own))?;
-            local_name(&own.service).filter(|service| rival.labels.services.contains_key(service))
+            name_in_docker_provider(&own.service)
+                .filter(|service| rival.labels.services.contains_key(service))
         });
         by_service
             .map(|(name, _)| name.clone())
             .chain(by_router)
-            .map(|name| names::http_service(&name))
+            .map(|name| names::http_service_name(&name))
             .collect()
     }
 }
@@ -284,7 +292,7 @@ impl Entry {
         self.records.values().map(|(_, record)| record.since_ms).min().unwrap_or(0)
     }
 
-    fn precedence(&self) -> (u64, bool) {
+    fn conflict_precedence(&self) -> (u64, bool) {
         (self.since_ms(), self.is_present())
     }
 
@@ -302,7 +310,7 @@ impl Entry {
 
     /// Returns the newest label set of the same Docker Compose service, preferring one with a running
     /// container.
-    fn newest_version<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
+    fn newest_of_same_compose_service<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
         let versions = all.filter(|other| other.is_same_compose_service(self));
         versions.max_by_key(|other| (other.is_present(), other.since_ms())).unwrap_or(self)
     }

@@ -46,7 +46,7 @@ pub(super) struct Network {
     prefix: u32,
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -64,15 +64,16 @@ fn signal_number(signal: &str) -> &str {
 }
 
 impl Container {
-    pub(super) fn of(id: &str, json: &Value) -> Self {
+    pub(super) fn from_inspect_json(id: &str, json: &Value) -> Self {
         let (config, state, settings) = (&json["Config"], &json["State"], &json["NetworkSettings"]);
-        let labels =
-            object_fields(&config["Labels"]).map(|(key, value)| (key.clone(), text(value).to_owned()));
+        let labels = object_fields(&config["Labels"])
+            .map(|(key, value)| (key.clone(), str_or_empty(value).to_owned()));
         let networks = object_fields(&settings["Networks"]);
-        let networks = networks.filter_map(|(name, network)| Some((name.clone(), Network::of(network)?)));
+        let networks =
+            networks.filter_map(|(name, network)| Some((name.clone(), Network::from_json(network)?)));
         let binding = |binding: &Value| {
-            let host = text(&binding["HostIp"]).parse().unwrap_or(IpAddr::from([0, 0, 0, 0]));
-            Some((host, text(&binding["HostPort"]).parse().ok()?))
+            let host = str_or_empty(&binding["HostIp"]).parse().unwrap_or(IpAddr::from([0, 0, 0, 0]));
+            Some((host, str_or_empty(&binding["HostPort"]).parse().ok()?))
         };
         let ports = object_fields(&config["ExposedPorts"]).chain(object_fields(&settings["Ports"]));
         let ports = ports.filter_map(|(port, bindings)| {
@@ -85,13 +86,13 @@ impl Container {
         let stop_timeout = config["StopTimeout"].as_u64().unwrap_or(STOP_TIMEOUT_SECONDS);
         Self {
             id: id.to_owned(),
-            name: text(&json["Name"]).trim_start_matches('/').to_owned(),
+            name: str_or_empty(&json["Name"]).trim_start_matches('/').to_owned(),
             labels: labels.collect(),
             is_running: is_running && state["Restarting"] != true,
             is_healthy: state["Paused"] != true
-                && !matches!(text(&state["Health"]["Status"]), "starting" | "unhealthy"),
+                && !matches!(str_or_empty(&state["Health"]["Status"]), "starting" | "unhealthy"),
             is_gateway: is_gateway(json),
-            network_mode: text(&json["HostConfig"]["NetworkMode"]).to_owned(),
+            network_mode: str_or_empty(&json["HostConfig"]["NetworkMode"]).to_owned(),
             networks: networks.collect(),
             ports: ports.collect(),
             stop_timeout: Duration::from_secs(stop_timeout.min(3600)),
@@ -124,16 +125,17 @@ fn is_gateway(json: &Value) -> bool {
         let name = path.split('@').next().unwrap_or(path).rsplit('/').next();
         name.and_then(|name| name.split(':').next()) == Some("gogate")
     };
-    let runs_ours = is_ours(text(&config["Image"])) || words.first().is_some_and(|program| is_ours(program));
+    let runs_ours =
+        is_ours(str_or_empty(&config["Image"])) || words.first().is_some_and(|program| is_ours(program));
     runs_ours && !words.contains(&"sample")
 }
 
 impl Network {
-    fn of(json: &Value) -> Option<Self> {
+    fn from_json(json: &Value) -> Option<Self> {
         let with = |[address, gateway, prefix]: [&str; 3]| {
             Some(Self {
-                address: text(&json[address]).parse().ok()?,
-                gateway: text(&json[gateway]).parse().ok(),
+                address: str_or_empty(&json[address]).parse().ok()?,
+                gateway: str_or_empty(&json[gateway]).parse().ok(),
                 prefix: json[prefix].as_u64().and_then(|bits| bits.try_into().ok()).unwrap_or(0),
             })
         };

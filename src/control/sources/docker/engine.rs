@@ -21,7 +21,7 @@ use tokio::{
 use super::{container::Container, names::short_hash};
 use crate::{config::docker::DockerEndpoint, http_client::send_over};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response, enough to list 10,000 containers with many labels.
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a response head.
@@ -63,7 +63,7 @@ impl Engine {
     /// Returns an id for the engine that is the same on all nodes. It includes the engine's name, because
     /// cloned machines share Docker's id. If a socket proxy blocks `/info`, the id is derived from the node's
     /// name.
-    pub(super) async fn identity(&self, node: &str) -> Result<String, String> {
+    pub(super) async fn fetch_engine_id(&self, node: &str) -> Result<String, String> {
         match self.get_json::<Value>("/info").await? {
             Ok(info) if info["ID"].is_string() => Ok(short_hash(&format!("{} {}", info["ID"], info["Name"]))),
             Err(status) if !matches!(status.as_u16(), 401 | 403..=405) => Err(format!("GET /info: {status}")),
@@ -72,7 +72,7 @@ impl Engine {
     }
 
     /// Returns the ids of the running containers.
-    pub(super) async fn list(&self) -> Result<Vec<String>, String> {
+    pub(super) async fn list_running_container_ids(&self) -> Result<Vec<String>, String> {
         #[derive(Deserialize)]
         struct ContainerSummary {
             #[serde(rename = "Id")]
@@ -101,7 +101,7 @@ impl Engine {
             return Ok(None);
         }
         match self.get_json::<Value>(&format!("/containers/{id}/json")).await? {
-            Ok(json) if json["State"].is_object() => Ok(Some(Container::of(id, &json))),
+            Ok(json) if json["State"].is_object() => Ok(Some(Container::from_inspect_json(id, &json))),
             // A malformed response must not be mistaken for a stopped container, which would cut off its
             // traffic.
             Ok(_) => Err("GET /containers/ID/json: this is not Docker's API".to_owned()),
@@ -110,9 +110,9 @@ impl Engine {
         }
     }
 
-    pub(super) async fn events(&self) -> Result<Events, String> {
+    pub(super) async fn subscribe_to_events(&self) -> Result<Events, String> {
         let mut tasks = JoinSet::new();
-        let response = timeout(TIMEOUT, self.get(EVENTS_PATH, &mut tasks)).await;
+        let response = timeout(REQUEST_TIMEOUT, self.get(EVENTS_PATH, &mut tasks)).await;
         let response = response.map_err(|_| "GET /events: no response in time".to_owned())??;
         if response.status() != StatusCode::OK {
             return Err(format!("GET /events: {}", response.status()));
@@ -137,7 +137,7 @@ impl Engine {
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             serde_json::from_slice(&body).map(Ok).map_err(|_| format!("GET {path}: this is not Docker's API"))
         };
-        timeout(TIMEOUT, read).await.map_err(|_| format!("GET {path}: no response in time"))?
+        timeout(REQUEST_TIMEOUT, read).await.map_err(|_| format!("GET {path}: no response in time"))?
     }
 
     /// Sends a GET request on a new connection, which is closed when `tasks` is dropped.

@@ -14,16 +14,16 @@ pub(super) enum OptionSupport {
 
 /// Two space-separated lists of Traefik option names: those that gogate supports, and those that it ignores.
 /// A trailing `*` matches any suffix.
-type Options = (&'static str, &'static str);
+type SupportedAndIgnoredOptions = (&'static str, &'static str);
 
-const SERVICE_OPTIONS: Options = (
+const SERVICE_OPTIONS: SupportedAndIgnoredOptions = (
     "server.port server.scheme passhostheader sticky sticky.cookie sticky.cookie.name healthcheck.path \
      healthcheck.interval healthcheck.hostname",
     "sticky.cookie.* healthcheck.* passivehealthcheck.* responseforwarding.* serverstransport strategy \
      server.weight server.preservepath",
 );
 
-const HEADERS_MIDDLEWARE_OPTIONS: Options = (
+const HEADERS_MIDDLEWARE_OPTIONS: SupportedAndIgnoredOptions = (
     "customrequestheaders.* customresponseheaders.* stsseconds stsincludesubdomains stspreload framedeny \
      contenttypenosniff browserxssfilter customframeoptionsvalue contentsecuritypolicy referrerpolicy \
      permissionspolicy accesscontrolalloworiginlist accesscontrolallowmethods accesscontrolallowheaders \
@@ -32,7 +32,7 @@ const HEADERS_MIDDLEWARE_OPTIONS: Options = (
      contentsecuritypolicyreportonly hostsproxyheaders isdevelopment ssl*",
 );
 
-const MIDDLEWARES: &[(&str, Options)] = &[
+const OPTIONS_BY_MIDDLEWARE: &[(&str, SupportedAndIgnoredOptions)] = &[
     ("addprefix", ("prefix", "")),
     ("basicauth", ("users realm headerfield removeheader", "")),
     ("buffering", ("maxrequestbodybytes", "mem* maxresponsebodybytes retryexpression")),
@@ -83,14 +83,14 @@ pub(super) fn classify_service_option(option: &str) -> OptionSupport {
 /// Classifies a middleware option. Both arguments must be lowercase, and `option` is empty for
 /// `compress=true`.
 pub(super) fn classify_middleware_option(kind: &str, option: &str) -> OptionSupport {
-    match MIDDLEWARES.iter().find(|(known, _)| *known == kind) {
+    match OPTIONS_BY_MIDDLEWARE.iter().find(|(known, _)| *known == kind) {
         Some(_) if kind == "compress" && option.is_empty() => OptionSupport::Translated,
         Some((_, options)) => classify_option(*options, option),
         None => OptionSupport::Unknown,
     }
 }
 
-fn classify_option((translated, left_out): Options, option: &str) -> OptionSupport {
+fn classify_option((translated, left_out): SupportedAndIgnoredOptions, option: &str) -> OptionSupport {
     let fits =
         |known: &str| known.strip_suffix('*').map_or(known == option, |start| option.starts_with(start));
     if translated.split_whitespace().any(fits) {

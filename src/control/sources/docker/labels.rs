@@ -19,7 +19,7 @@ use super::{
 use crate::config::{docker::DockerConfig, reach};
 
 /// The maximum number of label warnings per container. Further problems are reported once these are fixed.
-const NOTICES_MAX: usize = 16;
+const WARNINGS_PER_CONTAINER_MAX: usize = 16;
 
 /// Option values by dotted name.
 pub(super) type Options = BTreeMap<String, String>;
@@ -101,7 +101,7 @@ struct LabelParser {
 }
 
 /// Parses a container's labels. Returns `None` if the container is not exposed through the gateway.
-pub(super) fn read(container: &Container, config: &DockerConfig) -> Option<ParsedLabels> {
+pub(super) fn parse_container_labels(container: &Container, config: &DockerConfig) -> Option<ParsedLabels> {
     let mut parser = LabelParser { shares_loopback: container.shares_loopback(), ..LabelParser::default() };
     let (mut is_enabled, mut has_labels) = (None, false);
     for (key, value) in &container.labels {
@@ -137,19 +137,19 @@ pub(super) fn split_auth_url(url: &str) -> Option<(&str, &str, &str)> {
     rest.split_once(":1").map(|(service, path)| (scheme, service, path))
 }
 
-fn port(value: &str) -> Option<u16> {
+fn parse_port(value: &str) -> Option<u16> {
     value.parse().ok().filter(|port| *port > 0)
 }
 
 /// Replaces runs of non-alphanumeric characters with `-`, like Traefik's `normalize` template function.
-fn normalized(name: &str) -> String {
+fn normalize_like_traefik(name: &str) -> String {
     let words = name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     words.collect::<Vec<_>>().join("-")
 }
 
 /// Expands the template of the default rule. Returns `None` if the template uses anything but names and
 /// labels.
-fn default_rule(template: &str, container: &Container, name: &str) -> Option<String> {
+fn expand_default_rule_template(template: &str, container: &Container, name: &str) -> Option<String> {
     let (mut rule, mut rest) = (String::new(), template);
     while let Some((before, after)) = rest.split_once("{{") {
         let (expression, after) = after.split_once("}}")?;
@@ -162,7 +162,7 @@ fn default_rule(template: &str, container: &Container, name: &str) -> Option<Str
             _ => return None,
         };
         rule.push_str(before);
-        rule.push_str(&if normalize.is_empty() { value.to_owned() } else { normalized(value) });
+        rule.push_str(&if normalize.is_empty() { value.to_owned() } else { normalize_like_traefik(value) });
         rest = after;
     }
     Some(rule + rest)
@@ -171,14 +171,14 @@ fn default_rule(template: &str, container: &Container, name: &str) -> Option<Str
 impl LabelParser {
     fn add_notice(&mut self, text: String) {
         let notices = &mut self.reading.labels.notices;
-        if notices.len() < NOTICES_MAX {
+        if notices.len() < WARNINGS_PER_CONTAINER_MAX {
             notices.insert(text);
         }
     }
 
     /// Warns the operator if a label is ignored or unknown. Returns `true` if it is unknown, in which case
     /// the affected routers must deny all requests.
-    fn report_label(&mut self, key: &str, treatment: OptionSupport, what: &str) -> bool {
+    fn warn_if_label_unsupported(&mut self, key: &str, treatment: OptionSupport, what: &str) -> bool {
         match treatment {
             OptionSupport::Translated => {}
             OptionSupport::LeftOut => self.add_notice(format!("label `{key}` is left out")),
@@ -197,7 +197,7 @@ impl LabelParser {
                 let router = self.reading.labels.routers.entry(document_name(name)).or_default();
                 let treatment = router.set_option(option, value);
                 router.is_closed |= treatment == OptionSupport::Unknown;
-                self.report_label(key, treatment, "its router");
+                self.warn_if_label_unsupported(key, treatment, "its router");
             }
             ["http", "middlewares", name, option] => {
                 self.parse_middleware_label(key, &document_name(name), option, value);
@@ -209,23 +209,26 @@ impl LabelParser {
                 let router = self.reading.labels.streams.entry(document_name(name)).or_default();
                 let is_known = option == "tls.passthrough"
                     || option != "middlewares" && router.set_option(option, value) != OptionSupport::Unknown;
-                self.closes_tcp |=
-                    !is_known && self.report_label(key, OptionSupport::Unknown, "the routers for TCP");
+                self.closes_tcp |= !is_known
+                    && self.warn_if_label_unsupported(key, OptionSupport::Unknown, "the routers for TCP");
             }
-            ["tcp", "services", name, "loadbalancer.server.port"] if port(value).is_some() => {
-                self.tcp_ports.insert(document_name(name), port(value));
+            ["tcp", "services", name, "loadbalancer.server.port"] if parse_port(value).is_some() => {
+                self.tcp_ports.insert(document_name(name), parse_port(value));
             }
             ["tcp", ..] => {
-                self.closes_tcp |= self.report_label(key, OptionSupport::Unknown, "the routers for TCP");
+                self.closes_tcp |=
+                    self.warn_if_label_unsupported(key, OptionSupport::Unknown, "the routers for TCP");
             }
-            ["http", ..] => self.closes_http |= self.report_label(key, OptionSupport::Unknown, "all routers"),
+            ["http", ..] => {
+                self.closes_http |= self.warn_if_label_unsupported(key, OptionSupport::Unknown, "all routers")
+            }
             ["udp", ..] => {
                 self.has_udp = true;
                 self.add_notice("labels `traefik.udp.*` are left out: gogate has no UDP".to_owned());
             }
             // Warn about any other `traefik.*` label and ignore it, as Traefik does. Most such labels are
             // left over from Traefik 1.
-            _ => drop(self.report_label(key, OptionSupport::LeftOut, "")),
+            _ => drop(self.warn_if_label_unsupported(key, OptionSupport::LeftOut, "")),
         }
     }
 
@@ -238,14 +241,14 @@ impl LabelParser {
             }
             "host" => is_quotable,
             "path" => is_quotable && value.starts_with('/'),
-            "port" => port(value).is_some(),
+            "port" => parse_port(value).is_some(),
             "policies" => true,
             _ => false,
         };
         if is_understood {
             self.shorthand.insert(option.to_owned(), value.to_owned());
         } else {
-            self.closes_http |= self.report_label(key, OptionSupport::Unknown, "all routers");
+            self.closes_http |= self.warn_if_label_unsupported(key, OptionSupport::Unknown, "all routers");
         }
     }
 
@@ -259,7 +262,7 @@ impl LabelParser {
                 None => treatment = OptionSupport::Unknown,
             }
         }
-        let is_closed = self.report_label(key, treatment, "the routers with its middleware");
+        let is_closed = self.warn_if_label_unsupported(key, treatment, "the routers with its middleware");
         let middleware = self.reading.labels.middlewares.entry(name.to_owned()).or_default();
         middleware.is_closed |= is_closed;
         let options = middleware.kinds.entry(kind.to_owned()).or_default();
@@ -290,7 +293,7 @@ impl LabelParser {
         if is_loopback && !self.shares_loopback {
             return None;
         }
-        let service = names::auth_service(&format!("{scheme}://{address}"), self.shares_loopback);
+        let service = names::auth_service_name(&format!("{scheme}://{address}"), self.shares_loopback);
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let url = format!("{scheme}://{service}:1{}{query}", url.path());
         self.reading.logins.insert(service, address);
@@ -300,17 +303,19 @@ impl LabelParser {
     fn parse_service_label(&mut self, key: &str, name: &str, option: &str, value: &str) {
         let option = option.strip_prefix("loadbalancer.").unwrap_or_default();
         let treatment = match option {
-            "server.port" if port(value).is_none() => OptionSupport::Unknown,
+            "server.port" if parse_port(value).is_none() => OptionSupport::Unknown,
             "server.scheme" if !matches!(value, "http" | "https" | "h2c") => OptionSupport::Unknown,
             "passhostheader" if !is_true(value) => OptionSupport::LeftOut,
             _ => known::classify_service_option(option),
         };
-        let is_closed = self.report_label(key, treatment, "the routers with its service");
+        let is_closed = self.warn_if_label_unsupported(key, treatment, "the routers with its service");
         let service = self.reading.labels.services.entry(name.to_owned()).or_default();
         service.is_closed |= is_closed;
         match option {
             // The port is not stored with the labels, because it may differ between replicas.
-            "server.port" => drop(self.reading.ports.insert(names::http_service(name), port(value))),
+            "server.port" => {
+                drop(self.reading.ports.insert(names::http_service_name(name), parse_port(value)))
+            }
             "passhostheader" => {}
             // The health check targets another port or protocol. Disable it, because probing the service's
             // own port would fail.
@@ -335,15 +340,15 @@ impl LabelParser {
         let has_streams = !labels.streams.is_empty() || !self.tcp_ports.is_empty() || self.has_udp;
         let has_http =
             !(labels.routers.is_empty() && labels.services.is_empty() && self.shorthand.is_empty());
-        let own = document_name(&normalized(&name));
+        let own = document_name(&normalize_like_traefik(&name));
         if has_http || !(has_streams || container.is_gateway) {
-            let rule = default_rule(&config.default_rule, container, &name);
+            let rule = expand_default_rule_template(&config.default_rule, container, &name);
             self.apply_http_defaults(&own, &rule.unwrap_or_else(|| config.default_rule.clone()), container);
         }
         self.apply_tcp_defaults(&own);
         if container.is_gateway {
             self.reading.ports.clear();
-            self.report_routers_to_gateway();
+            self.warn_of_routers_targeting_gateway();
         }
         self.reading.network = self.reading.network.take().or_else(|| config.network.clone());
         self.reading
@@ -351,7 +356,7 @@ impl LabelParser {
 
     /// Adds a notice for each router that targets the gateway's own container, as leftover routers for
     /// Traefik's dashboard do.
-    fn report_routers_to_gateway(&mut self) {
+    fn warn_of_routers_targeting_gateway(&mut self) {
         let Labels { routers, middlewares, services, .. } = &self.reading.labels;
         let redirects = |name: &String| {
             let own = middlewares.get(&document_name(name.trim_end_matches("@docker")));
@@ -374,7 +379,7 @@ impl LabelParser {
             labels.services.entry(own.to_owned()).or_default();
         }
         if let Some(own_port) = self.shorthand.get("port") {
-            ports.insert(names::http_service(own), port(own_port));
+            ports.insert(names::http_service_name(own), parse_port(own_port));
         }
         let has_route = ["host", "path", "policies"].iter().any(|key| self.shorthand.contains_key(*key));
         if has_route {
@@ -397,7 +402,7 @@ impl LabelParser {
             }
         }
         for name in labels.services.keys() {
-            ports.entry(names::http_service(name)).or_default();
+            ports.entry(names::http_service_name(name)).or_default();
         }
         // An unknown label makes this container's HTTP routers deny all requests. Do not register the
         // container as an endpoint, because it could still be reached through identical routers of other
@@ -418,7 +423,7 @@ impl LabelParser {
         for router in labels.streams.values_mut().filter(|router| router.service.is_empty()) {
             router.service = only.cloned().unwrap_or_default();
         }
-        ports.extend(self.tcp_ports.iter().map(|(name, port)| (names::tcp_service(name), *port)));
+        ports.extend(self.tcp_ports.iter().map(|(name, port)| (names::tcp_service_name(name), *port)));
     }
 }
 

@@ -30,7 +30,7 @@ pub mod writer;
 
 use futures_util::FutureExt;
 
-use self::{reporter::Reporter, writer::PartWriter};
+use self::{reporter::Reporter, writer::ContainerRouteWriter};
 use super::source::{Sink, Source, Task};
 pub use super::status;
 use crate::config::node::NodeConfig;
@@ -43,7 +43,7 @@ impl Source for Docker {
     fn tasks(self, node: &NodeConfig, sink: &Sink) -> Vec<Task> {
         let reporter = Reporter::with_sink(node, sink.clone());
         let mut tasks = Vec::from_iter(reporter.map(|reporter| ("containers", reporter.run().boxed())));
-        tasks.push(("labels", PartWriter { sink: sink.clone() }.run().boxed()));
+        tasks.push(("labels", ContainerRouteWriter { sink: sink.clone() }.run().boxed()));
         tasks.push(("orphans", orphans::run(sink.cluster.clone(), sink.secrets.clone()).boxed()));
         tasks
     }

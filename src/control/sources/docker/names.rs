@@ -25,7 +25,7 @@ pub(super) const ADDRESS_KIND_FORWARD_AUTH: &str = "login";
 
 /// The maximum length of a router, service or middleware name taken from a label. Generated names join two
 /// such names and a suffix, and must stay within the configuration's limit on name length.
-const NAME_MAX: usize = 56;
+const NORMALIZED_NAME_LENGTH_MAX: usize = 56;
 
 /// Normalizes a name from a label to a valid document name without dots.
 pub(super) fn document_name(name: &str) -> String {
@@ -34,27 +34,29 @@ pub(super) fn document_name(name: &str) -> String {
     let joined = words.join("-").to_ascii_lowercase();
     match joined.trim_start_matches(['_', '-']) {
         "" => "default".to_owned(),
-        long if long.len() > NAME_MAX => format!("{}-{}", &long[..NAME_MAX - 13], short_hash(long)),
+        long if long.len() > NORMALIZED_NAME_LENGTH_MAX => {
+            format!("{}-{}", &long[..NORMALIZED_NAME_LENGTH_MAX - 13], short_hash(long))
+        }
         name => name.to_owned(),
     }
 }
 
-pub(super) fn http_service(name: &str) -> String {
+pub(super) fn http_service_name(name: &str) -> String {
     format!("{name}{ENDING}")
 }
 
-pub(super) fn tcp_service(name: &str) -> String {
+pub(super) fn tcp_service_name(name: &str) -> String {
     format!("{name}{ENDING}-tcp")
 }
 
 /// Returns the service name for a `forwardAuth` origin, `SCHEME://HOST:PORT`. Containers that may use
 /// loopback addresses get a separate service from those that may not.
-pub(super) fn auth_service(origin: &str, shares_loopback: bool) -> String {
+pub(super) fn auth_service_name(origin: &str, shares_loopback: bool) -> String {
     format!("login-{}{ENDING}-auth", short_hash(&format!("{origin} {shares_loopback}")))
 }
 
 /// Returns the placeholder service name for `noop@internal`, which never appears in the document.
-pub(super) fn noop_service() -> String {
+pub(super) fn noop_service_name() -> String {
     format!("noop{ENDING}-internal")
 }
 

@@ -35,8 +35,8 @@ use crate::control::secrets::Secrets;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the containers of a Docker engine stay registered after no gogate node watches it, which gives
 /// the node time to restart.
-const RESTART_GRACE: Duration = Duration::from_secs(30);
-const TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_RESTART_GRACE_PERIOD: Duration = Duration::from_secs(30);
+const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent TCP probes.
 const CONCURRENT_PROBES_MAX: usize = 128;
 
@@ -68,7 +68,7 @@ fn address_kind(instance: &Instance) -> &str {
 /// Returns the instances that were registered for a Docker engine's containers. Excludes instances registered
 /// with a restricted token, whose holder could imitate a container's id to make the leader probe a forbidden
 /// address.
-fn instances(cluster: &Cluster, engine: &str) -> Vec<Arc<Instance>> {
+fn registered_instances_of_engine(cluster: &Cluster, engine: &str) -> Vec<Arc<Instance>> {
     cluster.read(|state| {
         let (registry, start) = (state.registry(), names::engine_instance_id_prefix(engine));
         let is_ours = |instance: &&Arc<Instance>| {
@@ -102,9 +102,9 @@ impl OrphanCleaner {
         self.engines.retain(|engine, _| engines.contains(engine));
         let was_unreachable = std::mem::take(&mut self.unreachable);
         for engine in engines {
-            let is_overdue =
-                self.engines.entry(engine.clone()).or_insert_with(Instant::now).elapsed() >= RESTART_GRACE;
-            let (published, others): (Vec<_>, Vec<_>) = instances(cluster, &engine)
+            let is_overdue = self.engines.entry(engine.clone()).or_insert_with(Instant::now).elapsed()
+                >= NODE_RESTART_GRACE_PERIOD;
+            let (published, others): (Vec<_>, Vec<_>) = registered_instances_of_engine(cluster, &engine)
                 .into_iter()
                 .partition(|instance| address_kind(instance) == names::ADDRESS_KIND_PUBLISHED);
             let mut gone = self.find_unreachable_instances(&published, &was_unreachable).await;
@@ -118,7 +118,7 @@ impl OrphanCleaner {
                     "deregistering a container because no gateway node watches its Docker engine any more"
                 );
                 let command = Command::DeregisterEpoch { id: instance.id.clone(), epoch: instance.epoch };
-                if cluster.propose(command, TIMEOUT).await.is_err() {
+                if cluster.propose(command, CLUSTER_CALL_TIMEOUT).await.is_err() {
                     return;
                 }
             }
@@ -151,14 +151,15 @@ impl OrphanCleaner {
 /// Label sets that define middlewares stay while the engine has any instance that may need them.
 async fn mark_unused_labels_absent(secrets: &Secrets, engine: &str, living: &[Arc<Instance>]) {
     let services: BTreeSet<&str> = living.iter().map(|instance| &*instance.name).collect();
-    for (name, _) in secrets.names(&records::name(engine, "")) {
-        let Some((revision, record)) = records::load(secrets, &name) else { continue };
+    for (name, _) in secrets.names(&records::label_secret_name(engine, "")) {
+        let Some((revision, record)) = records::load_label_set(secrets, &name) else { continue };
         let labels = &record.labels;
-        let is_used = labels.services.keys().any(|own| services.contains(names::http_service(own).as_str()))
-            || !labels.middlewares.is_empty() && !living.is_empty();
+        let is_used =
+            labels.services.keys().any(|own| services.contains(names::http_service_name(own).as_str()))
+                || !labels.middlewares.is_empty() && !living.is_empty();
         let is_due = record.is_present && !is_used;
         if is_due
-            && records::store(secrets, &name, &Record { is_present: false, ..record }, revision)
+            && records::store_label_set(secrets, &name, &Record { is_present: false, ..record }, revision)
                 .await
                 .is_err()
         {

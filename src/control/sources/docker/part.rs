@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     labels::Service,
-    names::{document_name, noop_service},
+    names::{document_name, noop_service_name},
     routers::{Action, Router},
     status::Notice,
     surroundings::OtherDocumentParts,
@@ -24,10 +24,10 @@ use crate::config::{
 
 /// The maximum number of matchers, such as `Host(...)`, in a Traefik rule. It bounds the translation time,
 /// because every combination of `||` alternatives is expanded.
-const MATCHERS_MAX: usize = 64;
-const RULE_OR_GROUPS_MAX: usize = 6;
+const MATCHERS_PER_RULE_MAX: usize = 64;
+const ALTERNATIONS_PER_RULE_MAX: usize = 6;
 /// The maximum number of routes that one rule may expand to.
-const ROUTES_MAX: usize = 128;
+const ROUTES_PER_RULE_MAX: usize = 128;
 /// The maximum number of wildcard or hostless routers per container.
 const WILDCARD_ROUTERS_MAX: usize = 32;
 /// The lowest priority, for routers that receive only the requests that no other router matches.
@@ -62,7 +62,7 @@ pub(super) struct Builder<'b> {
 }
 
 #[derive(Default)]
-struct Part {
+struct GeneratedConfig {
     document: DocumentSpec,
     route_names: BTreeSet<String>,
 }
@@ -97,7 +97,7 @@ fn candidate_names<'n>(name: &'n str, other: &'n str) -> impl Iterator<Item = St
 impl Builder<'_> {
     /// Translates the containers' routers into gateway configuration, and returns it as JSON text.
     pub(super) fn build(&mut self, routers: &[Router<'_>]) -> String {
-        let routers = self.check_routers(routers);
+        let routers = self.validate_each_router(routers);
         let mut by_host: BTreeMap<Option<&str>, BTreeSet<usize>> = BTreeMap::new();
         let wide: Vec<usize> = (0..routers.len()).filter(|index| routers[*index].1.has_wildcard).collect();
         for (index, (router, coverage)) in routers.iter().enumerate() {
@@ -112,7 +112,7 @@ impl Builder<'_> {
                 }
             }
         }
-        let mut part = Part::default();
+        let mut part = GeneratedConfig::default();
         for (host, indexes) in by_host {
             let routers: Vec<&Router<'_>> = indexes.into_iter().map(|index| &routers[index].0).collect();
             let translated = self.translator.translate(&routers);
@@ -127,7 +127,7 @@ impl Builder<'_> {
     }
 
     fn may_use_host(&mut self, host: &str, router: &Router<'_>) -> bool {
-        let Some(part) = self.surroundings.owner_of(host) else { return true };
+        let Some(part) = self.surroundings.part_owning_host(host) else { return true };
         self.notices
             .insert(router.notice(&format!("is not served for {host}: the part `{part}` has this host")));
         false
@@ -135,7 +135,7 @@ impl Builder<'_> {
 
     /// Validates each router on its own. A router with a problem is dropped, made to deny its requests, or
     /// given a lower priority.
-    fn check_routers<'a>(&mut self, routers: &[Router<'a>]) -> Vec<(Router<'a>, HostCoverage)> {
+    fn validate_each_router<'a>(&mut self, routers: &[Router<'a>]) -> Vec<(Router<'a>, HostCoverage)> {
         let (mut screened, mut left_out) = (Vec::<(Router<'a>, HostCoverage)>::new(), Vec::new());
         for router in routers {
             let verdict = self.verdicts.get(&router_key(router));
@@ -198,14 +198,16 @@ impl Builder<'_> {
         let count = |text: &str| rule.matches(text).count();
         let alternatives = count("||") + count("!") + count(",");
         let too_large = || "its rule has too many alternatives: divide it among several routers".to_owned();
-        if count("(") + count(",") > MATCHERS_MAX || alternatives.min(count("&&")) > RULE_OR_GROUPS_MAX {
+        if count("(") + count(",") > MATCHERS_PER_RULE_MAX
+            || alternatives.min(count("&&")) > ALTERNATIONS_PER_RULE_MAX
+        {
             return Err(too_large());
         }
-        let action = Action::Forward { service: noop_service(), declared: None, steps: Vec::new() };
+        let action = Action::Forward { service: noop_service_name(), declared: None, steps: Vec::new() };
         let bare =
             Router { listeners: vec![("", false)], priority: LOWEST_PRIORITY, action, ..router.clone() };
         let translated = self.translator.translate(&[&bare]);
-        if translated.document.routes.len() > ROUTES_MAX {
+        if translated.document.routes.len() > ROUTES_PER_RULE_MAX {
             return Err(too_large());
         }
         let mut coverage = HostCoverage::default();
@@ -223,7 +225,7 @@ impl Builder<'_> {
             // labels. Omitting only this route is not enough, because the router would still hide
             // lower-priority routers during translation.
             if let Some(wildcard) = host_of(route).filter(|host| host.starts_with('*'))
-                && let Some(part) = self.surroundings.owner_of(wildcard)
+                && let Some(part) = self.surroundings.part_owning_host(wildcard)
             {
                 return Err(format!("the part `{part}` has this host: {wildcard}, or one below it"));
             }
@@ -256,7 +258,7 @@ impl Builder<'_> {
     }
 }
 
-impl Part {
+impl GeneratedConfig {
     /// Adds a route generated from container labels, and copies the services, policies and rate limits that
     /// it uses from `source`.
     fn add_route(
@@ -270,7 +272,7 @@ impl Part {
         let name = candidate_names(router_name, host_of(&route).unwrap_or("any"))
             .find(|name| self.route_names.insert(name.clone()));
         route.name = name;
-        if route.service.take_if(|service| *service == noop_service()).is_some() {
+        if route.service.take_if(|service| *service == noop_service_name()).is_some() {
             // Respond with 418, like Traefik's `noop@internal` service. The status is set only after
             // translation, because the translator would strip the policies, such as `forwardAuth`, from a
             // route that always returns an error.
@@ -279,7 +281,7 @@ impl Part {
             && let Some(Router { action: Action::Forward { declared: Some(declared), .. }, .. }) = router
         {
             let mut spec = source.services[service].clone();
-            spec.health_check = health_check(declared);
+            spec.health_check = health_check_from_labels(declared);
             self.document.services.insert(service.clone(), spec);
         }
         for (index, name) in route.policies.iter_mut().enumerate() {
@@ -295,13 +297,17 @@ impl Part {
     fn copy_policy(&mut self, name: &str, router: &str, source: &DocumentSpec) -> String {
         let mut policy = source.policies[name].clone();
         if let Some(budget) = policy.rate_limit.as_mut().and_then(|limit| limit.budget.as_mut()) {
-            *budget =
-                insert_entry(&mut self.document.budgets, budget, router, source.budgets[&*budget].clone());
+            *budget = insert_under_unique_name(
+                &mut self.document.budgets,
+                budget,
+                router,
+                source.budgets[&*budget].clone(),
+            );
         }
         if let Some(service) = policy.forward_auth.as_ref().and_then(|auth| auth.service.as_ref()) {
             self.document.services.insert(service.clone(), source.services[service].clone());
         }
-        insert_entry(&mut self.document.policies, name, router, policy)
+        insert_under_unique_name(&mut self.document.policies, name, router, policy)
     }
 
     /// Serializes the generated configuration. Previously generated services, policies and rate limits are
@@ -318,14 +324,19 @@ impl Part {
 }
 
 /// Inserts a value under the first candidate name that is unused or already holds an equal value, and returns that name.
-fn insert_entry<T: PartialEq>(section: &mut Map<T>, hint: &str, router: &str, value: T) -> String {
+fn insert_under_unique_name<T: PartialEq>(
+    section: &mut Map<T>,
+    hint: &str,
+    router: &str,
+    value: T,
+) -> String {
     let fits = |name: &String| section.get(name).is_none_or(|existing| *existing == value);
     let name = candidate_names(hint, router).find(fits).unwrap_or_default();
     section.insert(name.clone(), value);
     name
 }
 
-fn health_check(service: &Service) -> Option<HealthCheckSpec> {
+fn health_check_from_labels(service: &Service) -> Option<HealthCheckSpec> {
     let option = |key: &str| service.options.get(key).cloned();
     let path = option("healthcheck.path").filter(|_| option("healthcheck.elsewhere").is_none())?;
     let interval = option("healthcheck.interval").and_then(|text| parse_duration(&text).ok());

@@ -12,7 +12,7 @@ pub(super) const SECRET_NAME_PREFIX: &str = "docker/";
 
 /// The name of the secret that stores the revision of the container labels from which the active routes were
 /// built.
-const ROUTED_REVISION_SECRET: &str = "docker-routed";
+const APPLIED_LABEL_REVISION_SECRET_NAME: &str = "docker-routed";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -27,12 +27,12 @@ pub(super) struct Record {
 }
 
 /// Returns the digest of the labels and their serialized size in bytes.
-pub(super) fn digest(labels: &Labels) -> (String, usize) {
+pub(super) fn digest_and_size(labels: &Labels) -> (String, usize) {
     let json = serde_json::to_vec(labels).expect("labels serialize to JSON because all map keys are strings");
     (sha256_hex(&json)[..32].to_owned(), json.len())
 }
 
-pub(super) fn name(engine: &str, digest: &str) -> String {
+pub(super) fn label_secret_name(engine: &str, digest: &str) -> String {
     format!("{SECRET_NAME_PREFIX}{engine}/{digest}")
 }
 
@@ -43,14 +43,14 @@ pub(super) fn split_record_name(name: &str) -> Option<(&str, &str)> {
 
 /// Loads a stored set of container labels with its revision. Returns `None` if it is missing or this node
 /// cannot decode it.
-pub(super) fn load(secrets: &Secrets, name: &str) -> Option<(u64, Record)> {
+pub(super) fn load_label_set(secrets: &Secrets, name: &str) -> Option<(u64, Record)> {
     let (revision, json) = secrets.get(name)?;
     Some((revision, serde_json::from_slice(&json).ok()?))
 }
 
 /// Stores a set of container labels by compare-and-swap on `revision`, where 0 means that the set must not be
 /// stored yet.
-pub(super) async fn store(
+pub(super) async fn store_label_set(
     secrets: &Secrets,
     name: &str,
     record: &Record,
@@ -62,12 +62,18 @@ pub(super) async fn store(
 
 /// Returns the latest revision of the stored container labels for which the leader has confirmed that their
 /// routes are active.
-pub(super) fn load_routed_revision(secrets: &Secrets) -> u64 {
-    secrets.get(ROUTED_REVISION_SECRET).and_then(|(_, json)| serde_json::from_slice(&json).ok()).unwrap_or(0)
+pub(super) fn load_label_revision_of_active_routes(secrets: &Secrets) -> u64 {
+    secrets
+        .get(APPLIED_LABEL_REVISION_SECRET_NAME)
+        .and_then(|(_, json)| serde_json::from_slice(&json).ok())
+        .unwrap_or(0)
 }
 
 /// Confirms to all nodes that the active routes reflect the container labels up to `revision`. Returns
 /// `false` if the write failed or its outcome is unknown.
-pub(super) async fn store_routed_revision(secrets: &Secrets, revision: u64) -> bool {
-    secrets.put_transient(ROUTED_REVISION_SECRET, revision.to_string().as_bytes(), None).await.is_ok()
+pub(super) async fn store_label_revision_of_active_routes(secrets: &Secrets, revision: u64) -> bool {
+    secrets
+        .put_transient(APPLIED_LABEL_REVISION_SECRET_NAME, revision.to_string().as_bytes(), None)
+        .await
+        .is_ok()
 }

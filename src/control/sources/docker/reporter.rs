@@ -48,16 +48,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for comparing the running containers with the instances and labels that the cluster stores.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between full container listings, which make up for lost events.
-const LIST_INTERVAL: Duration = Duration::from_secs(30);
+const CONTAINER_LIST_INTERVAL: Duration = Duration::from_secs(30);
 const CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent inspect calls to the engine.
 const CONCURRENT_INSPECTIONS_MAX: usize = 8;
 /// Maximum number and total bytes of the container label sets that the cluster stores. They may use a quarter
 /// of the secret store, which leaves space for certificates.
-const RECORDS_MAX: (usize, usize) = (5000, 8 << 20);
+const LABEL_SET_COUNT_AND_BYTES_MAX: (usize, usize) = (5000, 8 << 20);
 
-const NOTICE_SOURCE: &str = "docker engine";
-const CATALOG_FULL_MESSAGE: &str =
+const WARNING_SOURCE_NAME: &str = "docker engine";
+const LABEL_STORAGE_FULL_MESSAGE: &str =
     "the container is left out: the cluster stores at most 5000 different sets of labels, and 8 MiB in all";
 
 /// The task that watches the Docker engine configured in `discovery.docker`.
@@ -125,19 +125,19 @@ impl Reporter {
                     "the engine at {} cannot be read, so its containers stay as they are: {error}",
                     self.config.endpoint
                 );
-                self.sink.report(NOTICE_SOURCE, BTreeSet::from([Notice::new("", text)]));
+                self.sink.report(WARNING_SOURCE_NAME, BTreeSet::from([Notice::new("", text)]));
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
     async fn watch_engine(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
-        let engine_id = self.engine.identity(&self.node).await?;
+        let engine_id = self.engine.fetch_engine_id(&self.node).await?;
         self.sink.status.set_engine(&engine_id);
         // Subscribe to events before listing the containers, so that no change is missed.
-        let mut events = self.engine.events().await?;
+        let mut events = self.engine.subscribe_to_events().await?;
         let mut secrets = self.sink.secrets.changes();
-        let mut session = EngineSession::begin(self, engine_id, stopping).await?;
+        let mut session = EngineSession::from_running_containers(self, engine_id, stopping).await?;
         let mut ticks = tokio::time::interval(RETRY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut repaired, mut listed) = (None::<Instant>, Instant::now());
@@ -154,9 +154,9 @@ impl Reporter {
                 next = events.queue.try_recv().ok();
             }
             // Deregister stopping containers first, because inspecting the others may be slow.
-            session.flush().await;
+            session.flush_pending_changes().await;
             next.transpose()?;
-            if listed.elapsed() >= LIST_INTERVAL {
+            if listed.elapsed() >= CONTAINER_LIST_INTERVAL {
                 session.reconcile_with_container_list().await?;
                 listed = Instant::now();
             }
@@ -165,14 +165,17 @@ impl Reporter {
                 repaired = Some(Instant::now());
             }
             if !session.changed.is_empty() {
-                session.inspect().await;
-                session.flush().await;
+                session.inspect_changed_containers().await;
+                session.flush_pending_changes().await;
             }
         }
     }
 
     /// Inspects containers, and returns the results and the ids whose inspection failed.
-    async fn inspect(&self, ids: Vec<String>) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
+    async fn inspect_containers(
+        &self,
+        ids: Vec<String>,
+    ) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
         let (mut read, mut unread) = (Vec::new(), BTreeSet::new());
         for ids in ids.chunks(CONCURRENT_INSPECTIONS_MAX) {
             let calls: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
@@ -186,7 +189,7 @@ impl Reporter {
         (read, unread)
     }
 
-    async fn location(&self, containers: &[Container]) -> Result<NodeLocation, String> {
+    async fn detect_node_location(&self, containers: &[Container]) -> Result<NodeLocation, String> {
         let mut advertised = None;
         if let Some(address) = &self.advertise {
             let found = tokio::net::lookup_host(address.as_str()).await;
@@ -202,20 +205,21 @@ impl Reporter {
         Ok(NodeLocation { advertised, networks: networks.unwrap_or_default() })
     }
 
-    fn instance(&self, id: &str) -> Option<Arc<Instance>> {
+    fn registered_instance(&self, id: &str) -> Option<Arc<Instance>> {
         self.sink.cluster.read(|state| state.registry().get(id).cloned())
     }
 }
 
 impl<'a> EngineSession<'a> {
-    async fn begin(
+    async fn from_running_containers(
         reporter: &'a Reporter,
         engine_id: String,
         stopping: &'a mut BTreeMap<String, Instant>,
     ) -> Result<Self, String> {
-        let (read, unread) = reporter.inspect(reporter.engine.list().await?).await;
+        let (read, unread) =
+            reporter.inspect_containers(reporter.engine.list_running_container_ids().await?).await;
         let containers: Vec<Container> = read.into_iter().filter_map(|(_, found)| found).collect();
-        let location = reporter.location(&containers).await?;
+        let location = reporter.detect_node_location(&containers).await?;
         info!(endpoint = %reporter.config.endpoint, containers = containers.len(), "connected to the Docker engine; watching its containers");
         let mut wanted = DesiredState::new(&reporter.config, engine_id.clone(), location);
         containers
@@ -269,11 +273,11 @@ impl<'a> EngineSession<'a> {
         self.stopping.retain(|_, end| *end > now);
     }
 
-    async fn inspect(&mut self) {
+    async fn inspect_changed_containers(&mut self) {
         let mut ids = mem::take(&mut self.changed);
         self.unread.retain(|id| !ids.contains(id));
         ids.retain(|id| !self.stopping.contains_key(id));
-        let (read, unread) = self.reporter.inspect(ids.into_iter().collect()).await;
+        let (read, unread) = self.reporter.inspect_containers(ids.into_iter().collect()).await;
         self.unread.extend(unread);
         for (id, found) in read {
             match found {
@@ -284,8 +288,10 @@ impl<'a> EngineSession<'a> {
     }
 
     async fn reconcile_with_container_list(&mut self) -> Result<(), String> {
-        let listed: BTreeSet<String> = self.reporter.engine.list().await?.into_iter().collect();
-        self.changed.extend(listed.symmetric_difference(&self.wanted.ids().cloned().collect()).cloned());
+        let listed: BTreeSet<String> =
+            self.reporter.engine.list_running_container_ids().await?.into_iter().collect();
+        self.changed
+            .extend(listed.symmetric_difference(&self.wanted.container_ids().cloned().collect()).cloned());
         Ok(())
     }
 
@@ -305,37 +311,41 @@ impl<'a> EngineSession<'a> {
             surplus.retain(|instance| !instance.starts_with(&start));
         }
         self.wanted.pending.obsolete.extend(surplus);
-        let _ = self.read_catalog();
+        let _ = self.reload_stored_labels();
         let stored = self.catalog.entries().filter(|entry| entry.records.contains_key(&self.engine_id));
         // Check for stored labels that no container uses any more only if every container could be inspected,
         // because an uninspected container may still use them.
         let stored = stored.map(|entry| &entry.digest).filter(|_| self.unread.is_empty());
-        let all = stored.chain(self.wanted.digests());
+        let all = stored.chain(self.wanted.label_digests());
         let wrong: Vec<String> =
-            all.filter(|digest| self.record_to_store(digest).is_some()).cloned().collect();
+            all.filter(|digest| self.label_set_to_store(digest).is_some()).cloned().collect();
         self.wanted.pending.digests.extend(wrong);
     }
 
     /// Reloads the container labels that the cluster stores. Labels of running containers that are missing
     /// there are queued to be stored again.
-    fn read_catalog(&mut self) -> Result<(), String> {
+    fn reload_stored_labels(&mut self) -> Result<(), String> {
         let mut changed = Changed::default();
         let read =
             self.catalog.refresh(&self.reporter.sink.cluster, &self.reporter.sink.secrets, &mut changed);
         changed.digests.append(&mut self.unrouted);
-        changed.digests.iter().for_each(|digest| self.admit(digest));
+        changed.digests.iter().for_each(|digest| self.allow_registration_if_labels_stored(digest));
         read
     }
 
-    fn admit(&mut self, digest: &str) {
+    fn allow_registration_if_labels_stored(&mut self, digest: &str) {
         let entry = self.catalog.get(digest).filter(|entry| entry.records.contains_key(&self.engine_id));
         match entry {
             Some(entry) => {
                 let until = self.catalog.latest_revision_sharing_service(entry);
                 let is_routed = until.is_none_or(|revision| {
-                    revision <= records::load_routed_revision(&self.reporter.sink.secrets)
+                    revision <= records::load_label_revision_of_active_routes(&self.reporter.sink.secrets)
                 });
-                self.wanted.admit(digest, self.catalog.services_blocked_by_conflicts(entry), is_routed);
+                self.wanted.allow_registration(
+                    digest,
+                    self.catalog.services_blocked_by_conflicts(entry),
+                    is_routed,
+                );
                 self.unrouted.extend((!is_routed).then(|| digest.to_owned()));
             }
             None if self.wanted.labels(digest).is_some() => {
@@ -347,7 +357,7 @@ impl<'a> EngineSession<'a> {
 
     /// Returns the container labels to write to the cluster and the revision that they replace, or `None` if
     /// the stored copy is up to date.
-    fn record_to_store(&self, digest: &str) -> Option<(Record, u64)> {
+    fn label_set_to_store(&self, digest: &str) -> Option<(Record, u64)> {
         let entry = self.catalog.get(digest);
         let stored = entry.and_then(|entry| entry.records.get(&self.engine_id));
         let record = match (self.wanted.labels(digest), stored) {
@@ -365,10 +375,10 @@ impl<'a> EngineSession<'a> {
     }
 
     /// Writes the pending changes to the cluster. Failed changes stay pending.
-    async fn flush(&mut self) {
-        let failure = match self.read_catalog() {
+    async fn flush_pending_changes(&mut self) {
+        let failure = match self.reload_stored_labels() {
             Ok(()) if self.wanted.pending.is_empty() => None,
-            _ => self.write().await.err(),
+            _ => self.write_changes_to_cluster().await.err(),
         };
         // Warn the operator only if the previous write to the cluster failed too, because a single failure is
         // usually caused by an election or a race with another node.
@@ -376,59 +386,64 @@ impl<'a> EngineSession<'a> {
         let lasting = lasting
             .map(|why| Notice::new("", format!("cannot write container changes to the cluster: {why}")));
         self.failure = failure;
-        self.reporter.sink.report(NOTICE_SOURCE, self.wanted.notices().cloned().chain(lasting).collect());
+        self.reporter
+            .sink
+            .report(WARNING_SOURCE_NAME, self.wanted.notices().cloned().chain(lasting).collect());
     }
 
-    async fn write(&mut self) -> Result<(), String> {
+    async fn write_changes_to_cluster(&mut self) -> Result<(), String> {
         let reporter = self.reporter;
         // Catch up with the leader first, because the local replica is used to decide which instances and
         // labels must be written.
         reporter.sink.cluster.linearizable(CLUSTER_READ_TIMEOUT).await.map_err(|error| error.reason)?;
-        self.deregister().await?;
-        self.read_catalog()?;
-        let stored = self.store_records().await;
-        self.read_catalog()?;
-        self.deregister().await?;
+        self.deregister_obsolete_instances().await?;
+        self.reload_stored_labels()?;
+        let stored = self.store_pending_label_sets().await;
+        self.reload_stored_labels()?;
+        self.deregister_obsolete_instances().await?;
         let instances = self.wanted.pending_instances().filter(|desired| {
             reporter
-                .instance(&desired.registration.id)
+                .registered_instance(&desired.registration.id)
                 .is_none_or(|existing| existing.address != desired.registration.address)
         });
-        let commands = instances.map(DesiredInstance::command).collect();
+        let commands = instances.map(DesiredInstance::registration_command).collect();
         reporter.sink.update_instances(commands).await?;
         self.wanted.pending.containers.clear();
         stored
     }
 
-    async fn deregister(&mut self) -> Result<(), String> {
-        let existing = self.wanted.pending.obsolete.iter().filter(|id| self.reporter.instance(id).is_some());
+    async fn deregister_obsolete_instances(&mut self) -> Result<(), String> {
+        let existing =
+            self.wanted.pending.obsolete.iter().filter(|id| self.reporter.registered_instance(id).is_some());
         let commands = existing.map(|id| Command::Deregister { id: id.clone() }).collect();
         self.reporter.sink.update_instances(commands).await?;
         self.wanted.pending.obsolete.clear();
         Ok(())
     }
 
-    async fn store_records(&mut self) -> Result<(), String> {
-        let (mut count, mut bytes) = self.catalog.size();
+    async fn store_pending_label_sets(&mut self) -> Result<(), String> {
+        let (mut count, mut bytes) = self.catalog.label_set_count_and_bytes();
         let mut writes = Vec::new();
         for digest in mem::take(&mut self.wanted.pending.digests) {
-            let Some((record, revision)) = self.record_to_store(&digest) else {
-                self.admit(&digest);
+            let Some((record, revision)) = self.label_set_to_store(&digest) else {
+                self.allow_registration_if_labels_stored(&digest);
                 continue;
             };
             if revision == 0 {
-                let size = records::digest(&record.labels).1;
-                if count >= RECORDS_MAX.0 || bytes + size > RECORDS_MAX.1 {
-                    self.wanted.report_rejected_labels(&digest, CATALOG_FULL_MESSAGE);
+                let size = records::digest_and_size(&record.labels).1;
+                if count >= LABEL_SET_COUNT_AND_BYTES_MAX.0 || bytes + size > LABEL_SET_COUNT_AND_BYTES_MAX.1
+                {
+                    self.wanted.report_rejected_labels(&digest, LABEL_STORAGE_FULL_MESSAGE);
                     continue;
                 }
                 (count, bytes) = (count + 1, bytes + size);
             }
-            writes.push((records::name(&self.engine_id, &digest), record, revision, digest));
+            writes.push((records::label_secret_name(&self.engine_id, &digest), record, revision, digest));
         }
         let (secrets, mut result) = (&self.reporter.sink.secrets, Ok(()));
         for writes in writes.chunks(CONCURRENT_WRITES_MAX) {
-            let calls = writes.iter().map(|write| records::store(secrets, &write.0, &write.1, write.2));
+            let calls =
+                writes.iter().map(|write| records::store_label_set(secrets, &write.0, &write.1, write.2));
             let calls: Vec<_> = calls.collect();
             for (stored, (.., digest)) in join_all(calls).await.into_iter().zip(writes) {
                 if stored.is_err() {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::{
-    catalog::{Catalog, DefinitionKind, Entry, local_name},
+    catalog::{Catalog, DefinitionKind, Entry, name_in_docker_provider},
     known,
     labels::{self, Middleware, Service, Tls},
     names,
@@ -57,7 +57,7 @@ pub(super) enum Step<'a> {
     Policy(String),
 }
 
-struct Resolver<'a> {
+struct RouterResolver<'a> {
     catalog: &'a Catalog,
     surroundings: &'a OtherDocumentParts,
     /// Caches which container's labels define each router, service or middleware, because a thousand
@@ -70,12 +70,12 @@ struct Resolver<'a> {
 type DefinitionCacheKey = (DefinitionKind, String, bool);
 
 /// Resolves the routers of all containers and returns them oldest first.
-pub(super) fn resolve<'a>(
+pub(super) fn resolve_all_routers<'a>(
     catalog: &'a Catalog,
     surroundings: &'a OtherDocumentParts,
     notices: &mut BTreeSet<Notice>,
 ) -> Vec<Router<'a>> {
-    let resolver = Resolver { catalog, surroundings, winners: RefCell::default() };
+    let resolver = RouterResolver { catalog, surroundings, winners: RefCell::default() };
     let mut entries: Vec<&Entry> = catalog.entries().collect();
     entries.sort_by_cached_key(|entry| entry.since_ms());
     let mut routers = Vec::new();
@@ -111,7 +111,7 @@ impl Step<'_> {
     }
 }
 
-impl<'a> Resolver<'a> {
+impl<'a> RouterResolver<'a> {
     fn winner(&self, kind: DefinitionKind, name: &str) -> Option<&'a Entry> {
         self.cached_definition((kind, name.to_owned(), false), || self.catalog.winner(kind, name))
     }
@@ -141,10 +141,12 @@ impl<'a> Resolver<'a> {
         let is_own = winner.digest == entry.digest;
         let is_rival =
             !winner.is_same_compose_service(entry) && winner.labels.routers.get(name) != Some(definition);
-        if !(is_own || is_rival && entry.is_present()) || self.is_replaced(entry, definition) {
+        if !(is_own || is_rival && entry.is_present())
+            || self.is_replaced_by_running_container(entry, definition)
+        {
             return None;
         }
-        let listeners = self.listeners(definition, report);
+        let listeners = self.select_listeners(definition, report);
         if listeners.is_empty() {
             return None;
         }
@@ -169,7 +171,7 @@ impl<'a> Resolver<'a> {
 
     /// Returns whether all containers with the labels `entry` have stopped, and a running container has a
     /// router for the same requests.
-    fn is_replaced(&self, entry: &Entry, definition: &labels::Router) -> bool {
+    fn is_replaced_by_running_container(&self, entry: &Entry, definition: &labels::Router) -> bool {
         let is_same = |other: &labels::Router| {
             (&other.rule, &other.entry_points, other.tls, other.priority)
                 == (&definition.rule, &definition.entry_points, definition.tls, definition.priority)
@@ -179,7 +181,11 @@ impl<'a> Resolver<'a> {
             && others.any(|other| other.is_present() && other.labels.routers.values().any(is_same))
     }
 
-    fn listeners(&self, definition: &labels::Router, report: &mut dyn FnMut(String)) -> Vec<(&'a str, bool)> {
+    fn select_listeners(
+        &self,
+        definition: &labels::Router,
+        report: &mut dyn FnMut(String),
+    ) -> Vec<(&'a str, bool)> {
         let all = &self.surroundings.listeners;
         let is_named =
             |name: &str| definition.entry_points.iter().any(|point| point.eq_ignore_ascii_case(name));
@@ -237,7 +243,7 @@ impl<'a> Resolver<'a> {
         }
         let steps = self.resolve_middlewares(entry, definition)?;
         if definition.service == "noop@internal" {
-            return Ok(Action::Forward { service: names::noop_service(), declared: None, steps });
+            return Ok(Action::Forward { service: names::noop_service_name(), declared: None, steps });
         } else if definition.service.ends_with("@internal") {
             report(
                 "responds with 404: it is for Traefik's own pages, and gogate's are at `admin.listen`"
@@ -245,7 +251,7 @@ impl<'a> Resolver<'a> {
             );
             return Ok(Action::NotFound);
         }
-        let of_labels = local_name(&definition.service)
+        let of_labels = name_in_docker_provider(&definition.service)
             .and_then(|name| Some((self.winner(DefinitionKind::Service, &name)?, name)));
         let (service, declared) = match of_labels {
             // Deny the requests of a stopped container's router if containers with different labels now
@@ -256,7 +262,7 @@ impl<'a> Resolver<'a> {
                 return Ok(Action::Closed);
             }
             Some((owner, name)) => {
-                (names::http_service(&name), Some(self.permitted_service(entry, owner, &name, &steps)?))
+                (names::http_service_name(&name), Some(self.permitted_service(entry, owner, &name, &steps)?))
             }
             None => {
                 let name = definition.service.rsplit_once('@').map(|(name, _)| name);
@@ -295,7 +301,7 @@ impl<'a> Resolver<'a> {
             .labels
             .routers
             .values()
-            .filter(|theirs| local_name(&theirs.service).as_deref() == Some(name))
+            .filter(|theirs| name_in_docker_provider(&theirs.service).as_deref() == Some(name))
         {
             let unknown = || format!("a router of container {other} to the service `{name}` is closed");
             let theirs = self
@@ -367,7 +373,7 @@ impl<'a> Resolver<'a> {
     }
 
     fn resolve_middleware(&self, entry: &'a Entry, reference: &str) -> Result<Step<'a>, String> {
-        let name = local_name(reference);
+        let name = name_in_docker_provider(reference);
         let own = name.as_ref().and_then(|name| entry.labels.middlewares.get(name));
         let policy = reference.rsplit_once('@').map(|(policy, _)| policy);
         let is_of_labels = name.as_ref().is_some_and(|name| {
@@ -398,10 +404,12 @@ impl<'a> Resolver<'a> {
     /// Returns a warning for a Traefik TCP router unless a listener already forwards to its service, because
     /// labels cannot create TCP listeners.
     fn tcp_router_notice(&self, name: &str, definition: &labels::Router) -> Option<String> {
-        let Some(service) = local_name(&definition.service).filter(|_| !definition.service.is_empty()) else {
+        let Some(service) =
+            name_in_docker_provider(&definition.service).filter(|_| !definition.service.is_empty())
+        else {
             return Some(format!("TCP router `{name}` is not served: name one of the container's services"));
         };
-        let service = names::tcp_service(&service);
+        let service = names::tcp_service_name(&service);
         let is_served = self.surroundings.streams.values().any(|services| services.contains(&service));
         let point = definition.entry_points.first().map_or("for it", String::as_str);
         (!is_served).then(|| {

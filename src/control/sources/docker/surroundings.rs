@@ -13,7 +13,7 @@ use crate::config::{
 };
 
 /// The configuration sections, other than `routes`, in which container labels can create entries.
-const SECTIONS: [&str; 3] = ["services", "policies", "budgets"];
+const GENERATED_CONFIG_SECTIONS: [&str; 3] = ["services", "policies", "budgets"];
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct OtherDocumentParts {
@@ -170,8 +170,9 @@ impl OtherDocumentParts {
         let mut names = Vec::new();
         collect_references(json, &mut names);
         while let Some(name) = names.pop() {
-            for section in
-                SECTIONS.into_iter().filter(|section| json[*section][&name]["part"] == DOCUMENT_PART_NAME)
+            for section in GENERATED_CONFIG_SECTIONS
+                .into_iter()
+                .filter(|section| json[*section][&name]["part"] == DOCUMENT_PART_NAME)
             {
                 let mut entry = json[section][&name].clone();
                 entry.as_object_mut().map(|fields| fields.remove("part"));
@@ -184,7 +185,7 @@ impl OtherDocumentParts {
 
     /// Returns the name of the configuration part whose routes would lose requests if a container added a
     /// route for this host or wildcard.
-    pub(super) fn owner_of(&self, host: &str) -> Option<&str> {
+    pub(super) fn part_owning_host(&self, host: &str) -> Option<&str> {
         let above = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
         let mut names = [host.to_owned()].into_iter().chain(above);
         let below = || {

@@ -52,7 +52,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of invalid routers of one container after which its remaining routers are omitted.
 const INVALID_ROUTERS_PER_CONTAINER_MAX: usize = 3;
 const CONCURRENT_REMOVALS_MAX: usize = 256;
-const NOTICE_SOURCE: &str = "docker labels";
+const WARNING_SOURCE_NAME: &str = "docker labels";
 
 /// The task that writes the routes generated from container labels to the gateway configuration. It runs on
 /// every node, but acts only on the leader.
@@ -67,14 +67,14 @@ pub struct Writer {
     pub status: Arc<Status>,
 }
 
-pub(super) struct PartWriter {
+pub(super) struct ContainerRouteWriter {
     pub(super) sink: Sink,
 }
 
 /// The writer's state during one period of leadership.
 #[derive(Default)]
 struct LeaderState {
-    planner: Planner,
+    planner: ContainerRouteGenerator,
     changed: Changed,
     /// The latest version of the gateway document whose container routes are known to be up to date with both
     /// the labels and the rest of the document.
@@ -101,7 +101,7 @@ struct LeaderState {
 /// Builds the `docker` part of the gateway document from the stored container labels. It runs on a blocking
 /// thread, because it is too slow for the control thread.
 #[derive(Default)]
-struct Planner {
+struct ContainerRouteGenerator {
     catalog: Catalog,
     surroundings: OtherDocumentParts,
     translator: Translator,
@@ -116,24 +116,24 @@ impl Writer {
     /// until dropped.
     pub async fn run(self) {
         let Self { cluster, published, secrets, status } = self;
-        PartWriter { sink: Sink { cluster, published, secrets, status } }.run().await;
+        ContainerRouteWriter { sink: Sink { cluster, published, secrets, status } }.run().await;
     }
 }
 
-impl PartWriter {
+impl ContainerRouteWriter {
     pub(super) async fn run(self) {
         let mut changes = self.sink.secrets.changes();
         let mut term: Option<LeaderState> = None;
         loop {
             if !self.sink.cluster.leads() {
                 if term.take().is_some() {
-                    self.sink.report(NOTICE_SOURCE, BTreeSet::new());
+                    self.sink.report(WARNING_SOURCE_NAME, BTreeSet::new());
                 }
             } else if let Some(term) = &mut term {
                 if let Err(why) = self.reconcile(term).await {
                     let notice = Notice::new("", format!("cannot update the routes of containers: {why}"));
                     self.sink.report(
-                        NOTICE_SOURCE,
+                        WARNING_SOURCE_NAME,
                         term.planner.notices.iter().cloned().chain([notice]).collect(),
                     );
                     term.not_before = Some(Instant::now() + RETRY_INTERVAL);
@@ -158,12 +158,12 @@ impl PartWriter {
         let current = self.sink.cluster.read(|state| state.documents().current().cloned());
         let (version, whole) =
             current.map_or_else(|| (0, Arc::from("")), |one| (one.version, one.content.clone()));
-        let is_empty = term.planner.catalog.size().0 == 0;
+        let is_empty = term.planner.catalog.label_set_count_and_bytes().0 == 0;
         term.has_seen_labels |= !is_empty;
         if term.version != Some(version) || term.changed.concerns_routes {
             if is_empty && !whole.contains(ENDING) {
                 *term = LeaderState { version: Some(version), ..LeaderState::default() };
-                self.sink.report(NOTICE_SOURCE, BTreeSet::new());
+                self.sink.report(WARNING_SOURCE_NAME, BTreeSet::new());
             } else if !term.has_seen_labels
                 && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < STOPPED_CONTAINER_GRACE
             {
@@ -172,17 +172,19 @@ impl PartWriter {
             } else if version == 0 && self.must_wait_for_gateway_file().await {
                 let text = "containers wait for the first document, as a node has a `gateway.file` or does not respond";
                 if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY_INTERVAL {
-                    self.sink.report(NOTICE_SOURCE, BTreeSet::from([Notice::new("", text)]));
+                    self.sink.report(WARNING_SOURCE_NAME, BTreeSet::from([Notice::new("", text)]));
                 }
             } else {
-                self.write(term, version, whole).await?;
+                self.rebuild_container_routes(term, version, whole).await?;
             }
         }
         if term.version.is_some() && !term.changed.concerns_routes {
             if term.is_awaited {
-                term.is_awaited =
-                    !records::store_routed_revision(&self.sink.secrets, term.planner.catalog.revision())
-                        .await;
+                term.is_awaited = !records::store_label_revision_of_active_routes(
+                    &self.sink.secrets,
+                    term.planner.catalog.revision(),
+                )
+                .await;
             }
             self.remove_expired_label_records(term).await;
         }
@@ -199,7 +201,12 @@ impl PartWriter {
             .any(|duties| duties.as_ref().is_none_or(|own| own.has_file))
     }
 
-    async fn write(&self, term: &mut LeaderState, version: u64, whole: Arc<str>) -> Result<(), String> {
+    async fn rebuild_container_routes(
+        &self,
+        term: &mut LeaderState,
+        version: u64,
+        whole: Arc<str>,
+    ) -> Result<(), String> {
         let is_known = term.version.take() == Some(version) && !term.planner.text.is_empty();
         let Changed { has_removals, .. } = mem::take(&mut term.changed);
         let (mut planner, is_invalid) = (mem::take(&mut term.planner), mem::take(&mut term.is_invalid));
@@ -210,7 +217,7 @@ impl PartWriter {
                 // were invalid, so that they are validated again.
                 planner.verdicts.clear();
             }
-            let read = if is_known { Ok(()) } else { planner.read(&base) };
+            let read = if is_known { Ok(()) } else { planner.load_surrounding_config(&base) };
             let planned = read.and_then(|()| planner.build_docker_part(is_invalid.then_some(&*base)));
             (planner, planned)
         });
@@ -218,21 +225,22 @@ impl PartWriter {
         term.planner = planner;
         planned?;
         let text = term.planner.text.clone();
-        let is_unused = term.planner.catalog.size().0 == 0 && term.planner.surroundings.has_foreign_part;
+        let is_unused = term.planner.catalog.label_set_count_and_bytes().0 == 0
+            && term.planner.surroundings.has_foreign_part;
         if is_known && text == before || is_unused {
             term.version = Some(version);
         } else {
-            self.replace(term, version, whole, text).await?;
+            self.submit_container_routes(term, version, whole, text).await?;
         }
         if term.version.is_some() {
-            self.sink.report(NOTICE_SOURCE, term.planner.notices.clone());
+            self.sink.report(WARNING_SOURCE_NAME, term.planner.notices.clone());
         }
         Ok(())
     }
 
     /// Writes the container routes to the gateway configuration. Sets `term.version` only on success, so that
     /// a failed write makes the next poll rebuild the routes.
-    async fn replace(
+    async fn submit_container_routes(
         &self,
         term: &mut LeaderState,
         version: u64,
@@ -267,8 +275,9 @@ impl PartWriter {
     async fn remove_expired_label_records(&self, term: &LeaderState) {
         let now = Instant::now();
         let due = term.absent.iter().filter(|(_, (_, end))| *end <= now).take(CONCURRENT_REMOVALS_MAX);
-        let due: Vec<_> =
-            due.map(|((digest, engine), (revision, _))| (records::name(engine, digest), *revision)).collect();
+        let due: Vec<_> = due
+            .map(|((digest, engine), (revision, _))| (records::label_secret_name(engine, digest), *revision))
+            .collect();
         let removals: Vec<_> =
             due.iter().map(|(name, revision)| self.sink.secrets.remove(name, Some(*revision))).collect();
         // Ignore failures, because labels that are still stored are deleted on the next poll.
@@ -302,8 +311,8 @@ impl LeaderState {
     }
 }
 
-impl Planner {
-    fn read(&mut self, whole: &str) -> Result<(), String> {
+impl ContainerRouteGenerator {
+    fn load_surrounding_config(&mut self, whole: &str) -> Result<(), String> {
         let surroundings = OtherDocumentParts::from_document(whole)?;
         if surroundings != self.surroundings {
             self.verdicts.clear();
@@ -318,7 +327,7 @@ impl Planner {
     fn build_docker_part(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
         let Self { catalog, surroundings, translator, verdicts, .. } = self;
         let mut notices = BTreeSet::new();
-        let routers = routers::resolve(catalog, surroundings, &mut notices);
+        let routers = routers::resolve_all_routers(catalog, surroundings, &mut notices);
         translator.evict_unused_translations();
         // The routers before this index are known to be valid together.
         let mut valid = 0;

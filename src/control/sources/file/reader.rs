@@ -32,7 +32,7 @@ pub(super) async fn read_file_metadata(path: &Path) -> Option<Stamp> {
 
 /// Reads and validates the file. Details are logged; the returned error is short and quotes no values,
 /// because `/readyz` shows it.
-pub(super) async fn read(path: &Path, why: &str) -> Result<Arc<str>, String> {
+pub(super) async fn read_and_validate(path: &Path, why: &str) -> Result<Arc<str>, String> {
     let file = path.display().to_string();
     let read = tokio::fs::read(path).await;
     let bytes = read.map_err(|error| {

@@ -85,7 +85,7 @@ impl PendingChanges {
 }
 
 impl DesiredInstance {
-    pub(super) fn command(&self) -> Command {
+    pub(super) fn registration_command(&self) -> Command {
         let registration = self.registration.clone();
         if !self.is_checked {
             return Command::Register(registration);
@@ -111,12 +111,12 @@ impl<'a> DesiredState<'a> {
         let previous = previous.map(|group| (group.labels.clone(), group.withheld.clone()));
         self.remove(&id);
         let (mut notices, mut instances, mut digest) = (Vec::new(), Vec::new(), None);
-        if let Some(reading) = labels::read(&container, self.config) {
-            let (own, bytes) = records::digest(&reading.labels);
+        if let Some(reading) = labels::parse_container_labels(&container, self.config) {
+            let (own, bytes) = records::digest_and_size(&reading.labels);
             if bytes > LABEL_BYTES_MAX {
                 notices.push(Notice::new(&container.name, LABELS_TOO_LARGE_MESSAGE));
             } else {
-                instances = self.instances(&container, &reading, &mut notices);
+                instances = self.build_container_instances(&container, &reading, &mut notices);
                 let withheld =
                     previous.filter(|(labels, _)| **labels == reading.labels).and_then(|previous| previous.1);
                 let new =
@@ -152,7 +152,7 @@ impl<'a> DesiredState<'a> {
         self.pending.digests.insert(digest);
     }
 
-    fn instances(
+    fn build_container_instances(
         &self,
         container: &Container,
         reading: &ParsedLabels,
@@ -216,7 +216,12 @@ impl<'a> DesiredState<'a> {
     /// Allows the containers with the label set `digest` to be registered in all their services except those
     /// in `withheld`. While `is_routed` is false, their routes are not active yet, so they are not added to
     /// any new service.
-    pub(super) fn admit(&mut self, digest: &str, mut withheld: BTreeSet<String>, is_routed: bool) {
+    pub(super) fn allow_registration(
+        &mut self,
+        digest: &str,
+        mut withheld: BTreeSet<String>,
+        is_routed: bool,
+    ) {
         let Some(group) = self.groups.get_mut(digest) else { return };
         if !is_routed {
             let Some(before) = &group.withheld else { return };
@@ -298,11 +303,11 @@ impl<'a> DesiredState<'a> {
         self.containers.get(id).map(|running| &running.container)
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn container_ids(&self) -> impl Iterator<Item = &String> {
         self.containers.keys()
     }
 
-    pub(super) fn digests(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn label_digests(&self) -> impl Iterator<Item = &String> {
         self.groups.keys()
     }
 
