@@ -21,7 +21,7 @@ use crate::{
     proxy::memory_max,
 };
 
-/// The body of a call. Reading fails once the caller's credential is revoked.
+/// The body of an admin API request. Reading fails once the caller's credential is revoked.
 pub(crate) struct Incoming {
     pub(crate) body: hyper::body::Incoming,
     pub(crate) revocation: RevocationWatch,
@@ -130,7 +130,8 @@ impl Fields {
         Ok(fields)
     }
 
-    /// Starts the validation of a gRPC message, in which an empty string is a missing field.
+    /// Starts the validation of a gRPC message. Records an error for each `(name, value)` pair in `required`
+    /// whose value is empty, because proto3 encodes a missing string that way.
     pub(crate) fn requiring(required: &[(&str, &str)]) -> Self {
         let mut fields = Self::default();
         for (key, _) in required.iter().filter(|(_, value)| value.is_empty()) {

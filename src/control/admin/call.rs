@@ -75,7 +75,7 @@ pub(crate) struct RequestBody {
 /// The gRPC method of a call.
 #[derive(Debug)]
 pub(crate) struct Rpc {
-    /// The name as `Service/Method`, followed by any names from earlier releases.
+    /// The gRPC method's name as `Service/Method`, followed by any aliases that earlier releases used.
     pub(crate) names: &'static [&'static str],
     pub(crate) handler: GrpcHandler,
 }
@@ -236,8 +236,8 @@ impl Call {
         is_change || self.path == "/v1/cluster/backup"
     }
 
-    /// Returns whether `admin.change_rate` applies. The limit covers changes that cause work on all nodes,
-    /// but never the draining of a node.
+    /// Returns whether this call counts against the rate limit `admin.change_rate`. That applies to
+    /// configuration and cluster changes, except for draining a node.
     pub(crate) fn is_rate_limited(&self) -> bool {
         self.method != "GET" && self.role >= Some(Role::Write) && self.path != "/v1/node/drain"
     }
@@ -249,9 +249,8 @@ impl Call {
             Some(role) if caller.role() < *role => {
                 Err(caller.refusal(&format!("{method} {path} requires the role {}", role.word())))
             }
-            // These two handlers check for themselves which named part of the gateway document the token may
-            // change. Every other write, including any added later, is denied to tokens that are limited to
-            // one part.
+            // Some tokens may change only one named part of the configuration. Let them call these two paths,
+            // whose handlers check the part's name. The next arm denies them every other write.
             _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
             Some(role) if *role > Role::Read => caller.check_may_change_part(None),
             _ => Ok(()),

@@ -55,10 +55,10 @@ pub struct Context {
     pub file_error: Option<Receiver<String>>,
     /// The cache of documents with their secrets redacted.
     pub redacted: Redacted,
-    /// Finds the versions in which each named part of the document changed.
+    /// Caches the change history of each named part of the gateway configuration.
     pub part_versions: PartVersions,
-    /// Serializes updates of document parts in arrival order, because all but one of several concurrent
-    /// merges would conflict and have to be repeated.
+    /// Makes partial configuration updates run one at a time, in arrival order. Concurrent updates would
+    /// conflict on the configuration version and have to be retried.
     pub merging: Mutex<()>,
     /// Cached statistics and endpoint states from all nodes.
     pub views: Views,

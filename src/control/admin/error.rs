@@ -306,8 +306,8 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownCheck { .. } => Self::NotFound(detail),
             Refusal::CheckTaken { .. } | Refusal::TooManyChecks { .. } => Self::Malformed(detail),
             Refusal::KeyReused => Self::Invalid(vec![Problem::general(detail, None)]),
-            // These refusals are not expected here, because no admin handler directly proposes a Raft command
-            // that can cause them.
+            // Admin handlers never propose the Raft commands that the state machine rejects for these
+            // reasons, so a generic error is enough.
             Refusal::NotEmpty { .. }
             | Refusal::RestoreLost
             | Refusal::SealedChanged { .. }

@@ -10,19 +10,21 @@ use super::{
     context::Context, error::ApiError, once::IdempotencyKey, query::TIMEOUT_DEFAULT, server::auth::Caller,
 };
 
-/// An authorized call, with the options that many calls share.
+/// An authorized admin API request, with the options that HTTP and gRPC have in common, such as the deadline.
 #[derive(Clone, Copy)]
 pub(crate) struct Invocation<'a> {
     pub(crate) context: &'a Context,
     pub(crate) caller: &'a Caller,
-    /// The headers or gRPC metadata, and the method and path that identify the call in the table.
+    /// The request's method, path and headers. For gRPC, the method and path are those of the equivalent HTTP
+    /// call.
     pub(crate) head: &'a Parts,
     /// The timeout that the caller specified, if any.
     pub(crate) requested_timeout: Option<Duration>,
     pub(crate) deadline: Instant,
     /// Whether the caller accepts this node's state without a quorum.
     pub(crate) stale: bool,
-    /// The precondition of a gRPC message, which takes precedence over `If-Match`.
+    /// The configuration version that a gRPC request expects to be current. It takes precedence over
+    /// `If-Match`.
     pub(crate) if_version: Option<u64>,
 }
 
@@ -55,8 +57,7 @@ impl<'a> Invocation<'a> {
             return Ok(());
         }
         let read = self.context.cluster.linearizable(self.timeout()).await;
-        // Return the whole error message, because it suggests the `stale` parameter, which this call
-        // supports.
+        // Use the read error's full text, which advises retrying with the `stale` parameter.
         read.map_err(|error| ApiError::Unavailable(error.to_string()))
     }
 

@@ -29,7 +29,8 @@ impl IdempotencyKey {
         Self::with_precondition(head, precondition, body)
     }
 
-    /// Like [`IdempotencyKey::from_request`], but with a precondition that replaces the `If-Match` header.
+    /// Like [`IdempotencyKey::from_request`], but the request's fingerprint includes the given version
+    /// precondition instead of the `If-Match` header.
     pub(crate) fn with_precondition(
         head: &Parts,
         precondition: &[u8],

@@ -1,7 +1,8 @@
-//! Finds the document versions in which a named part changed, by comparing the stored versions.
+//! Finds the configuration versions in which a named part, such as one team's routes, changed, by comparing
+//! the stored versions.
 //!
-//! Each version is parsed once. Only one caller parses at a time, because reads have no rate limit. All lists
-//! of versions are ordered newest first.
+//! Each version is parsed once. Only one request parses at a time, so that a flood of admin reads cannot use
+//! more than one core. All lists of versions are ordered newest first.
 
 use std::{
     collections::BTreeMap,
@@ -26,14 +27,14 @@ pub struct PartVersions {
 #[derive(Default)]
 struct DigestCache(Vec<(Weak<Version>, Arc<Digests>)>);
 
-/// The content hash and the number of entries of each part, by name.
+/// The content hash and the number of entries of each named configuration part, by part name.
 type Digests = BTreeMap<String, ([u8; 32], usize)>;
 
 type Versions = Vec<Arc<Version>>;
 
 impl PartVersions {
-    /// Returns the parts of the newest version, each with the version of its last change and its number of
-    /// entries.
+    /// Returns the named parts of the newest configuration, each with the version of its last change and its
+    /// number of entries.
     pub(crate) async fn latest(
         &self,
         stored: Versions,
@@ -48,7 +49,7 @@ impl PartVersions {
         .await
     }
 
-    /// Returns the versions in which `part` changed.
+    /// Returns the configuration versions in which the named part `part` changed.
     pub(crate) async fn changes(&self, stored: Versions, part: String) -> Result<Versions, ApiError> {
         self.with_cache(move |cache| cache.changes(&stored, &part).cloned().collect()).await
     }
@@ -87,8 +88,9 @@ impl PartVersions {
                 Some(_) => cache.changes(&stored, &part).next()?,
                 None => return None,
             };
-            // If the version history is at capacity, do not return its oldest version for use in `If-Match`.
-            // The next change to the document would evict that version and fail the precondition.
+            // Clients send the returned version back in `If-Match`. If that version is about to be evicted
+            // from the configuration history, return the newest version instead, because `If-Match` fails for
+            // an evicted version.
             let is_last =
                 stored.len() >= HISTORY && stored.last().is_some_and(|last| Arc::ptr_eq(last, since));
             let version = if is_last { newest.version } else { since.version };

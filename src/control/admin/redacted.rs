@@ -9,8 +9,8 @@ use tokio::sync::Mutex;
 use super::{error::ApiError, work::blocking};
 use crate::config;
 
-/// Caches the redacted text of document versions. Each version is redacted only once, even if callers
-/// disconnect, because reads have no rate limit.
+/// Caches the text of configuration versions with their secrets redacted. Each version is redacted only once,
+/// even if the client disconnects, so that repeated reads cannot waste CPU.
 #[derive(Default)]
 pub struct Redacted {
     /// Entries for versions that the cluster has dropped are removed at the next insertion.

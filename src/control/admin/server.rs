@@ -1,6 +1,6 @@
-//! The admin API's server: connections, authentication, the audit log and the table of calls.
+//! The admin API's server: connections, authentication, the audit log and routing.
 //!
-//! Only the head of a request is read until `auth` has identified the caller and checked the caller's role.
+//! A request's body is not read until `auth` has identified the caller and checked the caller's role.
 
 pub(crate) mod audit;
 pub mod auth;

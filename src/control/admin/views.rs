@@ -19,8 +19,8 @@ use crate::{
 /// Timeout for a node's report.
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum number of endpoint selections with a cached response. At the limit, the least recently used
-/// selection is evicted.
+/// Maximum number of distinct `/v1/backends` queries whose responses are cached. At the limit, the least
+/// recently used response is evicted.
 const CACHED_ENDPOINT_QUERIES_MAX: usize = 8;
 
 /// The number and hash of a document version, and its routes as JSON.
@@ -55,7 +55,7 @@ impl Views {
         self.failures.get(NodeReports::query(cluster, FAILURES)).await
     }
 
-    /// Returns the cache entry that all calls with this selection share.
+    /// Returns the response cache that all `/v1/backends` requests with this filter and limit share.
     pub(crate) fn backends(&self, selection: &Selection) -> Arc<Fresh<Bytes>> {
         let mut cache = self.backends.lock();
         let cached =

@@ -12,8 +12,8 @@ use super::error::ApiError;
 /// If a call times out after validation took at least this long, the error names validation as the cause.
 const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Acquires the permit for scanning all instances or endpoints. One thread serves all calls and reads have no
-/// rate limit, so scans run one at a time to let other calls, including probes, run in between.
+/// Acquires the permit for iterating over all instances or endpoints. All admin calls share one thread, so
+/// these scans run one at a time to let other calls, including health probes, run in between.
 pub(crate) async fn scan_permit() -> SemaphorePermit<'static> {
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed")

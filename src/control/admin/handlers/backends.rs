@@ -31,7 +31,7 @@ use crate::{
     },
 };
 
-/// The first cluster format in which all nodes can filter their endpoints by a [`Selection`].
+/// The first storage format version that guarantees that all nodes support filtered endpoint queries.
 const ENDPOINT_FILTER_MIN_FORMAT: u8 = 6;
 
 /// An endpoint, and its state as reported by each node.
@@ -67,8 +67,8 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
     Ok(response::json_text(Bytes::clone(&*all.await)))
 }
 
-/// Queries all nodes. Repeats the query if a node omitted an endpoint as healthy that another node reports as
-/// failing.
+/// Queries all nodes for their endpoints. If an endpoint fails on one node but was cut from another node's
+/// size-limited report, queries again with that endpoint listed first.
 async fn query_matching_reports(
     cluster: &Cluster,
     mut selection: Selection,
@@ -91,7 +91,8 @@ async fn query_nodes(cluster: &Cluster, selection: &Selection) -> NodeReports<Se
     let view = format!("{SELECTED}{}", json!(selection));
     let mut nodes = NodeReports::query(cluster, &view).await;
     if !nodes.missing.is_empty() && cluster.read(State::format) < ENDPOINT_FILTER_MIN_FORMAT {
-        // The missing nodes may run an older release, which supports only the unfiltered list.
+        // Request the unfiltered endpoint list from the nodes that did not respond, because they may run an
+        // older release without filter support.
         for (name, list) in NodeReports::query(cluster, BACKENDS).await.reports {
             if let Some(index) = nodes.missing.iter().position(|missing| *missing == name) {
                 nodes.missing.remove(index);
@@ -141,8 +142,8 @@ fn merge_reports(nodes: &NodeReports<SelectedEndpoints>, limit: usize) -> api::B
     }
     for (name, service) in &mut services {
         service.name = name.to_string();
-        // The merged reports may contain more endpoints, and more failing endpoints, than any single node
-        // counted for the service.
+        // Recompute the service's endpoint counts from the merged reports, because different nodes may see
+        // different endpoints and failures.
         let (up, total) = service.up();
         (service.total, service.failing) = (total, total - up);
     }

@@ -64,14 +64,15 @@ pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -
         let refused = |error| ApiError::Refused(format!("{error}; nothing was changed"));
         contents.sealed = Some(adopted.map_err(refused)?);
     }
-    // Advance the backup's change index to the current time in microseconds, so that clients never see the
-    // index decrease. That exceeds every index of a cluster that was restored from the same backup earlier,
-    // because a cluster makes less than one change per microsecond.
+    // Raise the restored change index to the current Unix time in microseconds, so that watch clients never
+    // see the index decrease. A cluster makes less than one change per microsecond, so this exceeds every
+    // index used before, even after an earlier restore.
     contents.index = contents.index.max(wall_clock_ms() * 1000);
     let (instances, versions) = (contents.instances.len(), contents.versions.len());
     let index = context.cluster.restore(contents, force, time_left(deadline)).await?;
     let version = context.cluster.read(|state| state.documents().current_version());
-    // Report each node's state, because the document may refer to files that the backup does not contain.
+    // Report whether each node can run the restored configuration, because it may refer to files that the
+    // backup does not contain.
     let nodes =
         wait_for_node_states(context, version, deadline.min(Instant::now() + ACTIVATION_TIMEOUT)).await;
     Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes }))

@@ -1,6 +1,6 @@
-//! `/v1/budgets`: the cluster-wide rate limits, with each node's lease and usage.
+//! `/v1/budgets`: the cluster-wide rate limits, with each node's share and usage.
 //!
-//! The call works without a quorum, so that an operator can see which nodes have lost their leases.
+//! The call works without a quorum, so that an operator can see which nodes' shares have expired.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use crate::{
     proxy::ClusterBudget,
 };
 
-/// Timeout for a node's report of its budget usage.
+/// Timeout for querying a node's rate limit usage.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 static EMPTY_REPORT: BudgetReport =
     BudgetReport { name: String::new(), part: 0, wanted: 0, admitted: 0, refused: 0, floor_ms: None };
 
-/// `GET /v1/budgets`
+/// Handles `GET /v1/budgets`, which lists the cluster-wide rate limits and their usage.
 pub(crate) async fn list(call: Invocation<'_>) -> Vec<api::Budget> {
     let all = call.context.proxy.table().cluster_budgets().clone();
     query_budget_usage(call, all.all()).await
 }
 
-/// `GET /v1/budgets/{name}`
+/// Handles `GET /v1/budgets/{name}`, which returns one cluster-wide rate limit and its usage.
 pub(crate) async fn get(call: Invocation<'_>, name: &str) -> Result<api::Budget, ApiError> {
     let budget = call.context.proxy.table().cluster_budgets().get(name).cloned().ok_or_else(|| {
         ApiError::NotFound(format!(
@@ -51,7 +51,8 @@ async fn query_budget_usage(call: Invocation<'_>, budgets: &[ClusterBudget]) -> 
         let budget = shared.budget();
         let nodes = reports.iter().map(|(member, report)| {
             let own = report.as_ref().map(|report| {
-                // Report zeros for a node that has not activated this budget yet.
+                // A node that has not activated this rate limit yet does not report it, and is shown with
+                // zero usage.
                 let index = report.budgets.binary_search_by(|own| own.name.as_str().cmp(&shared.name));
                 index.map_or(&EMPTY_REPORT, |index| &report.budgets[index])
             });

@@ -184,7 +184,8 @@ async fn certificate_states(
 /// Returns the certificates of the cluster's current document. This node's active document is not used,
 /// because an unreadable certificate may have kept the node on an older version.
 async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
-    /// Limits document parsing to one core, because reads have no rate limit and compete with the proxy.
+    /// Allows only one request at a time to parse the configuration, so that a flood of admin reads cannot
+    /// take more than one core from the proxy.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
         return Ok(BTreeMap::new());

@@ -28,7 +28,8 @@ pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
         reports.into_iter().map(|(member, report)| describe_node(member, report, furthest)).collect();
     let (leader, term, applied, format) = (status.leader, status.term, status.applied, status.format);
     if leader.is_none() {
-        // Show a node that claims leadership without a quorum as a follower.
+        // The cluster has no working leader, so show a node that still considers itself the leader as a
+        // follower.
         nodes
             .iter_mut()
             .filter(|node| node.state == "leader")

@@ -54,7 +54,7 @@ pub(crate) struct DocumentText {
     pub(crate) has_secrets: bool,
 }
 
-/// The state of a document version, and of the gateway file, on one node.
+/// Whether one node runs a given configuration version, and whether its gateway file has an error.
 struct NodeState {
     name: String,
     running: ActivationState,
@@ -69,7 +69,8 @@ enum ActivationState {
     Pending(u64),
     Failed(u64, String),
     Unreachable,
-    /// The node did not respond, but the call's deadline was too short to consider the node unreachable.
+    /// The node did not respond before the caller's deadline, which was too short to conclude that the node
+    /// is unreachable.
     TimedOut,
 }
 
@@ -222,8 +223,8 @@ async fn update_document(
         context.cluster.linearizable(time_left(deadline)).await?;
         let current = context.cluster.read(|state| state.documents().current().cloned());
         let version = current.as_ref().map_or(0, |current| current.version);
-        // The retry of a successful write has an outdated precondition. If the retry has an idempotency key,
-        // let it through, so that the cluster returns the original outcome.
+        // Do not reject an outdated `If-Match` version here if the request has an idempotency key. The
+        // request may be the retry of a successful write, for which the cluster returns the original result.
         let may_be_done = |expected: u64| once.is_some() && expected < version;
         if let Some(expected) = given.filter(|expected| *expected != version && !may_be_done(*expected)) {
             return Err(Refusal::StaleDocument { current: version, expected }.into());
@@ -237,7 +238,8 @@ async fn update_document(
         let new = DocumentUpdate { content: made.into(), expected, once: once.take(), changes };
         let keyed = new.once.is_some();
         match put_document(context, caller, new, dry_run, deadline).await {
-            // Do not retry with an idempotency key, because the cluster would return the same refusal.
+            // Another write changed the configuration first, so try again. A request with an idempotency key
+            // is not retried, because the cluster would replay the stored conflict.
             Err(ApiError::Stale { .. }) if given.is_none() && !keyed && Instant::now() < deadline => {}
             response => return response,
         }
@@ -250,7 +252,8 @@ pub(crate) async fn diff(
     from: Option<u64>,
     to: Option<u64>,
 ) -> Result<String, ApiError> {
-    /// Limits diffing to one core, because reads have no rate limit and compete with the proxy.
+    /// Allows only one diff at a time, so that a flood of admin reads cannot take more than one core from the
+    /// proxy.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let Invocation { context, deadline, .. } = call;
     call.ensure_consistent().await?;
@@ -364,8 +367,8 @@ pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<ap
     Ok(api::DocumentStatus { version, nodes, containers })
 }
 
-/// Waits until a staged version is active on every reachable node, or is refused because a node cannot run
-/// it.
+/// Waits until a submitted configuration version is active on every reachable node, or is rejected because a
+/// node cannot run it.
 pub(crate) async fn wait_for_activation(
     context: &Context,
     outcome: Outcome,

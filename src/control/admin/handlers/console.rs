@@ -86,7 +86,7 @@ fn matches_etag(headers: &HeaderMap, tag: &str) -> bool {
     tags.is_some_and(|tags| tags.contains(tag))
 }
 
-/// `GET /v1/caller`
+/// Handles `GET /v1/caller`, which returns the caller's own identity and role.
 pub(crate) async fn caller(Request { context, caller, .. }: Request<'_>) -> Result<Response, ApiError> {
     let identity = api::Caller {
         name: caller.name().map(String::from),

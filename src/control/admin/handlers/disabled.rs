@@ -65,7 +65,8 @@ async fn propose(call: Invocation<'_>, id: &str, command: Command) -> Result<u64
     let Invocation { context, caller, deadline, .. } = call;
     let found = check_owner(context, caller, id, time_left(deadline)).await?;
     if caller.is_limited() && found.is_none() {
-        // Without a registration, the caller's ownership of the id cannot be verified.
+        // A token that is restricted to certain services may not change an unregistered id, because the id's
+        // service is unknown.
         return Err(instance_not_found(id));
     }
     match context.cluster.propose(command, time_left(deadline)).await? {

@@ -1,7 +1,7 @@
-//! `?dry_run`: checks whether a document could be applied, without applying it.
+//! `?dry_run`: checks whether a gateway configuration could be applied, without applying it.
 //!
-//! Nothing is proposed. Every node runs the same checks as for a staged document, so an approved document can
-//! be applied unless something changes in between.
+//! Nothing is written to the Raft log. Every node runs the same checks as for a real update, so a
+//! configuration that passes can be applied unless something changes in between.
 
 use std::{collections::BTreeMap, sync::Arc};
 

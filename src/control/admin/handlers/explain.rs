@@ -23,9 +23,10 @@ use crate::{
     proxy::{Explanation, RoutingTable},
 };
 
-/// `GET /v1/explain`
+/// Handles `GET /v1/explain`, which shows how a given request would be routed.
 pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    /// Limits explanations to one core, because reads have no rate limit and compete with the proxy.
+    /// Allows only one `/v1/explain` request at a time, so that a flood of them cannot take more than one
+    /// core from the proxy.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let deadline = query.deadline()?;
     let request = request_from_query(&query)?;

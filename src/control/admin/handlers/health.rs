@@ -33,13 +33,15 @@ pub(crate) fn not_ready_during_startup(waits_for: &str, is_verbose: bool) -> Res
 struct ReadinessConditions {
     is_draining: bool,
     is_removed: bool,
-    /// The reason if this node is excluded because its data directory is a copy of another member's.
+    /// Set to an explanation if this node is excluded from the cluster because its data directory is a copy
+    /// of another member's.
     copied: Option<String>,
-    /// Whether the data directory dates from before the cluster gained more members.
+    /// Whether this node was started from an outdated copy of its data directory, made before other members
+    /// joined the cluster.
     is_outdated: bool,
     /// Whether this node has loaded a document or caught up with its cluster.
     has_cluster_state: bool,
-    /// Whether this node runs a document, or no document is expected yet.
+    /// Whether this node runs a gateway configuration, or has none only because none has been provided yet.
     is_serving: bool,
     version: u64,
     /// The reason why this node does not run the current document.
@@ -151,8 +153,8 @@ impl ReadinessConditions {
     }
 }
 
-/// Returns whether another reachable node runs the complete document, and should therefore receive the
-/// traffic instead.
+/// Returns whether another reachable node runs this configuration version without any failed component. If
+/// so, that node should receive the traffic instead of this one.
 async fn peer_runs_complete_document(context: &Context, version: u64) -> bool {
     let own = context.cluster.node_id();
     let reports = context.cluster.member_reports(QUORUM_TIMEOUT).await;

@@ -83,8 +83,8 @@ pub(crate) async fn remove(call: Invocation<'_>, id: NodeId) -> Result<(), ApiEr
     let Invocation { context, deadline, .. } = call;
     let once = call.idempotency_key(&[])?;
     match context.cluster.remove_member(id, time_left(deadline)).await {
-        // Node ids are never reused, so a retry with an idempotency key succeeds if the node is already
-        // removed.
+        // Treat an already removed node as success if the request has an idempotency key, because the request
+        // may be a retry. This is safe because node ids are never reused.
         Err(ManageError::UnknownNode(_)) if once.is_some() && was_removed(context, id, deadline).await? => {}
         removed => {
             removed?;

@@ -35,7 +35,8 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn gather_from_workers<T>(
     gather: impl Future<Output = T>,
 ) -> Result<(T, SemaphorePermit<'static>), ApiError> {
-    /// Scrapes have their own semaphore, so that a slow worker does not delay calls that list instances.
+    /// Allows one metrics scrape at a time. The semaphore is separate from the one for listing instances, so
+    /// that a slow proxy worker does not delay those calls.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let permit = CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed");
     match tokio::time::timeout(GATHER_TIMEOUT, gather).await {

@@ -34,15 +34,15 @@ use crate::{
     },
 };
 
-/// A version that no document has. A command that expects this version changes nothing, and only retrieves
-/// the outcome stored for its idempotency key.
+/// A configuration version that never exists. A write with this precondition cannot change anything, so it
+/// can be used to look up the result stored for an idempotency key.
 const NO_VERSION: u64 = u64::MAX;
 
-/// The name of a part that the caller may change. It is a separate type, so that the permission can be checked before
-/// a large body is read.
+/// The name of a configuration part that the caller is authorized to change. Constructing it checks the
+/// permission, which can thus happen before a large body is read.
 pub(crate) struct WritablePart(Arc<str>);
 
-/// A requested change to one part of the document.
+/// A request to replace, delete or roll back one named part of the gateway configuration.
 struct PartChange {
     part: Arc<str>,
     text: PartSource,
@@ -53,7 +53,7 @@ struct PartChange {
     deadline: Instant,
 }
 
-/// The source of a part's new content.
+/// Where the new content of a named configuration part comes from.
 #[derive(Clone)]
 enum PartSource {
     Submitted(Arc<str>),
@@ -205,10 +205,12 @@ impl WritablePart {
 }
 
 impl PartChange {
-    /// Merges the part into the current document and proposes the result, retrying after a concurrent change.
+    /// Merges the changed part into the current configuration and submits the result, retrying after a
+    /// concurrent change.
     ///
-    /// Each attempt derives its own idempotency key from the caller's key, because the cluster also stores
-    /// refusals. A repeated call replays the stored outcomes of the same attempts in order.
+    /// Each attempt uses its own idempotency key, derived from the caller's key, because the cluster would
+    /// replay the stored conflict for a reused key. If the client repeats the request, it derives the same
+    /// keys and so receives the original result.
     async fn apply(self, context: &Context, caller: &Caller) -> Result<api::Applied, ApiError> {
         let deadline = self.deadline;
         let by = match &self.text {
@@ -225,8 +227,9 @@ impl PartChange {
             let base = MergeBase::read(&context.cluster, &self.part, deadline).await.map_err(api_error)?;
             let (content, refused) = match self.merged_document(context, caller, &base).await {
                 Ok(content) => (content, None),
-                // An earlier execution of this same call may have caused the error, so look up the
-                // idempotency key before failing.
+                // This request may be the retry of a successful write, which itself changed or deleted the
+                // configuration part. Defer the error until the result stored for the idempotency key has
+                // been looked up.
                 Err(error @ (ApiError::Stale { .. } | ApiError::NotFound(_)))
                     if self.once.is_some() && !self.is_dry_run =>
                 {
@@ -330,8 +333,8 @@ impl PartSource {
                 if !text.contains(config::MARK) {
                     return Ok(text.to_string());
                 }
-                // Restore redacted values from this part only, so that a caller cannot copy the secrets of
-                // another part.
+                // Replace redaction placeholders with the stored secrets. Use only the configuration part
+                // being written, so that a caller cannot copy another team's secrets.
                 Ok(config::keep_secrets(text, &text_of_part(current, part)?).into_owned())
             }
             Self::FromVersion(old) if !Entries::parse(&old.content)?.parts().contains_key(part) => {

@@ -53,10 +53,11 @@ const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Minimum TTL. With a shorter TTL, one heartbeat per second would not keep an instance alive.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
-/// The first cluster format that supports [`Command::RegisterLimited`].
+/// The first storage format version that supports registrations with per-token quotas.
 const REGISTRAR_MIN_FORMAT: u8 = 5;
 
-/// The first cluster format that supports [`Command::DeregisterEpoch`].
+/// The first storage format version that can atomically deregister an instance only if it has not been
+/// registered again.
 const EPOCH_MIN_FORMAT: u8 = 6;
 
 /// An existing instance that a caller with limited permissions is allowed to change.
@@ -104,13 +105,13 @@ pub(crate) async fn register(
     }
 }
 
-/// Builds the command that registers an instance for `caller`. `was` is the existing instance with the same
-/// id.
+/// Builds the Raft command that registers an instance for `caller`. `was` is the existing instance with the
+/// same id.
 ///
-/// A limited caller must not register a forbidden address, such as loopback, because the server there may
-/// trust requests that come from the gateway. Such an address is accepted only if the service allows it, if
-/// the caller renews an existing registration, or if the address was registered before this check was
-/// introduced.
+/// A caller with a restricted token must not register a forbidden address, such as loopback, because the
+/// server there may trust requests from the gateway. Such an address is accepted only if the service allows
+/// it, if the caller renews an existing registration, or if the address was registered under an older
+/// release.
 pub(crate) fn registration_command(
     context: &Context,
     caller: &Caller,
@@ -157,9 +158,9 @@ pub(crate) async fn list(
     call.ensure_consistent().await?;
     let mut unchanged = None;
     if let Some((known, watcher)) = known.zip(watcher) {
-        // The client's change index may be ahead of this node's. After a linearizable read, such an index
-        // must come from another cluster, so respond immediately. After a stale read, this node may just be
-        // behind, so wait.
+        // Do not block if the client's index is higher than this node's after a linearizable read, because
+        // that index must come from another cluster. With `stale`, this node may merely be lagging, so the
+        // query blocks as usual.
         let foreign = !stale && known > context.cluster.read(State::index);
         if !foreign && !wait_for_change(watcher, known, page.tag.as_deref(), wait).await? {
             unchanged = Some(known);
@@ -168,7 +169,8 @@ pub(crate) async fn list(
     let permit = scan_permit().await;
     let (index, (instances, total)) = context.cluster.read(|state| (state.index(), page.select(state)));
     drop(permit);
-    // Return the caller's index if no matching instance has changed.
+    // If the blocking query timed out without a change, return the client's own index, so that the client can
+    // see that nothing has changed.
     let index = unchanged.map_or(index, |known| known.min(index));
     let mut response = match form {
         Form::Grpc => instances::grpc_list_response(index, total, instances).await?,
@@ -225,8 +227,9 @@ pub(crate) async fn deregister(call: Invocation<'_>, id: &str, epoch: Option<u64
             Command::DeregisterEpoch { id: id.into(), epoch }
         }
         Some(epoch) => {
-            // Until all nodes are upgraded, the epoch check is not atomic with the removal, so a concurrent
-            // registration can be lost.
+            // Older nodes do not support conditional deregistration, so check the registration's epoch first
+            // and then deregister unconditionally. An instance that registers again between the two steps is
+            // removed too.
             context.cluster.linearizable(time_left(deadline)).await?;
             context.cluster.read(|state| state.registry().registration(id, epoch).map(drop))?;
             Command::Deregister { id: id.into() }
@@ -247,8 +250,8 @@ pub(crate) async fn heartbeat(
     epoch: Option<u64>,
 ) -> Result<api::Heartbeat, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    // If the local registration is older than the caller's epoch, this node is behind or a backup was
-    // restored.
+    // Ignore a stored registration that is older than the one (`epoch`) that the heartbeat is for. That
+    // happens if this node's replica is lagging or a backup was restored.
     let is_older = |instance: &Instance| epoch.is_some_and(|epoch| instance.epoch < epoch);
     let lookup = || {
         let found = context.cluster.read(|state| Some((state.registry().get(id)?.clone(), state.index())));
@@ -268,8 +271,8 @@ pub(crate) async fn heartbeat(
         }
         match context.heartbeats.renew(&instance, deadline).await? {
             Renewal::Lives => break (instance, index),
-            // Look the instance up again, because it may have a newer registration that this node has not
-            // applied yet.
+            // The leader no longer has this registration. Look the instance up again, because it may have a
+            // newer registration that this node has not applied yet.
             Renewal::Gone => seen = None,
         }
     };
@@ -277,10 +280,11 @@ pub(crate) async fn heartbeat(
     Ok(api::Heartbeat { epoch: instance.epoch, expires_in_ms, held_back: None, index })
 }
 
-/// Rejects a limited caller if `id` belongs to a service that the caller may not change. Returns the existing
-/// instance, or `None` if there is no such instance or the caller is not limited.
+/// For a token that is restricted to certain services, checks that the instance `id` belongs to one of them.
+/// Returns the instance, or `None` if it does not exist or the token is unrestricted.
 ///
-/// The check is not atomic with the following change, so different owners should not share ids.
+/// The check is not atomic with the caller's subsequent write, so different token holders should not share
+/// instance ids.
 pub(crate) async fn check_owner(
     context: &Context,
     caller: &Caller,
@@ -292,8 +296,8 @@ pub(crate) async fn check_owner(
     }
     context.cluster.linearizable(timeout).await?;
     let found = context.cluster.read(|state| {
-        // An expired instance keeps its id reserved for as long as the registry can still reactivate the
-        // instance.
+        // Include expired instances that can still be reactivated, so that another token cannot take over
+        // their ids.
         let listed = state.registry().listed(id)?;
         Some(OwnedInstance { instance: listed.instance, is_checked: listed.is_checked })
     });
@@ -308,8 +312,8 @@ pub(crate) fn instance_not_found(id: &str) -> ApiError {
     ApiError::NotFound(format!("{problem}: `gogate service list` shows those that are there"))
 }
 
-/// Converts a refusal to an error. Any other outcome belongs to a different command, which indicates a bug in
-/// the cluster's codec.
+/// Converts the outcome of an unsuccessful Raft command to an API error. An outcome other than a refusal does
+/// not match the command, and indicates a bug.
 pub(crate) fn outcome_to_error(outcome: Outcome) -> ApiError {
     match outcome {
         Outcome::Refused(refusal) => refusal.into(),

@@ -43,7 +43,8 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Size in bytes of the chunks in which a snapshot is sent.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Timeout for a watcher to read a snapshot, and for creating a snapshot after a reset.
+/// Timeout for a watch client to read a snapshot of the state. It also limits the time to create a new
+/// snapshot in mid-stream.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Maximum size of the instances in one gRPC snapshot message. A single instance has at most 100 KiB.
@@ -246,7 +247,8 @@ impl WatchStream {
             if !self.ended
                 && let Err(revoked) = self.revocation.check()
             {
-                // An `end` event cannot be sent in the middle of a snapshot, so the stream then just closes.
+                // The caller's token was revoked, so end the stream. If a snapshot is partly sent, close
+                // without the final `end` event, which would corrupt the snapshot.
                 let is_within = self.pending.take().is_some();
                 self.ended = true;
                 return (!is_within).then(|| self.end_with_error(&revoked));

@@ -38,7 +38,7 @@ const INVALID_TOKENS_PER_ADDRESS_MAX: usize = 10;
 /// The period over which an address's failures are counted, starting at its first failure.
 const AUTH_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
-/// Maximum number of refusals that are logged for one address within [`AUTH_FAILURE_WINDOW`].
+/// Maximum number of denied requests that are logged for one client address within [`AUTH_FAILURE_WINDOW`].
 const LOGGED_REFUSALS_MAX: u32 = 20;
 
 /// Maximum number of addresses whose failures are tracked. At the limit, the oldest entry is evicted.
@@ -141,8 +141,8 @@ impl Access {
         let now = Arc::new(AuthMode::from_credentials(listed, before));
         self.known.store(now.clone());
         for entry in before {
-            // Revoke after the new list is stored, so that a caller who concurrently matched the old list is
-            // notified too.
+            // Revoke the credentials that are not in the new list. This happens after the new list is stored,
+            // so that a request that has just matched the old list is notified too.
             if !now.entries().iter().any(|kept| Arc::ptr_eq(kept, entry)) {
                 entry.is_revoked.send_replace(true);
             }
@@ -161,7 +161,8 @@ impl Access {
         let has_another_login =
             headers.contains_key(TOKEN_HEADER) && headers.contains_key(header::AUTHORIZATION);
         self.find_caller(is_required, version, headers, origin).map_err(|error| match error {
-            // Return 403, because on 401 a browser discards the reverse proxy's password and prompts for it
+            // The `Authorization` header holds the password for a reverse proxy, and only the gogate token is
+            // wrong. Return 403, because 401 would make the browser discard that password and prompt for it
             // again.
             ApiError::Unauthenticated { .. } if has_another_login => {
                 ApiError::NotAllowed { detail: error.to_string() }
@@ -253,9 +254,8 @@ impl Access {
         })
     }
 
-    /// Rejects a cross-origin request, because the browser may have attached a credential automatically.
-    /// Browsers never attach [`TOKEN_HEADER`], so a request with that header passes if its token is going to be
-    /// verified.
+    /// Rejects a cross-origin request, to prevent cross-site request forgery. A request that is authenticated
+    /// by `X-Gogate-Token` is exempt, because browsers never add that header automatically.
     pub(crate) fn check_origin(&self, is_required: bool, headers: &HeaderMap) -> Result<(), ApiError> {
         let has_token = headers.contains_key(TOKEN_HEADER) && matches!(token(headers), Ok(Some(_)));
         if is_required && has_token && matches!(**self.known.load(), AuthMode::Listed(_)) {
@@ -264,7 +264,8 @@ impl Access {
         self.hosts.check_origin(headers)
     }
 
-    /// Counts a change, and rejects it if the caller exceeds `admin.change_rate`.
+    /// Counts a configuration or cluster change against the caller's rate limit (`admin.change_rate`), and
+    /// returns an error if the limit is exceeded.
     pub(crate) fn check_rate(&self, caller: &Caller) -> Result<(), ApiError> {
         let counted = match caller.name() {
             Some(name) => RateKey::Named(name.to_owned()),
@@ -453,8 +454,8 @@ impl Caller {
         self.who.as_ref()?.part.as_ref()
     }
 
-    /// Rejects a caller that is restricted to a part other than `part`. `None` denotes a change that is not
-    /// confined to a part.
+    /// Returns an error if the caller's token is restricted to a named configuration part other than `part`.
+    /// Pass `None` for a change that no such token may make.
     pub(crate) fn check_may_change_part(&self, part: Option<&str>) -> Result<(), ApiError> {
         match self.part_grant() {
             Some(PartGrant { name, .. }) if part != Some(name.as_str()) => {
@@ -464,8 +465,8 @@ impl Caller {
         }
     }
 
-    /// Returns the name and quotas under which a limited caller registers instances. `is_checked` specifies
-    /// whether nodes check the instances for forbidden addresses.
+    /// Returns the token name and quotas that apply when a restricted token registers instances. `is_checked`
+    /// specifies whether nodes check the instances for forbidden addresses.
     pub(crate) fn registrar(&self, is_checked: bool) -> Option<Registrar> {
         let who = self.who.as_ref().filter(|_| self.is_limited())?;
         Some(Registrar {

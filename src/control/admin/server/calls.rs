@@ -97,7 +97,7 @@ pub static CALLS: &[Call] = &[
             "One line per call; browsers get the web console.",
             &["text/plain", "text/html"],
         )]),
-    // A token is required, because the document reveals the build version, which may have known
+    // The OpenAPI document requires a token, because it reveals the build version, which may have known
     // vulnerabilities.
     get("/openapi.json", Some(Read), |call| Box::pin(openapi::document(call, CALLS)))
         .named("node", "getDescription", "This document")

@@ -70,8 +70,8 @@ const STREAMS_MAX: u32 = 256;
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// When file descriptors are exhausted, one client is accepted on a reserved descriptor. That client gets
-/// this long to send its request before a connection is evicted.
+/// How long the client that was accepted with the last, reserved file descriptor may take before a connection
+/// is evicted to free a descriptor.
 const SPARE_DESCRIPTOR_GRACE: Duration = Duration::from_millis(250);
 
 /// The connection builders for HTTP/1.1 and HTTP/2. hyper's own protocol detection is not used, because a
@@ -137,8 +137,8 @@ pub async fn serve(
         // exhausted.
         spare = spare.or_else(|| listener.as_fd().try_clone_to_owned().ok());
         if spare.is_none() && !connections.open.is_empty() && !*stop.borrow() {
-            // A connection is using the spare descriptor. Free a descriptor, because no further client can be
-            // accepted without a spare.
+            // File descriptors are exhausted, including the one reserved for health probes. Wait briefly for
+            // a connection to close and otherwise evict one, so that the next client can be accepted.
             if tokio::time::timeout(SPARE_DESCRIPTOR_GRACE, connections.wait_for_any_to_close())
                 .await
                 .is_err()
@@ -232,7 +232,8 @@ impl Connection {
         let peer = self.origin.address;
         let handshake = tokio::select! {
             handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)) => handshake,
-            // Allow eviction during the handshake, so that idle connections cannot lock out other clients.
+            // Abort the TLS handshake if this connection is evicted, so that stalled handshakes cannot lock
+            // out other clients.
             _ = self.slot.wait_for_close() => return,
         };
         let stream = match handshake {
@@ -268,8 +269,8 @@ impl Connection {
     ) {
         let connection = Arc::new(self);
         let (inspected, served) = (connection.clone(), connection.clone());
-        // Check the framing strictly, because a reverse proxy may send the requests of many callers over one
-        // connection.
+        // Validate HTTP/1.1 framing strictly to prevent request smuggling, because a reverse proxy may send
+        // the requests of many callers over one connection.
         let limits = Limits {
             header_bytes: REQUEST_HEAD_BYTES_MAX,
             uri_bytes: REQUEST_HEAD_BYTES_MAX,
@@ -291,8 +292,9 @@ impl Connection {
         );
         let may_stop = async {
             let _ = stop.wait_for(|stopped| *stopped).await;
-            // Wait for the first HTTP/1.1 request. Otherwise hyper would close the connection immediately,
-            // and clients do not retry on a new connection.
+            // Delay the graceful shutdown of an HTTP/1.1 connection until its first request has arrived.
+            // hyper would otherwise close it immediately, and clients do not retry a request that fails on a
+            // fresh connection.
             if !is_http2 {
                 connection.request_received.notified().await;
             }
@@ -378,8 +380,8 @@ impl Connections {
             if let Some((_, slot)) = evictable.min_by_key(|(order, _)| *order) {
                 slot.evict();
             }
-            // If the chosen connection has just received a request, it stays open, and the next iteration
-            // chooses again.
+            // Wait only briefly for the evicted connection to close. It stays open if it has just received a
+            // request, and the loop then evicts another connection.
             let _ = tokio::time::timeout(ACCEPT_RETRY_DELAY, self.wait_for_any_to_close()).await;
         }
     }
@@ -516,11 +518,11 @@ mod tests {
             client.shutdown().await.unwrap();
             assert_eq!(found.await.unwrap(), expected, "P{rest}");
         }
-        // The paused clock advances only if a task sleeps, so no timer was used.
+        // Verify that protocol detection did not poll with a timer, which would have advanced tokio's paused
+        // clock.
         assert_eq!(began, Instant::now());
     }
 
-    /// Simulates requests whose bodies never end.
     #[tokio::test(start_paused = true)]
     async fn a_connection_with_a_slow_request_body_is_evicted() {
         let (mut connections, mut calls) = (Connections::default(), Vec::new());

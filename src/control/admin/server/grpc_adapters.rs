@@ -255,7 +255,8 @@ fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// Like [`non_empty`], but applies the size limit of the HTTP body that contains the same field.
+/// Returns `None` for an empty string, and an error if the string exceeds the body size limit of the
+/// equivalent HTTP call.
 fn non_empty_within_size_limit(text: String) -> Result<Option<String>, ApiError> {
     check_size(&text, SMALL_BODY_MAX)?;
     Ok(non_empty(text))

@@ -1,7 +1,8 @@
-//! Finds the call for a method of `proto/gogate/v1/control.proto`, and reads its message.
+//! Routes a gRPC request for a method of `proto/gogate/v1/control.proto` to its handler, and reads the
+//! request message.
 //!
-//! A gRPC method shares its entry in the table with an HTTP call, so both have the same role, rate limit and audit log
-//! line. The message is read only after the caller is authorized.
+//! Each gRPC method has an equivalent HTTP call, with which it shares the required role, the rate limit and
+//! the audit log line. The message is read only after the caller is authorized.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::{
     proxy::grpc_timeout,
 };
 
-/// Maximum size in bytes of a request message for calls below the write role, such as a registration.
+/// Maximum size in bytes of a gRPC request that needs only the `read` or `register` role.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum size in bytes of a request message for calls that require the write or admin role, which may carry
@@ -32,7 +33,7 @@ const DOCUMENT_MESSAGE_BYTES_MAX: usize = config::TEXT_BYTES_MAX + MESSAGE_BYTES
 
 const GRPC_TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// A gRPC method and its entry in the table of calls.
+/// A gRPC method and the admin API operation that it invokes.
 #[derive(Clone, Copy)]
 pub(crate) struct GrpcCall {
     call: &'static Call,
@@ -44,8 +45,8 @@ fn all() -> impl Iterator<Item = GrpcCall> {
 }
 
 impl GrpcCall {
-    /// Finds the method that `head` names. Sets the HTTP method and path of its call in `head`, because the access check
-    /// and the audit log identify calls by them.
+    /// Finds the gRPC method for a request. Rewrites the method and path in `head` to those of the equivalent
+    /// HTTP call, because authorization and the audit log are based on them.
     pub(crate) fn find(head: &mut Parts) -> Result<Self, ApiError> {
         let name = head.uri.path().strip_prefix("/gogate.v1.").unwrap_or_default();
         let found = all().find(|found| found.rpc.names.contains(&name)).ok_or(ApiError::NotImplemented)?;

@@ -36,10 +36,10 @@ const HEALTH_REQUEST_BYTES_MAX: usize = 4 << 10;
 /// Maximum total size in bytes of the requests on one reflection stream.
 const REFLECTION_STREAM_BYTES_MAX: usize = 64 << 10;
 
-/// How often `Watch` checks whether this node is ready.
+/// Interval at which a gRPC health `Watch` stream checks whether this node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Concurrent `Watch` streams. They are bounded, because their callers need no token.
+/// Limits the number of concurrent gRPC health `Watch` streams, because their callers need no token.
 static HEALTH_WATCH_PERMITS: Semaphore = Semaphore::const_new(1000);
 
 /// A call of the gRPC health or reflection service.
@@ -88,7 +88,7 @@ async fn reflect(request: Request<Incoming>) -> Response {
         .register_encoded_file_descriptor_set(gogate_proto::CONTROL_DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
     let valid = "the descriptors were made by the compiler";
-    // Older clients know `v1alpha` only.
+    // Serve both versions of the reflection protocol, because older clients support only `v1alpha`.
     let Ok(response) = if request.uri().path().starts_with("/grpc.reflection.v1alpha.") {
         builder.build_v1alpha().expect(valid).call(request).await
     } else {

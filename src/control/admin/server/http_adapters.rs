@@ -75,7 +75,7 @@ pub(super) async fn enable(request: Request<'_>) -> Result<Response, ApiError> {
 
 pub(super) async fn watch(request: Request<'_>) -> Result<Response, ApiError> {
     if request.is_head() {
-        // HEAD would have to wait for the end of an endless response.
+        // Reject `HEAD`, because a watch stream never ends and so has no length to report.
         return Err(ApiError::Method { allow: "GET".into() });
     }
     let (name, since) = (request.query.text("name")?, request.query.number("since")?);
@@ -218,7 +218,8 @@ fn applied_response(applied: &api::Applied) -> Result<Response, ApiError> {
         .map(|response| if applied.dry_run { response } else { with_version(response, applied.version) })
 }
 
-/// Returns the `epoch` from the query or, if it is absent there, from the body.
+/// Returns the `epoch`, which identifies one registration of an instance, from the query or else from the
+/// JSON body.
 async fn read_registration_epoch(
     Request { query, body, invocation, .. }: Request<'_>,
 ) -> Result<Option<u64>, ApiError> {

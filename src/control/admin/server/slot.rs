@@ -25,8 +25,8 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time from the first to the last byte of an HTTP/1.1 request head.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum time that a client may read nothing from a stream. A watch has data at least once per
-/// [`HEARTBEAT`](crate::control::watch::HEARTBEAT).
+/// How long a client may leave a streamed response unread before it is disconnected. Even an idle watch has
+/// data to read in that time, because it sends heartbeats.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time after which a busy connection may be evicted, so that endless request bodies cannot lock out
@@ -37,8 +37,8 @@ pub(crate) const BUSY_EVICTION_DELAY: Duration = Duration::from_secs(5);
 /// response holds several KiB.
 const UNREAD_RESPONSES_MAX: usize = 16;
 const UNREAD_RESPONSES_TIMEOUT: Duration = Duration::from_secs(5);
-/// Total size of unread responses above which the connection is closed immediately. It allows a few documents
-/// of the maximum size. A single response is exempt.
+/// A connection is closed immediately if several responses that its client has not read exceed this many
+/// bytes in total. A single response may be larger.
 const UNREAD_BYTES_MAX: usize = 32 << 20;
 
 /// The timeout and eviction state of one open connection.
@@ -51,7 +51,8 @@ pub(crate) struct ConnectionSlot {
 struct ConnectionActivity {
     /// The number of calls in flight, including streams.
     calls: usize,
-    /// The number of calls that may be waiting for a change. `control::watch` bounds the number of waiters.
+    /// The number of requests that may be watches or blocking queries. They protect the connection from
+    /// eviction, which is safe because the number of watchers is limited.
     waiting: usize,
     /// The number of calls whose response is being streamed.
     streams: usize,
@@ -71,7 +72,8 @@ struct ConnectionActivity {
 /// The processing stage of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallStage {
-    /// The handler is running. A call without a body takes long only if it waits for a change.
+    /// The handler is running. A request without a body is treated as a possible blocking query, which
+    /// protects its connection from eviction.
     Handling { has_body: bool },
     /// The response is being streamed.
     Streaming { is_watch: bool },
@@ -140,8 +142,8 @@ impl ConnectionSlot {
     /// much unread data.
     pub(crate) async fn wait_for_close(&self) -> bool {
         loop {
-            // Wake up at least once per `HEAD_TIMEOUT`, because the start of a request head does not notify
-            // this task.
+            // Recheck the connection's deadline at least once per `HEAD_TIMEOUT`. The first byte of a request
+            // makes the deadline earlier without waking this task.
             let soon = Instant::now() + HEAD_TIMEOUT;
             let deadline = self.activity.lock().deadline().map_or(soon, |deadline| deadline.min(soon));
             let _ = tokio::time::timeout_at(deadline, self.changed.notified()).await;
