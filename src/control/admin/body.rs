@@ -28,10 +28,10 @@ pub(crate) struct Incoming {
 }
 
 /// Maximum size of a body with only a few short fields.
-pub(crate) const SMALL_BODY_MAX: usize = 4096;
+pub(crate) const SMALL_BODY_BYTES_MAX: usize = 4096;
 
 /// Maximum number of unknown keys that are reported for one body.
-const UNKNOWN_KEYS_MAX: usize = 20;
+const REPORTED_UNKNOWN_KEYS_MAX: usize = 20;
 
 impl http_body::Body for Incoming {
     type Data = Bytes;
@@ -58,18 +58,19 @@ impl http_body::Body for Incoming {
 
 /// Returns the memory limit, in KiB, that all partially read request bodies share.
 fn memory_limit_kib() -> u32 {
-    const MEMORY_DIVISOR: usize = 8;
-    u32::try_from(memory_max() / MEMORY_DIVISOR / 1024).unwrap_or(u32::MAX)
+    const TOTAL_TO_BODY_MEMORY_RATIO: usize = 8;
+    u32::try_from(memory_max() / TOTAL_TO_BODY_MEMORY_RATIO / 1024).unwrap_or(u32::MAX)
 }
 
 /// Reads a body of at most `limit` bytes before `deadline`. Fails if concurrent bodies exhaust their shared
 /// memory limit. A single body may exceed the shared limit, but then no other body can be read.
 pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -> Result<Bytes, ApiError> {
-    static MEMORY_KIB: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(memory_limit_kib() as usize));
+    static BODY_MEMORY_KIB_PERMITS: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(memory_limit_kib() as usize));
     let full =
         |_| ApiError::Unavailable("the request bodies being read use all of their memory: try again".into());
     let (mut body, mut read) = (Limited::new(body, limit), BytesMut::new());
-    let mut reserved = MEMORY_KIB.try_acquire_many(0).map_err(full)?;
+    let mut reserved = BODY_MEMORY_KIB_PERMITS.try_acquire_many(0).map_err(full)?;
     loop {
         let frame = match tokio::time::timeout_at(deadline, body.frame()).await {
             Ok(None) => return Ok(read.freeze()),
@@ -90,7 +91,7 @@ pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -
         read.extend_from_slice(&frame.into_data().unwrap_or_default());
         let kib = u32::try_from(read.len().div_ceil(1024)).unwrap_or(u32::MAX).min(memory_limit_kib());
         let more = kib.saturating_sub(u32::try_from(reserved.num_permits()).unwrap_or(u32::MAX));
-        reserved.merge(MEMORY_KIB.try_acquire_many(more).map_err(full)?);
+        reserved.merge(BODY_MEMORY_KIB_PERMITS.try_acquire_many(more).map_err(full)?);
     }
 }
 
@@ -120,7 +121,7 @@ impl Fields {
         }
         let unknown: Vec<String> =
             fields.fields.keys().filter(|key| !known.contains(&key.as_str())).cloned().collect();
-        for key in unknown.iter().take(UNKNOWN_KEYS_MAX) {
+        for key in unknown.iter().take(REPORTED_UNKNOWN_KEYS_MAX) {
             fields.add_problem(
                 &shown(key),
                 "unknown key".into(),
@@ -132,7 +133,7 @@ impl Fields {
 
     /// Starts the validation of a gRPC message. Records an error for each `(name, value)` pair in `required`
     /// whose value is empty, because proto3 encodes a missing string that way.
-    pub(crate) fn requiring(required: &[(&str, &str)]) -> Self {
+    pub(crate) fn with_required_strings(required: &[(&str, &str)]) -> Self {
         let mut fields = Self::default();
         for (key, _) in required.iter().filter(|(_, value)| value.is_empty()) {
             fields.add_problem(key, "missing".into(), "");
@@ -173,7 +174,7 @@ impl Fields {
     }
 
     /// Returns a required string field, and records a problem if the field is missing.
-    pub(crate) fn required_text(&mut self, key: &str) -> Option<String> {
+    pub(crate) fn take_required_string(&mut self, key: &str) -> Option<String> {
         if self.fields.get(key).is_none_or(Value::is_null) {
             self.add_problem(key, "missing".into(), "");
         }

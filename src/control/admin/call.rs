@@ -128,19 +128,19 @@ pub(crate) const fn delete(path: &'static str, role: Option<Role>, handler: Hand
     Call::new("DELETE", path, role, handler)
 }
 
-pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) -> SuccessResponse {
-    content::<T>(status, description, &["application/json"])
+pub(crate) const fn json_success<T: JsonSchema>(status: u16, description: &'static str) -> SuccessResponse {
+    success_with_content_types::<T>(status, description, &["application/json"])
 }
 
-pub(crate) const fn plain(status: u16, description: &'static str) -> SuccessResponse {
-    content::<String>(status, description, &["text/plain"])
+pub(crate) const fn text_success(status: u16, description: &'static str) -> SuccessResponse {
+    success_with_content_types::<String>(status, description, &["text/plain"])
 }
 
-pub(crate) const fn empty(status: u16, description: &'static str) -> SuccessResponse {
-    content::<()>(status, description, &[])
+pub(crate) const fn empty_success(status: u16, description: &'static str) -> SuccessResponse {
+    success_with_content_types::<()>(status, description, &[])
 }
 
-pub(crate) const fn content<T: JsonSchema>(
+pub(crate) const fn success_with_content_types<T: JsonSchema>(
     status: u16,
     description: &'static str,
     content_types: &'static [&'static str],
@@ -155,7 +155,7 @@ pub(crate) const fn content<T: JsonSchema>(
 }
 
 /// Describes a required JSON body.
-pub(crate) const fn body<T: JsonSchema>() -> RequestBody {
+pub(crate) const fn json_request_body<T: JsonSchema>() -> RequestBody {
     let schema = SchemaGenerator::subschema_for::<T>;
     RequestBody { is_required: true, content_types: &["application/json"], schema, example: None }
 }
@@ -225,7 +225,7 @@ impl Call {
 
     /// Returns whether this is a health probe. Probes skip the `Host` check, because they reveal nothing that
     /// a malicious web page could use.
-    pub(crate) fn is_probe(&self) -> bool {
+    pub(crate) fn is_health_probe(&self) -> bool {
         ["/livez", "/readyz", "/health"].contains(&self.path)
     }
 
@@ -247,7 +247,8 @@ impl Call {
         let Self { method, path, role, .. } = self;
         match role {
             Some(role) if caller.role() < *role => {
-                Err(caller.refusal(&format!("{method} {path} requires the role {}", role.word())))
+                Err(caller
+                    .permission_denied_error(&format!("{method} {path} requires the role {}", role.word())))
             }
             // Some tokens may change only one named part of the configuration. Let them call these two paths,
             // whose handlers check the part's name. The next arm denies them every other write.
@@ -286,7 +287,7 @@ impl SuccessResponse {
 impl<'a> Request<'a> {
     /// Returns the decoded path parameter. An id longer than [`TEXT_BYTES_MAX`] is rejected before it can reach the
     /// Raft log.
-    pub(crate) fn id(&self) -> Result<Cow<'a, str>, ApiError> {
+    pub(crate) fn path_parameter(&self) -> Result<Cow<'a, str>, ApiError> {
         let mut both = path_segments(self.call.path).zip(path_segments(self.head.uri.path()));
         let segment = both.find(|(own, _)| own.starts_with('{')).map(|(_, segment)| segment);
         let id = segment.and_then(decode_strict).filter(|id| (1..=TEXT_BYTES_MAX).contains(&id.len()));
@@ -303,12 +304,12 @@ impl<'a> Request<'a> {
 }
 
 impl<'a> GrpcRequest<'a> {
-    pub(crate) fn message<M: Message + Default>(&self) -> Result<M, ApiError> {
+    pub(crate) fn decode_message<M: Message + Default>(&self) -> Result<M, ApiError> {
         M::decode(self.message.clone())
             .map_err(|error| ApiError::Malformed(format!("the message cannot be read: {error}")))
     }
 
-    pub(crate) fn invocation(self) -> Invocation<'a> {
+    pub(crate) fn into_invocation(self) -> Invocation<'a> {
         Invocation::new(self.context, self.caller, self.head, self.timeout)
     }
 
@@ -324,6 +325,6 @@ impl<'a> GrpcRequest<'a> {
             let path = self.call.path.replace(variable, &gogate_client::encode(id));
             self.head.uri = path.parse().map_err(|_| malformed())?;
         }
-        Ok(self.invocation())
+        Ok(self.into_invocation())
     }
 }

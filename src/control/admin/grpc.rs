@@ -56,7 +56,7 @@ pub(crate) fn encode_with_prefix(message: &impl Message, into: &mut BytesMut) {
 }
 
 /// Builds a successful unary response.
-pub(crate) fn reply(message: &impl Message) -> Response {
+pub(crate) fn unary_reply(message: &impl Message) -> Response {
     let mut bytes = BytesMut::new();
     encode_with_prefix(message, &mut bytes);
     unary_response(bytes.freeze())

@@ -63,7 +63,7 @@ impl<'a> Invocation<'a> {
 
     /// Returns the version of the document that the caller expects, or `None` if any version is acceptable.
     pub(crate) fn expected_version(&self) -> Result<Option<u64>, ApiError> {
-        if self.if_version.is_some() { Ok(self.if_version) } else { if_match(&self.head.headers) }
+        if self.if_version.is_some() { Ok(self.if_version) } else { parse_if_match(&self.head.headers) }
     }
 
     /// Returns the call's idempotency key, if it has one. A retry must have the same `content`.
@@ -78,7 +78,7 @@ impl<'a> Invocation<'a> {
 }
 
 /// Parses `If-Match`. Returns `None` if the header is absent or `*`.
-fn if_match(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+fn parse_if_match(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let mut values = headers.get_all(header::IF_MATCH).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn if_match_must_be_a_single_version_or_a_wildcard() {
         let expected = |text: &'static str| {
-            if_match(&HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_static(text))]))
+            parse_if_match(&HeaderMap::from_iter([(header::IF_MATCH, HeaderValue::from_static(text))]))
         };
         assert_eq!(expected("\"3\""), Ok(Some(3)));
         assert_eq!(expected("3"), Ok(Some(3)));
@@ -113,6 +113,6 @@ mod tests {
         let mut twice = HeaderMap::new();
         twice.append(header::IF_MATCH, HeaderValue::from_static("*"));
         twice.append(header::IF_MATCH, HeaderValue::from_static("\"3\""));
-        assert!(if_match(&twice).is_err());
+        assert!(parse_if_match(&twice).is_err());
     }
 }

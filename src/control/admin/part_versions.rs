@@ -12,7 +12,7 @@ use std::{
 use gogate_cluster::state::{HISTORY, Version};
 use tokio::sync::Mutex;
 
-use super::{error::ApiError, work::blocking};
+use super::{error::ApiError, work::run_on_blocking_thread};
 use crate::config::{
     self,
     named_parts::{Entries, text_of_part},
@@ -25,10 +25,10 @@ pub struct PartVersions {
 }
 
 #[derive(Default)]
-struct DigestCache(Vec<(Weak<Version>, Arc<Digests>)>);
+struct DigestCache(Vec<(Weak<Version>, Arc<DigestsByPartName>)>);
 
 /// The content hash and the number of entries of each named configuration part, by part name.
-type Digests = BTreeMap<String, ([u8; 32], usize)>;
+type DigestsByPartName = BTreeMap<String, ([u8; 32], usize)>;
 
 type Versions = Vec<Arc<Version>>;
 
@@ -104,12 +104,12 @@ impl PartVersions {
         work: impl FnOnce(&mut DigestCache) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let mut cache = self.cache.clone().lock_owned().await;
-        blocking("the parts could not be read", move || work(&mut cache)).await
+        run_on_blocking_thread("the parts could not be read", move || work(&mut cache)).await
     }
 }
 
 impl DigestCache {
-    fn digests(&mut self, version: &Arc<Version>) -> Arc<Digests> {
+    fn digests(&mut self, version: &Arc<Version>) -> Arc<DigestsByPartName> {
         if let Some((_, digests)) = self.0.iter().find(|(cached, _)| cached.as_ptr() == Arc::as_ptr(version))
         {
             return digests.clone();
@@ -118,7 +118,7 @@ impl DigestCache {
         let digest = |(part, count): (&str, usize)| {
             (part.to_owned(), (config::sha256(entries.json_of(part).to_string().as_bytes()), count))
         };
-        let digests: Arc<Digests> = Arc::new(entries.parts().into_iter().map(digest).collect());
+        let digests: Arc<DigestsByPartName> = Arc::new(entries.parts().into_iter().map(digest).collect());
         self.0.retain(|(cached, _)| cached.strong_count() > 0);
         self.0.push((Arc::downgrade(version), digests.clone()));
         digests

@@ -31,15 +31,17 @@ const INTEGER_SCHEMA: &str = r#"{ "type": "integer", "format": "int64", "minimum
 const BOOLEAN_SCHEMA: &str = r#"{ "type": "boolean" }"#;
 const DURATION_SCHEMA: &str = r##"{ "$ref": "#/components/schemas/Duration" }"##;
 
-pub(crate) const TIMEOUT: Parameter = duration("timeout", "How long the call may take, 60s at most.")
-    .with_schema(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);
-pub(crate) const STALE: Parameter = flag("stale", "Read this node's local state, even without a quorum.");
+pub(crate) const TIMEOUT_PARAMETER: Parameter =
+    duration_parameter("timeout", "How long the call may take, 60s at most.")
+        .with_schema(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);
+pub(crate) const STALE_READ_PARAMETER: Parameter =
+    boolean_parameter("stale", "Read this node's local state, even without a quorum.");
 pub(crate) const DRY_RUN: Parameter =
-    flag("dry_run", "Validate the change on every node without applying it.");
+    boolean_parameter("dry_run", "Validate the change on every node without applying it.");
 pub(crate) const IF_MATCH: Parameter =
-    header("If-Match", "The expected version, as in `ETag`. A mismatch returns 412.")
+    header_parameter("If-Match", "The expected version, as in `ETag`. A mismatch returns 412.")
         .with_schema(r#"{ "type": "string", "pattern": "^(\\*|\"[0-9]+\")$" }"#);
-pub(crate) const IDEMPOTENCY_KEY: Parameter = header(
+pub(crate) const IDEMPOTENCY_KEY: Parameter = header_parameter(
     "Idempotency-Key",
     "A write that is retried with the same key within an hour, on any node, is applied only once.",
 )
@@ -60,28 +62,28 @@ const fn parameter(
     Parameter { name, location, description, schema, is_required: false }
 }
 
-pub(crate) const fn text(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn string_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, STRING_SCHEMA)
 }
 
 /// Declares a string query parameter that may be repeated.
-pub(crate) const fn repeatable_text(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn repeatable_string_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, STRING_LIST_SCHEMA)
 }
 
-pub(crate) const fn number(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn integer_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, INTEGER_SCHEMA)
 }
 
-pub(crate) const fn flag(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn boolean_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, BOOLEAN_SCHEMA)
 }
 
-pub(crate) const fn duration(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn duration_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("query", name, description, DURATION_SCHEMA)
 }
 
-pub(crate) const fn header(name: &'static str, description: &'static str) -> Parameter {
+pub(crate) const fn header_parameter(name: &'static str, description: &'static str) -> Parameter {
     parameter("header", name, description, INTEGER_SCHEMA)
 }
 
@@ -229,7 +231,16 @@ mod tests {
     #[test]
     fn an_unknown_or_repeated_query_parameter_is_rejected() {
         let read = |query| {
-            Query::new(Some(query), &[DRY_RUN, STALE, repeatable_text("header", ""), TIMEOUT, IF_MATCH])
+            Query::new(
+                Some(query),
+                &[
+                    DRY_RUN,
+                    STALE_READ_PARAMETER,
+                    repeatable_string_parameter("header", ""),
+                    TIMEOUT_PARAMETER,
+                    IF_MATCH,
+                ],
+            )
         };
         for bad in ["dry_run=0&dry_run", "dryrun", "stale=perhaps", "If-Match=1"] {
             assert!(read(bad).is_err(), "{bad}");
@@ -240,7 +251,7 @@ mod tests {
 
     #[test]
     fn a_timeout_outside_its_range_is_rejected() {
-        let timeout = |text| Query::new(Some(text), &[TIMEOUT]).and_then(|query| query.timeout());
+        let timeout = |text| Query::new(Some(text), &[TIMEOUT_PARAMETER]).and_then(|query| query.timeout());
         assert_eq!(timeout(""), Ok(TIMEOUT_DEFAULT));
         assert_eq!(timeout("timeout=250ms"), Ok(Duration::from_millis(250)));
         for bad in ["timeout=0s", "timeout=61s", "timeout=x", "timeout="] {

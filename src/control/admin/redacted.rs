@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gogate_cluster::state::Version;
 use tokio::sync::Mutex;
 
-use super::{error::ApiError, work::blocking};
+use super::{error::ApiError, work::run_on_blocking_thread};
 use crate::config;
 
 /// Caches the text of configuration versions with their secrets redacted. Each version is redacted only once,
@@ -42,7 +42,7 @@ impl Redacted {
         if let Some(cached) = cached.iter().find(is_same_version) {
             return Ok(cached.shown.clone());
         }
-        blocking("the document could not be redacted", move || {
+        run_on_blocking_thread("the document could not be redacted", move || {
             let text = Bytes::from(config::redact(&document.content).into_owned());
             let shown = RedactedDocument { sha256: config::sha256_hex(&text).into(), text };
             cached.retain(|cached| cached.version.strong_count() > 0);

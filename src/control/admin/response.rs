@@ -23,10 +23,10 @@ pub(crate) enum Body {
 }
 
 /// The header with the index of the last change that a response reflects.
-pub(crate) const INDEX: HeaderName = HeaderName::from_static("x-gogate-index");
+pub(crate) const CHANGE_INDEX_HEADER: HeaderName = HeaderName::from_static("x-gogate-index");
 
 /// The header with the version of the gateway document.
-pub(crate) const VERSION: HeaderName = HeaderName::from_static("x-gogate-version");
+pub(crate) const CONFIG_VERSION_HEADER: HeaderName = HeaderName::from_static("x-gogate-version");
 
 /// A response extension that marks a watch stream.
 #[derive(Debug, Clone, Copy)]
@@ -111,16 +111,16 @@ pub(crate) fn no_content() -> Response {
 }
 
 /// Adds the index of the last change that the response includes.
-pub(crate) fn with_index(mut response: Response, index: u64) -> Response {
-    response.headers_mut().insert(INDEX, HeaderValue::from(index));
+pub(crate) fn with_index_header(mut response: Response, index: u64) -> Response {
+    response.headers_mut().insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
     response
 }
 
 /// Adds the version of the document, which the audit log records too.
-pub(crate) fn with_version(mut response: Response, version: u64) -> Response {
+pub(crate) fn with_version_headers(mut response: Response, version: u64) -> Response {
     let etag =
         HeaderValue::try_from(format!("\"{version}\"")).expect("digits and quotes make a header value");
     response.headers_mut().insert(header::ETAG, etag);
-    response.headers_mut().insert(VERSION, HeaderValue::from(version));
+    response.headers_mut().insert(CONFIG_VERSION_HEADER, HeaderValue::from(version));
     response
 }

@@ -143,7 +143,7 @@ fn authorize(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller),
         access.check_origin(call.role.is_some(), &head.headers)?;
     }
     check_content_type(head)?;
-    let caller = if call.is_probe() {
+    let caller = if call.is_health_probe() {
         Caller::anonymous(origin)
     } else {
         access.identify(call.role.is_some(), head.version, &head.headers, origin)?

@@ -14,13 +14,13 @@ const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Acquires the permit for iterating over all instances or endpoints. All admin calls share one thread, so
 /// these scans run one at a time to let other calls, including health probes, run in between.
-pub(crate) async fn scan_permit() -> SemaphorePermit<'static> {
+pub(crate) async fn acquire_full_scan_permit() -> SemaphorePermit<'static> {
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed")
 }
 
 /// Runs `work` on a blocking thread. `failed` begins the error message if the task panics.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     failed: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {

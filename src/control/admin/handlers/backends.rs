@@ -61,7 +61,7 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
     let all = shared.get(async {
         let _permit = CONCURRENCY_LIMIT.acquire().await;
         let limit = selection.limit;
-        let nodes = query_matching_reports(&context.cluster, selection).await;
+        let nodes = query_endpoints_prioritizing_failures(&context.cluster, selection).await;
         serialize_blocking(move || merge_reports(&nodes, limit)).await
     });
     Ok(response::json_text(Bytes::clone(&*all.await)))
@@ -69,7 +69,7 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
 
 /// Queries all nodes for their endpoints. If an endpoint fails on one node but was cut from another node's
 /// size-limited report, queries again with that endpoint listed first.
-async fn query_matching_reports(
+async fn query_endpoints_prioritizing_failures(
     cluster: &Cluster,
     mut selection: Selection,
 ) -> NodeReports<SelectedEndpoints> {
@@ -138,7 +138,7 @@ fn merge_reports(nodes: &NodeReports<SelectedEndpoints>, limit: usize) -> api::B
     let omitted_failing = most(|report| report.matching_failing).saturating_sub(count_failing(&endpoints));
     for endpoint in endpoints {
         let backend = endpoint.backend;
-        services.entry(&backend.service).or_default().endpoints.push(endpoint.describe());
+        services.entry(&backend.service).or_default().endpoints.push(endpoint.to_api_endpoint());
     }
     for (name, service) in &mut services {
         service.name = name.to_string();
@@ -161,7 +161,7 @@ impl EndpointReports<'_> {
         self.nodes.iter().any(|(_, seen)| seen.is_failing())
     }
 
-    fn describe(&self) -> api::Endpoint {
+    fn to_api_endpoint(&self) -> api::Endpoint {
         let source = match self.backend {
             SeenBackend { is_declared: true, .. } => "static",
             SeenBackend { is_discovered: true, .. } => "discovered",

@@ -21,8 +21,8 @@ use crate::{
             error::ApiError,
             invocation::Invocation,
             query::time_left,
-            response::{INDEX, Response, json},
-            work::blocking,
+            response::{CHANGE_INDEX_HEADER, Response, json},
+            work::run_on_blocking_thread,
         },
         backup,
     },
@@ -37,11 +37,11 @@ pub(crate) async fn backup(Request { context, invocation, .. }: Request<'_>) -> 
     let contents = context.cluster.backup(wall_clock_ms());
     let index = contents.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
-    let bytes = blocking("the backup could not be encoded", move || contents.encode()).await?;
+    let bytes = run_on_blocking_thread("the backup could not be encoded", move || contents.encode()).await?;
     let mut response: Response = Response::new(Full::new(bytes).into());
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    headers.insert(INDEX, HeaderValue::from(index));
+    headers.insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
     if let Ok(disposition) = HeaderValue::try_from(format!("attachment; filename=\"{name}\"")) {
         headers.insert(header::CONTENT_DISPOSITION, disposition);
     }
@@ -53,7 +53,8 @@ pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -
     let (deadline, force) = (query.deadline()?, query.flag("force")?);
     let without_secrets = query.flag("without_secrets")?;
     let bytes = read_body(body, backup::BYTES_MAX, deadline).await?;
-    let decoded = blocking("the backup could not be read", move || Backup::decode(&bytes)).await?;
+    let decoded =
+        run_on_blocking_thread("the backup could not be read", move || Backup::decode(&bytes)).await?;
     let mut contents = decoded.map_err(|problem| {
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
     })?;

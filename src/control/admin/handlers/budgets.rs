@@ -16,13 +16,13 @@ use crate::{
 /// Timeout for querying a node's rate limit usage.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-static EMPTY_REPORT: BudgetReport =
+static ZERO_USAGE_REPORT: BudgetReport =
     BudgetReport { name: String::new(), part: 0, wanted: 0, admitted: 0, refused: 0, floor_ms: None };
 
 /// Handles `GET /v1/budgets`, which lists the cluster-wide rate limits and their usage.
 pub(crate) async fn list(call: Invocation<'_>) -> Vec<api::Budget> {
     let all = call.context.proxy.table().cluster_budgets().clone();
-    query_budget_usage(call, all.all()).await
+    query_rate_limit_usage(call, all.all()).await
 }
 
 /// Handles `GET /v1/budgets/{name}`, which returns one cluster-wide rate limit and its usage.
@@ -33,10 +33,10 @@ pub(crate) async fn get(call: Invocation<'_>, name: &str) -> Result<api::Budget,
             crate::config::problem::shown(name)
         ))
     })?;
-    Ok(query_budget_usage(call, &[budget]).await.pop().unwrap_or_default())
+    Ok(query_rate_limit_usage(call, &[budget]).await.pop().unwrap_or_default())
 }
 
-async fn query_budget_usage(call: Invocation<'_>, budgets: &[ClusterBudget]) -> Vec<api::Budget> {
+async fn query_rate_limit_usage(call: Invocation<'_>, budgets: &[ClusterBudget]) -> Vec<api::Budget> {
     let reports = call.context.cluster.budget_reports(REPORT_TIMEOUT.min(call.timeout())).await;
     let share = |budget: &ClusterBudget, member: &Member, report: Option<&BudgetReport>| api::BudgetShare {
         id: member.id,
@@ -54,7 +54,7 @@ async fn query_budget_usage(call: Invocation<'_>, budgets: &[ClusterBudget]) -> 
                 // A node that has not activated this rate limit yet does not report it, and is shown with
                 // zero usage.
                 let index = report.budgets.binary_search_by(|own| own.name.as_str().cmp(&shared.name));
-                index.map_or(&EMPTY_REPORT, |index| &report.budgets[index])
+                index.map_or(&ZERO_USAGE_REPORT, |index| &report.budgets[index])
             });
             share(shared, member, own)
         });

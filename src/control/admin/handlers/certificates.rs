@@ -25,7 +25,7 @@ use crate::{
             invocation::Invocation,
             response::{Response, json, text},
             time::rfc3339,
-            work::blocking,
+            work::run_on_blocking_thread,
         },
         certificates::{self, ImportError, Progress, Renewing},
         secrets::SecretError,
@@ -55,7 +55,7 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, 
 pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
     let mut fields =
         Fields::new(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, &["cert", "key"])?;
-    let [chain, key] = ["cert", "key"].map(|key| fields.required_text(key).unwrap_or_default());
+    let [chain, key] = ["cert", "key"].map(|key| fields.take_required_string(key).unwrap_or_default());
     fields.into_result()?;
     context.cluster.linearizable(query.timeout()?).await?;
     let imported = certificates::import(&context.secrets, &context.proxy.table(), chain, key).await;
@@ -191,7 +191,7 @@ async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Cer
         return Ok(BTreeMap::new());
     };
     let permit = CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed");
-    let read = blocking("the document could not be read", move || {
+    let read = run_on_blocking_thread("the document could not be read", move || {
         let _permit = permit;
         check::stored_document(&current.content)
     });

@@ -28,10 +28,10 @@ use crate::{
             invocation::Invocation,
             once::IdempotencyKey,
             query::time_left,
-            response::{Response, json, with_version},
+            response::{Response, json, with_version_headers},
             server::{audit::AuditSubject, auth::Caller},
             time::rfc3339,
-            work::{blocking, check_validation_deadline},
+            work::{check_validation_deadline, run_on_blocking_thread},
         },
         compile,
         publish::refusal_of,
@@ -39,13 +39,13 @@ use crate::{
 };
 
 /// Maximum size of a gateway document in bytes.
-pub(crate) const BODY_MAX: usize = config::TEXT_BYTES_MAX;
+pub(crate) const BODY_BYTES_MAX: usize = config::TEXT_BYTES_MAX;
 
 /// Interval between polls of the nodes' active versions.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A node that does not report its active version within this time counts as unreachable.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(1000);
+const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// The text of the whole gateway document, or of one named part of it.
 pub(crate) struct DocumentText {
@@ -55,7 +55,7 @@ pub(crate) struct DocumentText {
 }
 
 /// Whether one node runs a given configuration version, and whether its gateway file has an error.
-struct NodeState {
+struct NodeConfigStatus {
     name: String,
     running: ActivationState,
     /// The reason why the node's gateway file is rejected, or an empty string.
@@ -154,12 +154,13 @@ async fn put_document(
     // without a quorum.
     let (submitted, first) = (content.clone(), check.clone());
     let begun = Instant::now();
-    let document =
-        blocking(VALIDATION_PANIC_MESSAGE, move || first(&submitted)).await?.map_err(ApiError::Invalid)?;
+    let document = run_on_blocking_thread(VALIDATION_PANIC_MESSAGE, move || first(&submitted))
+        .await?
+        .map_err(ApiError::Invalid)?;
     check_validation_deadline(begun, deadline)?;
     context.cluster.linearizable(time_left(deadline)).await?;
     let current = context.cluster.read(|state| state.documents().current().cloned());
-    let with_parts = blocking(VALIDATION_PANIC_MESSAGE, move || {
+    let with_parts = run_on_blocking_thread(VALIDATION_PANIC_MESSAGE, move || {
         match current.and_then(|current| match keep_parts(&content, &current.content) {
             Cow::Owned(whole) => Some(whole),
             Cow::Borrowed(_) => None,
@@ -230,7 +231,7 @@ async fn update_document(
             return Err(Refusal::StaleDocument { current: version, expected }.into());
         }
         let (make, changes) = (make.clone(), current.clone());
-        let made = blocking("the current version could not be changed", move || {
+        let made = run_on_blocking_thread("the current version could not be changed", move || {
             make(current.as_ref().map_or("", |current| &*current.content))
         });
         let made = made.await?.map_err(|problem| ApiError::Invalid(vec![problem]))?;
@@ -275,7 +276,7 @@ pub(crate) async fn diff(
     let new = (name(&to), context.redacted.text(&to).await?);
     let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
     let permit = permit.map_err(|_| ApiError::Unavailable("another diff is being made: try again".into()))?;
-    let diff = blocking("the versions could not be compared", move || {
+    let diff = run_on_blocking_thread("the versions could not be compared", move || {
         let _permit = permit.expect("the semaphore is never closed");
         let [before, after] = [&old.1, &new.1].map(|text| String::from_utf8_lossy(text));
         config::diff(&old.0, &before, &new.0, &after)
@@ -303,7 +304,7 @@ pub(crate) async fn roll_back_document(
 }
 
 /// `GET /v1/config/versions`
-pub(crate) async fn versions(
+pub(crate) async fn list_versions(
     call: Invocation<'_>,
     part: Option<String>,
 ) -> Result<Vec<api::Version>, ApiError> {
@@ -354,7 +355,7 @@ pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<ap
             query_node_states(context, version, time_left(deadline)).await
         }
     };
-    let (nodes, containers) = tokio::join!(nodes, containers::notices(context, deadline));
+    let (nodes, containers) = tokio::join!(nodes, containers::collect_container_warnings(context, deadline));
     if wait.is_some() && nodes.iter().any(|node| node.running.is_pending()) {
         let detail = format!("not every node runs version {version} yet");
         return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
@@ -432,14 +433,14 @@ pub(crate) async fn stage_document(
 
 /// Polls the nodes until `version` is no longer pending on any reachable node or the deadline passes, and
 /// returns their states.
-async fn wait_for_nodes(context: &Context, version: u64, deadline: Instant) -> Vec<NodeState> {
+async fn wait_for_nodes(context: &Context, version: u64, deadline: Instant) -> Vec<NodeConfigStatus> {
     loop {
         let nodes = query_node_states(context, version, time_left(deadline)).await;
         let open = nodes.iter().any(|node| node.running.is_pending());
-        if !open || time_left(deadline) <= POLL_INTERVAL {
+        if !open || time_left(deadline) <= ACTIVATION_POLL_INTERVAL {
             return nodes;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(ACTIVATION_POLL_INTERVAL).await;
     }
 }
 
@@ -452,20 +453,20 @@ pub(crate) async fn wait_for_node_states(
     describe_states(wait_for_nodes(context, version, deadline).await)
 }
 
-async fn query_node_states(context: &Context, version: u64, left: Duration) -> Vec<NodeState> {
-    let reports = context.cluster.member_reports(REPORT_TIMEOUT.min(left)).await;
+async fn query_node_states(context: &Context, version: u64, left: Duration) -> Vec<NodeConfigStatus> {
+    let reports = context.cluster.member_reports(NODE_REPORT_TIMEOUT.min(left)).await;
     let no_response =
-        || if left < REPORT_TIMEOUT { ActivationState::TimedOut } else { ActivationState::Unreachable };
+        || if left < NODE_REPORT_TIMEOUT { ActivationState::TimedOut } else { ActivationState::Unreachable };
     let state = |(member, report): (Member, Option<MemberReport>)| {
         let running =
             report.as_ref().map_or_else(no_response, |report| ActivationState::from_report(version, report));
         let file_error = report.map(|report| report.file_error).unwrap_or_default();
-        NodeState { name: member.name, running, file_error }
+        NodeConfigStatus { name: member.name, running, file_error }
     };
     reports.into_iter().map(state).collect()
 }
 
-fn describe_states(nodes: Vec<NodeState>) -> BTreeMap<String, String> {
+fn describe_states(nodes: Vec<NodeConfigStatus>) -> BTreeMap<String, String> {
     nodes.into_iter().map(|node| (node.name, node.running.text())).collect()
 }
 
@@ -510,10 +511,10 @@ impl ActivationState {
 
 impl DocumentText {
     /// Adds the version headers. If the text includes secrets, also marks the response for the audit log.
-    pub(crate) fn annotate(&self, mut response: Response) -> Response {
+    pub(crate) fn add_version_and_audit_subject(&self, mut response: Response) -> Response {
         if self.has_secrets {
             response.extensions_mut().insert(AuditSubject("the document with its secrets".into()));
         }
-        with_version(response, self.version)
+        with_version_headers(response, self.version)
     }
 }

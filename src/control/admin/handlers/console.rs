@@ -38,7 +38,7 @@ pub(crate) fn route_browser_to_console(head: &mut Parts) {
 }
 
 /// `GET /console/{file}`
-pub(crate) async fn file(Request { head, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn get_static_file(Request { head, .. }: Request<'_>) -> Result<Response, ApiError> {
     serve_file(head)
 }
 
@@ -87,7 +87,9 @@ fn matches_etag(headers: &HeaderMap, tag: &str) -> bool {
 }
 
 /// Handles `GET /v1/caller`, which returns the caller's own identity and role.
-pub(crate) async fn caller(Request { context, caller, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn get_caller_identity(
+    Request { context, caller, .. }: Request<'_>,
+) -> Result<Response, ApiError> {
     let identity = api::Caller {
         name: caller.name().map(String::from),
         role: caller.role().word().into(),

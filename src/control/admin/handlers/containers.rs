@@ -12,7 +12,10 @@ use crate::control::{
 
 /// Returns the container problems of all nodes that respond in time. Duplicates are removed, because nodes
 /// that watch the same Docker engine report the same problems.
-pub(crate) async fn notices(context: &Context, deadline: Instant) -> Vec<api::ContainerNotice> {
+pub(crate) async fn collect_container_warnings(
+    context: &Context,
+    deadline: Instant,
+) -> Vec<api::ContainerNotice> {
     let nodes = timeout_at(deadline, NodeReports::<Vec<Notice>>::query(&context.cluster, NOTICES)).await;
     let mut all = BTreeMap::new();
     for (node, notices) in nodes.map(|nodes| nodes.reports).unwrap_or_default() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gogate_cluster::state::{Command, HoldReason, Outcome};
 
-use super::services::{check_owner, instance_not_found, outcome_to_error};
+use super::services::{authorize_instance_change, instance_not_found, outcome_to_error};
 use crate::{
     clock::wall_clock_ms,
     config::parse_duration,
@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// Maximum size in bytes of the body `{"for": …}`.
-pub(crate) const BODY_MAX: usize = 1 << 10;
+pub(crate) const BODY_BYTES_MAX: usize = 1 << 10;
 
 /// Maximum duration for which an instance can be temporarily disabled.
-pub(crate) const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(crate) const DISABLE_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// `PUT /v1/services/{id}/disabled`
 pub(crate) async fn disable(
@@ -36,13 +36,13 @@ pub(crate) async fn disable(
         for_ms: duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
         at_ms: wall_clock_ms(),
     };
-    propose(call, id, IdempotencyKey::wrap_command(once, command)).await
+    propose_instance_change(call, id, IdempotencyKey::wrap_command(once, command)).await
 }
 
 /// `DELETE /v1/services/{id}/disabled`
 pub(crate) async fn enable(call: Invocation<'_>, id: &str) -> Result<u64, ApiError> {
     let command = Command::Release { id: id.into(), reason: HoldReason::Disabled };
-    propose(call, id, IdempotencyKey::wrap_command(call.idempotency_key(&[])?, command)).await
+    propose_instance_change(call, id, IdempotencyKey::wrap_command(call.idempotency_key(&[])?, command)).await
 }
 
 /// Parses the duration in a JSON body. Returns `None` if the instance is to be disabled indefinitely.
@@ -53,7 +53,7 @@ pub(crate) fn parse_body(body: &[u8]) -> Result<Option<Duration>, ApiError> {
     let mut fields = Fields::new(body, &["for"])?;
     let written = fields.text("for");
     let duration = written.as_ref().and_then(|written| parse_duration(written).ok());
-    if written.is_some() && duration.is_none_or(|duration| duration > DURATION_MAX) {
+    if written.is_some() && duration.is_none_or(|duration| duration > DISABLE_DURATION_MAX) {
         fields.add_problem("for", "is not a valid duration".into(), "use a value such as 30m, at most 8760h");
     }
     fields.into_result()?;
@@ -61,9 +61,9 @@ pub(crate) fn parse_body(body: &[u8]) -> Result<Option<Duration>, ApiError> {
 }
 
 /// Proposes a change to the instance `id`, and returns the index of the change.
-async fn propose(call: Invocation<'_>, id: &str, command: Command) -> Result<u64, ApiError> {
+async fn propose_instance_change(call: Invocation<'_>, id: &str, command: Command) -> Result<u64, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    let found = check_owner(context, caller, id, time_left(deadline)).await?;
+    let found = authorize_instance_change(context, caller, id, time_left(deadline)).await?;
     if caller.is_limited() && found.is_none() {
         // A token that is restricted to certain services may not change an unregistered id, because the id's
         // service is unknown.

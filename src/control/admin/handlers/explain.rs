@@ -18,7 +18,7 @@ use crate::{
         error::ApiError,
         query::Query,
         response::{Response, json},
-        work::blocking,
+        work::run_on_blocking_thread,
     },
     proxy::{Explanation, RoutingTable},
 };
@@ -42,7 +42,7 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
     let permit =
         permit.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
     let proxy = context.proxy.clone();
-    let explained = blocking("the request could not be explained", move || {
+    let explained = run_on_blocking_thread("the request could not be explained", move || {
         let _permit = permit.expect("the semaphore is never closed");
         let (document, _) = check::stored_document(&stored.content).map_err(ApiError::Invalid)?;
         let table = if version == running.version() { running } else { compile_table(version, &document)? };
@@ -144,7 +144,7 @@ fn parse_absolute_url(url: &str) -> Result<Uri, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::admin::query::{repeatable_text, text};
+    use crate::control::admin::query::{repeatable_string_parameter, string_parameter};
 
     #[test]
     fn an_invalid_request_is_rejected_without_echoing_secrets() {
@@ -165,7 +165,11 @@ mod tests {
         ] {
             let read = Query::new(
                 Some(query),
-                &[text("url", ""), text("method", ""), repeatable_text("header", "")],
+                &[
+                    string_parameter("url", ""),
+                    string_parameter("method", ""),
+                    repeatable_string_parameter("header", ""),
+                ],
             );
             let message = request_from_query(&read.unwrap()).unwrap_err().to_string();
             assert!(message.contains(expected) && !message.contains("hunter2"), "{query}: {message}");

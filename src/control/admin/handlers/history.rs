@@ -28,7 +28,7 @@ use crate::control::{
 const EVENTS_MAX: usize = 300;
 
 /// `GET /v1/stats/history`
-pub(crate) async fn traffic(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn get_traffic_history(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let all = context.views.history.get(async {
         let nodes = NodeReports::query(&context.cluster, HISTORY).await;
         serialize_blocking(move || sum_samples(&nodes)).await
@@ -74,7 +74,7 @@ fn sum_samples(nodes: &NodeReports<Vec<Sample>>) -> api::StatsHistory {
 }
 
 /// `GET /v1/events`
-pub(crate) async fn events(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let describe = |event: &Arc<Event>| api::PastEvent {
         index: event.index,
         at: rfc3339(event.at_ms),

@@ -26,7 +26,7 @@ use crate::control::admin::{
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// Maximum number of instances that are encoded inline instead of on a blocking thread.
-const INLINE_INSTANCES_MAX: usize = 500;
+const INSTANCES_ENCODED_INLINE_MAX: usize = 500;
 
 /// The milliseconds until an instance expires (`None` if it never expires), and the instance.
 pub(crate) type ExpiringInstance = (Option<u64>, Arc<Instance>);
@@ -64,7 +64,7 @@ fn json_chunks(instances: Vec<ExpiringInstance>) -> impl Iterator<Item = Bytes> 
         for (expiry, instance) in rest.as_mut()? {
             chunk.push(before);
             before = b',';
-            chunk.extend_from_slice(&json_bytes(&describe(&instance, expiry, None)));
+            chunk.extend_from_slice(&json_bytes(&to_api_instance(&instance, expiry, None)));
             if chunk.len() >= CHUNK_BYTES {
                 return Some(chunk.into());
             }
@@ -128,7 +128,7 @@ pub(crate) async fn render_list<T: Send + 'static>(
     count: usize,
     render: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    if count <= INLINE_INSTANCES_MAX {
+    if count <= INSTANCES_ENCODED_INLINE_MAX {
         return render();
     }
     let rendered = tokio::task::spawn_blocking(render).await;
@@ -136,7 +136,7 @@ pub(crate) async fn render_list<T: Send + 'static>(
 }
 
 /// Returns an instance as JSON responses and events contain it. `index` is the index of the change being reported.
-pub(crate) fn describe(
+pub(crate) fn to_api_instance(
     instance: &Instance,
     expires_in_ms: Option<u64>,
     index: Option<u64>,
@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    fn instances(count: usize) -> Vec<ExpiringInstance> {
+    fn sample_instances(count: usize) -> Vec<ExpiringInstance> {
         let instance = |number: usize| {
             let instance = Instance {
                 id: format!("i{number}").into(),
@@ -187,12 +187,12 @@ mod tests {
     #[tokio::test]
     async fn a_chunked_list_contains_all_instances() {
         for count in [0, 1, 40, 1000] {
-            let chunks: Vec<Bytes> = json_chunks(instances(count)).collect();
+            let chunks: Vec<Bytes> = json_chunks(sample_instances(count)).collect();
             assert!(chunks.iter().all(|chunk| chunk.len() < 2 * CHUNK_BYTES));
             let list: Vec<serde_json::Value> = serde_json::from_slice(&chunks.concat()).unwrap();
             assert_eq!(list.len(), count);
 
-            let message = grpc_list_response(7, count, instances(count))
+            let message = grpc_list_response(7, count, sample_instances(count))
                 .await
                 .unwrap()
                 .into_body()
@@ -212,7 +212,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_list_is_encoded_only_as_the_client_reads_it() {
-        let all = instances(1000);
+        let all = sample_instances(1000);
         let mut body = json_list_response(all.clone()).into_body();
         body.frame().await.unwrap().unwrap();
         let written = all.iter().filter(|(_, instance)| Arc::strong_count(instance) == 1).count();

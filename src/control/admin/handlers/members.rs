@@ -108,7 +108,7 @@ pub(crate) async fn transfer_leader(
 
 /// `PUT` and `DELETE /v1/cluster/hold`. Suspends or resumes automatic upgrades of the cluster's storage
 /// format.
-pub(crate) async fn set_format_hold(
+pub(crate) async fn set_format_upgrades_suspended(
     Request { context, query, .. }: Request<'_>,
     hold: bool,
 ) -> Result<Response, ApiError> {
@@ -131,7 +131,7 @@ async fn was_removed(context: &Context, id: NodeId, deadline: Instant) -> Result
     Ok(context.cluster.read(|state| state.members().is_retired(id)))
 }
 
-pub(crate) fn invalid_id(id: &str) -> ApiError {
+pub(crate) fn invalid_node_id_error(id: &str) -> ApiError {
     let id = config::problem::shown(id);
     ApiError::Malformed(format!("`{id}` is not the id of a node: GET /v1/cluster lists them"))
 }

@@ -22,13 +22,13 @@ use crate::{
         context::Context,
         error::ApiError,
         response::{Response, text},
-        work::blocking,
+        work::run_on_blocking_thread,
     },
     telemetry::metrics,
 };
 
 /// Timeout for collecting the counters of the proxy's workers.
-const GATHER_TIMEOUT: Duration = Duration::from_secs(5);
+const WORKER_METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Collects data from the proxy's workers, for one caller at a time. The next caller proceeds when the
 /// returned permit is dropped.
@@ -39,11 +39,11 @@ pub(crate) async fn gather_from_workers<T>(
     /// that a slow proxy worker does not delay those calls.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let permit = CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed");
-    match tokio::time::timeout(GATHER_TIMEOUT, gather).await {
+    match tokio::time::timeout(WORKER_METRICS_TIMEOUT, gather).await {
         Ok(counts) => Ok((counts, permit)),
         // Fail the whole scrape, because a partial result would look as if counters had disappeared.
         Err(_) => {
-            let seconds = GATHER_TIMEOUT.as_secs();
+            let seconds = WORKER_METRICS_TIMEOUT.as_secs();
             let problem = format!("the proxy's workers did not report their metrics within {seconds} s");
             Err(ApiError::Unavailable(problem))
         }
@@ -66,8 +66,10 @@ pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
     }
     families.sort_by(|a, b| a.name().cmp(b.name()));
     let is_gzip = accepts_gzip(&head.headers);
-    let encoded =
-        blocking("the metrics could not be written", move || encode_metrics(&families, is_gzip)).await?;
+    let encoded = run_on_blocking_thread("the metrics could not be written", move || {
+        encode_metrics(&families, is_gzip)
+    })
+    .await?;
     let body = encoded
         .map_err(|error| ApiError::Unavailable(format!("the metrics could not be written: {error}")))?;
     let mut response = text(StatusCode::OK, body);

@@ -28,7 +28,7 @@ use crate::{
             once::IdempotencyKey,
             server::auth::Caller,
             time::rfc3339,
-            work::{blocking, check_validation_deadline},
+            work::{check_validation_deadline, run_on_blocking_thread},
         },
         named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, Merged, ReplaceError, merged},
     },
@@ -36,7 +36,7 @@ use crate::{
 
 /// A configuration version that never exists. A write with this precondition cannot change anything, so it
 /// can be used to look up the result stored for an idempotency key.
-const NO_VERSION: u64 = u64::MAX;
+const NONEXISTENT_VERSION: u64 = u64::MAX;
 
 /// The name of a configuration part that the caller is authorized to change. Constructing it checks the
 /// permission, which can thus happen before a large body is read.
@@ -94,7 +94,7 @@ pub(crate) async fn get(
             .ok_or_else(|| version_not_found(wanted))?;
     }
     let found = context.part_versions.text(versions, part.clone(), secrets).await?;
-    let (version, text) = found.ok_or_else(|| no_such_part(&part))?;
+    let (version, text) = found.ok_or_else(|| part_not_found_error(&part))?;
     Ok(DocumentText { content: text.into(), version, has_secrets: secrets })
 }
 
@@ -158,7 +158,7 @@ fn parse_part_name(name: &str) -> Result<Arc<str>, ApiError> {
     check_name(name).map(|()| name.into()).map_err(wrong)
 }
 
-fn no_such_part(part: &str) -> ApiError {
+fn part_not_found_error(part: &str) -> ApiError {
     ApiError::NotFound(format!("there is no part `{part}`: `gogate config parts` lists those that there are"))
 }
 
@@ -241,7 +241,7 @@ impl PartChange {
                 drop(guard);
                 return dry_run(context, &content, None, deadline).await;
             }
-            let expected = Some(if refused.is_some() { NO_VERSION } else { base.version() });
+            let expected = Some(if refused.is_some() { NONEXISTENT_VERSION } else { base.version() });
             let command = Command::PutDocument(NewDocument {
                 expected,
                 content,
@@ -253,7 +253,7 @@ impl PartChange {
                 stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;
             drop(guard);
             match outcome {
-                Outcome::Refused(Refusal::StaleDocument { current, expected: NO_VERSION }) => {
+                Outcome::Refused(Refusal::StaleDocument { current, expected: NONEXISTENT_VERSION }) => {
                     return Err(refused.unwrap_or_else(|| self.precondition_error(current)));
                 }
                 Outcome::Refused(Refusal::StaleDocument { .. }) => attempt += 1,
@@ -274,7 +274,7 @@ impl PartChange {
             base.current.as_ref().map_or_else(|| "".into(), |current| current.content.clone());
         let (whole, part, text, rights) =
             (current.clone(), self.part.clone(), self.text.clone(), caller_write_rights(context, caller));
-        let made = blocking("the part could not be checked", move || {
+        let made = run_on_blocking_thread("the part could not be checked", move || {
             let text = text.resolve_part_text(&whole, &part).map_err(|problem| vec![problem])?;
             merged(&whole, &part, &text, &rights)
         });
@@ -286,7 +286,7 @@ impl PartChange {
                 context.published.will_run(content.clone(), document);
                 Ok(content)
             }
-            None if matches!(self.text, PartSource::Removed) => Err(no_such_part(&self.part)),
+            None if matches!(self.text, PartSource::Removed) => Err(part_not_found_error(&self.part)),
             None if current.is_empty() => {
                 Err(ApiError::Invalid(vec![Problem::general("the part has no entries", None)]))
             }
@@ -304,7 +304,7 @@ impl PartChange {
         let is_whole = move || {
             &*part == DEFAULT_PART && current.is_none_or(|current| !has_named_parts(&current.content))
         };
-        if blocking("the document could not be read", is_whole).await? {
+        if run_on_blocking_thread("the document could not be read", is_whole).await? {
             return Err(Refusal::StaleDocument { current: base.version(), expected: if_match }.into());
         }
         let mut versions = stored_versions(context);

@@ -23,11 +23,11 @@ use crate::{
 };
 
 /// Default and maximum number of failed requests in a response.
-const FAILURES_MAX: usize = 1000;
+const LISTED_FAILED_REQUESTS_MAX: usize = 1000;
 
 /// Maximum number of client keys reported for each rate limit. The keys with the most rejected requests are
 /// chosen.
-const TOP_KEYS_MAX: usize = 5;
+const TOP_RATE_LIMITED_KEYS_MAX: usize = 5;
 
 /// The request statistics of a service and of each of its endpoints.
 #[derive(Default)]
@@ -46,14 +46,14 @@ struct RouteTotals<'a> {
 
 /// The requests per second that a rate limit admitted and rejected.
 #[derive(Default)]
-struct BudgetTotals {
+struct RateLimitTotals {
     admitted_rate: f64,
     refused_rate: f64,
     refusals: BudgetRefusals,
 }
 
 /// `GET /v1/stats`
-pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn get_cluster_stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let all = context.views.traffic.get(async {
         let nodes = NodeReports::query(&context.cluster, TRAFFIC).await;
         serialize_blocking(move || aggregate_traffic(&nodes)).await
@@ -64,7 +64,7 @@ pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Respon
 fn aggregate_traffic(nodes: &NodeReports<NodeTraffic>) -> api::Stats {
     let mut routes: BTreeMap<&Arc<str>, RouteTotals<'_>> = BTreeMap::new();
     let mut services: BTreeMap<&Arc<str>, ServiceTotals> = BTreeMap::new();
-    let mut budgets: BTreeMap<&Arc<str>, BudgetTotals> = BTreeMap::new();
+    let mut budgets: BTreeMap<&Arc<str>, RateLimitTotals> = BTreeMap::new();
     for (_, report) in &nodes.reports {
         for (route, service, flow) in &report.routes {
             let all = routes.entry(route).or_default();
@@ -127,14 +127,14 @@ fn aggregate_traffic(nodes: &NodeReports<NodeTraffic>) -> api::Stats {
         nodes: nodes.reports.iter().map(node).collect(),
         routes: routes.into_iter().map(route).collect(),
         services: services.into_iter().map(service).collect(),
-        budgets: budgets.into_iter().map(to_budget_stats).collect(),
+        budgets: budgets.into_iter().map(to_rate_limit_stats).collect(),
         omitted_routes: nodes.reports.iter().map(|(_, report)| report.omitted_routes).max().unwrap_or(0),
         missing: nodes.missing.clone(),
     }
 }
 
-fn to_budget_stats((name, flows): (&Arc<str>, BudgetTotals)) -> api::BudgetStats {
-    let BudgetTotals { admitted_rate, refused_rate, refusals } = flows;
+fn to_rate_limit_stats((name, flows): (&Arc<str>, RateLimitTotals)) -> api::BudgetStats {
+    let RateLimitTotals { admitted_rate, refused_rate, refusals } = flows;
     let mut keys: Vec<_> = refusals.keys.into_iter().collect();
     keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let keys = keys.into_iter().map(|(key, refused)| api::RefusedKey { key: key.to_string(), refused });
@@ -144,7 +144,7 @@ fn to_budget_stats((name, flows): (&Arc<str>, BudgetTotals)) -> api::BudgetStats
         refused_rate: round_to_thousandths(refused_rate),
         tolerated_rate: round_to_thousandths(refusals.tolerated_rate),
         tolerated: refusals.tolerated,
-        top_keys: keys.take(TOP_KEYS_MAX).collect(),
+        top_keys: keys.take(TOP_RATE_LIMITED_KEYS_MAX).collect(),
     }
 }
 
@@ -166,11 +166,13 @@ pub(crate) fn round_to_thousandths(number: f64) -> f64 {
 }
 
 /// `GET /v1/failures`
-pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn list_failed_requests(
+    Request { context, query, .. }: Request<'_>,
+) -> Result<Response, ApiError> {
     let (route, service) = (query.get("route")?, query.get("service")?);
     let (node, reason, id) = (query.text("node")?, query.text("reason")?, query.text("id")?);
     let (status, limit) = (query.number("status")?, query.number("limit")?);
-    let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(FAILURES_MAX);
+    let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LISTED_FAILED_REQUESTS_MAX);
     let nodes = context.views.failures(&context.cluster).await;
     let matches_filter = |name: &str, request: &FailedRequest| {
         let is = |wanted: &Option<std::borrow::Cow<'_, str>>, own: &str| {
@@ -187,7 +189,7 @@ pub(crate) async fn failures(Request { context, query, .. }: Request<'_>) -> Res
         nodes.reports.iter().flat_map(|(name, report)| report.iter().map(move |request| (name, request)));
     let mut found: Vec<_> = all.filter(|(name, request)| matches_filter(name, request)).collect();
     found.sort_by_key(|(_, request)| std::cmp::Reverse(request.at_ms));
-    found.truncate(limit.min(FAILURES_MAX));
+    found.truncate(limit.min(LISTED_FAILED_REQUESTS_MAX));
     let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let describe = |(node, request): (&String, &FailedRequest)| api::FailedRequest {
         at: rfc3339(request.at_ms),

@@ -17,7 +17,7 @@ use crate::{
         call::Request,
         error::ApiError,
         response::{self, Response},
-        work::blocking,
+        work::run_on_blocking_thread,
     },
 };
 
@@ -33,7 +33,7 @@ pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
     if let Some((_, json)) = cache.as_ref().filter(|(key, _)| *key == identity) {
         return Ok(response::json_text(json.clone()));
     }
-    let read = blocking("the routes could not be read", move || -> Result<Bytes, ApiError> {
+    let read = run_on_blocking_thread("the routes could not be read", move || -> Result<Bytes, ApiError> {
         let (document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
         let json = routes_json(current.version, &document);
         *cache = Some((identity, json.clone()));

@@ -24,9 +24,9 @@ use crate::{
             invocation::Invocation,
             once::IdempotencyKey,
             query::time_left,
-            response::{Response, json, with_index},
+            response::{Response, json, with_index_header},
             server::{audit::AuditSubject, auth::Caller},
-            work::scan_permit,
+            work::acquire_full_scan_permit,
         },
         heartbeats::Renewal,
         watch::{Event, Form, Notification, Watcher},
@@ -34,16 +34,16 @@ use crate::{
 };
 
 /// Maximum size of a registration body in bytes.
-pub(crate) const BODY_MAX: usize = 64 << 10;
+pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of tags, and of metadata entries, per instance.
-const LABELS_MAX: usize = 64;
+const TAGS_OR_METADATA_ENTRIES_MAX: usize = 64;
 
 /// Default time that a blocking query waits for a change.
 const BLOCKING_QUERY_WAIT_DEFAULT: Duration = Duration::from_secs(30);
 
 /// Maximum time that a blocking query waits for a change.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(600);
+pub(crate) const BLOCKING_QUERY_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Default time after which an instance without heartbeats expires.
 const TTL_DEFAULT: Duration = Duration::from_secs(30);
@@ -54,11 +54,11 @@ const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// The first storage format version that supports registrations with per-token quotas.
-const REGISTRAR_MIN_FORMAT: u8 = 5;
+const MIN_STORAGE_FORMAT_FOR_TOKEN_QUOTAS: u8 = 5;
 
 /// The first storage format version that can atomically deregister an instance only if it has not been
 /// registered again.
-const EPOCH_MIN_FORMAT: u8 = 6;
+const MIN_STORAGE_FORMAT_FOR_CONDITIONAL_DEREGISTER: u8 = 6;
 
 /// An existing instance that a caller with limited permissions is allowed to change.
 pub(crate) struct OwnedInstance {
@@ -77,11 +77,11 @@ pub(crate) struct RegisteredInstance {
 
 impl RegisteredInstance {
     /// Adds the `X-Gogate-Index` header to the response, and names the instance for the audit log.
-    pub(crate) fn annotate(&self, mut response: Response) -> Response {
+    pub(crate) fn add_index_and_audit_subject(&self, mut response: Response) -> Response {
         response
             .extensions_mut()
             .insert(AuditSubject(format!("{} of {}", self.instance.id, self.instance.name)));
-        with_index(response, self.instance.epoch)
+        with_index_header(response, self.instance.epoch)
     }
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn register(
     let Invocation { context, caller, deadline, .. } = call;
     let registration = validate_registration(request, fields, once.as_ref())?;
     caller.check_may_change_service(&registration.name)?;
-    let was = check_owner(context, caller, &registration.id, time_left(deadline)).await?;
+    let was = authorize_instance_change(context, caller, &registration.id, time_left(deadline)).await?;
     let command = registration_command(context, caller, registration, was)?;
     match context.cluster.propose(IdempotencyKey::wrap_command(once, command), time_left(deadline)).await? {
         Outcome::Registered { instance, created, expires_in_ms } => {
@@ -130,13 +130,13 @@ pub(crate) fn registration_command(
         (Some(_), Some(was)) => was.is_checked,
         (Some(_), None) if context.cluster.read(|state| state.is_legacy_loopback(name, address)) => false,
         (Some(reason), None) => {
-            return Err(caller.refusal(&format!(
+            return Err(caller.permission_denied_error(&format!(
                 "it may not register `{address}`, because {reason}, unless the service has `allow_loopback: true`"
             )));
         }
     };
-    let knows_registrars = context.cluster.read(State::format) >= REGISTRAR_MIN_FORMAT;
-    Ok(match caller.registrar(is_checked).filter(|_| knows_registrars) {
+    let knows_registrars = context.cluster.read(State::format) >= MIN_STORAGE_FORMAT_FOR_TOKEN_QUOTAS;
+    Ok(match caller.registration_quota(is_checked).filter(|_| knows_registrars) {
         Some(registrar) => Command::RegisterLimited { registration, registrar },
         None => Command::Register(registration),
     })
@@ -166,7 +166,7 @@ pub(crate) async fn list(
             unchanged = Some(known);
         }
     }
-    let permit = scan_permit().await;
+    let permit = acquire_full_scan_permit().await;
     let (index, (instances, total)) = context.cluster.read(|state| (state.index(), page.select(state)));
     drop(permit);
     // If the blocking query timed out without a change, return the client's own index, so that the client can
@@ -177,7 +177,7 @@ pub(crate) async fn list(
         Form::Json => instances::json_list_response(instances),
     };
     response.headers_mut().insert("x-gogate-total", HeaderValue::from(total));
-    Ok(with_index(response, index))
+    Ok(with_index_header(response, index))
 }
 
 /// Waits up to `wait` for a change after the index `known`. Returns true if there was a change, or if a
@@ -207,23 +207,28 @@ async fn wait_for_change(
 
 /// `GET /v1/services/{id}`
 pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
-    let (context, id) = (request.context, request.id()?);
+    let (context, id) = (request.context, request.path_parameter()?);
     request.invocation.ensure_consistent().await?;
     let (index, found) = context.cluster.read(|state| {
         let found = state.registry().get(&id).cloned();
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
     });
     let (expires_in_ms, instance) = found.ok_or_else(|| instance_not_found(&id))?;
-    Ok(with_index(json(StatusCode::OK, &instances::describe(&instance, expires_in_ms, None)), index))
+    Ok(with_index_header(
+        json(StatusCode::OK, &instances::to_api_instance(&instance, expires_in_ms, None)),
+        index,
+    ))
 }
 
 /// `DELETE /v1/services/{id}`. Returns the index of the change.
 pub(crate) async fn deregister(call: Invocation<'_>, id: &str, epoch: Option<u64>) -> Result<u64, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
-    check_owner(context, caller, id, time_left(deadline)).await?;
+    authorize_instance_change(context, caller, id, time_left(deadline)).await?;
     let command = match epoch {
         None => Command::Deregister { id: id.into() },
-        Some(epoch) if context.cluster.read(State::format) >= EPOCH_MIN_FORMAT => {
+        Some(epoch)
+            if context.cluster.read(State::format) >= MIN_STORAGE_FORMAT_FOR_CONDITIONAL_DEREGISTER =>
+        {
             Command::DeregisterEpoch { id: id.into(), epoch }
         }
         Some(epoch) => {
@@ -285,7 +290,7 @@ pub(crate) async fn heartbeat(
 ///
 /// The check is not atomic with the caller's subsequent write, so different token holders should not share
 /// instance ids.
-pub(crate) async fn check_owner(
+pub(crate) async fn authorize_instance_change(
     context: &Context,
     caller: &Caller,
     id: &str,
@@ -326,8 +331,8 @@ pub(crate) fn parse_registration(body: &[u8]) -> Result<(api::Registration, Fiel
     let mut fields = Fields::new(body, &["id", "name", "address", "ttl", "weight", "metadata", "tags"])?;
     let request = api::Registration {
         id: fields.text("id"),
-        name: fields.required_text("name").unwrap_or_default(),
-        address: fields.required_text("address").unwrap_or_default(),
+        name: fields.take_required_string("name").unwrap_or_default(),
+        address: fields.take_required_string("address").unwrap_or_default(),
         weight: fields.number("weight").map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
         ttl: fields.text("ttl"),
         metadata: Some(fields.take_string_map("metadata")),
@@ -348,17 +353,21 @@ fn validate_registration(
     let (metadata, tags) = (metadata.unwrap_or_default(), tags.unwrap_or_default());
 
     if let Some(id) = &id {
-        check_text(&mut fields, "id", id, false);
+        validate_text_field(&mut fields, "id", id, false);
     }
     for (key, value) in &metadata {
-        check_text(&mut fields, "metadata", key, false);
-        check_text(&mut fields, &format!("metadata.{}", shown(key)), value, true);
+        validate_text_field(&mut fields, "metadata", key, false);
+        validate_text_field(&mut fields, &format!("metadata.{}", shown(key)), value, true);
     }
     for tag in &tags {
-        check_text(&mut fields, "tags", tag, false);
+        validate_text_field(&mut fields, "tags", tag, false);
     }
-    if metadata.len() > LABELS_MAX || tags.len() > LABELS_MAX {
-        fields.add_problem("metadata", format!("more than {LABELS_MAX} entries of metadata or tags"), "");
+    if metadata.len() > TAGS_OR_METADATA_ENTRIES_MAX || tags.len() > TAGS_OR_METADATA_ENTRIES_MAX {
+        fields.add_problem(
+            "metadata",
+            format!("more than {TAGS_OR_METADATA_ENTRIES_MAX} entries of metadata or tags"),
+            "",
+        );
     }
     if let Some(name) = &name
         && let Err(rule) = check_name(name)
@@ -408,7 +417,7 @@ pub(crate) fn is_unspecified(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| address.ip().to_canonical().is_unspecified())
 }
 
-fn check_text(fields: &mut Fields, path: &str, value: &str, may_be_empty: bool) {
+fn validate_text_field(fields: &mut Fields, path: &str, value: &str, may_be_empty: bool) {
     if value.len() > TEXT_BYTES_MAX {
         fields.add_problem(path, format!("has {} bytes, more than {TEXT_BYTES_MAX}", value.len()), "");
     } else if value.chars().any(char::is_control) || (value.is_empty() && !may_be_empty) {

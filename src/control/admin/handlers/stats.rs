@@ -13,14 +13,14 @@ use crate::{
         call::Request,
         error::ApiError,
         response::{self, Response},
-        work::scan_permit,
+        work::acquire_full_scan_permit,
     },
     proxy::{Backend, Backends},
     telemetry::traffic::{Connections, RequestTotals, Traffic},
 };
 
 /// `GET /stats`
-pub(crate) async fn stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn get_node_stats(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let (traffic, _permit) = gather_from_workers(context.proxy.traffic()).await?;
     Ok(response::json(StatusCode::OK, &node_stats(&context.node, &traffic)))
 }
@@ -84,8 +84,8 @@ fn to_node_totals(totals: &RequestTotals) -> api::NodeTotals {
 }
 
 /// `GET /backends`
-pub(crate) async fn backends(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let _permit = scan_permit().await;
+pub(crate) async fn list_node_endpoints(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let _permit = acquire_full_scan_permit().await;
     let endpoint = |backend: &Backend| api::NodeEndpoint {
         address: backend.address.to_string(),
         weight: backend.weight,

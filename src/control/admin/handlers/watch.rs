@@ -6,7 +6,7 @@
 //! with a problem as its data. Over gRPC, the status carries the reason.
 //!
 //! Each event is encoded once per wire format, for all watchers. A stream retains only one batch of events,
-//! or a shared snapshot for at most [`SNAPSHOT_DEADLINE`].
+//! or a shared snapshot for at most [`SNAPSHOT_TIMEOUT`].
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -31,7 +31,7 @@ use crate::control::{
         grpc,
         invocation::Invocation,
         query::parse_non_negative_integer,
-        response::{Body, INDEX, Response, WatchMarker, json_bytes},
+        response::{Body, CHANGE_INDEX_HEADER, Response, WatchMarker, json_bytes},
         server::auth::RevocationWatch,
     },
     watch::{Event, EventKind, Form, Notification, Snapshot, Watcher},
@@ -45,7 +45,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// Timeout for a watch client to read a snapshot of the state. It also limits the time to create a new
 /// snapshot in mid-stream.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of the instances in one gRPC snapshot message. A single instance has at most 100 KiB.
 const SNAPSHOT_MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -99,7 +99,7 @@ pub(crate) async fn watch(
         return Ok(watch_stream.response(index));
     }
     call.ensure_consistent().await?;
-    let index = watch_stream.begin_snapshot(deadline).await.ok_or_else(snapshot_memory_error)?;
+    let index = watch_stream.queue_snapshot(deadline).await.ok_or_else(snapshot_memory_error)?;
     Ok(watch_stream.response(index))
 }
 
@@ -122,7 +122,7 @@ fn cached_event_bytes(event: &Event, form: Form) -> Bytes {
         .rendered(form, |event| {
             let instance = |instance: &Instance, is_live: bool| {
                 let expires_in_ms = (is_live && instance.ttl_ms > 0).then_some(instance.ttl_ms);
-                json_bytes(&instances::describe(instance, expires_in_ms, Some(event.index)))
+                json_bytes(&instances::to_api_instance(instance, expires_in_ms, Some(event.index)))
             };
             let data = match &event.kind {
                 EventKind::Registered(now) | EventKind::Updated { now, .. } => instance(now, true),
@@ -213,8 +213,10 @@ async fn render_snapshot(cluster: Cluster, service: Option<Arc<str>>, form: Form
         if form == Form::Grpc {
             return snapshot_messages(index, config_version, &instances);
         }
-        let instances =
-            instances.iter().map(|(expiry, instance)| instances::describe(instance, *expiry, None)).collect();
+        let instances = instances
+            .iter()
+            .map(|(expiry, instance)| instances::to_api_instance(instance, *expiry, None))
+            .collect();
         let snapshot = api::Snapshot { index, config_version, instances };
         encode_sse_event(Some(index), "snapshot", &json_bytes(&snapshot))
     };
@@ -237,7 +239,7 @@ impl WatchStream {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         // Disable buffering in nginx, which would otherwise delay small events.
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-        headers.insert(INDEX, HeaderValue::from(index));
+        headers.insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
         if form == Form::Grpc { grpc::with_grpc_content_type(response) } else { response }
     }
 
@@ -277,8 +279,8 @@ impl WatchStream {
                 }
                 Notification::Reset => {
                     // Box the snapshot future, so that it does not enlarge every watcher's state.
-                    let deadline = Instant::now() + SNAPSHOT_DEADLINE;
-                    if Box::pin(self.begin_snapshot(deadline)).await.is_none() {
+                    let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
+                    if Box::pin(self.queue_snapshot(deadline)).await.is_none() {
                         return Some(self.end_with_error(&snapshot_memory_error()));
                     }
                 }
@@ -316,7 +318,7 @@ impl WatchStream {
 
     /// Queues a snapshot and returns its index. Returns `None` if no memory for the snapshot is available
     /// before `deadline`.
-    async fn begin_snapshot(&mut self, deadline: Instant) -> Option<u64> {
+    async fn queue_snapshot(&mut self, deadline: Instant) -> Option<u64> {
         let (cluster, service) = (self.cluster.clone(), self.watcher.service().map(Arc::from));
         let now = cluster.read(State::index);
         let form = self.form;
@@ -330,7 +332,7 @@ impl WatchStream {
             // again.
             let pending = Arc::downgrade(&pending);
             tokio::spawn(async move {
-                tokio::time::sleep(SNAPSHOT_DEADLINE).await;
+                tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
                 if let Some(pending) = pending.upgrade() {
                     pending.lock().take();
                 }

@@ -12,7 +12,7 @@ use crate::{
     config::problem::shown,
     control::admin::{
         call::Call,
-        response::{Response, VERSION},
+        response::{CONFIG_VERSION_HEADER, Response},
     },
 };
 
@@ -53,13 +53,13 @@ impl<'a> ReceivedCall<'a> {
             return;
         }
         let mut last = false;
-        if refused && (self.name().is_none() || status == StatusCode::TOO_MANY_REQUESTS) {
+        if refused && (self.caller_name().is_none() || status == StatusCode::TOO_MANY_REQUESTS) {
             match self.access.should_log_refusal(self.origin) {
                 None => return,
                 Some(is_last) => last = is_last,
             }
         }
-        let version = response.headers().get(VERSION).and_then(|value| value.to_str().ok());
+        let version = response.headers().get(CONFIG_VERSION_HEADER).and_then(|value| value.to_str().ok());
         self.write_line(if refused { "refused" } else { "request" }, status.as_u16(), subject, version);
         if last {
             tracing::info!(
@@ -74,14 +74,14 @@ impl<'a> ReceivedCall<'a> {
         self.call.is_some_and(Call::is_audited)
     }
 
-    fn name(&self) -> Option<&str> {
+    fn caller_name(&self) -> Option<&str> {
         self.caller.as_ref().and_then(Caller::name)
     }
 
     fn write_line(&self, what: &str, outcome: u16, subject: Option<&AuditSubject>, version: Option<&str>) {
         tracing::info!(
             target: AUDIT_LOG_TARGET,
-            by = self.name().unwrap_or("-"),
+            by = self.caller_name().unwrap_or("-"),
             from = %self.origin.address.ip().to_canonical(),
             method = %self.head.method,
             path = %shown(self.head.uri.path()),

@@ -39,7 +39,7 @@ const INVALID_TOKENS_PER_ADDRESS_MAX: usize = 10;
 const AUTH_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 
 /// Maximum number of denied requests that are logged for one client address within [`AUTH_FAILURE_WINDOW`].
-const LOGGED_REFUSALS_MAX: u32 = 20;
+const LOGGED_DENIALS_PER_ADDRESS_MAX: u32 = 20;
 
 /// Maximum number of addresses whose failures are tracked. At the limit, the oldest entry is evicted.
 const TRACKED_ADDRESSES_MAX: usize = 4096;
@@ -204,7 +204,7 @@ impl Access {
                 }
             },
             AuthMode::Listed(listed) => {
-                let entry = self.find_credential(listed, token(headers)?, origin, address)?;
+                let entry = self.find_credential(listed, token_from_headers(headers)?, origin, address)?;
                 revocation.is_revoked = Some(entry.is_revoked.subscribe());
                 Some(entry.credential.clone())
             }
@@ -244,7 +244,7 @@ impl Access {
         // guessing 256 random bits is infeasible anyway.
         found.filter(|_| token.len() <= TOKEN_BYTES_MAX).ok_or_else(|| {
             let (mut tracker, now) = (self.lock_failure_tracker(), Instant::now());
-            if let Some(left) = tracker.throttled_for(address, now) {
+            if let Some(left) = tracker.remaining_throttle_time(address, now) {
                 return ApiError::TooManyGuesses { seconds: left.as_secs() + 1 };
             }
             let guess = u64::from_le_bytes(hash[..8].try_into().expect("8 of 32 bytes"));
@@ -257,7 +257,8 @@ impl Access {
     /// Rejects a cross-origin request, to prevent cross-site request forgery. A request that is authenticated
     /// by `X-Gogate-Token` is exempt, because browsers never add that header automatically.
     pub(crate) fn check_origin(&self, is_required: bool, headers: &HeaderMap) -> Result<(), ApiError> {
-        let has_token = headers.contains_key(TOKEN_HEADER) && matches!(token(headers), Ok(Some(_)));
+        let has_token =
+            headers.contains_key(TOKEN_HEADER) && matches!(token_from_headers(headers), Ok(Some(_)));
         if is_required && has_token && matches!(**self.known.load(), AuthMode::Listed(_)) {
             return Ok(());
         }
@@ -290,10 +291,10 @@ impl Access {
 }
 
 /// Returns the token from `X-Gogate-Token`, or else from `Authorization`. A repeated header is an error.
-fn token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
+fn token_from_headers(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     let mut values = headers.get_all(TOKEN_HEADER).iter();
     match (values.next(), values.next()) {
-        (None, _) => bearer(headers),
+        (None, _) => bearer_token(headers),
         (Some(value), None) => Ok(Some(value.as_bytes().trim_ascii()).filter(|token| !token.is_empty())),
         (Some(_), Some(_)) => {
             Err(ApiError::Unauthenticated { detail: "send `X-Gogate-Token` once".into(), is_wrong: false })
@@ -301,7 +302,7 @@ fn token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     }
 }
 
-fn bearer(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
+fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiError> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(None) };
     let token = value.as_bytes().split_at_checked(7).filter(|(scheme, token)| {
@@ -365,7 +366,7 @@ impl RevocationWatch {
 
 impl FailureTracker {
     /// Returns the remaining throttling time if the address has sent too many invalid tokens.
-    fn throttled_for(&self, address: IpAddr, now: Instant) -> Option<Duration> {
+    fn remaining_throttle_time(&self, address: IpAddr, now: Instant) -> Option<Duration> {
         let failures = self.addresses.get(&client_network_prefix(address))?;
         let left = AUTH_FAILURE_WINDOW.checked_sub(now.saturating_duration_since(failures.since))?;
         (failures.guesses.len() >= INVALID_TOKENS_PER_ADDRESS_MAX).then_some(left)
@@ -381,7 +382,8 @@ impl FailureTracker {
     fn should_log_refusal(&mut self, address: IpAddr, now: Instant) -> Option<bool> {
         let failures = self.failures_of(address, now);
         failures.refusals = failures.refusals.saturating_add(1);
-        (failures.refusals <= LOGGED_REFUSALS_MAX).then_some(failures.refusals == LOGGED_REFUSALS_MAX)
+        (failures.refusals <= LOGGED_DENIALS_PER_ADDRESS_MAX)
+            .then_some(failures.refusals == LOGGED_DENIALS_PER_ADDRESS_MAX)
     }
 
     fn failures_of(&mut self, address: IpAddr, now: Instant) -> &mut AuthFailures {
@@ -458,16 +460,15 @@ impl Caller {
     /// Pass `None` for a change that no such token may make.
     pub(crate) fn check_may_change_part(&self, part: Option<&str>) -> Result<(), ApiError> {
         match self.part_grant() {
-            Some(PartGrant { name, .. }) if part != Some(name.as_str()) => {
-                Err(self.refusal(&format!("it may change the part `{name}` only (`--part {name}`)")))
-            }
+            Some(PartGrant { name, .. }) if part != Some(name.as_str()) => Err(self
+                .permission_denied_error(&format!("it may change the part `{name}` only (`--part {name}`)"))),
             _ => Ok(()),
         }
     }
 
     /// Returns the token name and quotas that apply when a restricted token registers instances. `is_checked`
     /// specifies whether nodes check the instances for forbidden addresses.
-    pub(crate) fn registrar(&self, is_checked: bool) -> Option<Registrar> {
+    pub(crate) fn registration_quota(&self, is_checked: bool) -> Option<Registrar> {
         let who = self.who.as_ref().filter(|_| self.is_limited())?;
         Some(Registrar {
             name: who.name.as_str().into(),
@@ -484,7 +485,11 @@ impl Caller {
             return Ok(());
         }
         let own: Vec<String> = who.services.iter().map(ToString::to_string).collect();
-        Err(self.refusal(&format!("limited to the services {}, not `{}`", own.join(", "), shown(service))))
+        Err(self.permission_denied_error(&format!(
+            "limited to the services {}, not `{}`",
+            own.join(", "),
+            shown(service)
+        )))
     }
 
     /// Returns an error unless the caller has the admin role, which is required to read secrets.
@@ -492,10 +497,10 @@ impl Caller {
         if self.role() == Role::Admin {
             return Ok(());
         }
-        Err(self.refusal("only the role admin can read secrets"))
+        Err(self.permission_denied_error("only the role admin can read secrets"))
     }
 
-    pub(crate) fn refusal(&self, why: &str) -> ApiError {
+    pub(crate) fn permission_denied_error(&self, why: &str) -> ApiError {
         let (name, role) = (self.name().unwrap_or("-"), self.role().word());
         ApiError::NotAllowed { detail: format!("`{name}` has the role {role}: {why}; nothing was done") }
     }
@@ -527,7 +532,7 @@ mod tests {
         Origin { address: "10.0.0.1:5".parse().unwrap(), names: names.into() }
     }
 
-    fn access() -> Access {
+    fn sample_access_control() -> Access {
         let text = format!(
             "tokens:\n  - {{ name: r, sha256: {}, role: read }}\n  - {{ name: g, sha256: {}, role: register, services: [api] }}\n  - {{ name: c, certificate: c.internal, role: admin }}\n",
             sha256_hex("reading"),
@@ -542,7 +547,7 @@ mod tests {
 
     #[test]
     fn callers_are_identified_by_token_or_certificate() {
-        let access = access();
+        let access = sample_access_control();
         let who = |headers: &HeaderMap, names: &[&str]| {
             access
                 .identify(true, Version::HTTP_11, headers, &origin(names))
@@ -571,13 +576,14 @@ mod tests {
         let sent = [(header::ORIGIN, "https://other.example"), (TOKEN_HEADER, "any")];
         let headers = HeaderMap::from_iter(sent.map(|(name, value)| (name, HeaderValue::from_static(value))));
         assert!(
-            access().check_origin(true, &headers).is_ok() && access().check_origin(false, &headers).is_err()
+            sample_access_control().check_origin(true, &headers).is_ok()
+                && sample_access_control().check_origin(false, &headers).is_err()
         );
     }
 
     #[test]
     fn a_registrar_is_limited_to_its_services() {
-        let access = access();
+        let access = sample_access_control();
         let caller = |token: &str| {
             access
                 .identify(true, Version::HTTP_11, &authorization(&format!("Bearer {token}")), &origin(&[]))
@@ -598,16 +604,19 @@ mod tests {
         for _ in 0..1000 {
             tracker.record_invalid_token(one, 7, now);
         }
-        assert_eq!(tracker.throttled_for(one, now), None);
+        assert_eq!(tracker.remaining_throttle_time(one, now), None);
         for guess in 0..10 {
             tracker.record_invalid_token(one, guess, now);
         }
-        assert_eq!(tracker.throttled_for(one, now), Some(AUTH_FAILURE_WINDOW));
-        assert_eq!(tracker.throttled_for(other, now), None);
-        assert_eq!(tracker.throttled_for(one, now + AUTH_FAILURE_WINDOW + Duration::from_millis(1)), None);
+        assert_eq!(tracker.remaining_throttle_time(one, now), Some(AUTH_FAILURE_WINDOW));
+        assert_eq!(tracker.remaining_throttle_time(other, now), None);
+        assert_eq!(
+            tracker.remaining_throttle_time(one, now + AUTH_FAILURE_WINDOW + Duration::from_millis(1)),
+            None
+        );
         tracker.record_invalid_token(one, 1, now + AUTH_FAILURE_WINDOW);
         assert_eq!(
-            tracker.throttled_for(one, now + AUTH_FAILURE_WINDOW),
+            tracker.remaining_throttle_time(one, now + AUTH_FAILURE_WINDOW),
             None,
             "a new window resets the count"
         );

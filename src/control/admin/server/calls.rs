@@ -16,8 +16,8 @@ use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
         call::{
-            Call, RequestBody, SuccessResponse, body, content, delete, empty, get, json, patch, plain, post,
-            put,
+            Call, RequestBody, SuccessResponse, delete, empty_success, get, json_request_body, json_success,
+            patch, post, put, success_with_content_types, text_success,
         },
         error::ApiError,
         handlers::{
@@ -25,15 +25,16 @@ use crate::{
             observed, routes, services, stats,
         },
         query::{
-            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE, TIMEOUT, duration, flag, header, number,
-            path_parameter, repeatable_text, text,
+            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
+            boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
+            repeatable_string_parameter, string_parameter,
         },
     },
 };
 
 const INSTANCE_ID: Parameter = path_parameter("id", "The id of the instance.")
     .with_schema(r#"{ "type": "string", "minLength": 1, "maxLength": 255 }"#);
-const REGISTRATION_EPOCH: Parameter = number(
+const REGISTRATION_EPOCH: Parameter = integer_parameter(
     "epoch",
     "The epoch from the registration response. If the id has been registered again since, \
      nothing is changed. The epoch may be sent in a JSON body instead.",
@@ -43,7 +44,7 @@ const NODE_ID: Parameter = path_parameter("id", "The node id, as in `/v1/cluster
 const PART_NAME: Parameter =
     path_parameter("part", "The name of the part; `default` has all unassigned entries.")
         .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
-const SERVICE_NAME_FILTER: Parameter = text("name", "Filter by service.");
+const SERVICE_NAME_FILTER: Parameter = string_parameter("name", "Filter by service.");
 
 const DOCUMENT_BODY: RequestBody = RequestBody {
     content_types: &["application/yaml", "application/json"],
@@ -54,22 +55,22 @@ const DOCUMENT_BODY: RequestBody = RequestBody {
             "routes": [{ "name": "api", "match": { "path_prefix": "/" }, "service": "api" }]
         }"#,
     ),
-    ..body::<AnyObject>()
+    ..json_request_body::<AnyObject>()
 };
 const MERGE_PATCH_BODY: RequestBody = RequestBody {
     content_types: &["application/merge-patch+json"],
     example: Some(r#"{ "services": { "old": null } }"#),
-    ..body::<AnyObject>()
+    ..json_request_body::<AnyObject>()
 };
 
 const INDEX_HEADERS: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
 const VERSION_HEADERS: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version", "Version")];
 
 pub(crate) const READINESS_PARAMETERS: &[Parameter] =
-    &[flag("verbose", "List each readiness condition."), TIMEOUT];
+    &[boolean_parameter("verbose", "List each readiness condition."), TIMEOUT_PARAMETER];
 const READINESS_RESPONSES: &[SuccessResponse] = &[
-    plain(200, "The node is ready."),
-    plain(503, "The node is not ready, for example because it is starting, draining or removed."),
+    text_success(200, "The node is ready."),
+    text_success(503, "The node is not ready, for example because it is starting, draining or removed."),
 ];
 
 /// All calls of the admin API.
@@ -78,7 +79,7 @@ pub static CALLS: &[Call] = &[
     get("/livez", None, |call| Box::pin(health::liveness(call)))
         .named("node", "isAlive", "Whether the process runs")
         .with_description("It never depends on other nodes.")
-        .with_responses(&[plain(200, "The process is running.")]),
+        .with_responses(&[text_success(200, "The process is running.")]),
     get("/readyz", None, |call| Box::pin(health::readiness(call)))
         .named("node", "isReady", "Whether this node can serve traffic")
         .with_parameters(READINESS_PARAMETERS)
@@ -89,75 +90,80 @@ pub static CALLS: &[Call] = &[
         .with_responses(READINESS_RESPONSES),
     // The console's files require no credential, because the browser loads them before the user enters a
     // token.
-    get("/console/{file}", None, |call| Box::pin(console::file(call))),
+    get("/console/{file}", None, |call| Box::pin(console::get_static_file(call))),
     get("/", Some(Read), |call| Box::pin(openapi::list_calls_as_text(call, CALLS)))
         .named("node", "listCalls", "The calls of this API, for people")
-        .with_responses(&[content::<String>(
+        .with_responses(&[success_with_content_types::<String>(
             200,
             "One line per call; browsers get the web console.",
             &["text/plain", "text/html"],
         )]),
     // The OpenAPI document requires a token, because it reveals the build version, which may have known
     // vulnerabilities.
-    get("/openapi.json", Some(Read), |call| Box::pin(openapi::document(call, CALLS)))
+    get("/openapi.json", Some(Read), |call| Box::pin(openapi::get_openapi_document(call, CALLS)))
         .named("node", "getDescription", "This document")
-        .with_responses(&[json::<AnyObject>(200, "An OpenAPI document.")]),
+        .with_responses(&[json_success::<AnyObject>(200, "An OpenAPI document.")]),
     get("/metrics", Some(Read), |call| Box::pin(metrics::metrics(call)))
         .named("node", "getMetrics", "This node's metrics for Prometheus")
-        .with_responses(&[plain(200, "In the text format, version 0.0.4.")]),
-    get("/backends", Some(Read), |call| Box::pin(stats::backends(call)))
+        .with_responses(&[text_success(200, "In the text format, version 0.0.4.")]),
+    get("/backends", Some(Read), |call| Box::pin(stats::list_node_endpoints(call)))
         .named("node", "getNodeBackends", "Every endpoint as this node sees it")
-        .with_responses(&[json::<api::NodeBackends>(200, "All services of the current document.")]),
-    get("/stats", Some(Read), |call| Box::pin(stats::stats(call)))
+        .with_responses(&[json_success::<api::NodeBackends>(200, "All services of the current document.")]),
+    get("/stats", Some(Read), |call| Box::pin(stats::get_node_stats(call)))
         .named("node", "getNodeStats", "What this node has proxied since it started")
-        .with_responses(&[json::<api::NodeStats>(200, "In total, and by service and endpoint.")]),
-    get("/v1/caller", Some(Read), |call| Box::pin(console::caller(call)))
+        .with_responses(&[json_success::<api::NodeStats>(200, "In total, and by service and endpoint.")]),
+    get("/v1/caller", Some(Read), |call| Box::pin(console::get_caller_identity(call)))
         .named("node", "getCaller", "Your name and role")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::Caller>(200, "The caller's identity.")]),
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Caller>(200, "The caller's identity.")]),
     get("/v1/services", Some(Read), |call| Box::pin(http_adapters::list_instances(call)))
         .named("services", "listInstances", "The registered instances")
         .with_parameters(&[
             SERVICE_NAME_FILTER,
-            text("tag", "Filter by tag."),
-            text("search", "Case-insensitive search in the id, service and address."),
-            number("limit", "The maximum number of results."),
-            text("after", "The last id of the previous page."),
-            text("sort", "By `id`, the default, or by `expiry`, soonest first.")
+            string_parameter("tag", "Filter by tag."),
+            string_parameter("search", "Case-insensitive search in the id, service and address."),
+            integer_parameter("limit", "The maximum number of results."),
+            string_parameter("after", "The last id of the previous page."),
+            string_parameter("sort", "By `id`, the default, or by `expiry`, soonest first.")
                 .with_schema(r#"{ "type": "string", "enum": ["id", "expiry"] }"#),
-            number("index", "Respond once something newer than this index happened."),
-            duration(
+            integer_parameter("index", "Respond once something newer than this index happened."),
+            duration_parameter(
                 "wait",
                 "With `index`: how long to wait, 30s by default, at most 600s. Then the response has the \
                  same index.",
             ),
-            STALE,
-            TIMEOUT,
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[json::<Vec<api::Instance>>(200, "At the index in `X-Gogate-Index`.")
+        .with_responses(&[json_success::<Vec<api::Instance>>(200, "At the index in `X-Gogate-Index`.")
             .with_headers(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
         .grpc(&["Registry/List"], |call| Box::pin(grpc_adapters::list_instances(call))),
-    post("/v1/services", Some(Register), |call| Box::pin(http_adapters::register(call)))
+    post("/v1/services", Some(Register), |call| Box::pin(http_adapters::register_instance(call)))
         .named("services", "registerInstance", "Register an instance")
-        .with_parameters(&[TIMEOUT, IDEMPOTENCY_KEY])
-        .with_body(body::<api::Registration>())
+        .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_body(json_request_body::<api::Registration>())
         .with_responses(&[
-            json::<api::Instance>(200, "An instance with this id was replaced.").with_headers(INDEX_HEADERS),
-            json::<api::Instance>(201, "The instance was created.").with_headers(INDEX_HEADERS),
+            json_success::<api::Instance>(200, "An instance with this id was replaced.")
+                .with_headers(INDEX_HEADERS),
+            json_success::<api::Instance>(201, "The instance was created.").with_headers(INDEX_HEADERS),
         ])
         .with_error_statuses(&[422, 504])
-        .grpc(&["Registry/Register"], |call| Box::pin(grpc_adapters::register(call))),
+        .grpc(&["Registry/Register"], |call| Box::pin(grpc_adapters::register_instance(call))),
     get("/v1/services/{id}", Some(Read), |call| Box::pin(services::get(call)))
         .named("services", "getInstance", "One instance")
-        .with_parameters(&[INSTANCE_ID, STALE, TIMEOUT])
-        .with_responses(&[json::<api::Instance>(200, "The registered instance.").with_headers(INDEX_HEADERS)])
+        .with_parameters(&[INSTANCE_ID, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[
+            json_success::<api::Instance>(200, "The registered instance.").with_headers(INDEX_HEADERS)
+        ])
         .with_error_statuses(&[404]),
-    delete("/v1/services/{id}", Some(Register), |call| Box::pin(http_adapters::deregister(call)))
+    delete("/v1/services/{id}", Some(Register), |call| Box::pin(http_adapters::deregister_instance(call)))
         .named("services", "deregisterInstance", "Deregister an instance")
-        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT, IDEMPOTENCY_KEY])
-        .with_responses(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
+        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_responses(&[
+            empty_success(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)
+        ])
         .with_error_statuses(&[404, 409, 422, 504])
-        .grpc(&["Registry/Deregister"], |call| Box::pin(grpc_adapters::deregister(call))),
+        .grpc(&["Registry/Deregister"], |call| Box::pin(grpc_adapters::deregister_instance(call))),
     put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(http_adapters::heartbeat(call)))
         .heartbeat()
         .named("services", "sendHeartbeat", "Renew an instance")
@@ -165,11 +171,11 @@ pub static CALLS: &[Call] = &[
             "Send three for each TTL. After 404 register it again. 409, with an `epoch` only: another \
              registration has the id; continue, and register again once it is gone (404).",
         )
-        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT])
-        .with_responses(&[json::<api::Heartbeat>(200, "The TTL has restarted.")])
+        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Heartbeat>(200, "The TTL has restarted.")])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Registry/Heartbeat", "Registry/Beat"], |call| Box::pin(grpc_adapters::heartbeat(call))),
-    put("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::disable(call)))
+    put("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::disable_instance(call)))
         .named("services", "disableInstance", "Send an instance no new requests")
         .with_description(
             "It stays registered. This belongs to the id, through new registrations, until it is enabled \
@@ -177,29 +183,36 @@ pub static CALLS: &[Call] = &[
         )
         .with_parameters(&[
             INSTANCE_ID,
-            duration("for", "How long; by default until it is enabled. The body may say it instead."),
-            TIMEOUT,
+            duration_parameter(
+                "for",
+                "How long; by default until it is enabled. The body may say it instead.",
+            ),
+            TIMEOUT_PARAMETER,
             IDEMPOTENCY_KEY,
         ])
-        .with_body(RequestBody { is_required: false, ..body::<api::Disabled>() })
-        .with_responses(&[empty(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)])
+        .with_body(RequestBody { is_required: false, ..json_request_body::<api::Disabled>() })
+        .with_responses(&[
+            empty_success(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)
+        ])
         .with_error_statuses(&[404, 422, 504])
-        .grpc(&["Registry/Disable"], |call| Box::pin(grpc_adapters::disable(call))),
-    delete("/v1/services/{id}/disabled", Some(Register), |call| Box::pin(http_adapters::enable(call)))
-        .named("services", "enableInstance", "Send an instance new requests again")
-        .with_parameters(&[INSTANCE_ID, TIMEOUT, IDEMPOTENCY_KEY])
-        .with_responses(&[empty(204, "The instance is enabled.").with_headers(INDEX_HEADERS)])
-        .with_error_statuses(&[404, 422, 504])
-        .grpc(&["Registry/Enable"], |call| Box::pin(grpc_adapters::enable(call))),
+        .grpc(&["Registry/Disable"], |call| Box::pin(grpc_adapters::disable_instance(call))),
+    delete("/v1/services/{id}/disabled", Some(Register), |call| {
+        Box::pin(http_adapters::enable_instance(call))
+    })
+    .named("services", "enableInstance", "Send an instance new requests again")
+    .with_parameters(&[INSTANCE_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+    .with_responses(&[empty_success(204, "The instance is enabled.").with_headers(INDEX_HEADERS)])
+    .with_error_statuses(&[404, 422, 504])
+    .grpc(&["Registry/Enable"], |call| Box::pin(grpc_adapters::enable_instance(call))),
     get("/v1/config", Some(Read), |call| Box::pin(http_adapters::get_document(call)))
         .named("config", "getDocument", "The gateway document")
         .with_parameters(&[
-            number("version", "This version; the current one by default."),
-            flag("secrets", "Include secrets. Requires the role `admin`."),
-            STALE,
-            TIMEOUT,
+            integer_parameter("version", "This version; the current one by default."),
+            boolean_parameter("secrets", "Include secrets. Requires the role `admin`."),
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[content::<AnyObject>(
+        .with_responses(&[success_with_content_types::<AnyObject>(
             200,
             "The document as it was submitted. Secrets are `***`.",
             &["application/yaml", "application/json"],
@@ -213,122 +226,126 @@ pub static CALLS: &[Call] = &[
             "Its JSON Schema is at `/v1/config/schema`. It takes effect on all nodes or on none. A \
              secret that is `***` is kept.",
         )
-        .with_parameters(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(DOCUMENT_BODY)
-        .with_responses(&[
-            json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
-        ])
+        .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
+            .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Apply"], |call| Box::pin(grpc_adapters::apply_document(call))),
     patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
         .named("config", "patchDocument", "Change some keys of the gateway document")
         .with_description("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
-        .with_parameters(&[DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(MERGE_PATCH_BODY)
-        .with_responses(&[
-            json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
-        ])
+        .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
+            .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Patch"], |call| Box::pin(grpc_adapters::patch_document(call))),
-    get("/v1/config/parts", Some(Read), |call| Box::pin(http_adapters::list_parts(call)))
+    get("/v1/config/parts", Some(Read), |call| Box::pin(http_adapters::list_config_parts(call)))
         .named("config", "listParts", "The parts of the gateway document")
-        .with_parameters(&[STALE, TIMEOUT])
-        .with_responses(&[json::<Vec<api::NamedPart>>(200, "The parts, sorted by name.")])
-        .grpc(&["Config/ListParts"], |call| Box::pin(grpc_adapters::list_parts(call))),
-    get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(http_adapters::get_part(call)))
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::NamedPart>>(200, "The parts, sorted by name.")])
+        .grpc(&["Config/ListParts"], |call| Box::pin(grpc_adapters::list_config_parts(call))),
+    get("/v1/config/parts/{part}", Some(Read), |call| Box::pin(http_adapters::get_config_part(call)))
         .named("config", "getPart", "One part of the gateway document")
         .with_parameters(&[
             PART_NAME,
-            number("version", "As in this version of the document; the current one by default."),
-            flag("secrets", "Include secrets. Requires the role `admin`."),
-            STALE,
-            TIMEOUT,
+            integer_parameter("version", "As in this version of the document; the current one by default."),
+            boolean_parameter("secrets", "Include secrets. Requires the role `admin`."),
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[content::<AnyObject>(
+        .with_responses(&[success_with_content_types::<AnyObject>(
             200,
             "The part's entries, and the version of its last change. Secrets are `***`.",
             &["application/yaml", "application/json"],
         )
         .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404])
-        .grpc(&["Config/GetPart"], |call| Box::pin(grpc_adapters::get_part(call))),
-    put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::apply_part(call)))
+        .grpc(&["Config/GetPart"], |call| Box::pin(grpc_adapters::get_config_part(call))),
+    put("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::apply_config_part(call)))
         .named("config", "applyPart", "Replace one part of the gateway document")
         .with_description(
             "Other parts stay as they are. `If-Match` takes any version since which this part is unchanged.",
         )
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
         .with_body(DOCUMENT_BODY)
-        .with_responses(&[
-            json::<api::Applied>(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)
-        ])
+        .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
+            .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
-        .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_part(call))),
-    delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_part(call)))
+        .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_config_part(call))),
+    delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_config_part(call)))
         .named("config", "removePart", "Remove one part of the gateway document")
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_responses(&[
-            json::<api::Applied>(200, "Removed on every reachable node.").with_headers(VERSION_HEADERS)
-        ])
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_responses(&[json_success::<api::Applied>(200, "Removed on every reachable node.")
+            .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404, 409, 422, 504])
-        .grpc(&["Config/RemovePart"], |call| Box::pin(grpc_adapters::remove_part(call))),
+        .grpc(&["Config/RemovePart"], |call| Box::pin(grpc_adapters::remove_config_part(call))),
     get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[content::<AnyObject>(200, "Draft 2020-12.", &["application/schema+json"])]),
-    get("/v1/config/versions", Some(Read), |call| Box::pin(http_adapters::list_versions(call)))
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[success_with_content_types::<AnyObject>(
+            200,
+            "Draft 2020-12.",
+            &["application/schema+json"],
+        )]),
+    get("/v1/config/versions", Some(Read), |call| Box::pin(http_adapters::list_config_versions(call)))
         .named("config", "listVersions", "The versions that are kept, newest first")
-        .with_parameters(&[text("part", "Only versions that changed this part."), STALE, TIMEOUT])
-        .with_responses(&[json::<Vec<api::Version>>(200, "Who applied them, and when.")])
-        .grpc(&["Config/ListVersions"], |call| Box::pin(grpc_adapters::list_versions(call))),
-    get("/v1/config/diff", Some(Read), |call| Box::pin(http_adapters::diff(call)))
+        .with_parameters(&[
+            string_parameter("part", "Only versions that changed this part."),
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
+        ])
+        .with_responses(&[json_success::<Vec<api::Version>>(200, "Who applied them, and when.")])
+        .grpc(&["Config/ListVersions"], |call| Box::pin(grpc_adapters::list_config_versions(call))),
+    get("/v1/config/diff", Some(Read), |call| Box::pin(http_adapters::diff_config_versions(call)))
         .named("config", "diffVersions", "What changed between two versions")
         .with_parameters(&[
-            number("from", "The version before `to` by default."),
-            number("to", "The current version by default."),
-            STALE,
-            TIMEOUT,
+            integer_parameter("from", "The version before `to` by default."),
+            integer_parameter("to", "The current version by default."),
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[plain(200, "A unified diff.")])
+        .with_responses(&[text_success(200, "A unified diff.")])
         .with_error_statuses(&[404])
-        .grpc(&["Config/Diff"], |call| Box::pin(grpc_adapters::diff(call))),
+        .grpc(&["Config/Diff"], |call| Box::pin(grpc_adapters::diff_config_versions(call))),
     get("/v1/config/status", Some(Read), |call| Box::pin(http_adapters::document_status(call)))
         .named("config", "getDocumentStatus", "What each node runs")
         .with_parameters(&[
-            number(
+            integer_parameter(
                 "wait",
                 "Respond once every node that responds runs this version, or a later one; 504 if that \
                  takes longer than `timeout`.",
             ),
-            STALE,
-            TIMEOUT,
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[json::<api::DocumentStatus>(200, "The result for each node.")])
+        .with_responses(&[json_success::<api::DocumentStatus>(200, "The result for each node.")])
         .with_error_statuses(&[504])
         .grpc(&["Config/Status"], |call| Box::pin(grpc_adapters::document_status(call))),
-    post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back(call)))
+    post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back_config(call)))
         .named("config", "rollBack", "Apply an earlier version again")
-        .with_parameters(&[TIMEOUT, IF_MATCH, IDEMPOTENCY_KEY])
-        .with_body(body::<api::Rollback>())
-        .with_responses(&[json::<api::Applied>(200, "It is a new version with the old content.")
+        .with_parameters(&[TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_body(json_request_body::<api::Rollback>())
+        .with_responses(&[json_success::<api::Applied>(200, "It is a new version with the old content.")
             .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404, 409, 422, 504])
-        .grpc(&["Config/Rollback"], |call| Box::pin(grpc_adapters::roll_back(call))),
-    get("/v1/budgets", Some(Read), |call| Box::pin(http_adapters::list_budgets(call)))
+        .grpc(&["Config/Rollback"], |call| Box::pin(grpc_adapters::roll_back_config(call))),
+    get("/v1/budgets", Some(Read), |call| Box::pin(http_adapters::list_rate_limits(call)))
         .named("budgets", "listBudgets", "The cluster-wide budgets")
-        .with_parameters(&[STALE, TIMEOUT])
-        .with_responses(&[json::<Vec<api::Budget>>(200, "With each node's share.")])
-        .grpc(&["Budgets/List"], |call| Box::pin(grpc_adapters::list_budgets(call))),
-    get("/v1/budgets/{name}", Some(Read), |call| Box::pin(http_adapters::get_budget(call)))
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::Budget>>(200, "With each node's share.")])
+        .grpc(&["Budgets/List"], |call| Box::pin(grpc_adapters::list_rate_limits(call))),
+    get("/v1/budgets/{name}", Some(Read), |call| Box::pin(http_adapters::get_rate_limit(call)))
         .named("budgets", "getBudget", "One budget")
-        .with_parameters(&[path_parameter("name", ""), STALE, TIMEOUT])
-        .with_responses(&[json::<api::Budget>(200, "With each node's share.")])
+        .with_parameters(&[path_parameter("name", ""), STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Budget>(200, "With each node's share.")])
         .with_error_statuses(&[404])
-        .grpc(&["Budgets/Get"], |call| Box::pin(grpc_adapters::get_budget(call))),
+        .grpc(&["Budgets/Get"], |call| Box::pin(grpc_adapters::get_rate_limit(call))),
     get("/v1/certificates", Some(Read), |call| Box::pin(http_adapters::list_certificates(call)))
         .named("certificates", "listCertificates", "The certificates of the gateway document")
-        .with_parameters(&[STALE, TIMEOUT])
-        .with_responses(&[json::<Vec<api::Certificate>>(200, "With their state on each node.")])
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::Certificate>>(200, "With their state on each node.")])
         .with_error_statuses(&[422])
         .grpc(&["Certificates/List"], |call| Box::pin(grpc_adapters::list_certificates(call))),
     post("/v1/certificates", Some(Write), |call| Box::pin(certificates::import(call)))
@@ -337,9 +354,12 @@ pub static CALLS: &[Call] = &[
             "importCertificate",
             "Take over a certificate, to be served and renewed instead of ordered",
         )
-        .with_parameters(&[TIMEOUT])
-        .with_body(body::<api::CertificateWithKey>())
-        .with_responses(&[json::<api::ImportedCertificate>(200, "The certificate is stored encrypted.")])
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::CertificateWithKey>())
+        .with_responses(&[json_success::<api::ImportedCertificate>(
+            200,
+            "The certificate is stored encrypted.",
+        )])
         .with_error_statuses(&[422, 504]),
     post("/v1/certificates/{name}/renew", Some(Write), |call| {
         Box::pin(http_adapters::renew_certificate(call))
@@ -349,108 +369,118 @@ pub static CALLS: &[Call] = &[
         "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
              504, the cluster goes on trying.",
     )
-    .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT])
-    .with_responses(&[json::<api::Certificate>(200, "Every node that responds serves the new one.")])
+    .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT_PARAMETER])
+    .with_responses(&[json_success::<api::Certificate>(200, "Every node that responds serves the new one.")])
     .with_error_statuses(&[404, 409, 422, 504])
     .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_adapters::renew_certificate(call))),
     get("/v1/internal-ca", Some(Read), |call| Box::pin(certificates::get_internal_ca_root(call)))
         .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[plain(200, "In PEM, for clients to trust.")])
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[text_success(200, "In PEM, for clients to trust.")])
         .with_error_statuses(&[404]),
-    get("/v1/stats", Some(Read), |call| Box::pin(observed::stats(call)))
+    get("/v1/stats", Some(Read), |call| Box::pin(observed::get_cluster_stats(call)))
         .named("traffic", "getStats", "The traffic of the whole cluster")
         .with_description(
             "The window is about the last ten seconds. In the first response after a while \
              `window_ms` is 0, and with it the rates: ask again after a second.",
         )
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::Stats>(200, "By node, route, service, endpoint and budget.")]),
-    get("/v1/stats/history", Some(Read), |call| Box::pin(history::traffic(call)))
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Stats>(200, "By node, route, service, endpoint and budget.")]),
+    get("/v1/stats/history", Some(Read), |call| Box::pin(history::get_traffic_history(call)))
         .named("traffic", "getStatsHistory", "The traffic of the last five minutes")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::StatsHistory>(200, "Each list has the oldest value first.")]),
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::StatsHistory>(200, "Each list has the oldest value first.")]),
     get("/v1/routes", Some(Read), |call| Box::pin(routes::list(call)))
         .named("traffic", "listRoutes", "The routes of the current document")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::Routes>(200, "The routes in document order.")])
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Routes>(200, "The routes in document order.")])
         .with_error_statuses(&[422]),
-    get("/v1/failures", Some(Read), |call| Box::pin(observed::failures(call)))
+    get("/v1/failures", Some(Read), |call| Box::pin(observed::list_failed_requests(call)))
         .named("traffic", "listFailures", "The last failed requests")
         .with_parameters(&[
-            text("node", "Filter by node."),
-            text("route", "Filter by route."),
-            text("service", "Filter by service."),
-            text("reason", "Filter by reason."),
-            number("status", "Filter by status."),
-            text("id", "Filter by request id."),
-            number("limit", "The maximum number of results."),
-            TIMEOUT,
+            string_parameter("node", "Filter by node."),
+            string_parameter("route", "Filter by route."),
+            string_parameter("service", "Filter by service."),
+            string_parameter("reason", "Filter by reason."),
+            integer_parameter("status", "Filter by status."),
+            string_parameter("id", "Filter by request id."),
+            integer_parameter("limit", "The maximum number of results."),
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[json::<api::Failures>(
+        .with_responses(&[json_success::<api::Failures>(
             200,
             "Newest first: 5xx, and what the gateway refused. Each node keeps 200.",
         )]),
     get("/v1/backends", Some(Read), |call| Box::pin(backends::list(call)))
         .named("traffic", "listBackends", "Every endpoint as every node sees it")
         .with_parameters(&[
-            text("service", "Filter by service."),
-            text("search", "Case-insensitive search in the address and service name."),
-            number("limit", "The maximum number of endpoints, up to 10,000."),
-            TIMEOUT,
+            string_parameter("service", "Filter by service."),
+            string_parameter("search", "Case-insensitive search in the address and service name."),
+            integer_parameter("limit", "The maximum number of endpoints, up to 10,000."),
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[json::<api::Backends>(200, "By service, failing endpoints first.")])
+        .with_responses(&[json_success::<api::Backends>(200, "By service, failing endpoints first.")])
         .with_error_statuses(&[404]),
     get("/v1/explain", Some(Read), |call| Box::pin(explain::explain(call)))
         .named("traffic", "explain", "Where a request would go, and why")
         .with_parameters(&[
-            text("method", "The request method.").with_schema(r#"{ "type": "string", "default": "GET" }"#),
-            text("url", "The request URL.").required(),
-            repeatable_text("header", "A header of the request, as `NAME:VALUE`; may be repeated."),
-            text("listener", "The receiving listener; by default the listener of the port in `url`."),
-            number("version", "By this version of the document; by default the one that this node runs."),
-            TIMEOUT,
+            string_parameter("method", "The request method.")
+                .with_schema(r#"{ "type": "string", "default": "GET" }"#),
+            string_parameter("url", "The request URL.").required(),
+            repeatable_string_parameter(
+                "header",
+                "A header of the request, as `NAME:VALUE`; may be repeated.",
+            ),
+            string_parameter(
+                "listener",
+                "The receiving listener; by default the listener of the port in `url`.",
+            ),
+            integer_parameter(
+                "version",
+                "By this version of the document; by default the one that this node runs.",
+            ),
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[json::<api::Explanation>(200, "No request is sent.")])
+        .with_responses(&[json_success::<api::Explanation>(200, "No request is sent.")])
         .with_error_statuses(&[404, 409, 422]),
     get("/v1/cluster", Some(Read), |call| Box::pin(http_adapters::cluster_status(call)))
         .named("cluster", "getCluster", "The nodes and the leader")
-        .with_parameters(&[STALE, TIMEOUT])
-        .with_responses(&[json::<api::Cluster>(200, "The status, available even without a quorum.")])
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Cluster>(200, "The status, available even without a quorum.")])
         .grpc(&["Cluster/Status"], |call| Box::pin(grpc_adapters::cluster_status(call))),
     post("/v1/cluster/members", Some(Admin), |call| Box::pin(http_adapters::add_member(call)))
         .named("cluster", "addMember", "Add a node that waits to join")
-        .with_parameters(&[TIMEOUT])
-        .with_body(body::<api::NewMember>())
-        .with_responses(&[json::<api::Member>(201, "The node was added.")])
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::NewMember>())
+        .with_responses(&[json_success::<api::Member>(201, "The node was added.")])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Cluster/AddMember"], |call| Box::pin(grpc_adapters::add_member(call))),
     delete("/v1/cluster/members/{id}", Some(Admin), |call| Box::pin(http_adapters::remove_member(call)))
         .named("cluster", "removeMember", "Remove a node for good")
-        .with_parameters(&[NODE_ID, TIMEOUT, IDEMPOTENCY_KEY])
-        .with_responses(&[empty(204, "The node was removed.")])
+        .with_parameters(&[NODE_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_responses(&[empty_success(204, "The node was removed.")])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Cluster/RemoveMember"], |call| Box::pin(grpc_adapters::remove_member(call))),
     post("/v1/cluster/members/{id}/promote", Some(Admin), |call| {
         Box::pin(http_adapters::promote_member(call))
     })
     .named("cluster", "promoteMember", "Promote a learner to voter")
-    .with_parameters(&[NODE_ID, TIMEOUT])
-    .with_responses(&[json::<api::Member>(200, "The node votes, or will once it has caught up.")])
+    .with_parameters(&[NODE_ID, TIMEOUT_PARAMETER])
+    .with_responses(&[json_success::<api::Member>(200, "The node votes, or will once it has caught up.")])
     .with_error_statuses(&[404, 409, 504])
     .grpc(&["Cluster/PromoteMember"], |call| Box::pin(grpc_adapters::promote_member(call))),
     post("/v1/cluster/transfer-leader", Some(Admin), |call| Box::pin(http_adapters::transfer_leader(call)))
         .named("cluster", "transferLeader", "Hand over the leadership")
-        .with_parameters(&[TIMEOUT])
-        .with_body(RequestBody { is_required: false, ..body::<api::NewLeader>() })
-        .with_responses(&[json::<api::Leader>(200, "Another node leads.")])
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(RequestBody { is_required: false, ..json_request_body::<api::NewLeader>() })
+        .with_responses(&[json_success::<api::Leader>(200, "Another node leads.")])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Cluster/TransferLeader"], |call| Box::pin(grpc_adapters::transfer_leader(call))),
     // A backup requires the admin role, because it contains all secrets.
     get("/v1/cluster/backup", Some(Admin), |call| Box::pin(backup::backup(call)))
         .named("cluster", "backUp", "All instances and documents as one file")
-        .with_parameters(&[STALE, TIMEOUT])
-        .with_responses(&[content::<Binary>(
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[success_with_content_types::<Binary>(
             200,
             "The backup, with secrets.",
             &["application/octet-stream"],
@@ -459,68 +489,73 @@ pub static CALLS: &[Call] = &[
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup into an empty cluster")
         .with_parameters(&[
-            flag("force", "Replace the contents of a cluster that is not empty."),
-            flag(
+            boolean_parameter("force", "Replace the contents of a cluster that is not empty."),
+            boolean_parameter(
                 "without_secrets",
                 "Leaves out the certificates that the old cluster obtained, whose key is lost.",
             ),
-            TIMEOUT,
+            TIMEOUT_PARAMETER,
         ])
-        .with_body(RequestBody { content_types: &["application/octet-stream"], ..body::<Binary>() })
-        .with_responses(&[json::<api::Restored>(200, "The backup was restored.")])
+        .with_body(RequestBody {
+            content_types: &["application/octet-stream"],
+            ..json_request_body::<Binary>()
+        })
+        .with_responses(&[json_success::<api::Restored>(200, "The backup was restored.")])
         .with_error_statuses(&[409, 504]),
-    post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(http_adapters::snapshot(call)))
+    post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(http_adapters::trigger_raft_snapshot(call)))
         .named("cluster", "takeSnapshots", "Have every node take a snapshot")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::Snapshots>(200, "The result for each node.")])
-        .grpc(&["Cluster/Snapshot"], |call| Box::pin(grpc_adapters::snapshot(call))),
-    put("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::set_format_hold(call, true)))
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Snapshots>(200, "The result for each node.")])
+        .grpc(&["Cluster/Snapshot"], |call| Box::pin(grpc_adapters::trigger_raft_snapshot(call))),
+    put("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::set_format_upgrades_suspended(call, true)))
         .named(
             "cluster",
             "holdFormat",
             "Keep the storage format during an upgrade, so that the old release can start again",
         )
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::FormatHold>(200, "The result on each node.")]),
-    delete("/v1/cluster/hold", Some(Admin), |call| Box::pin(members::set_format_hold(call, false)))
-        .named("cluster", "releaseFormat", "Let the storage format rise")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<api::FormatHold>(200, "The result on each node.")]),
-    post("/v1/node/drain", Some(Admin), |call| Box::pin(http_adapters::drain(call)))
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::FormatHold>(200, "The result on each node.")]),
+    delete("/v1/cluster/hold", Some(Admin), |call| {
+        Box::pin(members::set_format_upgrades_suspended(call, false))
+    })
+    .named("cluster", "releaseFormat", "Let the storage format rise")
+    .with_parameters(&[TIMEOUT_PARAMETER])
+    .with_responses(&[json_success::<api::FormatHold>(200, "The result on each node.")]),
+    post("/v1/node/drain", Some(Admin), |call| Box::pin(http_adapters::drain_node(call)))
         .named("node", "drain", "Drain this node")
         .with_description(
             "It reports not ready, finishes open requests, and hands over if it leads. It does not \
              end by itself.",
         )
-        .with_parameters(&[TIMEOUT])
+        .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[
-            json::<api::Drain>(200, "The node is drained and can be stopped."),
-            json::<api::Drain>(202, "The node is still draining. Repeat the call."),
+            json_success::<api::Drain>(200, "The node is drained and can be stopped."),
+            json_success::<api::Drain>(202, "The node is still draining. Repeat the call."),
         ])
-        .grpc(&["Cluster/Drain"], |call| Box::pin(grpc_adapters::drain(call))),
-    get("/v1/events", Some(Read), |call| Box::pin(history::events(call)))
+        .grpc(&["Cluster/Drain"], |call| Box::pin(grpc_adapters::drain_node(call))),
+    get("/v1/events", Some(Read), |call| Box::pin(history::list_recent_events(call)))
         .named("services", "listEvents", "The last 300 changes that this node remembers")
-        .with_parameters(&[TIMEOUT])
-        .with_responses(&[json::<Vec<api::PastEvent>>(200, "Newest first.")]),
-    get("/v1/watch", Some(Read), |call| Box::pin(http_adapters::watch(call)))
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::PastEvent>>(200, "Newest first.")]),
+    get("/v1/watch", Some(Read), |call| Box::pin(http_adapters::watch_changes(call)))
         .named("services", "watch", "Changes as they happen")
         .with_parameters(&[
             SERVICE_NAME_FILTER,
-            number(
+            integer_parameter(
                 "since",
                 "Continue after this index. Without it, or if it is too old, a `snapshot` comes first.",
             ),
-            header("Last-Event-ID", "Like `since`, and takes precedence over it."),
-            STALE,
-            TIMEOUT,
+            header_parameter("Last-Event-ID", "Like `since`, and takes precedence over it."),
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
         ])
-        .with_responses(&[content::<api::Event>(
+        .with_responses(&[success_with_content_types::<api::Event>(
             200,
             "Server-sent events, until the client disconnects.",
             &["text/event-stream"],
         )
         .with_headers(INDEX_HEADERS)])
-        .grpc(&["Registry/Watch"], |call| Box::pin(grpc_adapters::watch(call))),
+        .grpc(&["Registry/Watch"], |call| Box::pin(grpc_adapters::watch_changes(call))),
 ];
 
 /// Returns the call that matches the method and path, or a 404 or 405 error.

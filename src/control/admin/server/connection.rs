@@ -65,14 +65,14 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent streams on one HTTP/2 connection.
-const STREAMS_MAX: u32 = 256;
+const HTTP2_STREAMS_MAX: u32 = 256;
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// How long the client that was accepted with the last, reserved file descriptor may take before a connection
 /// is evicted to free a descriptor.
-const SPARE_DESCRIPTOR_GRACE: Duration = Duration::from_millis(250);
+const EVICTION_DELAY_WHEN_OUT_OF_FDS: Duration = Duration::from_millis(250);
 
 /// The connection builders for HTTP/1.1 and HTTP/2. hyper's own protocol detection is not used, because a
 /// graceful shutdown during detection closes the connection and loses the incoming request.
@@ -83,7 +83,7 @@ static HTTP_CONNECTION_BUILDERS: LazyLock<[auto::Builder<TokioExecutor>; 2]> = L
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(HTTP2_STREAMS_MAX)
         .max_header_list_size(u32::try_from(REQUEST_HEAD_BYTES_MAX).unwrap_or(u32::MAX))
         .max_send_buf_size(REQUEST_HEAD_BYTES_MAX)
         .keep_alive_interval(Some(HEARTBEAT))
@@ -139,7 +139,7 @@ pub async fn serve(
         if spare.is_none() && !connections.open.is_empty() && !*stop.borrow() {
             // File descriptors are exhausted, including the one reserved for health probes. Wait briefly for
             // a connection to close and otherwise evict one, so that the next client can be accepted.
-            if tokio::time::timeout(SPARE_DESCRIPTOR_GRACE, connections.wait_for_any_to_close())
+            if tokio::time::timeout(EVICTION_DELAY_WHEN_OUT_OF_FDS, connections.wait_for_any_to_close())
                 .await
                 .is_err()
             {
@@ -194,18 +194,21 @@ fn connections_max(start: &Starting) -> usize {
 /// Peeks at the first bytes to detect the HTTP/2 preface (RFC 9113, section 3.4), with which no HTTP/1.1
 /// request begins.
 async fn is_http2(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool> {
-    const PREFACE: &[u8] = b"PRI ";
-    let mut first = [0; PREFACE.len()];
+    const HTTP2_PREFACE_START: &[u8] = b"PRI ";
+    let mut first = [0; HTTP2_PREFACE_START.len()];
     loop {
         let is_closed = stream.ready(Interest::READABLE).await?.is_read_closed();
         let peeked = stream.try_io(Interest::READABLE, || {
             let (_, count) = rustix::net::recv(stream, &mut first, RecvFlags::PEEK)?;
-            if (1..PREFACE.len()).contains(&count) && PREFACE.starts_with(&first[..count]) && !is_closed {
+            if (1..HTTP2_PREFACE_START.len()).contains(&count)
+                && HTTP2_PREFACE_START.starts_with(&first[..count])
+                && !is_closed
+            {
                 slot.on_bytes_received(true);
                 // Clear the socket's readiness, so that the task sleeps until more bytes arrive.
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            Ok(first == *PREFACE)
+            Ok(first == *HTTP2_PREFACE_START)
         });
         match peeked {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -397,7 +400,7 @@ mod tests {
     use super::{
         super::{
             hosts::Hosts,
-            slot::{BUSY_EVICTION_DELAY, HEAD_TIMEOUT, IDLE_TIMEOUT},
+            slot::{BUSY_EVICTION_DELAY, IDLE_TIMEOUT, REQUEST_HEAD_TIMEOUT},
         },
         *,
     };
@@ -464,11 +467,11 @@ mod tests {
                 .await
                 .is_err()
             {
-                assert!(began.elapsed() < 2 * HEAD_TIMEOUT, "{what}: the connection is still open");
+                assert!(began.elapsed() < 2 * REQUEST_HEAD_TIMEOUT, "{what}: the connection is still open");
                 client.write_all(more).await.unwrap();
             }
             assert!(
-                began.elapsed() >= HEAD_TIMEOUT - Duration::from_secs(1),
+                began.elapsed() >= REQUEST_HEAD_TIMEOUT - Duration::from_secs(1),
                 "{what}: {:?}",
                 began.elapsed()
             );

@@ -9,10 +9,10 @@ use serde::Serialize;
 
 use crate::control::{
     admin::{
-        body::{Fields, SMALL_BODY_MAX},
+        body::{Fields, SMALL_BODY_BYTES_MAX},
         call::GrpcRequest,
         error::ApiError,
-        grpc::{self, reply},
+        grpc::{self, unary_reply},
         handlers::{
             backup, budgets, certificates, cluster,
             config::{self, DocumentText},
@@ -21,22 +21,23 @@ use crate::control::{
             page::PageRequest,
             services, watch,
         },
-        response::{Response, json_bytes, with_index, with_version},
+        response::{Response, json_bytes, with_index_header, with_version_headers},
     },
     watch::Form,
 };
 
-pub(super) async fn register(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RegisterRequest { id, name, address, ttl_ms, weight, metadata, tags } = request.message()?;
-    let fields = Fields::requiring(&[("name", &name), ("address", &address)]);
+pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::RegisterRequest { id, name, address, ttl_ms, weight, metadata, tags } =
+        request.decode_message()?;
+    let fields = Fields::with_required_strings(&[("name", &name), ("address", &address)]);
     let (id, ttl) = (non_empty(id), ttl_ms.map(|ms| format!("{ms}ms")));
     let (metadata, tags) = (Some(metadata.into_iter().collect()), Some(tags));
     let registration = api::Registration { name, address, id, ttl, weight, metadata, tags };
-    let call = request.invocation();
+    let call = request.into_invocation();
     let once = call.idempotency_key(&idempotency_fingerprint(&registration))?;
     let done = services::register(call, registration, fields, once).await?;
     let instance = Some(grpc::instance_to_proto(&done.instance, done.expires_in_ms));
-    Ok(done.annotate(reply(&v1::RegisterReply {
+    Ok(done.add_index_and_audit_subject(unary_reply(&v1::RegisterReply {
         instance,
         created: done.created,
         index: done.instance.epoch,
@@ -45,203 +46,226 @@ pub(super) async fn register(request: GrpcRequest<'_>) -> Result<Response, ApiEr
 
 pub(super) async fn list_instances(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ListRequest { name, tag, stale, index, wait_ms, search, limit, after, sort } =
-        request.message()?;
+        request.decode_message()?;
     let [name, tag, search, after, sort] = [name, tag, search, after, sort].map(non_empty);
     let page = PageRequest { name, tag, search, after, sort, limit: check_fits_i64("limit", limit)? };
-    let (known, wait) = (check_fits_i64("index", index)?, duration("wait_ms", wait_ms, services::WAIT_MAX)?);
-    services::list(request.invocation().with_stale(stale), Form::Grpc, page, known, wait).await
+    let (known, wait) = (
+        check_fits_i64("index", index)?,
+        bounded_duration_from_ms("wait_ms", wait_ms, services::BLOCKING_QUERY_WAIT_MAX)?,
+    );
+    services::list(request.into_invocation().with_stale(stale), Form::Grpc, page, known, wait).await
 }
 
-pub(super) async fn deregister(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::DeregisterRequest { id, epoch } = request.message()?;
+pub(super) async fn deregister_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DeregisterRequest { id, epoch } = request.decode_message()?;
     let index =
         services::deregister(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
             .await?;
-    Ok(with_index(reply(&v1::DeregisterReply { index }), index))
+    Ok(with_index_header(unary_reply(&v1::DeregisterReply { index }), index))
 }
 
 pub(super) async fn heartbeat(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::HeartbeatRequest { id, epoch } = request.message()?;
+    let v1::HeartbeatRequest { id, epoch } = request.decode_message()?;
     let api::Heartbeat { epoch, expires_in_ms, index, held_back: _ } =
         services::heartbeat(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
             .await?;
-    Ok(reply(&v1::HeartbeatReply { epoch, expires_in_ms, index }))
+    Ok(unary_reply(&v1::HeartbeatReply { epoch, expires_in_ms, index }))
 }
 
-pub(super) async fn disable(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::DisableRequest { id, for_ms } = request.message()?;
-    let (call, duration) =
-        (request.invocation_for_resource(&id)?, duration("for_ms", for_ms, disabled::DURATION_MAX)?);
+pub(super) async fn disable_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DisableRequest { id, for_ms } = request.decode_message()?;
+    let (call, duration) = (
+        request.invocation_for_resource(&id)?,
+        bounded_duration_from_ms("for_ms", for_ms, disabled::DISABLE_DURATION_MAX)?,
+    );
     let index = disabled::disable(call, &id, duration, call.idempotency_key(&[])?).await?;
-    Ok(with_index(reply(&v1::DisableReply { index }), index))
+    Ok(with_index_header(unary_reply(&v1::DisableReply { index }), index))
 }
 
-pub(super) async fn enable(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::EnableRequest { id } = request.message()?;
+pub(super) async fn enable_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::EnableRequest { id } = request.decode_message()?;
     let index = disabled::enable(request.invocation_for_resource(&id)?, &id).await?;
-    Ok(with_index(reply(&v1::EnableReply { index }), index))
+    Ok(with_index_header(unary_reply(&v1::EnableReply { index }), index))
 }
 
-pub(super) async fn watch(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::WatchRequest { name, since, stale } = request.message()?;
-    let call = request.invocation().with_stale(stale);
+pub(super) async fn watch_changes(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::WatchRequest { name, since, stale } = request.decode_message()?;
+    let call = request.into_invocation().with_stale(stale);
     watch::watch(call, Form::Grpc, non_empty(name).as_deref(), check_fits_i64("since", since)?).await
 }
 
 pub(super) async fn get_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::GetConfigRequest { version, stale, secrets } = request.message()?;
+    let v1::GetConfigRequest { version, stale, secrets } = request.decode_message()?;
     Ok(document_reply(
-        &config::get(request.invocation().with_stale(stale), check_fits_i64("version", version)?, secrets)
-            .await?,
+        &config::get(
+            request.into_invocation().with_stale(stale),
+            check_fits_i64("version", version)?,
+            secrets,
+        )
+        .await?,
     ))
 }
 
 pub(super) async fn apply_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ApplyConfigRequest { content, dry_run, if_version } = request.message()?;
-    let call = request.invocation().with_if_version(if_version);
-    config::put(call, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
+    let v1::ApplyConfigRequest { content, dry_run, if_version } = request.decode_message()?;
+    let call = request.into_invocation().with_if_version(if_version);
+    config::put(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run).await.map(config_applied_reply)
 }
 
 pub(super) async fn patch_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::PatchConfigRequest { content, dry_run, if_version } = request.message()?;
-    let call = request.invocation().with_if_version(if_version);
-    config::patch(call, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
+    let v1::PatchConfigRequest { content, dry_run, if_version } = request.decode_message()?;
+    let call = request.into_invocation().with_if_version(if_version);
+    config::patch(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run)
+        .await
+        .map(config_applied_reply)
 }
 
-pub(super) async fn list_parts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ListPartsRequest { stale } = request.message()?;
-    let parts = named_parts::list(request.invocation().with_stale(stale)).await?.into_proto();
-    Ok(reply(&v1::ListPartsReply { parts }))
+pub(super) async fn list_config_parts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListPartsRequest { stale } = request.decode_message()?;
+    let parts = named_parts::list(request.into_invocation().with_stale(stale)).await?.into_proto();
+    Ok(unary_reply(&v1::ListPartsReply { parts }))
 }
 
-pub(super) async fn get_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::GetPartRequest { part, version, stale, secrets } = request.message()?;
+pub(super) async fn get_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::GetPartRequest { part, version, stale, secrets } = request.decode_message()?;
     let call = request.invocation_for_resource(&part)?.with_stale(stale);
     Ok(document_reply(&named_parts::get(call, &part, check_fits_i64("version", version)?, secrets).await?))
 }
 
-pub(super) async fn apply_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ApplyPartRequest { part, content, dry_run, if_version } = request.message()?;
+pub(super) async fn apply_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ApplyPartRequest { part, content, dry_run, if_version } = request.decode_message()?;
     let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
     let part = WritablePart::new(call.caller, &part)?;
-    named_parts::put(call, part, check_size(&content, config::BODY_MAX)?, dry_run).await.map(applied_reply)
+    named_parts::put(call, part, check_size(&content, config::BODY_BYTES_MAX)?, dry_run)
+        .await
+        .map(config_applied_reply)
 }
 
-pub(super) async fn remove_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RemovePartRequest { part, dry_run, if_version } = request.message()?;
+pub(super) async fn remove_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::RemovePartRequest { part, dry_run, if_version } = request.decode_message()?;
     let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
-    named_parts::delete(call, &part, dry_run).await.map(applied_reply)
+    named_parts::delete(call, &part, dry_run).await.map(config_applied_reply)
 }
 
-pub(super) async fn list_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ListVersionsRequest { stale, part } = request.message()?;
-    let versions = config::versions(request.invocation().with_stale(stale), non_empty(part)).await?;
-    Ok(reply(&v1::ListVersionsReply { versions: versions.into_proto() }))
+pub(super) async fn list_config_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListVersionsRequest { stale, part } = request.decode_message()?;
+    let versions =
+        config::list_versions(request.into_invocation().with_stale(stale), non_empty(part)).await?;
+    Ok(unary_reply(&v1::ListVersionsReply { versions: versions.into_proto() }))
 }
 
-pub(super) async fn diff(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::DiffConfigRequest { from, to, stale } = request.message()?;
+pub(super) async fn diff_config_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DiffConfigRequest { from, to, stale } = request.decode_message()?;
     let content = config::diff(
-        request.invocation().with_stale(stale),
+        request.into_invocation().with_stale(stale),
         check_fits_i64("from", from)?,
         check_fits_i64("to", to)?,
     )
     .await?;
-    Ok(reply(&v1::DiffConfigReply { content }))
+    Ok(unary_reply(&v1::DiffConfigReply { content }))
 }
 
 pub(super) async fn document_status(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ConfigStatusRequest { wait, stale } = request.message()?;
+    let v1::ConfigStatusRequest { wait, stale } = request.decode_message()?;
     let status =
-        config::status(request.invocation().with_stale(stale), check_fits_i64("wait", wait)?).await?;
-    Ok(reply(&status.into_proto()))
+        config::status(request.into_invocation().with_stale(stale), check_fits_i64("wait", wait)?).await?;
+    Ok(unary_reply(&status.into_proto()))
 }
 
-pub(super) async fn roll_back(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RollbackConfigRequest { version, if_version, part } = request.message()?;
-    let call = request.invocation().with_if_version(if_version);
+pub(super) async fn roll_back_config(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::RollbackConfigRequest { version, if_version, part } = request.decode_message()?;
+    let call = request.into_invocation().with_if_version(if_version);
     let rollback = api::Rollback { version, part: non_empty_within_size_limit(part)? };
     let once = call.idempotency_key(&idempotency_fingerprint(&rollback))?;
-    named_parts::rollback(call, rollback, once).await.map(applied_reply)
+    named_parts::rollback(call, rollback, once).await.map(config_applied_reply)
 }
 
-pub(super) async fn list_budgets(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ListBudgetsRequest {} = request.message()?;
-    Ok(reply(&v1::ListBudgetsReply { budgets: budgets::list(request.invocation()).await.into_proto() }))
+pub(super) async fn list_rate_limits(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListBudgetsRequest {} = request.decode_message()?;
+    Ok(unary_reply(&v1::ListBudgetsReply {
+        budgets: budgets::list(request.into_invocation()).await.into_proto(),
+    }))
 }
 
-pub(super) async fn get_budget(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::GetBudgetRequest { id } = request.message()?;
-    Ok(reply(&budgets::get(request.invocation_for_resource(&id)?, &id).await?.into_proto()))
+pub(super) async fn get_rate_limit(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::GetBudgetRequest { id } = request.decode_message()?;
+    Ok(unary_reply(&budgets::get(request.invocation_for_resource(&id)?, &id).await?.into_proto()))
 }
 
 pub(super) async fn list_certificates(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ListCertificatesRequest {} = request.message()?;
-    let certificates = certificates::list(request.invocation()).await?.into_proto();
-    Ok(reply(&v1::ListCertificatesReply { certificates }))
+    let v1::ListCertificatesRequest {} = request.decode_message()?;
+    let certificates = certificates::list(request.into_invocation()).await?.into_proto();
+    Ok(unary_reply(&v1::ListCertificatesReply { certificates }))
 }
 
 pub(super) async fn renew_certificate(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RenewCertificateRequest { name } = request.message()?;
-    Ok(reply(&certificates::renew(request.invocation_for_resource(&name)?, name).await?.into_proto()))
+    let v1::RenewCertificateRequest { name } = request.decode_message()?;
+    Ok(unary_reply(&certificates::renew(request.invocation_for_resource(&name)?, name).await?.into_proto()))
 }
 
 pub(super) async fn cluster_status(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ClusterStatusRequest {} = request.message()?;
-    Ok(reply(&cluster::status(request.invocation()).await.into_proto()))
+    let v1::ClusterStatusRequest {} = request.decode_message()?;
+    Ok(unary_reply(&cluster::status(request.into_invocation()).await.into_proto()))
 }
 
 pub(super) async fn add_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::AddMemberRequest { address, role } = request.message()?;
-    let fields = Fields::requiring(&[("address", &address)]);
+    let v1::AddMemberRequest { address, role } = request.decode_message()?;
+    let fields = Fields::with_required_strings(&[("address", &address)]);
     let (address, role) =
         (non_empty_within_size_limit(address)?.unwrap_or_default(), non_empty_within_size_limit(role)?);
-    Ok(reply(
-        &members::add(request.invocation(), api::NewMember { address, role }, fields).await?.into_proto(),
+    Ok(unary_reply(
+        &members::add(request.into_invocation(), api::NewMember { address, role }, fields)
+            .await?
+            .into_proto(),
     ))
 }
 
 pub(super) async fn remove_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RemoveMemberRequest { id } = request.message()?;
-    members::remove(request.invocation_for_resource(&id.to_string())?, node_id(id)?).await?;
-    Ok(reply(&v1::RemoveMemberReply {}))
+    let v1::RemoveMemberRequest { id } = request.decode_message()?;
+    members::remove(request.invocation_for_resource(&id.to_string())?, validate_node_id(id)?).await?;
+    Ok(unary_reply(&v1::RemoveMemberReply {}))
 }
 
 pub(super) async fn promote_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::PromoteMemberRequest { id } = request.message()?;
-    Ok(reply(
-        &members::promote(request.invocation_for_resource(&id.to_string())?, node_id(id)?)
+    let v1::PromoteMemberRequest { id } = request.decode_message()?;
+    Ok(unary_reply(
+        &members::promote(request.invocation_for_resource(&id.to_string())?, validate_node_id(id)?)
             .await?
             .into_proto(),
     ))
 }
 
 pub(super) async fn transfer_leader(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::TransferLeaderRequest { to } = request.message()?;
-    let leader = members::transfer_leader(request.invocation(), api::NewLeader { to }, Fields::default());
-    Ok(reply(&leader.await?.into_proto()))
+    let v1::TransferLeaderRequest { to } = request.decode_message()?;
+    let leader =
+        members::transfer_leader(request.into_invocation(), api::NewLeader { to }, Fields::default());
+    Ok(unary_reply(&leader.await?.into_proto()))
 }
 
-pub(super) async fn snapshot(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ClusterSnapshotRequest {} = request.message()?;
-    let api::Snapshots { nodes } = backup::snapshot(request.invocation()).await;
+pub(super) async fn trigger_raft_snapshot(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ClusterSnapshotRequest {} = request.decode_message()?;
+    let api::Snapshots { nodes } = backup::snapshot(request.into_invocation()).await;
     let nodes = nodes.into_iter().filter_map(|(name, index)| Some((name, index?))).collect();
-    Ok(reply(&v1::ClusterSnapshotReply { nodes }))
+    Ok(unary_reply(&v1::ClusterSnapshotReply { nodes }))
 }
 
-pub(super) async fn drain(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::DrainRequest {} = request.message()?;
-    Ok(reply(&members::drain(request.invocation()).await.into_proto()))
+pub(super) async fn drain_node(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DrainRequest {} = request.decode_message()?;
+    Ok(unary_reply(&members::drain(request.into_invocation()).await.into_proto()))
 }
 
 fn document_reply(document: &DocumentText) -> Response {
     let content = String::from_utf8_lossy(&document.content).into_owned();
-    document.annotate(reply(&v1::Document { content, version: document.version }))
+    document.add_version_and_audit_subject(unary_reply(&v1::Document { content, version: document.version }))
 }
 
-fn applied_reply(applied: api::Applied) -> Response {
+fn config_applied_reply(applied: api::Applied) -> Response {
     let message = applied.into_proto();
-    if message.dry_run { reply(&message) } else { with_version(reply(&message), message.version) }
+    if message.dry_run {
+        unary_reply(&message)
+    } else {
+        with_version_headers(unary_reply(&message), message.version)
+    }
 }
 
 /// Returns the bytes that identify a request for its idempotency key. They must remain JSON with sorted keys, so that a
@@ -258,7 +282,7 @@ fn non_empty(text: String) -> Option<String> {
 /// Returns `None` for an empty string, and an error if the string exceeds the body size limit of the
 /// equivalent HTTP call.
 fn non_empty_within_size_limit(text: String) -> Result<Option<String>, ApiError> {
-    check_size(&text, SMALL_BODY_MAX)?;
+    check_size(&text, SMALL_BODY_BYTES_MAX)?;
     Ok(non_empty(text))
 }
 
@@ -271,7 +295,11 @@ fn check_fits_i64(name: &str, number: Option<u64>) -> Result<Option<u64>, ApiErr
     check_at_most(name, number, i64::MAX as u128)
 }
 
-fn duration(name: &str, ms: Option<u64>, max: Duration) -> Result<Option<Duration>, ApiError> {
+fn bounded_duration_from_ms(
+    name: &str,
+    ms: Option<u64>,
+    max: Duration,
+) -> Result<Option<Duration>, ApiError> {
     Ok(check_at_most(name, ms, max.as_millis())?.map(Duration::from_millis))
 }
 
@@ -282,6 +310,6 @@ fn check_at_most(name: &str, number: Option<u64>, max: u128) -> Result<Option<u6
     Ok(number)
 }
 
-fn node_id(id: u64) -> Result<NodeId, ApiError> {
-    if id == 0 { Err(members::invalid_id("0")) } else { Ok(id) }
+fn validate_node_id(id: u64) -> Result<NodeId, ApiError> {
+    if id == 0 { Err(members::invalid_node_id_error("0")) } else { Ok(id) }
 }

@@ -67,8 +67,8 @@ impl GrpcCall {
         let limit =
             if call.role >= Some(Role::Write) { DOCUMENT_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
-        let timeout =
-            timeout(&head.headers)?.map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));
+        let timeout = parse_grpc_timeout(&head.headers)?
+            .map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));
         (rpc.handler)(GrpcRequest { context, caller, head, call, timeout, message }).await
     }
 }
@@ -80,7 +80,7 @@ pub(crate) fn has_service(name: &str) -> bool {
 }
 
 /// Returns the client's `grpc-timeout`, or `None` if the header is absent.
-fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+fn parse_grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     match grpc_timeout(headers) {
         None if headers.contains_key(GRPC_TIMEOUT_HEADER) => {
             Err(ApiError::Malformed("`grpc-timeout` is not a duration".into()))
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn grpc_timeout_is_parsed_and_malformed_values_are_rejected() {
         let read = |text: &'static str| {
-            timeout(&HeaderMap::from_iter([(
+            parse_grpc_timeout(&HeaderMap::from_iter([(
                 GRPC_TIMEOUT_HEADER,
                 HeaderValue::from_bytes(text.as_bytes()).unwrap(),
             )]))

@@ -23,7 +23,9 @@ use crate::{
         body::{Incoming, read_body},
         context::Starting,
         error::ApiError,
-        grpc::{encode_with_prefix, reply, status_trailers, strip_length_prefix, with_grpc_content_type},
+        grpc::{
+            encode_with_prefix, status_trailers, strip_length_prefix, unary_reply, with_grpc_content_type,
+        },
         handlers::health,
         query::TIMEOUT_DEFAULT,
         response::{Body, Response},
@@ -65,7 +67,7 @@ impl StandardCall {
 
     pub(crate) async fn respond(self, start: &Starting, body: Incoming) -> Result<Response, ApiError> {
         if let Self::Reflect(head) = self {
-            return Ok(reflect(Request::from_parts(*head, body)).await);
+            return Ok(serve_reflection(Request::from_parts(*head, body)).await);
         }
         let message = read_body(body, HEALTH_REQUEST_BYTES_MAX, Instant::now() + TIMEOUT_DEFAULT).await?;
         let request = HealthCheckRequest::decode(strip_length_prefix(message)?);
@@ -75,14 +77,14 @@ impl StandardCall {
             Self::Check if !is_known => {
                 Err(ApiError::NotFound(format!("there is no service `{}`", shown(&service))))
             }
-            Self::Check => Ok(reply(&health_message(status(start)))),
+            Self::Check => Ok(unary_reply(&health_message(serving_status(start)))),
             _ => stream_health_status(start.clone(), is_known),
         }
     }
 }
 
 /// Serves a gRPC reflection request.
-async fn reflect(request: Request<Incoming>) -> Response {
+async fn serve_reflection(request: Request<Incoming>) -> Response {
     let request = request.map(|body| Limited::new(body, REFLECTION_STREAM_BYTES_MAX));
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(gogate_proto::CONTROL_DESCRIPTORS)
@@ -105,7 +107,7 @@ async fn reflect(request: Request<Incoming>) -> Response {
     })
 }
 
-fn status(start: &Starting) -> ServingStatus {
+fn serving_status(start: &Starting) -> ServingStatus {
     let is_ready = start.context.get().is_some_and(health::is_ready);
     if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
@@ -123,7 +125,7 @@ fn stream_health_status(start: Starting, is_known: bool) -> Result<Response, Api
     };
     let changes = stream::unfold((start, permit, None), move |(start, permit, last_sent)| async move {
         loop {
-            let status = if is_known { status(&start) } else { ServingStatus::ServiceUnknown };
+            let status = if is_known { serving_status(&start) } else { ServingStatus::ServiceUnknown };
             if last_sent != Some(status) {
                 let mut message = BytesMut::new();
                 encode_with_prefix(&health_message(status), &mut message);

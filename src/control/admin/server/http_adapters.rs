@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::control::{
     admin::{
-        body::{Fields, SMALL_BODY_MAX, read_body},
+        body::{Fields, SMALL_BODY_BYTES_MAX, read_body},
         call::Request,
         error::ApiError,
         handlers::{
@@ -20,20 +20,20 @@ use crate::control::{
             page::PageRequest,
             services, watch,
         },
-        response::{Response, json, no_content, text, with_index, with_version},
+        response::{Response, json, no_content, text, with_index_header, with_version_headers},
     },
     watch::Form,
 };
 
-pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
-    let body = read_body(request.body, services::BODY_MAX, call.deadline).await?;
+    let body = read_body(request.body, services::BODY_BYTES_MAX, call.deadline).await?;
     let once = call.idempotency_key(&body)?;
     let (registration, fields) = services::parse_registration(&body)?;
     let done = services::register(call, registration, fields, once).await?;
     let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
-    let instance = instances::describe(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
-    Ok(done.annotate(json(status, &instance)))
+    let instance = instances::to_api_instance(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
+    Ok(done.add_index_and_audit_subject(json(status, &instance)))
 }
 
 pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, ApiError> {
@@ -42,38 +42,44 @@ pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, Api
     let (name, tag, search) = (text("name")?, text("tag")?, text("search")?);
     let (after, sort) = (text("after")?, text("sort")?);
     let page = PageRequest { name, tag, search, after, sort, limit: query.number("limit")? };
-    let (known, wait) = (query.number("index")?, query.duration("wait", services::WAIT_MAX)?);
+    let (known, wait) = (query.number("index")?, query.duration("wait", services::BLOCKING_QUERY_WAIT_MAX)?);
     services::list(request.invocation, Form::Json, page, known, wait).await
 }
 
-pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
-    let (call, id) = (request.invocation, request.id()?);
-    Ok(with_index(
+pub(super) async fn deregister_instance(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, id) = (request.invocation, request.path_parameter()?);
+    Ok(with_index_header(
         no_content(),
         services::deregister(call, &id, read_registration_epoch(request).await?).await?,
     ))
 }
 
 pub(super) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError> {
-    let (call, id) = (request.invocation, request.id()?);
+    let (call, id) = (request.invocation, request.path_parameter()?);
     ok_json(&services::heartbeat(call, &id, read_registration_epoch(request).await?).await?)
 }
 
-pub(super) async fn disable(request: Request<'_>) -> Result<Response, ApiError> {
-    let (call, id) = (request.invocation, request.id()?);
-    let body = read_body(request.body, disabled::BODY_MAX, call.deadline).await?;
-    let duration = match request.query.duration("for", disabled::DURATION_MAX)? {
+pub(super) async fn disable_instance(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, id) = (request.invocation, request.path_parameter()?);
+    let body = read_body(request.body, disabled::BODY_BYTES_MAX, call.deadline).await?;
+    let duration = match request.query.duration("for", disabled::DISABLE_DURATION_MAX)? {
         None => disabled::parse_body(&body)?,
         duration => duration,
     };
-    Ok(with_index(no_content(), disabled::disable(call, &id, duration, call.idempotency_key(&body)?).await?))
+    Ok(with_index_header(
+        no_content(),
+        disabled::disable(call, &id, duration, call.idempotency_key(&body)?).await?,
+    ))
 }
 
-pub(super) async fn enable(request: Request<'_>) -> Result<Response, ApiError> {
-    Ok(with_index(no_content(), disabled::enable(request.invocation, &request.id()?).await?))
+pub(super) async fn enable_instance(request: Request<'_>) -> Result<Response, ApiError> {
+    Ok(with_index_header(
+        no_content(),
+        disabled::enable(request.invocation, &request.path_parameter()?).await?,
+    ))
 }
 
-pub(super) async fn watch(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn watch_changes(request: Request<'_>) -> Result<Response, ApiError> {
     if request.is_head() {
         // Reject `HEAD`, because a watch stream never ends and so has no length to report.
         return Err(ApiError::Method { allow: "GET".into() });
@@ -88,43 +94,48 @@ pub(super) async fn get_document(request: Request<'_>) -> Result<Response, ApiEr
 }
 
 pub(super) async fn apply_document(request: Request<'_>) -> Result<Response, ApiError> {
-    let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
-    applied_response(&config::put(request.invocation, &content, request.query.flag("dry_run")?).await?)
+    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    config_applied_response(&config::put(request.invocation, &content, request.query.flag("dry_run")?).await?)
 }
 
 pub(super) async fn patch_document(request: Request<'_>) -> Result<Response, ApiError> {
-    let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
-    applied_response(&config::patch(request.invocation, &content, request.query.flag("dry_run")?).await?)
+    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    config_applied_response(
+        &config::patch(request.invocation, &content, request.query.flag("dry_run")?).await?,
+    )
 }
 
-pub(super) async fn list_parts(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn list_config_parts(request: Request<'_>) -> Result<Response, ApiError> {
     ok_json(&named_parts::list(request.invocation).await?)
 }
 
-pub(super) async fn get_part(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn get_config_part(request: Request<'_>) -> Result<Response, ApiError> {
     let (version, secrets) = (request.query.number("version")?, request.query.flag("secrets")?);
-    Ok(document_response(&named_parts::get(request.invocation, &request.id()?, version, secrets).await?))
+    Ok(document_response(
+        &named_parts::get(request.invocation, &request.path_parameter()?, version, secrets).await?,
+    ))
 }
 
-pub(super) async fn apply_part(request: Request<'_>) -> Result<Response, ApiError> {
-    let part = WritablePart::new(request.caller, &request.id()?)?;
-    let content = read_body(request.body, config::BODY_MAX, request.invocation.deadline).await?;
-    applied_response(
+pub(super) async fn apply_config_part(request: Request<'_>) -> Result<Response, ApiError> {
+    let part = WritablePart::new(request.caller, &request.path_parameter()?)?;
+    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    config_applied_response(
         &named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?).await?,
     )
 }
 
-pub(super) async fn remove_part(request: Request<'_>) -> Result<Response, ApiError> {
-    applied_response(
-        &named_parts::delete(request.invocation, &request.id()?, request.query.flag("dry_run")?).await?,
+pub(super) async fn remove_config_part(request: Request<'_>) -> Result<Response, ApiError> {
+    config_applied_response(
+        &named_parts::delete(request.invocation, &request.path_parameter()?, request.query.flag("dry_run")?)
+            .await?,
     )
 }
 
-pub(super) async fn list_versions(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&config::versions(request.invocation, request.query.text("part")?.map(String::from)).await?)
+pub(super) async fn list_config_versions(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&config::list_versions(request.invocation, request.query.text("part")?.map(String::from)).await?)
 }
 
-pub(super) async fn diff(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn diff_config_versions(request: Request<'_>) -> Result<Response, ApiError> {
     let (from, to) = (request.query.number("from")?, request.query.number("to")?);
     Ok(text(StatusCode::OK, config::diff(request.invocation, from, to).await?))
 }
@@ -133,9 +144,9 @@ pub(super) async fn document_status(request: Request<'_>) -> Result<Response, Ap
     ok_json(&config::status(request.invocation, request.query.number("wait")?).await?)
 }
 
-pub(super) async fn roll_back(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn roll_back_config(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
-    let body = read_body(request.body, SMALL_BODY_MAX, call.deadline).await?;
+    let body = read_body(request.body, SMALL_BODY_BYTES_MAX, call.deadline).await?;
     let once = call.idempotency_key(&body)?;
     let mut fields = Fields::new(&body, &["version", "part"])?;
     let (version, part) = (fields.number("version"), fields.text("part"));
@@ -144,15 +155,15 @@ pub(super) async fn roll_back(request: Request<'_>) -> Result<Response, ApiError
     }
     fields.into_result()?;
     let rollback = api::Rollback { version: version.unwrap_or_default(), part };
-    applied_response(&named_parts::rollback(call, rollback, once).await?)
+    config_applied_response(&named_parts::rollback(call, rollback, once).await?)
 }
 
-pub(super) async fn list_budgets(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn list_rate_limits(request: Request<'_>) -> Result<Response, ApiError> {
     ok_json(&budgets::list(request.invocation).await)
 }
 
-pub(super) async fn get_budget(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&budgets::get(request.invocation, &request.id()?).await?)
+pub(super) async fn get_rate_limit(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&budgets::get(request.invocation, &request.path_parameter()?).await?)
 }
 
 pub(super) async fn list_certificates(request: Request<'_>) -> Result<Response, ApiError> {
@@ -160,7 +171,7 @@ pub(super) async fn list_certificates(request: Request<'_>) -> Result<Response, 
 }
 
 pub(super) async fn renew_certificate(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&certificates::renew(request.invocation, request.id()?.into_owned()).await?)
+    ok_json(&certificates::renew(request.invocation, request.path_parameter()?.into_owned()).await?)
 }
 
 pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, ApiError> {
@@ -168,35 +179,35 @@ pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, Api
 }
 
 pub(super) async fn add_member(request: Request<'_>) -> Result<Response, ApiError> {
-    let body = read_body(request.body, SMALL_BODY_MAX, request.invocation.deadline).await?;
+    let body = read_body(request.body, SMALL_BODY_BYTES_MAX, request.invocation.deadline).await?;
     let mut fields = Fields::new(&body, &["address", "role"])?;
     let member = api::NewMember {
-        address: fields.required_text("address").unwrap_or_default(),
+        address: fields.take_required_string("address").unwrap_or_default(),
         role: fields.text("role"),
     };
     Ok(json(StatusCode::CREATED, &members::add(request.invocation, member, fields).await?))
 }
 
 pub(super) async fn remove_member(request: Request<'_>) -> Result<Response, ApiError> {
-    members::remove(request.invocation, node_id(&request)?).await.map(|()| no_content())
+    members::remove(request.invocation, node_id_from_path(&request)?).await.map(|()| no_content())
 }
 
 pub(super) async fn promote_member(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&members::promote(request.invocation, node_id(&request)?).await?)
+    ok_json(&members::promote(request.invocation, node_id_from_path(&request)?).await?)
 }
 
 pub(super) async fn transfer_leader(request: Request<'_>) -> Result<Response, ApiError> {
-    let body = read_body(request.body, SMALL_BODY_MAX, request.invocation.deadline).await?;
+    let body = read_body(request.body, SMALL_BODY_BYTES_MAX, request.invocation.deadline).await?;
     let mut fields = if body.is_empty() { Fields::default() } else { Fields::new(&body, &["to"])? };
     let leader = api::NewLeader { to: fields.number("to") };
     ok_json(&members::transfer_leader(request.invocation, leader, fields).await?)
 }
 
-pub(super) async fn snapshot(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn trigger_raft_snapshot(request: Request<'_>) -> Result<Response, ApiError> {
     ok_json(&backup::snapshot(request.invocation).await)
 }
 
-pub(super) async fn drain(request: Request<'_>) -> Result<Response, ApiError> {
+pub(super) async fn drain_node(request: Request<'_>) -> Result<Response, ApiError> {
     let drain = members::drain(request.invocation).await;
     Ok(json(if drain.state == "drained" { StatusCode::OK } else { StatusCode::ACCEPTED }, &drain))
 }
@@ -210,12 +221,13 @@ fn document_response(document: &DocumentText) -> Response {
     let kind = if is_json { "application/json" } else { "application/yaml" };
     let mut response = text(StatusCode::OK, document.content.clone());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    document.annotate(response)
+    document.add_version_and_audit_subject(response)
 }
 
-fn applied_response(applied: &api::Applied) -> Result<Response, ApiError> {
-    ok_json(applied)
-        .map(|response| if applied.dry_run { response } else { with_version(response, applied.version) })
+fn config_applied_response(applied: &api::Applied) -> Result<Response, ApiError> {
+    ok_json(applied).map(|response| {
+        if applied.dry_run { response } else { with_version_headers(response, applied.version) }
+    })
 }
 
 /// Returns the `epoch`, which identifies one registration of an instance, from the query or else from the
@@ -227,7 +239,7 @@ async fn read_registration_epoch(
         return Ok(Some(epoch));
     }
     // A body that is not JSON is ignored, because these calls require no body.
-    let body = read_body(body, services::BODY_MAX, invocation.deadline).await?;
+    let body = read_body(body, services::BODY_BYTES_MAX, invocation.deadline).await?;
     match &serde_json::from_slice::<Value>(&body).unwrap_or_default()["epoch"] {
         Value::Null => Ok(None),
         epoch if epoch.is_u64() => Ok(epoch.as_u64()),
@@ -235,7 +247,7 @@ async fn read_registration_epoch(
     }
 }
 
-fn node_id(request: &Request<'_>) -> Result<NodeId, ApiError> {
-    let segment = request.id()?;
-    segment.parse().ok().filter(|id| *id > 0).ok_or_else(|| members::invalid_id(&segment))
+fn node_id_from_path(request: &Request<'_>) -> Result<NodeId, ApiError> {
+    let segment = request.path_parameter()?;
+    segment.parse().ok().filter(|id| *id > 0).ok_or_else(|| members::invalid_node_id_error(&segment))
 }

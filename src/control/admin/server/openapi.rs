@@ -35,7 +35,7 @@ const ERROR_RESPONSES: [(u16, &str, &str); 12] = [
 ];
 
 /// `GET /openapi.json`
-pub(crate) async fn document(request: Request<'_>, calls: &[Call]) -> Result<Response, ApiError> {
+pub(crate) async fn get_openapi_document(request: Request<'_>, calls: &[Call]) -> Result<Response, ApiError> {
     static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
     let made = DOCUMENT.get_or_init(|| json_bytes(&describe(calls, request.context.build)).into());
     Ok(json_text(made.clone()))
@@ -64,7 +64,7 @@ pub fn describe(calls: &[Call], version: &str) -> Value {
     let mut generator = api::schema::generator();
     let mut paths = json!({});
     for call in calls.iter().filter(|call| !call.id.is_empty()) {
-        paths[call.path][call.method.to_ascii_lowercase()] = operation(call, &mut generator);
+        paths[call.path][call.method.to_ascii_lowercase()] = openapi_operation(call, &mut generator);
     }
     json!({
         "openapi": "3.1.1",
@@ -83,11 +83,11 @@ pub fn describe(calls: &[Call], version: &str) -> Value {
             { "name": "cluster" }, { "name": "node", "description": "About the node that is called." },
         ],
         "paths": paths,
-        "components": components(generator),
+        "components": openapi_components(generator),
     })
 }
 
-fn components(mut generator: SchemaGenerator) -> Value {
+fn openapi_components(mut generator: SchemaGenerator) -> Value {
     let (integer, string) = (json!({ "type": "integer", "format": "int64" }), json!({ "type": "string" }));
     let problem =
         json!({ "application/problem+json": { "schema": generator.subschema_for::<api::Problem>() } });
@@ -123,7 +123,7 @@ fn components(mut generator: SchemaGenerator) -> Value {
 }
 
 /// Returns whether a call can fail with `status`, either in the server or in its handler.
-fn can_fail(call: &Call, status: u16) -> bool {
+fn can_fail_with_status(call: &Call, status: u16) -> bool {
     match status {
         _ if call.errors.contains(&status) => true,
         400 => !call.parameters.is_empty(),
@@ -139,12 +139,12 @@ fn parse_schema(json: &str) -> Value {
     serde_json::from_str(json).expect("the API's own schemas are JSON")
 }
 
-fn operation(call: &Call, generator: &mut SchemaGenerator) -> Value {
+fn openapi_operation(call: &Call, generator: &mut SchemaGenerator) -> Value {
     let role = call.role.map(|role| role.word());
     let security = role.map_or(json!([]), |role| json!([{ "token": [role] }, { "certificate": [role] }]));
     let mut responses = Map::new();
     for (status, name, _) in ERROR_RESPONSES {
-        if can_fail(call, status) {
+        if can_fail_with_status(call, status) {
             responses.insert(status.to_string(), component_reference("responses", name));
         }
     }

@@ -23,11 +23,11 @@ use crate::control::admin::response::{Body, Response, WatchMarker};
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum time from the first to the last byte of an HTTP/1.1 request head.
-pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a client may leave a streamed response unread before it is disconnected. Even an idle watch has
 /// data to read in that time, because it sends heartbeats.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const UNREAD_STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time after which a busy connection may be evicted, so that endless request bodies cannot lock out
 /// other clients.
@@ -142,9 +142,9 @@ impl ConnectionSlot {
     /// much unread data.
     pub(crate) async fn wait_for_close(&self) -> bool {
         loop {
-            // Recheck the connection's deadline at least once per `HEAD_TIMEOUT`. The first byte of a request
+            // Recheck the connection's deadline at least once per `REQUEST_HEAD_TIMEOUT`. The first byte of a request
             // makes the deadline earlier without waking this task.
-            let soon = Instant::now() + HEAD_TIMEOUT;
+            let soon = Instant::now() + REQUEST_HEAD_TIMEOUT;
             let deadline = self.activity.lock().deadline().map_or(soon, |deadline| deadline.min(soon));
             let _ = tokio::time::timeout_at(deadline, self.changed.notified()).await;
             let mut activity = self.activity.lock();
@@ -172,14 +172,14 @@ impl ConnectionActivity {
         match self.calls {
             _ if self.unread > 1 && self.unread_bytes > UNREAD_BYTES_MAX => Some(Instant::now()),
             0 if self.unread > UNREAD_RESPONSES_MAX => Some(self.since + UNREAD_RESPONSES_TIMEOUT),
-            0 if self.has_head => Some(self.since + HEAD_TIMEOUT),
+            0 if self.has_head => Some(self.since + REQUEST_HEAD_TIMEOUT),
             0 => Some(self.since + IDLE_TIMEOUT),
-            _ => self.is_streaming().then(|| self.last_read + STALL_TIMEOUT),
+            _ => self.is_streaming().then(|| self.last_read + UNREAD_STREAM_TIMEOUT),
         }
     }
 
     /// Applies `change`, an addition or a subtraction, to the counters for a call in `stage`.
-    fn count(&mut self, stage: CallStage, change: fn(&mut usize, usize)) {
+    fn adjust_stage_counters(&mut self, stage: CallStage, change: fn(&mut usize, usize)) {
         let (waits, streams) = match stage {
             CallStage::Handling { has_body } => (!has_body, false),
             CallStage::Streaming { is_watch } => (is_watch, true),
@@ -197,18 +197,18 @@ impl ConnectionActivity {
 impl CallGuard {
     pub(crate) fn new(slot: &Arc<ConnectionSlot>, has_body: bool) -> Self {
         let stage = CallStage::Handling { has_body };
-        Self::count(slot, None, Some(stage));
+        Self::record_stage_transition(slot, None, Some(stage));
         Self { slot: slot.clone(), stage }
     }
 
-    fn count(slot: &ConnectionSlot, before: Option<CallStage>, after: Option<CallStage>) {
+    fn record_stage_transition(slot: &ConnectionSlot, before: Option<CallStage>, after: Option<CallStage>) {
         let mut activity = slot.activity.lock();
         let was_idle = activity.calls == 0;
         if let Some(stage) = after {
-            activity.count(stage, |count, change| *count += change);
+            activity.adjust_stage_counters(stage, |count, change| *count += change);
         }
         if let Some(stage) = before {
-            activity.count(stage, |count, change| *count -= change);
+            activity.adjust_stage_counters(stage, |count, change| *count -= change);
         }
         let now = Instant::now();
         // Reset the timer only when the connection switches between idle and busy. Otherwise a client could
@@ -234,7 +234,7 @@ impl CallGuard {
                 ),
                 Body::Stream(_) => CallStage::Streaming { is_watch },
             };
-            Self::count(&self.slot, Some(self.stage), Some(stage));
+            Self::record_stage_transition(&self.slot, Some(self.stage), Some(stage));
             self.stage = stage;
             TrackedBody { body, call: self }
         })
@@ -243,7 +243,7 @@ impl CallGuard {
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        Self::count(&self.slot, Some(self.stage), None);
+        Self::record_stage_transition(&self.slot, Some(self.stage), None);
     }
 }
 
@@ -285,7 +285,7 @@ mod tests {
         CallGuard::new(slot, false).respond(Response::new(Full::new(vec![0; bytes].into()).into()))
     }
 
-    fn watch(slot: &Arc<ConnectionSlot>) -> http::Response<TrackedBody> {
+    fn watch_stream_response(slot: &Arc<ConnectionSlot>) -> http::Response<TrackedBody> {
         let frames = futures_util::stream::pending::<Result<Frame<Bytes>, Infallible>>();
         let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
         response.extensions_mut().insert(WatchMarker);
@@ -320,16 +320,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_watch_stream_closes_only_when_its_client_stops_reading() {
         let slot = Arc::new(ConnectionSlot::new());
-        let mut response = watch(&slot);
+        let mut response = watch_stream_response(&slot);
         slot.evict();
         let mut closing = pin!(slot.wait_for_close());
         for _ in 0..10 {
-            tokio::time::advance(STALL_TIMEOUT / 2).await;
+            tokio::time::advance(UNREAD_STREAM_TIMEOUT / 2).await;
             let mut context = Context::from_waker(Waker::noop());
             assert!(Pin::new(response.body_mut()).poll_frame(&mut context).is_pending());
             assert!(closing.as_mut().now_or_never().is_none(), "a reading client must stay connected");
         }
-        tokio::time::advance(STALL_TIMEOUT + Duration::from_secs(1)).await;
+        tokio::time::advance(UNREAD_STREAM_TIMEOUT + Duration::from_secs(1)).await;
         assert_eq!(closing.as_mut().now_or_never(), Some(false));
         drop(response);
         assert!(slot.eviction_order().is_some_and(|(has_calls, _)| !has_calls));
@@ -344,7 +344,7 @@ mod tests {
             drop(CallGuard::new(&slot, false));
         }
         assert!(slot.eviction_order().is_some());
-        let watch = watch(&slot);
+        let watch = watch_stream_response(&slot);
         tokio::time::advance(2 * BUSY_EVICTION_DELAY).await;
         assert!(slot.eviction_order().is_none());
         drop((endless, watch));

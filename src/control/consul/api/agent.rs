@@ -130,7 +130,7 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
         check_id,
         CheckedInstance { id, name, address, is_limited: write.caller.is_limited() },
     )?;
-    let registrar = write.caller.registrar(listed.is_checked);
+    let registrar = write.caller.registration_quota(listed.is_checked);
     write
         .propose(CheckChange::Add { id: id.into(), registrar, check }, &body, format!("{check_id} of {id}"))
         .await

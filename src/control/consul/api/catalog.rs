@@ -33,7 +33,7 @@ use crate::{
             handlers::instances::render_list,
             query::TIMEOUT_DEFAULT,
             response::{Body, Response, json, json_bytes, json_text},
-            work::scan_permit,
+            work::acquire_full_scan_permit,
         },
         consul::{DATACENTER, host_and_port, is_datacenter},
         watch::{Notification, Watcher},
@@ -126,7 +126,7 @@ pub(super) async fn list_services(request: Request<'_>) -> Result<Response, ApiE
     if let Some(filter) = &filter {
         filter.validate_selectors(all.first().map(shapes::catalog_service_json).as_ref())?;
     }
-    let _permit = scan_permit().await;
+    let _permit = acquire_full_scan_permit().await;
     let tags = render_list(all.len(), move || {
         let mut tags: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         for listed in &all {
@@ -265,7 +265,7 @@ impl<'a> ReadRequest<'a> {
         {
             unchanged = Some(client_index);
         }
-        let _permit = scan_permit().await;
+        let _permit = acquire_full_scan_permit().await;
         let (index, found) = cluster.read(|state| (state.index(), select(state)));
         // The index is at least 1, because clients treat 0 as missing.
         self.index = unchanged.map_or(index, |client_index| client_index.min(index)).max(1);
