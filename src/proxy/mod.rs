@@ -348,7 +348,7 @@ impl Proxy {
         table.since = Some(Instant::now());
         let table = Arc::new(table);
         self.shared.table.store(Arc::clone(&table));
-        self.prober.show(table.upstreams.clone());
+        self.prober.set_checked_services(table.upstreams.clone());
     }
 
     /// Makes the refresher reload the files and URLs of `table` instead of those of the previous table.
@@ -454,7 +454,7 @@ impl Proxy {
         let routing = &self.table().routing;
         let streamed = routing.listeners.values().flat_map(Listener::services).map(String::as_str);
         let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
-        families.extend(backends::families(&self.backends(), &routed));
+        families.extend(backends::endpoint_metric_families(&self.backends(), &routed));
         families.extend(routing.certificates.expiry_metric_family());
         // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
@@ -483,7 +483,7 @@ impl Proxy {
     /// Returns the endpoints of DNS-resolved services that failed a request or health check within `time`.
     #[must_use]
     pub fn failed_within(&self, time: Duration) -> BTreeSet<SocketAddr> {
-        backends::failed(&self.table().upstreams, time)
+        backends::recently_failed_addresses(&self.table().upstreams, time)
     }
 
     /// Explains how `table`, compiled from `document`, would handle a request for an absolute URL. If

@@ -301,7 +301,7 @@ fn write_response_head(
         field("connection", b"keep-alive");
     }
     if !has_date {
-        date.with(|now| field("date", now));
+        date.with_header_value(|now| field("date", now));
     }
     out.extend_from_slice(b"\r\n");
 }
@@ -316,7 +316,7 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             Version::HTTP_11,
             refusal,
         );
-        client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
+        client.worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
         let response = refusal.raw_response(&id);
         let mut written = 0;
         let write = poll_fn(|cx| {

@@ -159,10 +159,10 @@ impl SessionIo<'_> {
         let worker = &self.client.worker;
         let mut session = self.session.borrow_mut();
         if session.receive(bytes, worker.deadlines.last_tick_time()) == Err(Code::EnhanceYourCalm) {
-            worker.metrics.reject(FRAME_FLOOD_REASON);
+            worker.metrics.count_rejection(FRAME_FLOOD_REASON);
         }
         for _ in 0..session.take_shed_streams() {
-            worker.metrics.reject(ProxyError::OutOfMemory.row().reason);
+            worker.metrics.count_rejection(ProxyError::OutOfMemory.report_info().reason);
         }
     }
 
@@ -286,7 +286,7 @@ impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
         if self.resets >= RAPID_RESETS_MAX.max(self.streams_max + 1)
             && session.borrow_mut().fail(Some(Code::EnhanceYourCalm))
         {
-            client.worker.metrics.reject(RAPID_RESET_REASON);
+            client.worker.metrics.count_rejection(RAPID_RESET_REASON);
         }
     }
 

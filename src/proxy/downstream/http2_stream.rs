@@ -186,7 +186,7 @@ async fn send_rejection(client: &Client, stream: &ClientStream, refusal: &ProxyE
         Version::HTTP_2,
         refusal,
     );
-    client.worker.unrouted.count(OTHER, refusal.row().status.as_u16(), Duration::ZERO);
+    client.worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
     let (head, content) = refusal.response(&id).into_parts();
     if stream.respond(&head, is_head).is_ok() && !is_head {
         send_chunk(client, stream, content, true, client.keep_alive.into()).await;
@@ -260,7 +260,7 @@ fn set_length_and_date(client: &Client, head: &mut response::Parts, length: Opti
         head.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
     }
     if !head.headers.contains_key(header::DATE) {
-        client.worker.buffers.date.with(|now| {
+        client.worker.buffers.date.with_header_value(|now| {
             if let Ok(now) = HeaderValue::from_bytes(now) {
                 head.headers.insert(header::DATE, now);
             }

@@ -308,7 +308,9 @@ impl NewConnection {
             // The peer closed without sending anything, as TCP health checks do.
             Some(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {}
             None if deadline.is_evicted() => {}
-            Some(Err(_)) | None => self.server.worker.metrics.reject(ProxyError::ProxyHeader.row().reason),
+            Some(Err(_)) | None => {
+                self.server.worker.metrics.count_rejection(ProxyError::ProxyHeader.report_info().reason)
+            }
         }
     }
 }
@@ -378,7 +380,7 @@ fn reject_connection(
     error: &ProxyError,
 ) {
     if !matches!(settings.destination, Destination::Routes) || settings.tls.is_some() {
-        return worker.metrics.reject(error.row().reason);
+        return worker.metrics.count_rejection(error.report_info().reason);
     }
     let client = client.ip().to_canonical().to_string();
     let id = record::report_early_rejection(worker, state, client.as_bytes(), Version::HTTP_11, error);

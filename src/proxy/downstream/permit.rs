@@ -90,8 +90,8 @@ impl Permit {
                 return Err(ProxyError::TooManyConnections);
             }
             worker.is_evicting.set(true);
-            worker.metrics.reject(EVICTION_REASON);
-            if Descriptors::are_exhausted() || memory::is_spent() {
+            worker.metrics.count_rejection(EVICTION_REASON);
+            if Descriptors::are_exhausted() || memory::is_over_limit() {
                 return Err(ProxyError::TooManyConnections);
             }
         }

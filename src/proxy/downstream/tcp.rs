@@ -87,7 +87,7 @@ pub(crate) async fn serve(
         record.record_end_reason(&carried);
     }
     if let Err(error) = carried {
-        worker.metrics.reject(error.row().reason);
+        worker.metrics.count_rejection(error.report_info().reason);
     }
     drop(permit);
 }
@@ -172,11 +172,11 @@ impl UnroutedConnection {
                 Err(error) => return Err(failure.unwrap_or(error)),
             };
             if failure.is_some() {
-                upstream.metrics.retry("connect");
+                upstream.metrics.count_retry("connect");
             }
             tried.push(selected.id());
             let pool = selected.pool();
-            let Some(slot) = pool.stream(&service.pool) else {
+            let Some(slot) = pool.try_acquire_relay_permit(&service.pool) else {
                 failure = Some(ProxyError::PoolOverload);
                 continue;
             };
@@ -216,7 +216,7 @@ impl UnroutedConnection {
                 Some(Err(error)) => error,
                 None => ProxyError::ConnectTimeout,
             };
-            selected.refused(error.row().detail);
+            selected.refused(error.report_info().detail);
             failure = Some(error);
         }
         Err(failure.unwrap_or(ProxyError::NoEndpoint))

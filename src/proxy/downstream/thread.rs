@@ -27,7 +27,7 @@ use crate::{
             permit::{Listener, NodeListener},
         },
         exchange::server::{NodeState, Server},
-        upstream::backends::SERIES_MAX,
+        upstream::backends::ENDPOINT_METRIC_SERIES_MAX,
         worker::{
             Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
             memory,
@@ -170,7 +170,7 @@ fn run(
                         ticks.reset_at((swept + IDLE_CONNECTION_SWEEP_PERIOD).into());
                     }
                     if deadline.is_some_and(|deadline| thread.is_idle() || Instant::now() >= deadline) {
-                        worker.cut();
+                        worker.mark_drain_deadline_passed();
                         break;
                     }
                 }
@@ -265,7 +265,7 @@ impl WorkerThread {
     fn sweep_connections_and_listeners(&self) {
         let now = Instant::now();
         let is_short = self.server.worker.is_short.take();
-        memory::report();
+        memory::warn_if_scarce();
         self.server.worker.metrics.sweep(now);
         for upstream in &self.server.view().upstreams {
             for pool in upstream.endpoints().iter().filter_map(|endpoint| endpoint.pool()) {
@@ -301,7 +301,7 @@ impl WorkerThread {
             metrics.copy_to(&mut traffic);
         }
         // Number the endpoints in the order of the shared routing table, so that all workers report the same
-        // endpoints when `SERIES_MAX` limits the metric series.
+        // endpoints when `ENDPOINT_METRIC_SERIES_MAX` limits the metric series.
         let mut first = 0;
         for upstream in &view.upstreams {
             let name = &upstream.plan.name;
@@ -310,7 +310,7 @@ impl WorkerThread {
             for (index, endpoint) in (first..).zip(&*upstream.endpoints()) {
                 let Some(own) = endpoint.traffic() else { continue };
                 sum.add(own.connections);
-                if index < SERIES_MAX {
+                if index < ENDPOINT_METRIC_SERIES_MAX {
                     let address = Arc::clone(&endpoint.address);
                     traffic.endpoints.insert((Arc::clone(name), address), own);
                 }

@@ -59,7 +59,7 @@ pub(crate) async fn accept(
     client: IpAddr,
     time: Duration,
 ) -> Option<AcceptedTlsConnection> {
-    let under_way = worker.handshakes.under_way();
+    let under_way = worker.handshakes.track_handshake();
     if under_way.count() > CONCURRENT_HANDSHAKES_MAX {
         listener.count_handshake("", RESULT_LABEL_OVERLOAD);
         return None;

@@ -26,7 +26,7 @@ use crate::proxy::{
     framing::response::ResponsePart,
     policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
-    upstream::{body::RequestBody, outgoing::Outgoing, pool::PooledConnection},
+    upstream::{body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection},
     worker::{deadline::Limit, error::ProxyError},
 };
 
@@ -123,8 +123,15 @@ async fn call_auth_service(
     let _span = record.begin_policy_span("forward_auth");
     let upstream = &view.upstreams[policy.upstream];
     let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
-    let mut subrequest =
-        Outgoing::new(Method::GET, &policy.target, subrequest, None, RequestBody::None, scratch, transport);
+    let mut subrequest = OutgoingRequest::new(
+        Method::GET,
+        &policy.target,
+        subrequest,
+        None,
+        RequestBody::None,
+        scratch,
+        transport,
+    );
     let end = Instant::now() + policy.timeout();
     let options = ForwardOptions {
         hash: None,

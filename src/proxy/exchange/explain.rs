@@ -289,7 +289,7 @@ impl OwnResponse {
     }
 
     fn from_error(error: &ProxyError) -> Self {
-        let (row, response) = (error.row(), error.response(&HeaderValue::from_static("")));
+        let (row, response) = (error.report_info(), error.response(&HeaderValue::from_static("")));
         let allow = header_text(response.headers(), &header::ALLOW);
         Self { reason: Some(row.reason), allow, ..Self::new(&response, row.detail) }
     }

@@ -25,7 +25,7 @@ use crate::{
         head::grpc,
         upstream::{
             EndpointQuery, LocalUpstream, SelectedEndpoint,
-            outgoing::{Outgoing, ResponseError},
+            outgoing::{OutgoingRequest, ResponseError},
             pool::{Pool, PooledConnection},
             retry::{self, RetryReason},
         },
@@ -118,7 +118,7 @@ pub(crate) struct UpstreamExchange {
 pub(crate) async fn forward(
     client: &Client,
     upstream: &Rc<LocalUpstream>,
-    outgoing: &mut Outgoing,
+    outgoing: &mut OutgoingRequest,
     options: &ForwardOptions<'_>,
     record: &Record,
 ) -> Result<UpstreamResponse, ProxyError> {
@@ -190,12 +190,12 @@ pub(crate) async fn forward(
                 pause
             }
             (AttemptResult::Unsent, _) if unsent < UNPROCESSED_REQUEST_RETRIES_MAX => {
-                upstream.metrics.retry(STALE_CONNECTION_RETRY_LABEL);
+                upstream.metrics.count_retry(STALE_CONNECTION_RETRY_LABEL);
                 unsent += 1;
                 continue;
             }
             (AttemptResult::Refused, _) if retry.may_retry_refused_stream() => {
-                upstream.metrics.retry(STALE_CONNECTION_RETRY_LABEL);
+                upstream.metrics.count_retry(STALE_CONNECTION_RETRY_LABEL);
                 retry.next_refused_stream_backoff()
             }
             (attempt, pooled) => {
@@ -228,7 +228,7 @@ impl AttemptResult {
         match self {
             Self::Responded(head) => Ok(head.status),
             Self::Unsent | Self::Refused => Err(STALE_CONNECTION_RETRY_LABEL),
-            Self::Failed(error) => Err(error.row().reason),
+            Self::Failed(error) => Err(error.report_info().reason),
         }
     }
 
@@ -250,7 +250,7 @@ impl<'a> RetryState<'a> {
         now: Instant,
     ) -> Self {
         if options.retries.is_some() {
-            upstream.budget.request(now);
+            upstream.budget.count_request(now);
         }
         Self {
             client,
@@ -286,7 +286,7 @@ impl<'a> RetryState<'a> {
         // If no endpoint is available, report the previous attempt's error, which is more informative.
         let selected = selected.map_err(|error| self.error.take().unwrap_or(error))?;
         if let Some(reason) = self.reason.take() {
-            self.upstream.metrics.retry(reason.label());
+            self.upstream.metrics.count_retry(reason.label());
         }
         Ok(selected)
     }
@@ -301,7 +301,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Returns whether a request that has reached an endpoint may be replayed after this failure.
-    fn may_replay_request(&self, reason: RetryReason, outgoing: &Outgoing) -> bool {
+    fn may_replay_request(&self, reason: RetryReason, outgoing: &OutgoingRequest) -> bool {
         let replays = |retries: &Retries| self.retries < retries.attempts && retries.on.is_after_sending();
         self.options.retries.is_some_and(replays)
             && match reason {
@@ -322,9 +322,10 @@ impl<'a> RetryState<'a> {
                     return None;
                 }
                 let now = Instant::now();
-                let pause = retry::pause(retries, self.retries, self.client.worker.random());
+                let pause = retry::backoff_delay(retries, self.retries, self.client.worker.random());
                 let in_time = self.options.until.is_none_or(|until| now + pause < until);
-                (in_time && self.upstream.budget.retry(retries.budget_percent, now)).then_some(pause)?
+                (in_time && self.upstream.budget.try_spend_retry(retries.budget_percent, now))
+                    .then_some(pause)?
             }
         };
         self.retries += 1;
@@ -421,7 +422,7 @@ async fn open_connection(
         }
         match connected.ok_or(ProxyError::ConnectTimeout)? {
             Err(error @ (ProxyError::TooManyConnections | ProxyError::NoLocalPort)) => {
-                let replaced = pooled.replaced(&service.pool, error.clone());
+                let replaced = pooled.wait_for_released_connection(&service.pool, error.clone());
                 let replaced = client.deadline.within(limit, replaced).await;
                 pooled = replaced.ok_or(error)??;
             }
@@ -438,7 +439,7 @@ async fn open_connection(
 async fn send_attempt(
     client: &Client,
     pooled: &mut PooledConnection,
-    outgoing: &Outgoing,
+    outgoing: &OutgoingRequest,
     options: &ForwardOptions<'_>,
 ) -> AttemptResult {
     let Some(connection) = pooled.connection() else {

@@ -14,7 +14,7 @@ use crate::proxy::{
     framing::{proxy_protocol, response::ResponsePart},
     policy::CredentialRedactor,
     upstream::{
-        EndpointQuery, LocalUpstream, body::RequestBody, outgoing::Outgoing, pool::PooledConnection,
+        EndpointQuery, LocalUpstream, body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection,
         retry::RetryReason,
     },
     worker::error::ProxyError,
@@ -65,7 +65,7 @@ impl MirroredRequest {
             () => None,
         };
         if let Some(result) = too_much {
-            upstream.metrics.mirror(result);
+            upstream.metrics.count_mirror_result(result);
             return None;
         }
         worker.mirrors.set(worker.mirrors.get() + 1);
@@ -105,9 +105,9 @@ impl MirroredRequest {
     async fn run(mut self) {
         let timeouts = &self.upstream.plan.service.timeouts;
         let within = timeouts.connect + timeouts.request;
-        let body = RequestBody::whole(std::mem::take(&mut self.body).freeze());
+        let body = RequestBody::from_buffered(std::mem::take(&mut self.body).freeze());
         let scratch = &self.server.worker.buffers.scratch;
-        let request = Outgoing::new(
+        let request = OutgoingRequest::new(
             self.method.clone(),
             &self.uri,
             &self.headers,
@@ -120,7 +120,7 @@ impl MirroredRequest {
         self.result = if matches!(outcome, Ok(Ok(()))) { RESULT_LABEL_SENT } else { RESULT_LABEL_FAILED };
     }
 
-    async fn connect_and_send(&self, request: &Outgoing) -> Result<(), ProxyError> {
+    async fn connect_and_send(&self, request: &OutgoingRequest) -> Result<(), ProxyError> {
         let selected = self.upstream.choose(&EndpointQuery {
             hash: None,
             pinned: None,
@@ -146,19 +146,19 @@ impl MirroredRequest {
                 .await
         {
             if RetryReason::of(&error).is_some() {
-                selected.failed(error.row().detail);
+                selected.failed(error.report_info().detail);
             }
             return Err(error);
         }
         let sent = self.send(pooled, request).await;
         match &sent {
             Ok(()) => selected.succeeded(Instant::now()),
-            Err(error) => selected.failed(error.row().detail),
+            Err(error) => selected.failed(error.report_info().detail),
         }
         sent
     }
 
-    async fn send(&self, mut pooled: PooledConnection, request: &Outgoing) -> Result<(), ProxyError> {
+    async fn send(&self, mut pooled: PooledConnection, request: &OutgoingRequest) -> Result<(), ProxyError> {
         let connection = pooled.connection().ok_or(ProxyError::ConnectFailed)?;
         connection.begin(request);
         let head = poll_fn(|cx| connection.poll_head(cx, drop)).await;
@@ -184,6 +184,6 @@ impl MirroredRequest {
 impl Drop for MirroredRequest {
     fn drop(&mut self) {
         self.server.worker.mirrors.set(self.server.worker.mirrors.get() - 1);
-        self.upstream.metrics.mirror(self.result);
+        self.upstream.metrics.count_mirror_result(self.result);
     }
 }

@@ -70,7 +70,7 @@ use crate::{
             LocalUpstream,
             balance::hash_key,
             body::{RequestBody, StreamingBody},
-            outgoing::Outgoing,
+            outgoing::OutgoingRequest,
             sticky,
         },
         worker::{deadline::Limit, error::ProxyError, memory},
@@ -115,7 +115,7 @@ async fn run_request_pipeline(
     body: Option<ClientBody>,
     context: &mut RequestContext,
 ) -> Result<Outcome, ProxyError> {
-    if memory::is_spent() {
+    if memory::is_over_limit() {
         return Err(ProxyError::OutOfMemory);
     }
     if let Some(response) = automatic_https::challenge_or_redirect(&view.table, client.listener.id, parts) {
@@ -156,7 +156,7 @@ async fn run_request_pipeline(
         (Some(upload), Some(bytes_max)) if upload.length().is_none() => {
             let whole = Box::pin(buffer::read_whole_body(client, upload, bytes_max, request.until)).await?;
             upload.mark_responded();
-            RequestBody::whole(whole)
+            RequestBody::from_buffered(whole)
         }
         (Some(upload), _) => RequestBody::StreamingBody(Rc::clone(upload) as _),
     };
@@ -171,7 +171,8 @@ async fn run_request_pipeline(
     let upgrade = request.upgrade.take();
     drop((request, mem::take(&mut parts.uri), mem::take(&mut parts.headers)));
     let response = forward(client, upstream, &mut outgoing, &options, &context.record).await;
-    let status = response.as_ref().map_or_else(|error| error.row().status, |response| response.head.status);
+    let status =
+        response.as_ref().map_or_else(|error| error.report_info().status, |response| response.head.status);
     if response.is_err() || status.is_server_error() {
         context.mark_for_failure_log(Target { host: outgoing.host(), path: outgoing.path() }, status);
     }
@@ -179,7 +180,7 @@ async fn run_request_pipeline(
     let UpstreamResponse { mut head, exchange } = response?;
     context.record.set_serving_endpoint(&exchange.selected);
     if let Some(session) = session {
-        session.renew(exchange.selected.pin(), &view.table.upstreams, &mut head.headers);
+        session.renew(exchange.selected.sticky_cookie_value(), &view.table.upstreams, &mut head.headers);
     }
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
         // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
@@ -298,7 +299,7 @@ fn build_upstream_request(
     request: &RoutedRequest<'_>,
     context: &RequestContext,
     body: RequestBody,
-) -> Outgoing {
+) -> OutgoingRequest {
     if let Some(until) = request.grpc_deadline {
         grpc::set_timeout(&mut parts.headers, until.saturating_duration_since(Instant::now()));
     }
@@ -306,9 +307,16 @@ fn build_upstream_request(
     let fields =
         ClientFields { peer: &client.peer, request_id: &context.request_id, host: request.host.as_ref() };
     let fields = request.is_plain.then_some(fields);
-    let outgoing =
-        Outgoing::new(parts.method.clone(), &request.uri, &parts.headers, fields, body, scratch, transport);
-    Outgoing {
+    let outgoing = OutgoingRequest::new(
+        parts.method.clone(),
+        &request.uri,
+        &parts.headers,
+        fields,
+        body,
+        scratch,
+        transport,
+    );
+    OutgoingRequest {
         keeps_lines: request.is_plain && Capabilities::for_http_version(parts.version).has_header_lines,
         ..outgoing
     }

@@ -149,7 +149,7 @@ impl Reader {
                 Poll::Ready(_) => return true,
             }
         }
-        watch.gone(cx).is_some()
+        watch.poll_disconnect(cx).is_some()
     }
 
     /// Takes the rest of a partly written `100 Continue`, which must be sent before the response.

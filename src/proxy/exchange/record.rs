@@ -290,7 +290,9 @@ impl Record {
         status: StatusCode,
     ) {
         let worker = &self.client.worker;
-        if self.failure.is_none() && worker.failures.wants(status, worker.deadlines.last_tick_time()) {
+        if self.failure.is_none()
+            && worker.failures.should_store_failure(status, worker.deadlines.last_tick_time())
+        {
             let (host, path) = (truncate_path(target.host).into(), truncate_path(target.path).into());
             self.failure =
                 Some(Box::new(FailedRequestDetails { request_id: request_id.clone(), host, path }));
@@ -585,7 +587,7 @@ impl Drop for TcpStreamLogRecord {
 /// Returns the reason code for a finished tunnel or TCP stream.
 fn relay_end_reason(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'static str {
     match ended {
-        Err(error) => error.row().reason,
+        Err(error) => error.report_info().reason,
         Ok(()) if carried.reset.get() => CONNECTION_RESET_REASON,
         Ok(()) => COMPLETE_REASON,
     }
@@ -609,10 +611,10 @@ pub(crate) fn report_early_rejection(
     version: Version,
     refusal: &ProxyError,
 ) -> HeaderValue {
-    let row = refusal.row();
-    worker.metrics.reject(row.reason);
+    let row = refusal.report_info();
+    worker.metrics.count_rejection(row.reason);
     let id = RequestId::with_trace(&HeaderMap::new(), || worker.random(), |_| false).id;
-    if worker.failures.wants(row.status, worker.deadlines.last_tick_time()) {
+    if worker.failures.should_store_failure(row.status, worker.deadlines.last_tick_time()) {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         worker.failures.add(FailedRequest {
             at_ms: wall_clock_ms(),

@@ -96,7 +96,7 @@ impl RequestContext {
         endpoint: EndpointResponse,
     ) -> Response<Box<ResponseBody>> {
         let EndpointResponse { mut head, mut exchange, limit, upload } = endpoint;
-        let mut lines = exchange.pooled.connection().and_then(Connection::take_lines);
+        let mut lines = exchange.pooled.connection().and_then(Connection::take_raw_header_lines);
         self.prepare_endpoint_response_head(&mut head, lines.as_mut());
         let web = self.web.take().filter(|web| web.translate_response(&mut head.headers));
         let length = exchange.pooled.data_left();
@@ -165,12 +165,12 @@ impl RequestContext {
     /// Records a failed or rejected request, including a rejection that an authorization service has
     /// generated.
     pub(super) fn count_failure(&mut self, client: &Client, error: &ProxyError, request: &request::Parts) {
-        let row = error.row();
+        let row = error.report_info();
         self.record.record_error(&row);
         let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri.host()).unwrap_or_default();
         self.mark_for_failure_log(Target { host, path: request.uri.path() }, row.status);
-        client.worker.metrics.reject(row.reason);
+        client.worker.metrics.count_rejection(row.reason);
         if row.blame == Blame::Upstream {
             tracing::debug!(reason = row.reason, service = %self.record.metrics.names().1, "request failed");
         }

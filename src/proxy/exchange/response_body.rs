@@ -287,8 +287,8 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = &mut *self;
         let Some(polled) = recovery::catch_panic(|| this.poll_compressed_frame(cx)) else {
-            let reason = ProxyError::Panicked.row().reason;
-            this.client.worker.metrics.reject(reason);
+            let reason = ProxyError::Panicked.report_info().reason;
+            this.client.worker.metrics.count_rejection(reason);
             this.record_end_reason(reason);
             this.content = BodySource::Broken(ErrorKind::Other);
             return Poll::Ready(Some(Err(ErrorKind::Other.into())));

@@ -64,7 +64,7 @@ impl<'a> StreamRelay<'a> {
             }
             // End the tunnel if an endpoint that had half-closed has now disconnected. Its socket is no
             // longer read, so only a socket error reveals the disconnect.
-            if self.down.has_ended && watch.gone(cx).is_some() {
+            if self.down.has_ended && watch.poll_disconnect(cx).is_some() {
                 return Poll::Ready(Ok(()));
             }
             if self.bytes_relayed() != carried {

@@ -169,7 +169,7 @@ pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: 
     relay.report_stats_to(Rc::clone(&carried));
     let ended = relay.run().await;
     if let Err(error) = &ended {
-        client.worker.metrics.reject(error.row().reason);
+        client.worker.metrics.count_rejection(error.report_info().reason);
     }
     record.record_tunnel_result(&carried, &ended);
     drop(exchange);
@@ -183,7 +183,7 @@ pub(crate) async fn relay_http2_tunnel(client: &Client, stream: &ClientStream, t
     let carried = Rc::clone(&relay.carried);
     let ended = relay.run(idle).await;
     if let Err(error) = &ended {
-        client.worker.metrics.reject(error.row().reason);
+        client.worker.metrics.count_rejection(error.report_info().reason);
     }
     record.record_tunnel_result(&carried, &ended);
     drop(exchange);

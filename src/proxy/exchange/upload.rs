@@ -337,7 +337,7 @@ impl ReplayBuffer {
         let data = frame.data_ref().filter(|data| self.bytes.len() + data.len() <= REPLAY_BYTES_MAX)?;
         self.bytes.extend_from_slice(data);
         self.sent = self.bytes.len();
-        self.memory.resize(memory::counted(self.bytes.capacity()));
+        self.memory.resize(memory::accounted_bytes(self.bytes.capacity()));
         Some(self)
     }
 }

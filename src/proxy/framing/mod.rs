@@ -83,11 +83,12 @@ impl Framing {
         let mut rest = bytes;
         while !rest.is_empty() {
             if !self.body.has_ended() {
-                rest = self.body.consume(rest).map_err(|wrong| ProxyError::from(wrong).row().detail)?;
+                rest =
+                    self.body.consume(rest).map_err(|wrong| ProxyError::from(wrong).report_info().detail)?;
             } else if let Some(left) = self
                 .head
                 .consume_lines(&mut rest, &self.limits, |_| Ok(()))
-                .map_err(|error| error.row().detail)?
+                .map_err(|error| error.report_info().detail)?
             {
                 self.body.start_body(left);
                 self.head = RequestHeadValidator::default();

@@ -138,7 +138,7 @@ pub(super) fn count_parsed_requests(
             } else {
                 framing.next_body_frame(&mut bytes).map(|part| part.is_some() || framing.has_ended())
             };
-            if !more.map_err(|error| error.row().status.as_u16())? {
+            if !more.map_err(|error| error.report_info().status.as_u16())? {
                 break;
             }
         }

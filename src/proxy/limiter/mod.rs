@@ -230,7 +230,7 @@ impl Limiter {
 
     /// Requests admission from the node that enforces this rate limit for the whole cluster. If that node
     /// does not reply, the `on_partition` setting decides.
-    pub(crate) async fn ask(&self) -> Decision {
+    pub(crate) async fn request_admission_from_owner(&self) -> Decision {
         let (reply, replied) = oneshot::channel();
         let asked = self.owner.get().is_some_and(|(name, owner)| {
             owner.try_send(OwnerQuestion { budget: Arc::clone(name), reply }).is_ok()

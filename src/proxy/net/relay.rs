@@ -211,12 +211,12 @@ impl RelayState {
         // socket is checked only after reading from it has ended, so that a slow client still gets the data
         // sent before a reset.
         if !self.up.is_reading()
-            && let Some(reason) = client_watch.gone(cx)
+            && let Some(reason) = client_watch.poll_disconnect(cx)
         {
             self.down.close_write(reason);
         }
         if self.down.state != DirectionState::Open
-            && let Some(reason) = endpoint_watch.gone(cx)
+            && let Some(reason) = endpoint_watch.poll_disconnect(cx)
         {
             self.up.close_write(reason);
         }

@@ -55,7 +55,7 @@ impl<'a> DisconnectWatch<'a> {
 
     /// Returns the error if the peer has disconnected, and otherwise registers the waker. `BrokenPipe` means
     /// that the peer closed cleanly first.
-    pub(crate) fn gone(&mut self, cx: &mut Context<'_>) -> Option<ErrorKind> {
+    pub(crate) fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Option<ErrorKind> {
         let tcp = self.tcp;
         if matches!(self.state, WatchState::Unregistered) {
             // Start waiting for a socket error. The result of `ready` is ignored, because it fails only when

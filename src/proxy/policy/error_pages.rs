@@ -60,7 +60,7 @@ impl ErrorPages {
         let values = [
             ("{{status}}", status.as_str().to_owned()),
             ("{{title}}", status.canonical_reason().unwrap_or("Error").to_owned()),
-            ("{{detail}}", error.row().detail.to_owned()),
+            ("{{detail}}", error.report_info().detail.to_owned()),
             ("{{request_id}}", escape(request_id.to_str().unwrap_or(""))),
         ];
         let mut page = PageBody { template: self.templates.value()[index].clone(), values, bytes_left: 0 };

@@ -47,7 +47,7 @@ impl MaxInFlight {
             Self::Budget(name, limiter) => {
                 let entered = limiter.enter(at).then(|| InFlightPermit::Budget(Arc::clone(limiter)));
                 let enforced = limiter.budget().enforce;
-                metrics.decide(name, entered.is_some(), enforced);
+                metrics.count_rate_limit_decision(name, entered.is_some(), enforced);
                 if !enforced {
                     return Ok(entered);
                 }

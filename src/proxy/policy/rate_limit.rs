@@ -80,7 +80,7 @@ impl RateLimit {
                 _ => &request.parts.headers,
             };
             let decision = self.charge_request(headers, client, claims, request.at);
-            request.metrics.decide(&self.name, decision.allowed, budget.enforce);
+            request.metrics.count_rate_limit_decision(&self.name, decision.allowed, budget.enforce);
             if !decision.allowed {
                 let rejected =
                     RejectedClient { headers, client, claims, consumer: request.consumer.as_deref() };
@@ -170,7 +170,7 @@ impl RateLimit {
     pub(crate) fn admit_connection(&self, client: IpAddr, at: Instant, metrics: &WorkerMetrics) -> bool {
         let decision = self.charge_request(&HeaderMap::new(), client, None, at);
         let enforced = self.limiter.budget().enforce;
-        metrics.decide(&self.name, decision.allowed, enforced);
+        metrics.count_rate_limit_decision(&self.name, decision.allowed, enforced);
         if !decision.allowed {
             self.count_refusal_by_address(client, metrics, at);
         }

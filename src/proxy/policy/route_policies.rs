@@ -210,9 +210,9 @@ impl RoutePolicies {
     ) -> Result<(), ProxyError> {
         let small = |(_, limit): &(usize, &Arc<RateLimit>)| limit.limiter.budget().is_small();
         for (index, limit) in self.rate_limits.iter().enumerate().filter(small) {
-            let decision = limit.limiter.ask().await;
+            let decision = limit.limiter.request_admission_from_owner().await;
             let enforced = limit.limiter.budget().enforce;
-            metrics.decide(&limit.name, decision.allowed, enforced);
+            metrics.count_rate_limit_decision(&limit.name, decision.allowed, enforced);
             if !decision.allowed {
                 limit.count_refusal_by_address(client, metrics, Instant::now());
             }

@@ -508,7 +508,7 @@ impl Routing {
     pub(crate) fn refreshables(&self) -> Vec<Arc<dyn Refreshable>> {
         let listeners = self.compiled.values().filter_map(|listener| listener.tls.as_ref());
         let mut kept = listener_tls::refreshables(&self.certificates, listeners);
-        kept.extend(self.service_tls.kept());
+        kept.extend(self.service_tls.reloadable_configs());
         kept.extend(self.auths.refreshables());
         kept
     }

@@ -47,7 +47,7 @@ impl View {
             routes
                 .remove(&(route, service))
                 .cloned()
-                .unwrap_or_else(|| worker.metrics.take_route(route, service))
+                .unwrap_or_else(|| worker.metrics.take_retained_route_metrics(route, service))
         });
         let metrics = metrics.collect();
         routes.values().for_each(|gone| worker.metrics.retain_removed_route(gone, since));

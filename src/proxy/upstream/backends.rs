@@ -1,6 +1,6 @@
 //! Reports the status of endpoints, for `/backends` and the per-endpoint gauges.
 //!
-//! Only the first [`SERIES_MAX`] endpoints get their own metrics, so that a large registry does not create an
+//! Only the first [`ENDPOINT_METRIC_SERIES_MAX`] endpoints get their own metrics, so that a large registry does not create an
 //! unbounded number of time series.
 
 use std::{
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Maximum number of endpoints that have their own metric series.
-pub(crate) const SERIES_MAX: usize = 10_000;
+pub(crate) const ENDPOINT_METRIC_SERIES_MAX: usize = 10_000;
 
 /// The status of all endpoints of a service.
 #[derive(Debug)]
@@ -148,7 +148,7 @@ impl ServiceView {
 }
 
 /// Returns the addresses of endpoints that failed within the last `time`, in services that use DNS names.
-pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<SocketAddr> {
+pub(crate) fn recently_failed_addresses(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<SocketAddr> {
     let since_ms = wall_clock_ms().saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     let named = upstreams.iter().filter(|upstream| !upstream.names.is_empty());
     let endpoints = named.flat_map(|upstream| &upstream.endpoints);
@@ -158,10 +158,10 @@ pub(crate) fn failed(upstreams: &[Arc<Upstream>], time: Duration) -> BTreeSet<So
 
 /// Builds the Prometheus gauges for endpoint health and circuit breaker state. Also counts the available
 /// endpoints of each service named in `routed`, even if it has none.
-pub(crate) fn families(backends: &[Backends], routed: &BTreeSet<&str>) -> Vec<MetricFamily> {
+pub(crate) fn endpoint_metric_families(backends: &[Backends], routed: &BTreeSet<&str>) -> Vec<MetricFamily> {
     let mut all: Vec<(&str, &Backend)> = Vec::new();
     for backends in backends {
-        let left = SERIES_MAX - all.len();
+        let left = ENDPOINT_METRIC_SERIES_MAX - all.len();
         all.extend(backends.endpoints.iter().take(left).map(|endpoint| (&*backends.service, endpoint)));
     }
     let all = || all.iter().copied();

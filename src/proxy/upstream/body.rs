@@ -35,7 +35,7 @@ pub(crate) trait StreamingBody: fmt::Debug {
 
 impl RequestBody {
     /// Creates a body from buffered bytes.
-    pub(crate) fn whole(bytes: Bytes) -> Self {
+    pub(crate) fn from_buffered(bytes: Bytes) -> Self {
         if bytes.is_empty() { Self::None } else { Self::Whole(bytes) }
     }
 

@@ -14,7 +14,7 @@ use crate::proxy::{
     upstream::{
         http1::Http1Connection,
         http2::Http2Stream,
-        outgoing::{EncodedRequestHead, Outgoing, ResponseError},
+        outgoing::{EncodedRequestHead, OutgoingRequest, ResponseError},
     },
     worker::reuse::Reusable,
 };
@@ -71,7 +71,7 @@ impl Connection {
     }
 
     /// Starts a request. Call this before [`Connection::poll_head`].
-    pub(crate) fn begin(&mut self, request: &Outgoing) {
+    pub(crate) fn begin(&mut self, request: &OutgoingRequest) {
         match (self, &request.head) {
             (Self::Http1(connection), EncodedRequestHead::Http1(head)) => connection.begin(request, head),
             (Self::Http2(stream), EncodedRequestHead::Http2(head)) => {
@@ -146,7 +146,7 @@ impl Connection {
     }
 
     /// Takes the response headers that were stored as raw lines instead of in the header map.
-    pub(crate) fn take_lines(&mut self) -> Option<FieldLines> {
+    pub(crate) fn take_raw_header_lines(&mut self) -> Option<FieldLines> {
         if let Self::Http1(connection) = self { connection.lines.take() } else { None }
     }
 

@@ -123,7 +123,7 @@ impl Prober {
     }
 
     /// Replaces the set of services to check.
-    pub(crate) fn show(&self, services: Vec<Arc<Upstream>>) {
+    pub(crate) fn set_checked_services(&self, services: Vec<Arc<Upstream>>) {
         self.services.send_replace(services);
     }
 }

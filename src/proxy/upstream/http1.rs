@@ -30,7 +30,7 @@ use crate::proxy::{
     },
     upstream::{
         body::RequestBody,
-        outgoing::{Outgoing, ResponseError},
+        outgoing::{OutgoingRequest, ResponseError},
     },
     worker::{buffers::Buffers, reuse::Reusable},
 };
@@ -82,7 +82,7 @@ impl Http1Connection {
     }
 
     /// Starts a request. Call this before [`Http1Connection::poll_part`].
-    pub(crate) fn begin(&mut self, request: &Outgoing, head: &Rc<[u8]>) {
+    pub(crate) fn begin(&mut self, request: &OutgoingRequest, head: &Rc<[u8]>) {
         let body = (!request.body.is_none()).then(|| (request.body.clone(), request.framing.clone()));
         self.request = MessageWriter::new(Rc::clone(head), body);
         (self.received, self.keeps_lines, self.lines) = (false, request.keeps_lines, None);

@@ -296,7 +296,7 @@ impl Http2Stream {
             matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_))))) && !self.has_ended();
         let bytes =
             if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window_bytes().into()) } else { 0 };
-        self.memory.resize(memory::counted(bytes as usize));
+        self.memory.resize(memory::accounted_bytes(bytes as usize));
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
             Err(error) => Poll::Ready(Err(self.handle_stream_error(&error))),

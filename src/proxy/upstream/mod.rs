@@ -216,12 +216,12 @@ impl SelectedEndpoint {
 
     /// Records a failure before the response head, counted under the status that the client would receive.
     pub(crate) fn failed_before_response(&self, error: &ProxyError) {
-        let detail = error.row().detail;
+        let detail = error.report_info().detail;
         match RetryReason::of(error) {
             Some(RetryReason::Connect) => self.refused(detail),
             _ => self.failed(detail),
         }
-        self.count(error.row().status);
+        self.count(error.report_info().status);
     }
 
     /// Records a connect failure.
@@ -243,7 +243,7 @@ impl SelectedEndpoint {
 
     /// Returns the endpoint's sticky-cookie value, which is stable across nodes and restarts, or 0 if the
     /// service was dropped.
-    pub(crate) fn pin(&self) -> u64 {
+    pub(crate) fn sticky_cookie_value(&self) -> u64 {
         self.selector.upgrade().map_or(0, |selector| selector.borrow().plan.sticky_cookie_value(self.id()))
     }
 

@@ -1,6 +1,6 @@
 //! Encodes requests for endpoints.
 //!
-//! [`Outgoing`] encodes the head once for all attempts. Content-Length and Transfer-Encoding are derived from
+//! [`OutgoingRequest`] encodes the head once for all attempts. Content-Length and Transfer-Encoding are derived from
 //! the actual body, and never copied from the client.
 
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use crate::proxy::{
 
 /// A request that is ready to be sent to an endpoint.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingRequest {
     pub(crate) method: Method,
     pub(crate) head: EncodedRequestHead,
     pub(crate) body: RequestBody,
@@ -55,7 +55,7 @@ pub(crate) enum ResponseError {
     Body,
 }
 
-impl Outgoing {
+impl OutgoingRequest {
     /// Encodes a request, using `scratch` as a temporary buffer. `target` must be in origin-form.
     pub(crate) fn new(
         method: Method,
@@ -222,9 +222,10 @@ mod tests {
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
-        let body = RequestBody::whole(Bytes::from_static(body.as_bytes()));
+        let body = RequestBody::from_buffered(Bytes::from_static(body.as_bytes()));
         let (target, scratch) = (Uri::from_static("/a?b"), SharedBuffer::default());
-        let outgoing = Outgoing::new(method, &target, &headers, None, body, &scratch, &Transport::default());
+        let outgoing =
+            OutgoingRequest::new(method, &target, &headers, None, body, &scratch, &Transport::default());
         let EncodedRequestHead::Http1(head) = outgoing.head else { panic!("expected an HTTP/1 head") };
         String::from_utf8(head.to_vec()).unwrap()
     }

@@ -271,7 +271,7 @@ impl Pool {
     }
 
     /// Returns a permit for a relayed connection, or `None` at `max_streams`.
-    pub(crate) fn stream(self: &Rc<Self>, bounds: &Bounds) -> Option<StreamPermit> {
+    pub(crate) fn try_acquire_relay_permit(self: &Rc<Self>, bounds: &Bounds) -> Option<StreamPermit> {
         if self.streams.get() >= bounds.max_streams {
             return None;
         }
@@ -378,7 +378,11 @@ impl PooledConnection {
 
     /// Waits for another request's connection, after this node failed to connect for lack of descriptors or
     /// ports. If the result has no connection, one was just closed, so the caller can try connecting again.
-    pub(crate) async fn replaced(mut self, bounds: &Bounds, error: ProxyError) -> Result<Self, ProxyError> {
+    pub(crate) async fn wait_for_released_connection(
+        mut self,
+        bounds: &Bounds,
+        error: ProxyError,
+    ) -> Result<Self, ProxyError> {
         // Look for an idle connection first. The search also closes unusable connections, which frees their
         // descriptors.
         let idle = self.pool.take_idle(bounds, Instant::now(), true);

@@ -101,7 +101,7 @@ impl RetryReason {
 
 /// Returns the delay before retry number `retry`, counted from 0. This is exponential back-off with full
 /// jitter (Brooker, AWS Architecture Blog, 2015); `random` must be uniformly distributed.
-pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
+pub(crate) fn backoff_delay(retries: &Retries, retry: u32, random: u64) -> Duration {
     let times = 1_u32.checked_shl(retry).unwrap_or(BACKOFF_MULTIPLIER_MAX).min(BACKOFF_MULTIPLIER_MAX);
     let longest_us = u64::try_from((retries.backoff * times).as_micros()).unwrap_or(u64::MAX);
     Duration::from_micros(((u128::from(random) * u128::from(longest_us)) >> 64) as u64)
@@ -109,12 +109,12 @@ pub(crate) fn pause(retries: &Retries, retry: u32, random: u64) -> Duration {
 
 impl Budget {
     /// Counts a request, which increases the retry budget.
-    pub(crate) fn request(&self, now: Instant) {
+    pub(crate) fn count_request(&self, now: Instant) {
         self.update_current_bucket(now, |second| second.requests += 1);
     }
 
     /// Takes one retry from the retry budget. Returns false if the budget is exhausted.
-    pub(crate) fn retry(&self, percent: u32, now: Instant) -> bool {
+    pub(crate) fn try_spend_retry(&self, percent: u32, now: Instant) -> bool {
         let number = current_second(now);
         let recent = |bucket: &RetryBudgetBucket| {
             number.saturating_sub(bucket.number) < RETRY_BUDGET_WINDOW_SECONDS as u64
@@ -158,14 +158,14 @@ mod tests {
     fn backoff_is_exponential_with_full_jitter() {
         let retries = Retries { backoff: Duration::from_millis(25), ..Retries::default() };
         for (retry, longest_ms) in [(0, 25), (1, 50), (2, 100), (3, 200), (4, 250), (5, 250), (40, 250)] {
-            assert_eq!(pause(&retries, retry, 0), Duration::ZERO);
-            let longest = pause(&retries, retry, u64::MAX);
+            assert_eq!(backoff_delay(&retries, retry, 0), Duration::ZERO);
+            let longest = backoff_delay(&retries, retry, u64::MAX);
             assert!(longest <= Duration::from_millis(longest_ms), "{retry}: {longest:?}");
             assert!(
                 longest >= Duration::from_millis(longest_ms) - Duration::from_micros(1),
                 "{retry}: {longest:?}"
             );
-            assert_eq!(pause(&retries, retry, 1 << 63), Duration::from_micros(longest_ms * 500));
+            assert_eq!(backoff_delay(&retries, retry, 1 << 63), Duration::from_micros(longest_ms * 500));
         }
     }
 
@@ -174,9 +174,9 @@ mod tests {
         let budget = Budget::default();
         let now = crate::proxy::upstream::endpoint::instant_from_ms(5_500);
         let at = |seconds| now + Duration::from_secs(seconds);
-        let taken = |now| (0..10_000).take_while(|_| budget.retry(20, now)).count();
+        let taken = |now| (0..10_000).take_while(|_| budget.try_spend_retry(20, now)).count();
         assert_eq!(taken(at(0)), 100, "without requests, ten for each of ten seconds");
-        (0..1_000).for_each(|_| budget.request(at(1)));
+        (0..1_000).for_each(|_| budget.count_request(at(1)));
         assert_eq!(taken(at(1)), 200);
         assert_eq!(taken(at(9)), 0);
         assert_eq!(taken(at(10)), 100, "what was taken in the first second is forgotten");

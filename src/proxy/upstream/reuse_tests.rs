@@ -20,7 +20,7 @@ use crate::proxy::{
     framing::response::ResponsePart,
     net::{io::Io, tls::TlsStream},
     upstream::{
-        body::RequestBody, connection::Connection, http1::Http1Connection, outgoing::Outgoing,
+        body::RequestBody, connection::Connection, http1::Http1Connection, outgoing::OutgoingRequest,
         transport::Transport,
     },
     worker::buffers::Buffers,
@@ -143,7 +143,7 @@ impl ConnectionPair {
         buffers: &Buffers,
     ) -> String {
         let (target, headers, transport) = (Uri::from_static("/"), HeaderMap::new(), Transport::default());
-        let request = Outgoing::new(
+        let request = OutgoingRequest::new(
             Method::GET,
             &target,
             &headers,

@@ -69,7 +69,10 @@ fn pinned_endpoint_ids<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iter
 
 /// Chooses among the services of a traffic split by the client's sticky cookie. Returns the index of the
 /// service with the oldest cookie entry.
-pub(crate) fn owner<'a>(upstreams: impl Iterator<Item = &'a Upstream>, headers: &HeaderMap) -> Option<usize> {
+pub(crate) fn pinned_service_index<'a>(
+    upstreams: impl Iterator<Item = &'a Upstream>,
+    headers: &HeaderMap,
+) -> Option<usize> {
     let matches = upstreams.enumerate().filter_map(|(index, upstream)| {
         let mut pins = pinned_endpoint_ids(upstream.service.sticky.as_ref()?, headers);
         Some((pins.position(|pin| upstream.endpoint_index_for_sticky_value(pin).is_some())?, index))

@@ -72,7 +72,7 @@ impl ServiceTls {
     }
 
     /// Returns the TLS configurations, so that they can be reloaded when their certificate files change.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
+    pub(crate) fn reloadable_configs(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
         self.0.iter().map(|tls| Arc::clone(&tls.config) as Arc<dyn Refreshable>)
     }
 }

@@ -63,7 +63,7 @@ pub(crate) struct Date {
 }
 
 impl Date {
-    pub(crate) fn with(&self, write: impl FnOnce(&[u8])) {
+    pub(crate) fn with_header_value(&self, write: impl FnOnce(&[u8])) {
         let second = wall_clock().as_secs();
         if self.second.replace(second) != second {
             *self.text.borrow_mut() = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
@@ -106,7 +106,7 @@ impl Buffers {
         } else {
             Bytes::copy_from_slice(&block)
         };
-        if memory::counted(taken) > 0 {
+        if memory::accounted_bytes(taken) > 0 {
             let bytes = std::mem::take(read);
             *read = Bytes::from_owner(MemoryTrackedBytes { bytes, _memory: UsedMemory::new(taken) });
         }

@@ -1,6 +1,6 @@
 //! The errors of the data plane, and the responses that report them.
 //!
-//! [`ProxyError::row`] is the only place that maps an error to its status, metric label, RFC 9209 token and
+//! [`ProxyError::report_info`] is the only place that maps an error to its status, metric label, RFC 9209 token and
 //! responsible party, and decides whether the connection closes. Keep that match exhaustive, without a `_`
 //! arm.
 
@@ -185,7 +185,7 @@ impl ProxyError {
     }
 
     /// Returns the status, labels and message of this error.
-    pub(crate) fn row(&self) -> ErrorInfo {
+    pub(crate) fn report_info(&self) -> ErrorInfo {
         use Blame::{Client, Gateway, Upstream};
         let row = |status: u16, reason, token, blame, detail| ErrorInfo {
             status: StatusCode::from_u16(status).expect("the table holds valid codes"),
@@ -474,7 +474,7 @@ impl ProxyError {
 
     /// Renders the error as an `application/problem+json` response.
     pub(crate) fn response(&self, request_id: &HeaderValue) -> Response<Bytes> {
-        let row = self.row();
+        let row = self.report_info();
         if let Self::AuthDenied(response) = self {
             return response.response();
         }
@@ -531,7 +531,8 @@ impl ProxyError {
     /// Renders the error as an HTML page, for browsers.
     pub(crate) fn page(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let mut response = self.response(request_id);
-        let page = html::page(response.status(), self.row().detail, request_id.to_str().unwrap_or(""));
+        let page =
+            html::page(response.status(), self.report_info().detail, request_id.to_str().unwrap_or(""));
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(page.len()));
@@ -555,13 +556,13 @@ impl ProxyError {
     pub(crate) fn grpc_trailers(&self) -> HeaderMap {
         HeaderMap::from_iter([
             (GRPC_STATUS, HeaderValue::from(u16::from(self.grpc_status()))),
-            (GRPC_MESSAGE, HeaderValue::from_static(self.row().detail)),
+            (GRPC_MESSAGE, HeaderValue::from_static(self.report_info().detail)),
         ])
     }
 
     /// Returns the gRPC status code for this error.
     pub(crate) fn grpc_status(&self) -> u8 {
-        match self.row().status.as_u16() {
+        match self.report_info().status.as_u16() {
             400 => 3,
             401 => 16,
             403 => 7,

@@ -39,7 +39,7 @@ impl Failures {
 
     /// Counts a failed request, and returns whether to store its details. Only the first few failures of each
     /// timer tick are stored.
-    pub(crate) fn wants(&self, status: StatusCode, tick: Instant) -> bool {
+    pub(crate) fn should_store_failure(&self, status: StatusCode, tick: Instant) -> bool {
         let kind = &self.recorded[usize::from(status.is_server_error())];
         let (last, recorded) = kind.get();
         let recorded = if last == tick { recorded } else { 0 };
@@ -101,7 +101,8 @@ mod tests {
     #[test]
     fn recorded_failures_are_limited_per_tick() {
         let (failures, tick) = (Failures::new(), Instant::now());
-        let recorded = |status, tick| (0..1000).filter(|_| failures.wants(status, tick)).count();
+        let recorded =
+            |status, tick| (0..1000).filter(|_| failures.should_store_failure(status, tick)).count();
         for tick in [tick, tick + Duration::from_millis(25)] {
             assert_eq!(recorded(StatusCode::TOO_MANY_REQUESTS, tick), FAILURES_PER_TIMER_TICK_MAX as usize);
             assert_eq!(

@@ -21,7 +21,7 @@ impl TlsHandshakeLimiter {
     }
 
     /// Registers a new handshake in progress.
-    pub(crate) fn under_way(&self) -> HandshakeGuard<'_> {
+    pub(crate) fn track_handshake(&self) -> HandshakeGuard<'_> {
         self.count.set(self.count.get() + 1);
         HandshakeGuard(&self.count)
     }

@@ -2,7 +2,7 @@
 //!
 //! [`memory_max`] is the machine's memory or the cgroup limit, and bounds what clients can make the process
 //! hold. [`UsedMemory`] counts what connections hold. As usage grows, reads become smaller ([`read_bytes_max`]),
-//! and requests are refused ([`is_spent`]) before the kernel would kill the process.
+//! and requests are refused ([`is_over_limit`]) before the kernel would kill the process.
 
 use std::{
     fs,
@@ -60,7 +60,7 @@ impl Drop for UsedMemory {
 
 /// Returns how many bytes of a buffer count against the memory limit. Small buffers count as 0, so that small
 /// requests do not contend for the global atomic counter.
-pub(crate) fn counted(bytes: usize) -> usize {
+pub(crate) fn accounted_bytes(bytes: usize) -> usize {
     if bytes < TRACKED_BUFFER_BYTES_MIN { 0 } else { bytes }
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn is_scarce() -> bool {
 }
 
 /// Returns whether new requests must be refused for lack of memory.
-pub(crate) fn is_spent() -> bool {
+pub(crate) fn is_over_limit() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max()
 }
 
@@ -112,7 +112,7 @@ fn connection_memory_max() -> usize {
 }
 
 /// Logs one warning each time memory becomes scarce.
-pub(crate) fn report() {
+pub(crate) fn warn_if_scarce() {
     static HAS_WARNED: AtomicBool = AtomicBool::new(false);
     if !is_scarce() {
         HAS_WARNED.store(false, Ordering::Relaxed);

@@ -102,12 +102,12 @@ impl Counter {
 
 impl WorkerMetrics {
     /// Counts a request that the gateway refused or that failed.
-    pub(crate) fn reject(&self, reason: &'static str) {
+    pub(crate) fn count_rejection(&self, reason: &'static str) {
         *self.rejections.borrow_mut().entry(reason).or_default() += 1;
     }
 
     /// Counts a rate limit decision. `enforced` is false for a dry-run limit.
-    pub(crate) fn decide(&self, budget: &Arc<str>, allowed: bool, enforced: bool) {
+    pub(crate) fn count_rate_limit_decision(&self, budget: &Arc<str>, allowed: bool, enforced: bool) {
         let count =
             |metrics: &BudgetMetrics| metrics.0[if allowed { 0 } else { 1 + usize::from(!enforced) }].add(1);
         let mut budgets = self.budgets.borrow_mut();
@@ -147,7 +147,11 @@ impl WorkerMetrics {
 
     /// Returns the counters for an added route, resuming those of a recently removed route with the same
     /// names.
-    pub(crate) fn take_route(&self, route: &Arc<str>, service: &Arc<str>) -> Rc<RouteMetrics> {
+    pub(crate) fn take_retained_route_metrics(
+        &self,
+        route: &Arc<str>,
+        service: &Arc<str>,
+    ) -> Rc<RouteMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Route(Arc::clone(route), Arc::clone(service))) {
             Some(RetainedCounters::Route(metrics)) => metrics,
             _ => Rc::new(RouteMetrics::new(route, service)),
@@ -239,12 +243,12 @@ impl BudgetMetrics {
 
 impl ServiceMetrics {
     /// Counts a retry by its reason.
-    pub(crate) fn retry(&self, reason: &'static str) {
+    pub(crate) fn count_retry(&self, reason: &'static str) {
         *self.retries.borrow_mut().entry(reason).or_default() += 1;
     }
 
     /// Counts the result of a mirrored request.
-    pub(crate) fn mirror(&self, result: &'static str) {
+    pub(crate) fn count_mirror_result(&self, result: &'static str) {
         *self.mirrors.borrow_mut().entry(result).or_default() += 1;
     }
 

@@ -106,7 +106,7 @@ impl Worker {
     }
 
     /// Records that the graceful shutdown has timed out, so that the remaining requests count as aborted.
-    pub(crate) fn cut(&self) {
+    pub(crate) fn mark_drain_deadline_passed(&self) {
         self.cut.set(true);
     }
 

@@ -197,7 +197,7 @@ mod tests {
         for (name, value) in lines {
             fields.add(Field::from_name(name.as_bytes()).with_value(value.as_bytes()), &limits);
         }
-        fields.into_request(false, &limits).map_err(|error| error.row().status.as_u16())
+        fields.into_request(false, &limits).map_err(|error| error.report_info().status.as_u16())
     }
 
     /// Parses a valid GET request after adding or overriding the given headers.

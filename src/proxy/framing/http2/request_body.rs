@@ -156,7 +156,7 @@ impl RequestBody {
     fn update_memory_usage(&mut self) {
         let buffered = self.buffered as usize;
         let window = (self.credit + self.consumed) as usize + buffered;
-        let bytes = if window <= INITIAL_WINDOW as usize && memory::counted(buffered) == 0 {
+        let bytes = if window <= INITIAL_WINDOW as usize && memory::accounted_bytes(buffered) == 0 {
             0
         } else {
             window
@@ -250,7 +250,7 @@ mod tests {
                 }
                 let buffered = body.chunks.iter().map(Vec::len).sum();
                 prop_assert!(body.chunks.iter().map(Vec::capacity).sum::<usize>() <= buffered + CHUNK_BYTES_MAX);
-                prop_assert!(body.reserved_memory() >= memory::counted(buffered));
+                prop_assert!(body.reserved_memory() >= memory::accounted_bytes(buffered));
                 prop_assert!(body.remaining_window() as usize + buffered <= WINDOW_MAX as usize);
                 prop_assert!(body.remaining_window() > 0 || buffered > 0);
             }

@@ -223,7 +223,8 @@ fn an_invalid_header_fails_only_its_request_and_keeps_the_table_intact() {
     let heads = [1, 3, 5, 7].into_iter().zip(fields).map(|(id, field)| {
         pair.send_frame(HEADERS, END_HEADERS | END_STREAM, id, &[POST_HEADER_BLOCK, field].concat()).unwrap();
         let head = pair.session.next_request().unwrap().head;
-        head.map(|head| head.parts.headers["x-a"].clone()).map_err(|error| error.row().status.as_u16())
+        head.map(|head| head.parts.headers["x-a"].clone())
+            .map_err(|error| error.report_info().status.as_u16())
     });
     assert_eq!(heads.collect::<Vec<_>>(), [Err(400), Err(400), Err(400), Ok("ok".parse().unwrap())]);
 }

@@ -40,7 +40,7 @@ impl Split {
         headers: &HeaderMap,
     ) -> Option<&ServiceTarget> {
         let upstreams = self.branches.iter().map(|branch| &*upstreams[branch.upstream]);
-        sticky::owner(upstreams, headers).map(|index| &self.branches[index])
+        sticky::pinned_service_index(upstreams, headers).map(|index| &self.branches[index])
     }
 
     /// Selects the service of the client's sticky cookie, or else the next service by weight.
