@@ -60,7 +60,7 @@ fn cli_fails_over_to_the_next_node() {
 #[test]
 fn cli_manages_services_and_documents() {
     let (cluster, service) = (TestCluster::start(1), TestService::start("echo"));
-    let admin = cluster.admins();
+    let admin = cluster.admin_urls();
     let ok = |arguments: &[&str]| {
         let (code, response, stderr) = run_cli_against(&admin, arguments);
         assert_eq!(code, Some(0), "{arguments:?}: {stderr}");
@@ -135,7 +135,7 @@ fn sample_service_registers_and_deregisters_itself() {
     let listen = free_address().to_string();
     let mut sample = Program::start(
         gogate()
-            .args(["sample", "--name", "hello", "--listen", &listen, "--admin", &cluster.admins()])
+            .args(["sample", "--name", "hello", "--listen", &listen, "--admin", &cluster.admin_urls()])
             .stderr(Stdio::null()),
     );
     let id = format!("hello-{listen}");
@@ -208,7 +208,7 @@ fn a_document_is_read_from_the_standard_input() {
     std::fs::write(&file, document).unwrap();
     let with_input = |arguments: &[&str]| {
         let input = std::fs::File::open(&file).unwrap();
-        run(gogate().args(["--admin", &cluster.admins()]).args(arguments).stdin(input))
+        run(gogate().args(["--admin", &cluster.admin_urls()]).args(arguments).stdin(input))
     };
     assert!(with_input(&["check", "-"]).1.starts_with("-: a valid gateway document"));
     let (code, output, stderr) = with_input(&["config", "apply", "-"]);
@@ -237,7 +237,7 @@ fn schema_printed_offline_matches_the_served_schema() {
 #[test]
 fn a_document_is_compared_and_edited_by_command() {
     let (cluster, dir) = (TestCluster::start(1), tempfile::tempdir().unwrap());
-    let admin = cluster.admins();
+    let admin = cluster.admin_urls();
     cluster.apply(0, "routes: [{ name: a, match: { path: /a }, respond: { status: 200 } }]\n");
     cluster.apply(0, "routes: [{ name: b, match: { path: /b }, respond: { status: 200 } }]\n");
     let (code, output, stderr) = run_cli_against(&admin, &["config", "diff"]);
@@ -269,7 +269,7 @@ fn a_document_is_compared_and_edited_by_command() {
 #[test]
 fn config_apply_reports_removed_routes_and_services() {
     let cluster = TestCluster::start(1);
-    let admin = cluster.admins();
+    let admin = cluster.admin_urls();
     let file = cluster.dir.path().join("gateway.yaml");
     let apply = |document: &str| {
         std::fs::write(&file, document).unwrap();

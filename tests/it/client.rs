@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a client for all nodes of `cluster`. Registrations and watches may start at any node.
 fn client(cluster: &TestCluster) -> Client {
-    Client::new(cluster.admins().split(','), None).unwrap()
+    Client::new(cluster.admin_urls().split(','), None).unwrap()
 }
 
 fn await_instance_presence(cluster: &TestCluster, node: usize, id: &str, there: bool) {
@@ -280,7 +280,7 @@ fn watch_command_prints_changes_and_survives_node_loss() {
     cluster.register(0, "a", "api", free_address());
     let watch = |arguments: &[&str]| {
         let mut command = gogate();
-        command.args(["--admin", &cluster.admins(), "service", "watch"]).args(arguments);
+        command.args(["--admin", &cluster.admin_urls(), "service", "watch"]).args(arguments);
         Program::start(command.stdout(Stdio::piped()))
     };
     let (mut person, mut program) = (watch(&[]), watch(&["api", "-o", "json"]));

@@ -93,7 +93,7 @@ fn backup_and_restore_work_through_pipes() {
     cluster.register(0, "a", "api", "127.0.0.1:9".parse().unwrap());
     let at = |arguments: &[&str]| -> Command {
         let mut command = gogate();
-        command.args(["--admin", &cluster.admins()]).args(arguments);
+        command.args(["--admin", &cluster.admin_urls()]).args(arguments);
         command
     };
     let backup = at(&["cluster", "backup", "-"]).output().unwrap();

@@ -421,10 +421,10 @@ fn container_event_inspects_only_that_container() {
     (0..50).for_each(|number| engine.run(labelled(number)));
     let cluster = start_cluster(&[&engine], "");
     expect_instances(&cluster, 0, 50);
-    let before = engine.inspections();
+    let before = engine.inspect_request_count();
     engine.run(labelled(50));
     expect_response(&cluster, 0, "c50.test/", "service");
-    assert_eq!(engine.inspections() - before, 1);
+    assert_eq!(engine.inspect_request_count() - before, 1);
 }
 
 #[test]

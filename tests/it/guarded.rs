@@ -81,7 +81,7 @@ impl SecuredNode {
     }
 
     /// Sends a read request with `token`, which need not be valid.
-    pub fn with(&self, token: &str) -> Response {
+    pub fn get_with_token(&self, token: &str) -> Response {
         let bearer = format!("Bearer {token}");
         call(self.admin(), "GET", "/v1/config/versions", &[("authorization", &bearer)], "").unwrap()
     }
@@ -90,7 +90,7 @@ impl SecuredNode {
     pub fn add_token(&self, role: &str) -> String {
         let token =
             new_token(&self.tokens_file().display().to_string(), &["--name", "leaver", "--role", role]);
-        eventually(TIMEOUT, "the new token is known", || match self.with(&token).status {
+        eventually(TIMEOUT, "the new token is known", || match self.get_with_token(&token).status {
             200 => Ok(()),
             other => Err(other.to_string()),
         });
@@ -112,7 +112,7 @@ impl SecuredNode {
 
     /// Waits until a line of the log has all of `texts`.
     #[track_caller]
-    pub fn logs(&self, texts: &[&str]) {
+    pub fn await_log(&self, texts: &[&str]) {
         self.cluster.await_log(0, texts, 1);
     }
 }

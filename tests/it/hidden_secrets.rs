@@ -144,12 +144,12 @@ fn secrets_never_appear_in_the_trace_log() {
     );
     let misplaced = "policies: { login: { jwt: jwt-hunter2 } }";
     assert_eq!(node.json("write", "PUT", "/v1/config", misplaced).0, 422);
-    node.with("token-hunter2");
+    node.get_with_token("token-hunter2");
     call(node.admin(), "GET", "/v1/config?token=query-hunter2", &[], "").unwrap();
     call(node.admin(), "PUT", "/v1/config?token=query-hunter2", &[], "").unwrap();
     let bearer = format!("Bearer {}", node.token("admin"));
     call(node.admin(), "DELETE", "/v1/services/x", &[("authorization", &bearer)], "").unwrap();
-    node.logs(&["audit", "path=/v1/services/x"]);
+    node.await_log(&["audit", "path=/v1/services/x"]);
     let log = node.log();
     let tokens = node.tokens.iter().skip(1).map(|(_, token)| token.as_str());
     let file = std::fs::read_to_string(node.tokens_file()).unwrap();

@@ -10,11 +10,11 @@ use regex::Regex;
 use crate::tidy::{PACKAGE_SOURCES, root, sources};
 
 /// Module → the modules of the same crate that it uses.
-type Graph = BTreeMap<String, BTreeSet<String>>;
+type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
 /// The paths within its own crate that a source file refers to, as written.
 #[derive(Default)]
-struct Names {
+struct ModuleImports {
     used: Vec<String>,
     /// Re-exported paths. Importing a re-export counts as a dependency on the defining module.
     reexported: Vec<String>,
@@ -37,9 +37,9 @@ const LAYERS: [&str; 10] = [
 #[test]
 fn modules_have_no_import_cycles() {
     for crate_sources in PACKAGE_SOURCES {
-        let modules = graph(&root().join(crate_sources));
-        for graph in [folders(&modules), modules] {
-            let cycles = cycles(graph);
+        let modules = module_import_graph(&root().join(crate_sources));
+        for graph in [directory_import_graph(&modules), modules] {
+            let cycles = modules_in_cycles(graph);
             assert!(cycles.is_empty(), "{crate_sources}: these modules import each other: {cycles:#?}");
         }
     }
@@ -56,7 +56,7 @@ fn each_layer_of_the_data_plane_uses_only_those_below() {
                 .unwrap_or_else(|| panic!("{folder} is not listed in LAYERS")),
         )
     };
-    let broken: Vec<String> = graph(&root().join("src"))
+    let broken: Vec<String> = module_import_graph(&root().join("src"))
         .iter()
         .flat_map(|(module, imports)| imports.iter().map(move |import| (module, import)))
         .filter(|(module, import)| {
@@ -81,7 +81,7 @@ fn cycles_are_detected_in_every_import_syntax() {
     // `f` imports `a::Thing`, which resolves to `a::inner` and is not part of a cycle.
     write("e.rs", "");
     write("f.rs", "use crate::a::Thing;");
-    let found = || cycles(graph(folder.path())).into_keys().collect::<Vec<_>>();
+    let found = || modules_in_cycles(module_import_graph(folder.path())).into_keys().collect::<Vec<_>>();
     assert_eq!(found(), ["a", "b", "c", "d"]);
     write("e.rs", "use crate::a::Thing;");
     assert_eq!(found(), ["a", "a::inner", "b", "c", "d", "e"]);
@@ -89,7 +89,7 @@ fn cycles_are_detected_in_every_import_syntax() {
 
 /// Returns the modules involved in cycles, by repeatedly removing modules that have no imports or no
 /// importers.
-fn cycles(mut graph: Graph) -> Graph {
+fn modules_in_cycles(mut graph: ImportGraph) -> ImportGraph {
     loop {
         let modules: BTreeSet<String> = graph.keys().cloned().collect();
         let imported: BTreeSet<String> = graph.values().flatten().cloned().collect();
@@ -104,9 +104,9 @@ fn cycles(mut graph: Graph) -> Graph {
 }
 
 /// Collapses the module graph to the crate's top-level modules.
-fn folders(modules: &Graph) -> Graph {
+fn directory_import_graph(modules: &ImportGraph) -> ImportGraph {
     let top = |module: &String| module.split("::").next().unwrap().to_owned();
-    let mut folders = Graph::new();
+    let mut folders = ImportGraph::new();
     for (module, imports) in modules {
         let own = top(module);
         let others = imports.iter().map(top).filter(|other| *other != own);
@@ -116,27 +116,29 @@ fn folders(modules: &Graph) -> Graph {
 }
 
 /// The imports between the modules of the crate whose sources are in `folder`.
-fn graph(folder: &Path) -> Graph {
+fn module_import_graph(folder: &Path) -> ImportGraph {
     let module = |file: &Path| {
         let path = file.strip_prefix(folder).unwrap().with_extension("");
         let names = path.iter().map(|name| name.to_str().unwrap());
         names.filter(|name| !["lib", "main", "mod"].contains(name)).collect::<Vec<_>>().join("::")
     };
-    let mut modules: BTreeMap<String, Names> = BTreeMap::new();
+    let mut modules: BTreeMap<String, ModuleImports> = BTreeMap::new();
     // Imports in test code are ignored.
     let is_test = |file: &PathBuf| {
         file.strip_prefix(folder).unwrap().iter().any(|part| part == "tests" || part == "tests.rs")
     };
     for file in sources(folder).into_iter().filter(|file| !is_test(file)) {
-        let names = Names::of(&std::fs::read_to_string(&file).unwrap());
+        let names = ModuleImports::from_source(&std::fs::read_to_string(&file).unwrap());
         let module_names = modules.entry(module(&file)).or_default();
         module_names.used.extend(names.used);
         module_names.reexported.extend(names.reexported);
     }
     let reexported: BTreeMap<String, String> = modules
         .iter()
-        .flat_map(|(module, names)| names.reexported.iter().map(move |path| (module, absolute(module, path))))
-        .map(|(module, path)| (absolute(module, path.rsplit("::").next().unwrap()), path))
+        .flat_map(|(module, names)| {
+            names.reexported.iter().map(move |path| (module, absolute_module_path(module, path)))
+        })
+        .map(|(module, path)| (absolute_module_path(module, path.rsplit("::").next().unwrap()), path))
         .collect();
     let owner = |mut path: String| {
         loop {
@@ -154,14 +156,14 @@ fn graph(folder: &Path) -> Graph {
     modules
         .iter()
         .map(|(module, names)| {
-            let used = names.used.iter().map(|path| owner(absolute(module, path)));
+            let used = names.used.iter().map(|path| owner(absolute_module_path(module, path)));
             (module.clone(), used.filter(|used| used != module).collect())
         })
         .collect()
 }
 
 /// Resolves `path`, as written in `module`, relative to the crate root.
-fn absolute(module: &str, path: &str) -> String {
+fn absolute_module_path(module: &str, path: &str) -> String {
     let mut full: Vec<&str> = module.split("::").filter(|name| !name.is_empty()).collect();
     for name in path.split("::") {
         match name {
@@ -174,8 +176,8 @@ fn absolute(module: &str, path: &str) -> String {
     full.join("::")
 }
 
-impl Names {
-    fn of(source: &str) -> Self {
+impl ModuleImports {
+    fn from_source(source: &str) -> Self {
         let source = source.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
         let lines: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
         let code = lines.join("\n");
@@ -184,7 +186,7 @@ impl Names {
         let mut names = Self::default();
         for found in statement.captures_iter(&code) {
             let list = if found.get(1).is_some() { &mut names.reexported } else { &mut names.used };
-            expand("", &mut tokens.find_iter(&found[2]).map(|token| token.as_str()), list);
+            expand_use_tree("", &mut tokens.find_iter(&found[2]).map(|token| token.as_str()), list);
         }
         let inline = Regex::new(r"(?:pub\(in )?\b(?:crate|super|self)::[\w:]+").unwrap();
         let code = statement.replace_all(&code, "");
@@ -197,11 +199,11 @@ impl Names {
 }
 
 /// Expands a use tree such as `a::{b, c}, d}` into full paths that start with `prefix`.
-fn expand<'a>(prefix: &str, tokens: &mut impl Iterator<Item = &'a str>, paths: &mut Vec<String>) {
+fn expand_use_tree<'a>(prefix: &str, tokens: &mut impl Iterator<Item = &'a str>, paths: &mut Vec<String>) {
     while let Some(token) = tokens.next() {
         match token {
             "}" => return,
-            "{" => expand(&paths.pop().unwrap(), tokens, paths),
+            "{" => expand_use_tree(&paths.pop().unwrap(), tokens, paths),
             "," => {}
             // An alias is no path. Taken for one, a re-export would resolve to itself for ever.
             "as" => drop(tokens.next()),

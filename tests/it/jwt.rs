@@ -323,10 +323,10 @@ impl JwksServer {
     }
 
     fn with_keys(ids: &[&str]) -> JwksServer {
-        JwksServer::start(&JwksServer::keys(ids))
+        JwksServer::start(&JwksServer::jwks_response(ids))
     }
 
-    fn keys(ids: &[&str]) -> String {
+    fn jwks_response(ids: &[&str]) -> String {
         let body = json!({ "keys": ids.iter().map(|id| eddsa_jwk(id)).collect::<Vec<_>>() }).to_string();
         format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nCache-Control: max-age=3600\r\n\r\n{body}",
@@ -360,7 +360,7 @@ fn jwks_is_cached_and_refetched_for_an_unknown_key_id() {
     assert_eq!(status("one"), 200);
     assert_eq!(issuer.fetch_count(), 1);
     // After a key rotation, the first token with the new key ID triggers a fetch.
-    issuer.set_response(&JwksServer::keys(&["one", "two"]));
+    issuer.set_response(&JwksServer::jwks_response(&["one", "two"]));
     assert_eq!(status("two"), 200);
     assert_eq!((status("one"), issuer.fetch_count()), (200, 2));
     // Repeating an unknown key ID triggers at most one JWKS fetch in ten seconds, and does not block the
@@ -369,7 +369,7 @@ fn jwks_is_cached_and_refetched_for_an_unknown_key_id() {
     for _ in 0..20 {
         assert_eq!(status("stale"), 401);
     }
-    issuer.set_response(&JwksServer::keys(&["two", "three"]));
+    issuer.set_response(&JwksServer::jwks_response(&["two", "three"]));
     assert_eq!(status("three"), 200);
     assert!(issuer.fetch_count() as u64 <= 4 + began.elapsed().as_secs() / 10, "{}", issuer.fetch_count());
     // Distinct unknown key IDs together trigger at most one fetch per second.
@@ -444,7 +444,7 @@ fn requests_get_503_until_the_first_jwks_fetch_succeeds() {
         begun.elapsed()
     };
     assert!((0..10).map(took).min() < Some(Duration::from_millis(500)));
-    issuer.set_response(&JwksServer::keys(&["one"]));
+    issuer.set_response(&JwksServer::jwks_response(&["one"]));
     eventually("keys", || match ask().status() {
         200 => Ok(()),
         other => Err(other.to_string()),
@@ -511,7 +511,7 @@ fn cached_keys_survive_a_redirect_to_http_and_a_missing_ca_file() {
     );
     for loses_its_ca in [false, true] {
         // Reset the response first, because the gateway fetches the keys when it starts.
-        issuer.set_response(&JwksServer::keys(&["one"]));
+        issuer.set_response(&JwksServer::jwks_response(&["one"]));
         let (gateway, _upstream) = gateway_with_policy(&policy);
         let mut client = gateway.client();
         let mut status = |key_id: &str| {

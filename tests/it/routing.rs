@@ -44,7 +44,7 @@ fn gateway_with_routes(routes: &str) -> Gateway {
 }
 
 /// Sends a request without a body, adding `Host: gate.example` unless `head` has a `Host` header.
-fn ask(client: &mut Peer, head: &str) -> Message {
+fn send_request_head(client: &mut Peer, head: &str) -> Message {
     let host = if head.contains("\nHost:") { "" } else { "\r\nHost: gate.example" };
     client.send(&format!("{}{host}\r\n\r\n", head.replace('\n', "\r\n")));
     client.response()
@@ -70,13 +70,13 @@ fn host_path_method_fields_and_query_choose_the_route() {
         ("GET /x?v+w=a%2Fb HTTP/1.1\nHost: z\nx-beta: 1", "b: GET /x?v+w=a%2Fb HTTP/1.1"),
         ("PUT /y HTTP/1.1\nHost: z\nContent-Length: 0", "a: PUT /y HTTP/1.1"),
     ] {
-        let response = ask(&mut client, head);
+        let response = send_request_head(&mut client, head);
         assert_eq!((response.status(), &*response.text()), (200, expected), "{head}");
     }
     for head in ["GET /users/7x HTTP/1.1\nHost: z", "GET /x HTTP/1.1\nHost: z\nx-beta: 1"] {
-        assert_eq!(ask(&mut client, head).status(), 404, "{head}");
+        assert_eq!(send_request_head(&mut client, head).status(), 404, "{head}");
     }
-    let response = ask(&mut client, "GET /y HTTP/1.1\nHost: z");
+    let response = send_request_head(&mut client, "GET /y HTTP/1.1\nHost: z");
     assert_eq!((response.status(), response.field("allow")), (405, Some("DELETE, PUT")));
 }
 
@@ -88,12 +88,12 @@ fn encoded_slash_does_not_bypass_a_route() {
 - { name: all, service: b }",
     );
     let mut client = gateway.client();
-    let response = ask(&mut client, "GET /files//%41%2fb HTTP/1.1");
+    let response = send_request_head(&mut client, "GET /files//%41%2fb HTTP/1.1");
     assert_eq!((response.status(), &*response.text()), (200, "a: GET /files/A%2Fb HTTP/1.1"));
-    let response = ask(&mut client, "GET /a%2Fb HTTP/1.1");
+    let response = send_request_head(&mut client, "GET /a%2Fb HTTP/1.1");
     assert_eq!((response.status(), &*response.text()), (200, "b: GET /a%2Fb HTTP/1.1"), "no route is for /a");
     for path in ["/files%2Fsecret", "/files/..%2fsecret", "/files/%00", "/files/a%2F%2e%2e/b"] {
-        let response = ask(&mut gateway.client(), &format!("GET {path} HTTP/1.1"));
+        let response = send_request_head(&mut gateway.client(), &format!("GET {path} HTTP/1.1"));
         assert_eq!(response.status(), 400, "{path}");
     }
 }
@@ -120,7 +120,7 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
         "/a;v=1/b^|{}",
         "/x?u=a//b&c=%c3%a9&d=a^b`c\\d/../e",
     ] {
-        let response = ask(&mut client, &format!("GET {target} HTTP/1.1"));
+        let response = send_request_head(&mut client, &format!("GET {target} HTTP/1.1"));
         assert_eq!(
             (response.status(), response.text()),
             (200, format!("a: GET {target} HTTP/1.1")),
@@ -133,7 +133,7 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
         ("/judged//%7Ea", "/judged/~a"),
         ("/x/../a//b", "/a/b"),
     ] {
-        let response = ask(&mut client, &format!("GET {target} HTTP/1.1"));
+        let response = send_request_head(&mut client, &format!("GET {target} HTTP/1.1"));
         assert_eq!(
             (response.status(), response.text()),
             (200, format!("a: GET {sent} HTTP/1.1")),
@@ -158,11 +158,15 @@ policies: { office: { ip_allow: [192.0.2.1] }, short: { strip_prefix: /img }, ju
         "/item%2F7%252F8",
         "/judged/a%2Fb",
     ] {
-        let response = ask(&mut gateway.client(), &format!("GET {target} HTTP/1.1"));
+        let response = send_request_head(&mut gateway.client(), &format!("GET {target} HTTP/1.1"));
         assert_eq!(response.status(), 400, "{target}: {}", response.text());
     }
     for target in ["/%61dmin", "/x/../admin", "/x/%2e%2e/admin/", "/admin//x", "/item/%37"] {
-        assert_eq!(ask(&mut client, &format!("GET {target} HTTP/1.1")).status(), 403, "{target}");
+        assert_eq!(
+            send_request_head(&mut client, &format!("GET {target} HTTP/1.1")).status(),
+            403,
+            "{target}"
+        );
     }
 }
 
@@ -182,11 +186,11 @@ fn redirect_templates_expand_without_open_redirects() {
         ("GET //same//evil.example HTTP/1.1", 303, "/same/evil.example?again=1"),
         ("GET /same/%5Cevil.example HTTP/1.1", 303, "/same/%5Cevil.example?again=1"),
     ] {
-        let response = ask(&mut client, head);
+        let response = send_request_head(&mut client, head);
         assert_eq!((response.status(), response.field("location")), (status, Some(location)), "{head}");
         assert_eq!(response.body, b"", "{head}");
     }
-    let response = ask(&mut client, "GET /same/%0d%0aSet-Cookie:x HTTP/1.1");
+    let response = send_request_head(&mut client, "GET /same/%0d%0aSet-Cookie:x HTTP/1.1");
     assert_eq!(response.field("location"), Some("/same/%0D%0ASet-Cookie:x?again=1"));
     gateway.await_metric("gogate_requests_total{route=\"https\",service=\"\",method=\"GET\",code=\"308\"} 1");
 }

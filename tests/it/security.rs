@@ -264,7 +264,7 @@ fn register_token_quotas_are_enforced() {
     assert_ne!(limited, entry);
     let tokens = std::fs::read_to_string(node.tokens_file()).unwrap();
     std::fs::write(node.tokens_file(), format!("{tokens}{limited}")).unwrap();
-    eventually(TIMEOUT, "the token is known", || match node.with(node.token("small")).status {
+    eventually(TIMEOUT, "the token is known", || match node.get_with_token(node.token("small")).status {
         200 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -296,23 +296,23 @@ fn tokens_are_read_again_and_a_broken_file_keeps_the_old_ones() {
     let node = SecuredNode::start();
     let file = node.tokens_file();
     let next = new_token(&file.display().to_string(), &["--name", "next", "--role", "read"]);
-    eventually(TIMEOUT, "the new token is known", || match node.with(&next).status {
+    eventually(TIMEOUT, "the new token is known", || match node.get_with_token(&next).status {
         200 => Ok(()),
         other => Err(other.to_string()),
     });
     let good = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, "tokens: [{ name: a, token: in-the-clear }]\n").unwrap();
-    node.logs(&["ERROR", "admin.tokens_file", "a token is never written down"]);
-    assert_eq!(node.with(&next).status, 200, "what was read before stays");
+    node.await_log(&["ERROR", "admin.tokens_file", "a token is never written down"]);
+    assert_eq!(node.get_with_token(&next).status, 200, "what was read before stays");
     // A token that is removed from the file is rejected.
     std::fs::write(&file, good.lines().filter(|line| !line.contains("next")).collect::<Vec<_>>().join("\n"))
         .unwrap();
     node.cluster.signal(0, Signal::HUP);
-    eventually(TIMEOUT, "the removed token is refused", || match node.with(&next).status {
+    eventually(TIMEOUT, "the removed token is refused", || match node.get_with_token(&next).status {
         401 => Ok(()),
         other => Err(other.to_string()),
     });
-    assert_eq!(node.with(node.token("read")).status, 200);
+    assert_eq!(node.get_with_token(node.token("read")).status, 200);
     assert!(!node.log().contains("in-the-clear"));
 }
 
@@ -351,7 +351,7 @@ fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
     stream.read_exact(&mut go_on).unwrap();
     assert!(go_on.starts_with(b"HTTP/1.1 100"), "it was let in");
     std::fs::write(node.tokens_file(), good).unwrap();
-    eventually(TIMEOUT, "the token is revoked", || match node.with(&leaver).status {
+    eventually(TIMEOUT, "the token is revoked", || match node.get_with_token(&leaver).status {
         401 => Ok(()),
         other => Err(other.to_string()),
     });
@@ -366,27 +366,27 @@ fn a_call_that_was_begun_before_its_token_was_revoked_changes_nothing() {
 fn token_guessing_is_throttled_without_blocking_valid_tokens() {
     let node = SecuredNode::start();
     for _ in 0..30 {
-        assert_eq!(node.with("the-same-old-one").status, 401, "an old token is no new guess");
+        assert_eq!(node.get_with_token("the-same-old-one").status, 401, "an old token is no new guess");
     }
     for guess in 0..9 {
-        let refused = node.with(&format!("guess-{guess}"));
+        let refused = node.get_with_token(&format!("guess-{guess}"));
         assert_eq!(refused.status, 401);
         assert_eq!(
             refused.header("www-authenticate"),
             Some("Bearer realm=\"gogate\", error=\"invalid_token\"")
         );
     }
-    let refused = node.with("one-more");
+    let refused = node.get_with_token("one-more");
     assert_eq!(refused.status, 429, "{}", refused.text());
     let seconds: u64 = refused.header("retry-after").unwrap().parse().unwrap();
     assert!((1..=61).contains(&seconds));
     // Valid tokens still work, because other clients may share the address.
-    assert_eq!(node.with(node.token("read")).status, 200);
+    assert_eq!(node.get_with_token(node.token("read")).status, 200);
     let instance = r#"{"id":"s","name":"shop-1","address":"h:1"}"#;
     assert_eq!(node.json("shop", "POST", "/v1/services", instance).0, 201);
     assert_eq!(node.json("shop", "PUT", "/v1/services/s/heartbeat", "").0, 200);
     assert_eq!(call(node.admin(), "GET", "/readyz", &[], "").unwrap().status, 200);
-    node.logs(&["audit: further refusals to this address are not logged"]);
+    node.await_log(&["audit: further refusals to this address are not logged"]);
 }
 
 #[test]
@@ -403,7 +403,7 @@ fn exceeding_change_rate_returns_429_with_retry_after() {
     assert_eq!(refused.status, 429, "{}", refused.text());
     assert_eq!(refused.header("retry-after"), Some("1"));
     assert!(refused.text().contains("write from 127.0.0.1 exceeds `admin.change_rate` (1 per second)"));
-    node.logs(&["audit: refused", "by=write", "path=/v1/config", "outcome=429"]);
+    node.await_log(&["audit: refused", "by=write", "path=/v1/config", "outcome=429"]);
     assert_eq!(put("admin").status, 200, "the limit is per caller");
     for number in 0..20 {
         let body = format!(r#"{{"id":"i{number}","name":"api","address":"h:1"}}"#);
@@ -419,19 +419,27 @@ fn changes_and_refusals_are_audited_by_name() {
     let headers = [("authorization", bearer.as_str()), ("x-request-id", "r-7")];
     let body = r#"{"id":"a","name":"api","address":"h:1"}"#;
     assert_eq!(call(node.admin(), "POST", "/v1/services", &headers, body).unwrap().status, 201);
-    node.logs(&["audit: request", "by=write", "from=127.0.0.1", "POST", "outcome=201", "a of api", "r-7"]);
+    node.await_log(&[
+        "audit: request",
+        "by=write",
+        "from=127.0.0.1",
+        "POST",
+        "outcome=201",
+        "a of api",
+        "r-7",
+    ]);
     assert_eq!(node.json("write", "PUT", "/v1/config", "services: { api: {} }").0, 200);
-    node.logs(&["audit: request", "by=write", "PUT", "path=/v1/config", "outcome=200", "version=1"]);
+    node.await_log(&["audit: request", "by=write", "PUT", "path=/v1/config", "outcome=200", "version=1"]);
     let (_, versions) = node.json("read", "GET", "/v1/config/versions", "");
     assert_eq!(versions[0]["by"], "write from 127.0.0.1 at n1");
     assert_eq!(node.json("read", "DELETE", "/v1/services/a", "").0, 403);
-    node.logs(&["audit: refused", "by=read", "DELETE", "path=/v1/services/a", "outcome=403"]);
+    node.await_log(&["audit: refused", "by=read", "DELETE", "path=/v1/services/a", "outcome=403"]);
     assert_eq!(node.json("nobody", "DELETE", "/v1/services/a", "").0, 401);
-    node.logs(&["audit: refused", "by=-", "DELETE", "outcome=401"]);
+    node.await_log(&["audit: refused", "by=-", "DELETE", "outcome=401"]);
     assert_eq!(node.json("register", "PUT", "/v1/services/a/heartbeat", "").0, 200);
     assert_eq!(node.json("read", "GET", "/v1/config?secrets=true", "").0, 403);
     assert_eq!(node.json("admin", "GET", "/v1/config?secrets=true", "").0, 200);
-    node.logs(&["audit: request", "by=admin", "the document with its secrets"]);
+    node.await_log(&["audit: request", "by=admin", "the document with its secrets"]);
     let log = node.log();
     assert!(!log.contains("heartbeat"), "a heartbeat is no change: {log}");
     for (name, token) in &node.tokens[1..] {
@@ -455,7 +463,7 @@ fn request_is_audited_even_if_the_client_disconnects() {
     .unwrap();
     let _asked = silent.accept().unwrap();
     drop(client);
-    guarded.logs(&["audit: request", "by=admin", "path=/v1/cluster/members", "outcome=499"]);
+    guarded.await_log(&["audit: request", "by=admin", "path=/v1/cluster/members", "outcome=499"]);
 }
 
 #[test]
@@ -513,6 +521,6 @@ async fn calls_over_grpc_need_the_same_tokens() {
     assert_eq!(grpc::list_services_by_reflection(node.admin(), None).await, Err(Code::Unauthenticated));
     assert!(grpc::list_services_by_reflection(node.admin(), Some(node.token("read"))).await.is_ok());
     assert_eq!(grpc::health(node.admin(), "").await, Ok(ServingStatus::Serving));
-    node.logs(&["audit: refused", "by=read", "POST", "path=/v1/services", "outcome=403"]);
-    node.logs(&["audit: request", "by=register", "a of api"]);
+    node.await_log(&["audit: refused", "by=read", "POST", "path=/v1/services", "outcome=403"]);
+    node.await_log(&["audit: request", "by=register", "a of api"]);
 }

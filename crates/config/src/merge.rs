@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
 
-    fn merged(content: &str, patch: &Value) -> Value {
+    fn merge_to_json(content: &str, patch: &Value) -> Value {
         serde_json::from_str(&merge(content, patch).unwrap()).unwrap()
     }
 
@@ -101,7 +101,7 @@ mod tests {
             (json!([1, 2]), json!({"a":"b","c":null}), json!({"a":"b"})),
             (json!({}), json!({"a":{"bb":{"ccc":null}}}), json!({"a":{"bb":{}}})),
         ] {
-            assert_eq!(merged(&target.to_string(), &patch), result, "{target} with {patch}");
+            assert_eq!(merge_to_json(&target.to_string(), &patch), result, "{target} with {patch}");
         }
     }
 
@@ -109,7 +109,7 @@ mod tests {
     fn unpatched_values_keep_their_types() {
         let content = "a: \"1\"\nb: 1\nc: 5s\nd: 007\ne: true\nf: \"true\"\ng: [~, x]\n# gone\n";
         let kept = json!({"a":"1","b":1,"c":"5s","d":"007","e":true,"f":"true","g":[null,"x"]});
-        assert_eq!(merged(content, &json!({})), kept);
+        assert_eq!(merge_to_json(content, &json!({})), kept);
     }
 
     #[test]

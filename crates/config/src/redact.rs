@@ -42,7 +42,7 @@ struct RedactionRule {
 
 /// The secrets found in a document.
 #[derive(Default)]
-struct Secrets {
+struct DocumentSecrets {
     /// The redacted text of each secret, by source position. A YAML alias has the position of its anchor.
     shown: BTreeMap<Place, Cow<'static, str>>,
     prefix_index: PrefixIndex,
@@ -70,7 +70,7 @@ pub fn redact(text: &str) -> Cow<'_, str> {
 
 fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
     let Ok(Some(root)) = yaml::parse(text) else { return Cow::Borrowed("") };
-    let secrets = Secrets::find_in(&root);
+    let secrets = DocumentSecrets::find_in(&root);
     let redacted = secrets.redact_text(text);
     if secrets.shown.is_empty() && redacted == text {
         return Cow::Borrowed(text);
@@ -187,7 +187,7 @@ fn visit_secrets(
     }
 }
 
-impl Secrets {
+impl DocumentSecrets {
     fn find_in(root: &Node) -> Self {
         let mut secrets = Self::default();
         visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, _| {

@@ -28,7 +28,7 @@ section! {
 
 section! {
     /// An entry of `tokens`.
-    struct Entry {
+    struct TokenFileEntry {
         /// The caller's name, shown in the audit log and the configuration history.
         name: Option<String> = open(NAME).required("add name: with who has it").or_none(),
         /// The SHA-256 hash of the token, in hexadecimal.
@@ -55,8 +55,9 @@ section! {
     }
 }
 
-const TOKEN_ENTRY_LIST: List<NestedSection<Entry, Entry>> = list("entries", nested_section())
-    .not_empty("the list is empty, so nobody would be accepted", CREATE_TOKEN_HINT);
+const TOKEN_ENTRY_LIST: List<NestedSection<TokenFileEntry, TokenFileEntry>> =
+    list("entries", nested_section())
+        .not_empty("the list is empty, so nobody would be accepted", CREATE_TOKEN_HINT);
 const SERVICE_PATTERN_LIST: List<FnParser<ServicePattern>> =
     list("names of services", fn_parser(parse_service_pattern, text_schema))
         .not_empty("the list is empty", "name a service, or \"*\" for all");
@@ -173,7 +174,8 @@ fn parse_credentials(field: &Field<'_>) -> Vec<Credential> {
             item.report.add(token.node.place, &item.path, problem, Some(HOW_TO_HASH_A_KEY.into()));
             continue;
         }
-        let Some(credential) = item.section(Entry::keys()).and_then(|section| parse_credential(&section))
+        let Some(credential) =
+            item.section(TokenFileEntry::keys()).and_then(|section| parse_credential(&section))
         else {
             continue;
         };
@@ -193,8 +195,18 @@ fn parse_credentials(field: &Field<'_>) -> Vec<Credential> {
 }
 
 fn parse_credential(section: &Section<'_>) -> Option<Credential> {
-    let Entry { name, sha256, certificate, role, services, max_instances, max_bytes, part, hosts, endpoints } =
-        Entry::read(section)?;
+    let TokenFileEntry {
+        name,
+        sha256,
+        certificate,
+        role,
+        services,
+        max_instances,
+        max_bytes,
+        part,
+        hosts,
+        endpoints,
+    } = TokenFileEntry::read(section)?;
     let problem = |problem: &str, suggestion: &str| {
         section.field.problem(problem, Some(suggestion.into()));
     };

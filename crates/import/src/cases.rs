@@ -68,7 +68,7 @@ pub(super) enum Action {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Outcome {
+pub(super) struct RouteOutcome {
     pub(super) action: Action,
     /// The name of the route in the original configuration.
     pub(super) name: Option<String>,
@@ -84,7 +84,7 @@ pub(super) type CandidateRoutes = Vec<CandidateRoute>;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct CandidateRoute {
     pub(super) when: Match,
-    pub(super) then: Outcome,
+    pub(super) then: RouteOutcome,
 }
 
 /// Combines two lists of candidate routes like an if/else: `then` applies if `condition` holds, and `other`
@@ -143,7 +143,7 @@ fn branch_on_match(matches: &Match, then: CandidateRoutes, other: CandidateRoute
             Intersection::Overlap(when) => cases.push(CandidateRoute { when, then }),
             Intersection::Unknown => {
                 let text = format!("for {} and for {}, at once", matches.path.regex(), when.path.regex());
-                let then = Outcome::fail_closed(Note::new("conditions", &text, "a route has one path"));
+                let then = RouteOutcome::fail_closed(Note::new("conditions", &text, "a route has one path"));
                 cases.push(CandidateRoute { when: matches.clone(), then });
                 break;
             }
@@ -168,10 +168,10 @@ pub(super) fn prepend_policy(policy: &Policy, mut cases: CandidateRoutes) -> Can
 }
 
 pub(super) fn fail_closed(note: Note) -> CandidateRoutes {
-    for_all_requests(Outcome::fail_closed(note))
+    for_all_requests(RouteOutcome::fail_closed(note))
 }
 
-pub(super) fn for_all_requests(then: Outcome) -> CandidateRoutes {
+pub(super) fn for_all_requests(then: RouteOutcome) -> CandidateRoutes {
     vec![CandidateRoute { when: Match::default(), then }]
 }
 
@@ -240,7 +240,7 @@ impl Condition {
     }
 }
 
-impl Outcome {
+impl RouteOutcome {
     pub(super) fn new(action: Action) -> Self {
         Self { action, name: None, router: None, policies: Vec::new(), note: None }
     }

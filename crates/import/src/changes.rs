@@ -1,7 +1,7 @@
 //! Path rewrites, and their effect on the path conditions that are evaluated after them.
 
 use super::{
-    cases::{Action, CandidateRoute, CandidateRoutes, Match, Outcome, fail_closed},
+    cases::{Action, CandidateRoute, CandidateRoutes, Match, RouteOutcome, fail_closed},
     output::Note,
     paths::Path,
     policies::Policy,
@@ -46,7 +46,10 @@ pub(super) fn prepend_rewrite_to_routes(
 
 /// Adds a path rewrite that runs before the outcome's other policies. Returns `None` if it cannot be merged
 /// with a rewrite that the outcome already has.
-pub(super) fn prepend_rewrite_to_outcome(mut outcome: Outcome, change: &PathRewrite) -> Option<Outcome> {
+pub(super) fn prepend_rewrite_to_outcome(
+    mut outcome: RouteOutcome,
+    change: &PathRewrite,
+) -> Option<RouteOutcome> {
     if let Action::Respond(_) = outcome.action {
         return Some(outcome);
     }

@@ -10,8 +10,8 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
     cases::{
-        Action, CandidateRoute, CandidateRoutes, Condition, FieldKind, Match, Outcome, branch_on_condition,
-        for_all_requests, is_host_subset,
+        Action, CandidateRoute, CandidateRoutes, Condition, FieldKind, Match, RouteOutcome,
+        branch_on_condition, for_all_requests, is_host_subset,
     },
     output::{Note, RouteOrigin, Translation, find_or_insert, first_problem, insert_new, unique_name},
     paths::Path,
@@ -151,7 +151,7 @@ pub(super) fn add_routes(
     let mut groups: Vec<((String, CandidateRoutes), Vec<String>)> = Vec::new();
     for (name, mut sites) in listeners {
         sites.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
-        let (sites, none) = (sites.into_iter().rev(), for_all_requests(Outcome::status(404)));
+        let (sites, none) = (sites.into_iter().rev(), for_all_requests(RouteOutcome::status(404)));
         for list in split_by_host(
             &sites.fold(none, |other, (_, when, cases)| branch_on_condition(&when, cases, other)),
         ) {
@@ -197,7 +197,8 @@ fn split_by_host(cases: &[CandidateRoute]) -> Vec<(String, CandidateRoutes)> {
     }
     // Remove a host's final catch-all 404 route, because gogate responds with 404 by default. Keep it if the
     // request would otherwise fall through to a wildcard or catch-all host.
-    let is_404 = |case: &CandidateRoute| case.when.path == Path::Any && case.then == Outcome::status(404);
+    let is_404 =
+        |case: &CandidateRoute| case.when.path == Path::Any && case.then == RouteOutcome::status(404);
     let has_redundant_404 = |lists: &[(String, CandidateRoutes)],
                              (host, cases): &(String, CandidateRoutes)| {
         let mut others = lists.iter().filter(|(other, cases)| other != host && !cases.is_empty());
@@ -288,7 +289,7 @@ fn add_route(
     let hint = then.name.clone().unwrap_or_else(|| format!("{} {label}", when.host));
     let name = unique_name(&hint, output.document.routes.iter().filter_map(|route| route.name.as_deref()));
     let router = then.router;
-    let then = validate_outcome(output, &name, &then).map_or(then, Outcome::fail_closed);
+    let then = validate_outcome(output, &name, &then).map_or(then, RouteOutcome::fail_closed);
     let (route, external_policies) = route_spec(&name, &then, &mut output.document.policies);
     let r#match = Some(match_spec(when, path)).filter(|spec| *spec != MatchSpec::default());
     output.document.routes.push(RouteSpec { listeners: listeners.to_vec(), r#match, ..route });
@@ -313,7 +314,7 @@ fn match_spec(when: Match, path: PathPattern) -> MatchSpec {
 }
 
 /// Builds the route for an outcome and declares its inline policies. Also returns the indexes of the route's external policies.
-fn route_spec(name: &str, outcome: &Outcome, declared: &mut Map<PolicySpec>) -> (RouteSpec, Vec<usize>) {
+fn route_spec(name: &str, outcome: &RouteOutcome, declared: &mut Map<PolicySpec>) -> (RouteSpec, Vec<usize>) {
     let mut route = RouteSpec { name: Some(name.into()), ..Default::default() };
     match outcome.action.clone() {
         Action::Service(service) => route.service = Some(service),
@@ -343,7 +344,7 @@ fn route_spec(name: &str, outcome: &Outcome, declared: &mut Map<PolicySpec>) -> 
 
 /// Validates a route's action and policies in a document of their own. If the route must respond with 503
 /// instead, returns a note with the reason.
-fn validate_outcome(output: &Translation, name: &str, outcome: &Outcome) -> Option<Note> {
+fn validate_outcome(output: &Translation, name: &str, outcome: &RouteOutcome) -> Option<Note> {
     let (mut outcome, mut fragment) = (outcome.clone(), DocumentSpec::default());
     outcome.policies.retain(|policy| matches!(policy, Policy::Inline { .. }));
     let (route, _) = route_spec(name, &outcome, &mut fragment.policies);

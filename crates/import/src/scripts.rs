@@ -3,12 +3,12 @@
 //! Braces inside strings and comments must not be counted. Otherwise the block could swallow the access rules that follow it.
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Language {
+pub(super) enum ScriptLanguage {
     Lua,
     Php,
 }
 
-impl Language {
+impl ScriptLanguage {
     /// Returns the language of a directive's block, or `None` if the block has nginx syntax.
     pub(super) fn from_block_directive(directive: &str) -> Option<Self> {
         match directive.rsplit_once("_by_")?.1 {

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use super::{
     Reader, Source,
-    cases::Outcome,
+    cases::RouteOutcome,
     output::Note,
-    scripts::{Language, closing_quote},
+    scripts::{ScriptLanguage, closing_quote},
     values::list_contains,
     variables::Variables,
 };
@@ -72,8 +72,8 @@ impl Directive {
     }
 
     /// Returns a 503 outcome with a note that quotes this directive.
-    pub(super) fn fail_closed(&self, hint: &str) -> Outcome {
-        Outcome::fail_closed(self.note(hint))
+    pub(super) fn fail_closed(&self, hint: &str) -> RouteOutcome {
+        RouteOutcome::fail_closed(self.note(hint))
     }
 
     pub(super) fn argument(&self, index: usize) -> &str {
@@ -218,8 +218,9 @@ fn tokenize(text: &str, is_caddy: bool) -> Result<Vec<Token>, (usize, String)> {
         let is_location = words.last().is_some_and(|word| word.text == "location");
         let modifier = ["=", "^~", "~*", "~"].into_iter().find(|sign| rest.starts_with(sign));
         let name = || words.iter().rev().take_while(|word| !word.is_punctuation).last();
-        let script =
-            (!is_caddy && first == '{').then(|| Language::from_block_directive(&name()?.text)).flatten();
+        let script = (!is_caddy && first == '{')
+            .then(|| ScriptLanguage::from_block_directive(&name()?.text))
+            .flatten();
         // Determine the next word, if any, and the number of bytes to consume.
         let (word, length) = if let Some(language) = script {
             let end =

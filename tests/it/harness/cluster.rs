@@ -275,7 +275,7 @@ impl TestCluster {
 
     /// Runs the CLI against one node, or against all nodes if `node` is `None`.
     pub fn cli(&self, node: Option<usize>, arguments: &[&str]) -> (Option<i32>, String, String) {
-        let admins = node.map_or_else(|| self.admins(), |node| format!("http://{}", self.admin(node)));
+        let admins = node.map_or_else(|| self.admin_urls(), |node| format!("http://{}", self.admin(node)));
         run(gogate().args(["--admin", &admins]).args(arguments))
     }
 
@@ -292,7 +292,7 @@ impl TestCluster {
     }
 
     /// Returns the admin URLs of all nodes in the format of `--admin`.
-    pub fn admins(&self) -> String {
+    pub fn admin_urls(&self) -> String {
         let urls: Vec<String> = self.nodes.iter().map(|node| format!("http://{}", node.admin)).collect();
         urls.join(",")
     }

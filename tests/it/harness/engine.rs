@@ -15,11 +15,11 @@ use tempfile::TempDir;
 /// A mock Docker API that serves until it is dropped.
 pub struct TestEngine {
     folder: TempDir,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MockDockerState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct MockDockerState {
     id: String,
     /// Containers by ID. The ID of a test container equals its name.
     containers: BTreeMap<String, Value>,
@@ -48,7 +48,7 @@ pub fn container(name: &str, address: SocketAddr, labels: &str) -> Value {
 impl TestEngine {
     /// Starts the engine. If `id` is empty, `/info` returns 403, as it does behind socket proxies.
     pub fn start(id: &str) -> Self {
-        let state = Arc::new(Mutex::new(State { id: id.to_owned(), ..State::default() }));
+        let state = Arc::new(Mutex::new(MockDockerState { id: id.to_owned(), ..MockDockerState::default() }));
         let engine = Self { folder: TempDir::new().unwrap(), state: state.clone() };
         let listener = UnixListener::bind(engine.socket()).unwrap();
         std::thread::spawn(move || {
@@ -67,7 +67,7 @@ impl TestEngine {
         self.folder.path().join("engine.sock")
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MockDockerState> {
         self.state.lock().unwrap()
     }
 
@@ -104,7 +104,7 @@ impl TestEngine {
     }
 
     /// Returns the total number of container inspect requests.
-    pub fn inspections(&self) -> usize {
+    pub fn inspect_request_count(&self) -> usize {
         self.state().inspections
     }
 
@@ -126,7 +126,7 @@ impl Drop for TestEngine {
     }
 }
 
-fn respond(mut stream: UnixStream, state: &Mutex<State>) {
+fn respond(mut stream: UnixStream, state: &Mutex<MockDockerState>) {
     let lines = BufReader::new(&stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let Some(path) = head.first().and_then(|line| line.strip_prefix("GET ")?.split([' ', '?']).next()) else {

@@ -122,7 +122,7 @@ section! {
 
 section! {
     /// The settings under `discover`, as written in the gateway document.
-    struct Discover => DiscoverSpec {
+    struct DnsDiscoveryKeys => DiscoverSpec {
         /// All addresses of this name are endpoints.
         dns: Option<String> = open(DNS_NAME),
         /// The port of the endpoints that `dns` finds.
@@ -378,7 +378,7 @@ fn endpoints_schema() -> Value {
 }
 
 /// Validates `discover`, which needs either `dns` with `port`, or `srv`.
-fn validate_dns_discovery(keys: Discover, section: &Section<'_>) -> Option<DnsName> {
+fn validate_dns_discovery(keys: DnsDiscoveryKeys, section: &Section<'_>) -> Option<DnsName> {
     match (section.get("dns"), section.get("srv")) {
         (Some(_), None) if section.get("port").is_none() => {
             let suggestion = "add the port of the endpoints, or use srv, whose records have it";

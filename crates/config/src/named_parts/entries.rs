@@ -28,7 +28,7 @@ const OWNABLE_SECTIONS: [&str; 6] =
 /// budgets.
 #[derive(Debug, Clone, Default)]
 pub struct Entries {
-    pub(super) all: Vec<Entry>,
+    pub(super) all: Vec<DocumentEntry>,
     /// Top-level settings such as `limits`, which cannot be assigned to a team. An explicit `listeners: {}`
     /// is stored here too, because omitting that key would create the default listener.
     pub(super) settings: Vec<(&'static str, Node)>,
@@ -38,7 +38,7 @@ pub struct Entries {
 
 /// A listener, a certificate, a service, a route, a policy or a budget.
 #[derive(Debug, Clone)]
-pub(super) struct Entry {
+pub(super) struct DocumentEntry {
     pub(super) section: &'static str,
     pub(super) name: String,
     /// The value of the entry's `part` key, if present.
@@ -109,18 +109,19 @@ impl Entries {
         } else if section == "routes" {
             for item in field.list("routes").unwrap_or_default() {
                 let name = item.child_exact("name").and_then(|name| name.scalar()).unwrap_or_default();
-                self.all.push(Entry::of(section, name, &item));
+                self.all.push(DocumentEntry::from_field(section, name, &item));
             }
         } else {
             let named = field.named_entries().unwrap_or_default();
-            self.all.extend(named.iter().map(|(name, field)| Entry::of(section, name, field)));
+            self.all
+                .extend(named.iter().map(|(name, field)| DocumentEntry::from_field(section, name, field)));
         }
     }
 
     /// Returns the part that owns the entry `name` in `section`, or `None` if there is no such entry.
     #[must_use]
     pub fn owner(&self, section: &str, name: &str) -> Option<&str> {
-        self.all.iter().find(|entry| entry.section == section && entry.name == name).map(Entry::owner)
+        self.all.iter().find(|entry| entry.section == section && entry.name == name).map(DocumentEntry::owner)
     }
 
     /// Returns the non-empty parts with their entry counts.
@@ -171,11 +172,13 @@ impl Entries {
     pub(super) fn to_yaml_tree(&self, part: Option<&str>) -> Node {
         let nowhere = Place::default();
         let has = |owner: &str| part.is_none_or(|part| part == owner);
-        let node =
-            |entry: &Entry| if part.is_some() { entry.node.clone() } else { entry.node_with_part_key() };
+        let node = |entry: &DocumentEntry| {
+            if part.is_some() { entry.node.clone() } else { entry.node_with_part_key() }
+        };
         let mut sections = Vec::new();
         for key in Document::keys() {
-            let entries: Vec<&Entry> = self.of(key.name).filter(|entry| has(entry.owner())).collect();
+            let entries: Vec<&DocumentEntry> =
+                self.in_section(key.name).filter(|entry| has(entry.owner())).collect();
             let value = if entries.is_empty() {
                 let setting = self.settings.iter().find(|(name, _)| *name == key.name && has(DEFAULT_PART));
                 setting.map(|(_, node)| node.clone())
@@ -192,11 +195,11 @@ impl Entries {
         Node { place: nowhere, value: Value::Map(sections) }
     }
 
-    pub(super) fn of<'a>(&'a self, section: &'a str) -> impl Iterator<Item = &'a Entry> {
+    pub(super) fn in_section<'a>(&'a self, section: &'a str) -> impl Iterator<Item = &'a DocumentEntry> {
         self.all.iter().filter(move |entry| entry.section == section)
     }
 
-    pub(super) fn by_name(&self) -> HashMap<(&str, &str), &Entry> {
+    pub(super) fn by_name(&self) -> HashMap<(&str, &str), &DocumentEntry> {
         self.all.iter().map(|entry| ((entry.section, entry.name.as_str()), entry)).collect()
     }
 
@@ -210,12 +213,12 @@ impl Entries {
     /// Returns a copy with the entries of `part` replaced by `new`. New entries reuse the old positions, so
     /// that reapplying a part does not change the order.
     pub(super) fn with_part_replaced(&self, part: &str, new: &Self) -> Self {
-        let own = |entry: &Entry| Entry { part: Some(part.to_owned()), ..entry.clone() };
+        let own = |entry: &DocumentEntry| DocumentEntry { part: Some(part.to_owned()), ..entry.clone() };
         let mut all = Vec::with_capacity(self.all.len() + new.all.len());
         for section in OWNABLE_SECTIONS {
-            let mut new = new.of(section).map(own);
-            let mut places = self.of(section).filter(|entry| entry.owner() == part).count();
-            for entry in self.of(section) {
+            let mut new = new.in_section(section).map(own);
+            let mut places = self.in_section(section).filter(|entry| entry.owner() == part).count();
+            for entry in self.in_section(section) {
                 if entry.owner() == part {
                     places -= 1;
                     all.extend(new.by_ref().take(if places == 0 { usize::MAX } else { 1 }));
@@ -231,8 +234,8 @@ impl Entries {
     }
 }
 
-impl Entry {
-    fn of(section: &'static str, name: &str, field: &Field<'_>) -> Self {
+impl DocumentEntry {
+    fn from_field(section: &'static str, name: &str, field: &Field<'_>) -> Self {
         let part = field.child_exact("part").filter(|part| !part.is_null()).and_then(|part| part.name());
         // Treat a service without settings, such as `cart:`, as an empty mapping, so that a `part` key can be
         // added to it.
@@ -285,7 +288,7 @@ impl Entry {
 
 /// Yields each entry with the number of routes before it, which is a route's index in error paths such as
 /// `routes[2]`.
-pub(super) fn with_route_indexes(entries: &Entries) -> impl Iterator<Item = (usize, &Entry)> {
+pub(super) fn with_route_indexes(entries: &Entries) -> impl Iterator<Item = (usize, &DocumentEntry)> {
     entries.all.iter().scan(0, |routes, entry| {
         let index = *routes;
         *routes += usize::from(entry.section == "routes");

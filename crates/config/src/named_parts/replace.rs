@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::{
-    entries::{Entries, Entry, has_named_parts, with_route_indexes},
+    entries::{DocumentEntry, Entries, has_named_parts, with_route_indexes},
     rights::Rights,
 };
 use crate::{
@@ -84,8 +84,9 @@ pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
         return Cow::Borrowed(text);
     };
     let parts = new.parts();
-    let is_other = |entry: &&Entry| entry.owner() != DEFAULT_PART && !parts.contains_key(entry.owner());
-    let others: Vec<Entry> = before.all.iter().filter(is_other).cloned().collect();
+    let is_other =
+        |entry: &&DocumentEntry| entry.owner() != DEFAULT_PART && !parts.contains_key(entry.owner());
+    let others: Vec<DocumentEntry> = before.all.iter().filter(is_other).cloned().collect();
     if others.is_empty() {
         return Cow::Borrowed(text);
     }
@@ -152,7 +153,7 @@ fn ownership_problems(before: &Entries, part: &str, new: &Entries) -> Vec<Proble
 /// Validates the merged document for the team that submitted `part`. Route indexes in errors count only that
 /// team's routes, and errors in other entries name their owner.
 fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
-    let routes: Vec<&Entry> = entries.of("routes").collect();
+    let routes: Vec<&DocumentEntry> = entries.in_section("routes").collect();
     let locate = |mut problem: Problem| {
         problem.problem = problem.problem.replace(" on line 0", "");
         let Some((entry, rest)) = entry_at_key_path(entries, &routes, &problem.path) else { return problem };
@@ -183,9 +184,9 @@ fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
 /// Resolves a key path such as `services.api.timeouts` to its document entry and the remainder of the path.
 fn entry_at_key_path<'a>(
     entries: &'a Entries,
-    routes: &[&'a Entry],
+    routes: &[&'a DocumentEntry],
     path: &str,
-) -> Option<(&'a Entry, String)> {
+) -> Option<(&'a DocumentEntry, String)> {
     if let Some((index, rest)) = path.strip_prefix("routes[").and_then(|path| path.split_once(']')) {
         return Some((routes.get(index.parse::<usize>().ok()?)?, rest.to_owned()));
     }

@@ -11,7 +11,7 @@ use std::{
 
 use http::HeaderName;
 
-use super::entries::{Entries, Entry, with_route_indexes};
+use super::entries::{DocumentEntry, Entries, with_route_indexes};
 use crate::{
     address::HostPattern,
     document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
@@ -41,10 +41,10 @@ pub struct Limited {
     /// Pairs of service name and address, from registrations and DNS lookups.
     pub addresses: Vec<(String, String)>,
     /// Returns the reason if unprivileged callers may not use an address as an upstream.
-    pub forbidden: Box<Reason>,
+    pub forbidden: Box<ForbiddenAddressCheck>,
 }
 
-type Reason = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
+type ForbiddenAddressCheck = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
 
 /// Descriptions of the changes that a token is not permitted to make, each with a suggested fix.
 type PermissionViolations = Vec<(String, &'static str)>;
@@ -54,8 +54,8 @@ struct ProposedChange<'a> {
     limited: &'a Limited,
     part: &'a str,
     document: &'a Document,
-    before: HashMap<(&'a str, &'a str), &'a Entry>,
-    after: HashMap<(&'a str, &'a str), &'a Entry>,
+    before: HashMap<(&'a str, &'a str), &'a DocumentEntry>,
+    after: HashMap<(&'a str, &'a str), &'a DocumentEntry>,
     /// The hosts that other teams serve, each with the name of the owning document part.
     hosts: HashMap<&'a HostPattern, &'a str>,
     /// The parent domains of the hosts that other teams serve, each with the name of the owning document
@@ -117,7 +117,7 @@ fn mapping_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
 
 /// Rejects file references, because files on a node may hold other teams' keys. Matches the `_file` suffix,
 /// so that future settings are covered too.
-fn reject_file_references(entry: &Entry, refusals: &mut PermissionViolations) {
+fn reject_file_references(entry: &DocumentEntry, refusals: &mut PermissionViolations) {
     let inner = mapping_entries(&entry.node)
         .flat_map(|(_, inner)| mapping_entries(inner))
         .filter(|(key, _)| key.ends_with("_file"));
@@ -141,7 +141,7 @@ impl Rights {
         let change = ProposedChange::new(limited, part, before, after, document);
         let routes: HashMap<&str, &Route> =
             document.routes.iter().map(|route| (&*route.name, route)).collect();
-        let has_new_policy = new.of("policies").any(|policy| change.is_added_or_changed(policy));
+        let has_new_policy = new.in_section("policies").any(|policy| change.is_added_or_changed(policy));
         let mut problems = Vec::new();
         for (index, entry) in with_route_indexes(new) {
             let (mut refusals, is_new) = (PermissionViolations::new(), change.is_added_or_changed(entry));
@@ -181,7 +181,7 @@ impl<'a> ProposedChange<'a> {
     ) -> Self {
         let (before, after) = (before.by_name(), after.by_name());
         let other = |section: &str, name: &str| -> Option<&'a str> {
-            let entry: &'a Entry = after.get(&(section, name))?;
+            let entry: &'a DocumentEntry = after.get(&(section, name))?;
             Some(entry.owner()).filter(|owner| *owner != part)
         };
         let mut hosts = HashMap::new();
@@ -223,7 +223,7 @@ impl<'a> ProposedChange<'a> {
         Self { limited, part, document, before, after, hosts, domains, addresses, identities }
     }
 
-    fn is_added_or_changed(&self, entry: &Entry) -> bool {
+    fn is_added_or_changed(&self, entry: &DocumentEntry) -> bool {
         let old = self.before.get(&(entry.section, entry.name.as_str()));
         old.is_none_or(|old| merge::yaml_to_json(&old.node) != merge::yaml_to_json(&entry.node))
     }
@@ -324,7 +324,7 @@ impl<'a> ProposedChange<'a> {
         }
     }
 
-    fn check_service(&self, entry: &Entry, refusals: &mut PermissionViolations) {
+    fn check_service(&self, entry: &DocumentEntry, refusals: &mut PermissionViolations) {
         let Some(service) = self.document.services.get(&entry.name) else { return };
         reject_file_references(entry, refusals);
         if service.allow_loopback {
@@ -367,7 +367,7 @@ impl<'a> ProposedChange<'a> {
         })
     }
 
-    fn check_policy(&self, entry: &Entry, refusals: &mut PermissionViolations) {
+    fn check_policy(&self, entry: &DocumentEntry, refusals: &mut PermissionViolations) {
         reject_file_references(entry, refusals);
         for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
             match kind {

@@ -38,8 +38,8 @@ static AUTOMATA: LazyLock<Mutex<HashMap<RegexSetHash, Weak<Automaton>>>> = LazyL
 pub struct Automaton {
     /// The SHA-256 hash of the regex sources.
     key: RegexSetHash,
-    first: Searcher,
-    every: Searcher,
+    first: DfaSearcher,
+    every: DfaSearcher,
 }
 
 /// An error from compiling regexes.
@@ -59,7 +59,7 @@ type DfaCacheFactory = Box<dyn Fn() -> Cache + Send + Sync + UnwindSafe + RefUnw
 
 /// A lazy DFA, used directly because the other `regex` engines are quadratic in the number of patterns. It
 /// fails only for `(?u:\b)` on non-ASCII input, which normalized paths never contain.
-struct Searcher {
+struct DfaSearcher {
     dfa: Arc<DFA>,
     /// Per-thread caches, created on first use.
     caches: Pool<Cache, DfaCacheFactory>,
@@ -103,8 +103,8 @@ impl Automaton {
             return Ok(known);
         }
         let states = compile_nfa(texts(), COMPILED_BYTES_PER_HOST_MAX)?;
-        let first = Searcher::new(states.clone(), MatchKind::LeftmostFirst)?;
-        let new = Arc::new(Self { key, first, every: Searcher::new(states, MatchKind::All)? });
+        let first = DfaSearcher::new(states.clone(), MatchKind::LeftmostFirst)?;
+        let new = Arc::new(Self { key, first, every: DfaSearcher::new(states, MatchKind::All)? });
         let mut built = built();
         if built.len() == built.capacity() {
             built.retain(|_, known| known.strong_count() > 0);
@@ -116,7 +116,7 @@ impl Automaton {
     /// Returns the index of the first regex that matches the whole path.
     #[must_use]
     pub fn first(&self, path: &str) -> Option<usize> {
-        let Searcher { dfa, caches } = &self.first;
+        let DfaSearcher { dfa, caches } = &self.first;
         let found = dfa.try_search_fwd(&mut caches.get(), &Input::new(path).anchored(Anchored::Yes));
         Some(found.ok()??.pattern().as_usize())
     }
@@ -124,7 +124,7 @@ impl Automaton {
     /// Returns all regexes that match the whole path.
     #[must_use]
     pub fn every(&self, path: &str) -> PatternSet {
-        let Searcher { dfa, caches } = &self.every;
+        let DfaSearcher { dfa, caches } = &self.every;
         let (input, mut found) =
             (Input::new(path).anchored(Anchored::Yes), PatternSet::new(dfa.pattern_len()));
         // Treat a failed search as no match.
@@ -147,7 +147,7 @@ impl fmt::Debug for Automaton {
     }
 }
 
-impl Searcher {
+impl DfaSearcher {
     fn new(states: NFA, kind: MatchKind) -> Result<Self, BuildError> {
         let capacity = CACHE_BYTES_MAX + CACHE_BYTES_PER_STATE * states.states().len();
         let config = DFA::config().match_kind(kind).unicode_word_boundary(true).cache_capacity(capacity);

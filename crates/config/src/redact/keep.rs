@@ -9,7 +9,7 @@ use std::{
     collections::{BTreeMap, HashMap},
 };
 
-use super::{MARK, Secrecy, Secrets, SourceScalar, redact, redacted_form, source_scalars};
+use super::{DocumentSecrets, MARK, Secrecy, SourceScalar, redact, redacted_form, source_scalars};
 use crate::{
     given::child,
     problem::Place,
@@ -53,7 +53,7 @@ fn restore_secrets<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
 }
 
 fn find_restorations<'a>(new: &Node, old: &'a Node) -> SecretsByPlaceholder<'a> {
-    let (secrets, new_secrets) = (Secrets::find_in(old), Secrets::find_in(new));
+    let (secrets, new_secrets) = (DocumentSecrets::find_in(old), DocumentSecrets::find_in(new));
     let mut restored = SecretsByPlaceholder::new();
     visit_corresponding_scalars(new, Some(old), &mut |node, old| {
         let Some(text) = scalar_text(node).map(str::trim_end).filter(|text| text.contains(MARK)) else {

@@ -50,7 +50,7 @@ struct Line<'a> {
 }
 
 /// A source position, an error message and a suggestion.
-type Diagnosis = (Place, String, String);
+type SyntaxErrorDiagnosis = (Place, String, String);
 
 /// Explains the parser error `info` at `place`. `open` is the start of the enclosing mapping or list.
 pub(super) fn explain_syntax_error(text: &str, place: Place, info: &str, open: Option<Place>) -> Problem {
@@ -68,14 +68,14 @@ pub(super) fn explain_syntax_error(text: &str, place: Place, info: &str, open: O
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
 }
 
-fn diagnose_tab(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
+fn diagnose_tab(text: &str, place: Place, info: &str) -> Option<SyntaxErrorDiagnosis> {
     let line = text.lines().nth(place.line.saturating_sub(1)).unwrap_or_default();
     let has_tab = line.chars().take_while(|c| c.is_whitespace()).any(|c| c == '\t') || info.contains("tab");
     has_tab.then(|| (place, "a tab in the indentation".into(), "indent with spaces, not tabs".into()))
 }
 
 /// Detects a `//` comment, which some tools write into JSON.
-fn diagnose_slash_comment(text: &str, place: Place) -> Option<Diagnosis> {
+fn diagnose_slash_comment(text: &str, place: Place) -> Option<SyntaxErrorDiagnosis> {
     let line =
         content_lines_up_to(text, place.line).into_iter().find(|line| line.content.starts_with("//"))?;
     let place = Place { line: line.number, column: line.indent + 1 };
@@ -83,7 +83,7 @@ fn diagnose_slash_comment(text: &str, place: Place) -> Option<Diagnosis> {
 }
 
 /// A code fence that was copied from Markdown together with the document.
-fn diagnose_code_fence(text: &str, place: Place) -> Option<Diagnosis> {
+fn diagnose_code_fence(text: &str, place: Place) -> Option<SyntaxErrorDiagnosis> {
     // Ignore an indented Markdown code fence above the error's line, because it may be valid content of a
     // YAML block scalar.
     let is_outside = |line: &Line<'_>| line.indent == 0 || line.number == place.line;
@@ -94,7 +94,7 @@ fn diagnose_code_fence(text: &str, place: Place) -> Option<Diagnosis> {
 }
 
 /// Detects a Unicode space after a key's colon, which YAML does not treat as whitespace.
-fn diagnose_unicode_space(text: &str, number: usize) -> Option<Diagnosis> {
+fn diagnose_unicode_space(text: &str, number: usize) -> Option<SyntaxErrorDiagnosis> {
     let (key, value) = text.lines().nth(number.checked_sub(1)?)?.split_once(':')?;
     let space = value.chars().next().filter(|c| c.is_whitespace() && !c.is_ascii())?;
     let name = match space {
@@ -107,7 +107,7 @@ fn diagnose_unicode_space(text: &str, number: usize) -> Option<Diagnosis> {
 }
 
 /// Detects an unquoted value that starts with a YAML indicator such as `*` or `@`.
-fn diagnose_leading_indicator(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
+fn diagnose_leading_indicator(text: &str, place: Place, info: &str) -> Option<SyntaxErrorDiagnosis> {
     if !info.contains("anchor") && !info.contains("unexpected character") {
         return None;
     }
@@ -119,13 +119,13 @@ fn diagnose_leading_indicator(text: &str, place: Place, info: &str) -> Option<Di
     Some((place, problem, format!("quote a value that begins with `{first}`")))
 }
 
-fn look_up_explanation(place: Place, info: &str) -> Option<Diagnosis> {
+fn look_up_explanation(place: Place, info: &str) -> Option<SyntaxErrorDiagnosis> {
     let (_, problem, suggestion) = EXPLANATIONS.iter().find(|(rule, ..)| info.contains(rule))?;
     Some((place, (*problem).into(), (*suggestion).into()))
 }
 
 /// Detects an unclosed `[` or `{`.
-fn diagnose_unclosed_bracket(text: &str, place: Place, open: Place) -> Option<Diagnosis> {
+fn diagnose_unclosed_bracket(text: &str, place: Place, open: Place) -> Option<SyntaxErrorDiagnosis> {
     let bracket = character_at(text, open).filter(|c| "[{".contains(*c))?;
     let close = if bracket == '[' { ']' } else { '}' };
     if text_from_position(text, place).trim().is_empty() {
@@ -137,7 +137,7 @@ fn diagnose_unclosed_bracket(text: &str, place: Place, open: Place) -> Option<Di
 }
 
 /// Detects wrong indentation, and missing or extra colons and dashes.
-fn diagnose_line_structure(text: &str, place: Place, info: &str) -> Option<Diagnosis> {
+fn diagnose_line_structure(text: &str, place: Place, info: &str) -> Option<SyntaxErrorDiagnosis> {
     if !LINE_STRUCTURE_ERRORS.iter().any(|rule| info.contains(rule)) {
         return None;
     }

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{
     Reader, Source,
-    cases::{CandidateRoutes, Condition, Outcome, fail_closed, for_all_requests},
+    cases::{CandidateRoutes, Condition, RouteOutcome, fail_closed, for_all_requests},
     output::{Note, Translation},
     routes::{self, MatchPriority, listener_at},
     syntax::{Directive, parse},
@@ -102,7 +102,7 @@ impl<'a> CaddyTranslator<'a> {
                 listener.sites.push((address.matching_priority(), condition.clone(), cases));
                 // Caddy redirects HTTP requests to HTTPS, unless a site is defined for the HTTP port.
                 if !is_off && address.port == https && !address.host.is_empty() {
-                    let redirect = for_all_requests(Outcome::redirect("https://{host}{uri}", 308));
+                    let redirect = for_all_requests(RouteOutcome::redirect("https://{host}{uri}", 308));
                     let plain = listener_at(&mut listeners, SocketAddr::new(ip, http));
                     plain.sites.push(((address.matching_priority().0, 0), condition, redirect));
                 }
@@ -121,7 +121,9 @@ impl<'a> CaddyTranslator<'a> {
         match own.or(order) {
             Some(option) => fail_closed(option.note("")),
             // Caddy responds with an empty 200 if no directive handles the request.
-            None => self.evaluate_block(&[site.children()], true, for_all_requests(Outcome::status(200))),
+            None => {
+                self.evaluate_block(&[site.children()], true, for_all_requests(RouteOutcome::status(200)))
+            }
         }
     }
 

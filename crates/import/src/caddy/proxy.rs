@@ -6,7 +6,7 @@ use super::{
     steps::{change_header, parse_rewrite},
 };
 use crate::{
-    cases::{Action, Outcome},
+    cases::{Action, RouteOutcome},
     changes::prepend_rewrite_to_outcome,
     policies::HeaderChanges,
     services::{forward_auth_policy, service_for_urls, service_with_max_timeout, sticky_cookie_spec},
@@ -24,7 +24,11 @@ const FORWARDED_PLACEHOLDERS: &str = "{host} {http.request.host} {hostport} {htt
     {client_ip} {http.request.remote.host} {scheme} {http.request.scheme}";
 
 impl CaddyTranslator<'_> {
-    pub(super) fn translate_reverse_proxy(&mut self, directive: &Directive, arguments: &[String]) -> Outcome {
+    pub(super) fn translate_reverse_proxy(
+        &mut self,
+        directive: &Directive,
+        arguments: &[String],
+    ) -> RouteOutcome {
         let upstreams = arguments.iter().chain(directive.children_named("to").flat_map(|to| &to.arguments));
         let upstreams: Vec<&str> = upstreams.map(String::as_str).collect();
         let mut service = service_with_max_timeout();
@@ -58,7 +62,7 @@ impl CaddyTranslator<'_> {
         };
         let policies = [request.request_policy(), response.response_policy()];
         let policies = policies.into_iter().flatten().collect();
-        let outcome = Outcome { policies, ..Outcome::new(Action::Service(name)) };
+        let outcome = RouteOutcome { policies, ..RouteOutcome::new(Action::Service(name)) };
         let outcome = change.iter().try_fold(outcome, prepend_rewrite_to_outcome);
         outcome.unwrap_or_else(|| directive.fail_closed("a route changes a path once"))
     }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     cases::{
-        CandidateRoutes, Condition, Outcome, branch_on_condition, fail_closed, for_all_requests,
+        CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
         prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
@@ -119,7 +119,7 @@ impl<'a> CaddyTranslator<'a> {
             }
             "abort" | "error" => {
                 let code = arguments.iter().find_map(|code| code.parse().ok());
-                return for_all_requests(Outcome::status(
+                return for_all_requests(RouteOutcome::status(
                     code.filter(|code| (400..600).contains(code)).unwrap_or(403),
                 ));
             }
@@ -219,12 +219,12 @@ pub(super) fn parse_rewrite(to: &str) -> Option<PathRewrite> {
     is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
 }
 
-fn translate_redirect(to: &str, status: &str) -> Outcome {
-    Outcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
+fn translate_redirect(to: &str, status: &str) -> RouteOutcome {
+    RouteOutcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
 }
 
 /// Translates `respond [BODY] [STATUS]`. The body may also be given in the directive's block.
-fn translate_respond(directive: &Directive, arguments: &[String]) -> Outcome {
+fn translate_respond(directive: &Directive, arguments: &[String]) -> RouteOutcome {
     let status = |text: &String| text.parse::<u16>().ok().filter(|status| (200..=599).contains(status));
     let (body, code) = match arguments {
         [only] if status(only).is_some() => ("", status(only)),
@@ -240,7 +240,7 @@ fn translate_respond(directive: &Directive, arguments: &[String]) -> Outcome {
     // Drop the body for statuses that allow none. An empty body is still passed as `Some`, so that an
     // explicit `respond 404` differs from gogate's default 404 and keeps its route.
     let body = if matches!(code, Some(204 | 205 | 304)) { "" } else { body };
-    Outcome::respond(code.unwrap_or(200), Some(body.into()), None)
+    RouteOutcome::respond(code.unwrap_or(200), Some(body.into()), None)
 }
 
 fn basic_auth_policy(directive: &Directive, arguments: &[String]) -> PolicySpec {

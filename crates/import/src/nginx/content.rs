@@ -2,7 +2,7 @@
 
 use super::{NginxTranslator, locations::location_path, scope::Scope};
 use crate::{
-    cases::{Action, Outcome},
+    cases::{Action, RouteOutcome},
     changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
     output::{find_or_insert, unique_name},
     policies::{
@@ -31,7 +31,7 @@ const FORWARDED_VARIABLES: &str = "$host $http_host $host:$server_port $remote_a
                      $request_id $http_x_forwarded_for $http_x_forwarded_proto $http_x_real_ip $http_x_forwarded_host";
 
 /// The access policies of a location, or the response if the location rejects every request.
-type AccessPolicies = Result<Vec<Policy>, Box<Outcome>>;
+type AccessPolicies = Result<Vec<Policy>, Box<RouteOutcome>>;
 
 impl<'a> NginxTranslator<'a> {
     pub(super) fn translate_proxy_pass(
@@ -39,7 +39,7 @@ impl<'a> NginxTranslator<'a> {
         location: &Directive,
         scope: &Scope<'a>,
         pass: &Directive,
-    ) -> Outcome {
+    ) -> RouteOutcome {
         let text = pass.argument(0);
         // Strip a trailing variable such as `$request_uri` from the target, because gogate forwards the
         // request's path anyway.
@@ -75,7 +75,7 @@ impl<'a> NginxTranslator<'a> {
             (None, None) if text.contains('$') && !uri.is_empty() => vec![replace_path("^.*$", &uri)],
             (None, None) => prefix_rewrites(location, &uri),
         };
-        let outcome = Outcome { policies, ..Outcome::new(Action::Service(service)) };
+        let outcome = RouteOutcome { policies, ..RouteOutcome::new(Action::Service(service)) };
         changes
             .iter()
             .try_fold(outcome, prepend_rewrite_to_outcome)
@@ -223,7 +223,7 @@ fn translate_ip_rules(scope: &Scope<'_>) -> AccessPolicies {
     for rule in block.copied().unwrap_or_default().iter().filter(is_rule) {
         match (rule.name.as_str(), rule.argument(0), masked_network(rule.argument(0))) {
             ("allow", "all", _) => break,
-            (_, "all", _) if allowed.is_empty() => return Err(Box::new(Outcome::status(403))),
+            (_, "all", _) if allowed.is_empty() => return Err(Box::new(RouteOutcome::status(403))),
             (_, "all", _) => return Ok(vec![Policy::ip_filter(Some(allowed), denied)]),
             ("allow", _, Some(network)) => allowed.push(network),
             // gogate checks `ip_deny` before `ip_allow`, so a `deny` is translatable only before the first

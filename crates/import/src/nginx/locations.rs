@@ -10,7 +10,7 @@ use super::{
 use crate::{
     STATIC_FILES_HINT,
     cases::{
-        CandidateRoutes, Condition, Outcome, branch_on_condition, fail_closed, for_all_requests,
+        CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
         prepend_policy,
     },
     output::Note,
@@ -91,7 +91,7 @@ impl<'a> NginxTranslator<'a> {
                 cases,
             );
             if let (Some(_), Path::Subtree(bare)) = (pass, Path::subtree(&text)) {
-                let redirect = for_all_requests(Outcome::redirect("{path}/?{query}", 301));
+                let redirect = for_all_requests(RouteOutcome::redirect("{path}/?{query}", 301));
                 cases = branch_on_condition(&Condition::path(Path::Exact(bare)), redirect, cases);
             }
         }
@@ -108,7 +108,7 @@ impl<'a> NginxTranslator<'a> {
         if self.steps > EVALUATED_DIRECTIVES_MAX {
             return fail_closed(location.note(TOO_COMPLEX_HINT));
         } else if location.children_named("internal").next().is_some() {
-            return for_all_requests(Outcome::status(404));
+            return for_all_requests(RouteOutcome::status(404));
         }
         let scope = Scope { outer: scope.blocks.len(), ..scope.enter(location.children()) };
         let content: &NextPhase<'a, '_> = &|nginx, scope| nginx.evaluate_access_and_content(location, scope);
@@ -219,7 +219,7 @@ impl<'a> NginxTranslator<'a> {
         Some(cases)
     }
 
-    fn translate_return(&mut self, directive: &Directive, scope: &Scope<'a>) -> Outcome {
+    fn translate_return(&mut self, directive: &Directive, scope: &Scope<'a>) -> RouteOutcome {
         let (code, text) = match directive.arguments.as_slice() {
             [url] if url.parse::<u16>().is_err() => (302, url.as_str()),
             [code, rest @ ..] => (code.parse().unwrap_or(404), rest.first().map_or("", String::as_str)),
@@ -227,7 +227,7 @@ impl<'a> NginxTranslator<'a> {
         };
         let mut outcome = match (code, scope.expand_variables(text)) {
             (301 | 302 | 303 | 307 | 308, _) => match scope.redirect_target(text) {
-                Some(to) => Outcome::redirect(&to, code),
+                Some(to) => RouteOutcome::redirect(&to, code),
                 None => return directive.fail_closed(REDIRECT_HINT),
             },
             (_, None) => return directive.fail_closed("`respond.body` has no variables"),
@@ -236,10 +236,10 @@ impl<'a> NginxTranslator<'a> {
                 let own = headers.find(|header| header.argument(0).eq_ignore_ascii_case("content-type"));
                 let usual = scope.directive_value("default_type").unwrap_or("text/plain");
                 let kind = own.map_or(usual, |header| header.argument(1));
-                Outcome::respond(code, Some(body), Some(kind.into()))
+                RouteOutcome::respond(code, Some(body), Some(kind.into()))
             }
             // nginx's status 444 closes the connection; respond with 404 instead.
-            _ => Outcome::status(if (200..=599).contains(&code) && code != 444 { code } else { 404 }),
+            _ => RouteOutcome::status(if (200..=599).contains(&code) && code != 444 { code } else { 404 }),
         };
         outcome.policies.extend(self.response_header_policy(scope));
         outcome
@@ -319,10 +319,10 @@ fn translate_redirecting_rewrite(
     target: &str,
     status: u16,
     scope: &Scope<'_>,
-) -> Option<Outcome> {
+) -> Option<RouteOutcome> {
     let (target, query) = target.strip_suffix('?').map_or((target, "?{query}"), |target| (target, ""));
     if let Some(position) = scope.redirect_target(target).filter(|position| !position.contains('?')) {
-        return Some(Outcome::redirect(&format!("{position}{query}"), status));
+        return Some(RouteOutcome::redirect(&format!("{position}{query}"), status));
     }
     // Find the end of the URL's origin: `$host` is part of the origin, while `$1` starts the path.
     let hosts = ["$host", "$http_host", "$server_name"];
@@ -335,5 +335,5 @@ fn translate_redirecting_rewrite(
     let (regex, with) = (Some(rewrite_regex(regex)?), Some(convert_rewrite_target(&target[end..])?));
     let rewrite = PolicySpec { replace_path: Some(ReplacePathSpec { regex, with }), ..Default::default() };
     let policies = vec![Policy::new("rewrite", rewrite)];
-    Some(Outcome { policies, ..Outcome::redirect(&format!("{origin}{{path}}{query}"), status) })
+    Some(RouteOutcome { policies, ..RouteOutcome::redirect(&format!("{origin}{{path}}{query}"), status) })
 }

@@ -4,7 +4,7 @@
 use super::{TraefikTranslator, qualified_name, redirect, redirect_to_scheme, rule, tree::Tree};
 use crate::{
     cases::{
-        CandidateRoutes, Condition, FieldKind, Match, Outcome, branch_on_condition, fail_closed,
+        CandidateRoutes, Condition, FieldKind, Match, RouteOutcome, branch_on_condition, fail_closed,
         for_all_requests, is_wildcard, prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
@@ -105,7 +105,7 @@ pub(super) fn apply_middleware(
         "headers" if options.get("allowedHosts").is_none() => {
             cases = branch_on_condition(
                 &cors_preflight_condition(options),
-                for_all_requests(Outcome::status(200)),
+                for_all_requests(RouteOutcome::status(200)),
                 cases,
             );
             Some(headers_policy(options))

@@ -17,7 +17,7 @@ use self::tree::Tree;
 use super::{
     Reader, Source,
     cases::{
-        Action, CandidateRoutes, Condition, Outcome, branch_on_condition, fail_closed, for_all_requests,
+        Action, CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
     },
     output::{Note, Translation},
     policies::HeaderChanges,
@@ -106,7 +106,7 @@ fn guess_entry_points(root: &mut Tree, output: &mut Translation) {
 /// a GET.
 fn redirect(to: &str, is_permanent: bool) -> CandidateRoutes {
     let statuses = if is_permanent { [301, 308] } else { [302, 307] };
-    let [get, others] = statuses.map(|status| for_all_requests(Outcome::redirect(to, status)));
+    let [get, others] = statuses.map(|status| for_all_requests(RouteOutcome::redirect(to, status)));
     branch_on_condition(&Condition::methods(["GET"]), get, others)
 }
 
@@ -212,20 +212,20 @@ impl<'a> TraefikTranslator<'a> {
         let names: Vec<String> = names.iter().map(|one| qualified_name(one, name)).collect();
         let service = router.text_at("service").unwrap_or_default();
         if service == "noop@internal" {
-            return self.build_router_routes(name, &names, (router, is_tls), Outcome::status(418));
+            return self.build_router_routes(name, &names, (router, is_tls), RouteOutcome::status(418));
         } else if service.ends_with("@internal") {
             self.output.advice.insert("Traefik's own pages get 404: gogate's console is at `admin.listen`.");
-            return for_all_requests(Outcome::status(404));
+            return for_all_requests(RouteOutcome::status(404));
         } else if service == "@none" {
             let hint = "its container has several services: Traefik responds with 404, too";
             self.output.add_note(Note::new(&router.position, &format!("router {name}"), hint));
-            return for_all_requests(Outcome::status(404));
+            return for_all_requests(RouteOutcome::status(404));
         }
         let hint = "it is in another file, or not http://HOST:PORT";
         let note = Note::new(&router.position, &format!("service {service} of router {name}"), hint);
         let outcome = self
             .declare_service(&qualified_name(service, name))
-            .unwrap_or_else(|| Outcome::fail_closed(note));
+            .unwrap_or_else(|| RouteOutcome::fail_closed(note));
         self.build_router_routes(name, &names, (router, is_tls), outcome)
     }
 
@@ -235,7 +235,7 @@ impl<'a> TraefikTranslator<'a> {
         name: &str,
         middlewares: &[String],
         user: (&Tree, bool),
-        outcome: Outcome,
+        outcome: RouteOutcome,
     ) -> CandidateRoutes {
         let mut cases = self.apply_middlewares(middlewares, user, for_all_requests(outcome));
         cases.iter_mut().for_each(|case| case.then.name = Some(name.replace("@docker", "")));
@@ -244,7 +244,7 @@ impl<'a> TraefikTranslator<'a> {
 
     /// Declares a service and returns the outcome that forwards to it, or `None` if the service is missing or
     /// unsupported.
-    fn declare_service(&mut self, name: &str) -> Option<Outcome> {
+    fn declare_service(&mut self, name: &str) -> Option<RouteOutcome> {
         let balancer = self.find_in_section("http.services", name)?.get("loadBalancer")?;
         let urls = balancer.list_at("servers").iter().map(|server| server.text_at("url"));
         let urls = urls.collect::<Option<Vec<_>>>()?;
@@ -267,6 +267,6 @@ impl<'a> TraefikTranslator<'a> {
         let name =
             service_for_urls(&mut self.output, name.split('@').next().unwrap_or(name), &urls, service)?;
         let policies = edit.request_policy().into_iter().collect();
-        Some(Outcome { policies, ..Outcome::new(Action::Service(name)) })
+        Some(RouteOutcome { policies, ..RouteOutcome::new(Action::Service(name)) })
     }
 }

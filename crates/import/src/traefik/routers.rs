@@ -9,7 +9,7 @@ use super::{
     tree::Tree,
 };
 use crate::{
-    cases::{Action, CandidateRoutes, Outcome, fail_closed, for_all_requests, prepend_policy},
+    cases::{Action, CandidateRoutes, RouteOutcome, fail_closed, for_all_requests, prepend_policy},
     output::{Note, Translation},
     policies::Policy,
     routes::{VirtualHosts, add_routes},
@@ -87,8 +87,8 @@ pub fn translate_routers(routers: &[Router]) -> Translation {
                 Target::Forward(service, steps) => {
                     build_forwarding_routes(&mut output, service, steps, context).unwrap_or_else(fail_closed)
                 }
-                Target::NotFound => for_all_requests(Outcome::status(404)),
-                Target::Unavailable => for_all_requests(Outcome::status(503)),
+                Target::NotFound => for_all_requests(RouteOutcome::status(404)),
+                Target::Unavailable => for_all_requests(RouteOutcome::status(503)),
             };
             // Record which router produced each route. Skip routers that respond with 404, so that their
             // routes equal gogate's default response and can usually be omitted.
@@ -121,7 +121,7 @@ fn build_forwarding_routes(
         .services
         .entry(service.name.clone())
         .or_insert(service.to_spec(service_with_max_timeout())?);
-    let mut cases = for_all_requests(Outcome::new(Action::Service(service.name.clone())));
+    let mut cases = for_all_requests(RouteOutcome::new(Action::Service(service.name.clone())));
     for step in steps.iter().rev() {
         cases = match step {
             Step::Middleware(Middleware { name, kind, options }) => middlewares::apply_middleware(
