@@ -41,10 +41,10 @@ pub struct Limited {
     /// Pairs of service name and address, from registrations and DNS lookups.
     pub addresses: Vec<(String, String)>,
     /// Returns the reason if unprivileged callers may not use an address as an upstream.
-    pub forbidden: Box<ForbiddenAddressCheck>,
+    pub forbidden: Box<Reason>,
 }
 
-type ForbiddenAddressCheck = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
+type Reason = dyn Fn(&str) -> Option<&'static str> + Send + Sync;
 
 /// Descriptions of the changes that a token is not permitted to make, each with a suggested fix.
 type PermissionViolations = Vec<(String, &'static str)>;
