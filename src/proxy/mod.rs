@@ -98,7 +98,7 @@ pub use self::{
     },
     upstream::{
         backends::{Backend, Backends, ServiceView},
-        forbidden::Forbidden,
+        forbidden::ForbiddenAddresses,
         names::{Found, Names},
     },
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
@@ -107,6 +107,10 @@ pub(crate) use self::{
     head::grpc::parse_timeout as grpc_timeout, limiter::client_rates::ClientRates,
     upstream::health::http2::check_grpc_health,
 };
+
+/// Deprecated name of [`ForbiddenAddresses`].
+#[deprecated(since = "0.4.0", note = "renamed to `ForbiddenAddresses`")]
+pub type Forbidden = ForbiddenAddresses;
 
 /// How long to wait for a worker thread to reply to a query, such as for its metrics.
 const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -203,7 +207,7 @@ impl Proxy {
             table: ArcSwap::from_pointee(RoutingTable::default()),
             connections: Arc::default(),
             passwords: PasswordVerifier::default(),
-            forbidden: Arc::new(Forbidden::new(config.allows_loopback, config.own_ports.clone())),
+            forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
         });
         let workers = (0..config.workers.max(1))
             .map(|number| {
@@ -370,7 +374,7 @@ impl Proxy {
 
     /// Returns the addresses that are forbidden for instances registered with restricted permissions.
     #[must_use]
-    pub fn forbidden(&self) -> &Forbidden {
+    pub fn forbidden(&self) -> &ForbiddenAddresses {
         &self.shared.forbidden
     }
 
@@ -471,7 +475,7 @@ impl Proxy {
     /// Every service's endpoints, as this node sees them.
     #[must_use]
     pub fn backends(&self) -> Vec<Backends> {
-        Backends::of(&self.table().upstreams, Instant::now())
+        Backends::from_upstreams(&self.table().upstreams, Instant::now())
     }
 
     /// Returns a handle for each service, so that callers can inspect endpoints one service at a time.

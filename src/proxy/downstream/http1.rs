@@ -36,7 +36,9 @@ use crate::{
             sending::{Framing, MessageWriter, write_field},
             socket::DisconnectWatch,
         },
-        worker::{buffers::Date, deadline::Wait, error::ProxyError, listener_state::ListenerState},
+        worker::{
+            buffers::DateHeaderCache, deadline::WaitTimer, error::ProxyError, listener_state::ListenerState,
+        },
     },
     telemetry::metrics::OTHER,
 };
@@ -122,7 +124,7 @@ async fn read_next_request_head(
 ) -> Result<Option<RequestHead>, ProxyError> {
     let deadline = &client.deadline;
     deadline.mark_idle();
-    let (mut wait, mut limit, mut has_begun) = (Wait::default(), idle_timeout, false);
+    let (mut wait, mut limit, mut has_begun) = (WaitTimer::default(), idle_timeout, false);
     poll_fn(|cx| {
         // Close an evicted connection even if a request has just arrived, because a new connection has
         // already taken its slot under the connection limit.
@@ -192,7 +194,7 @@ async fn handle_request(
         BodyDelimiter::Chunks => Some((body, Framing::Chunks(Rc::default()))),
     };
     drop(head);
-    let (mut sending, mut wait) = (MessageWriter::new(bytes, body), Wait::default());
+    let (mut sending, mut wait) = (MessageWriter::new(bytes, body), WaitTimer::default());
     sending.ends_connection = !stays_open && tunnel.is_none();
     let is_sent = poll_fn(|cx| {
         if let Poll::Ready(sent) = sending.poll(&reader.io, cx, &buffers.scratch) {
@@ -255,7 +257,7 @@ fn write_response_head(
     request: &RequestFramingInfo,
     end: BodyDelimiter,
     stays_open: bool,
-    date: &Date,
+    date: &DateHeaderCache,
 ) {
     let version: &[u8] = if request.version == Version::HTTP_10 { b"HTTP/1.0 " } else { b"HTTP/1.1 " };
     let own = head.extensions.get::<ReasonPhrase>().map(ReasonPhrase::as_bytes);

@@ -33,7 +33,7 @@ use crate::{
             session::{Request, Session},
         },
         net::{io::Io, socket},
-        worker::{deadline::Wait, error::ProxyError, memory},
+        worker::{deadline::WaitTimer, error::ProxyError, memory},
     },
 };
 
@@ -76,7 +76,7 @@ struct ActiveStreams<'a, F> {
     /// Maximum number of concurrent streams.
     streams_max: u32,
     /// The timer for the keep-alive timeout or, while closing, the shutdown timeout.
-    wait: Wait,
+    wait: WaitTimer,
     /// Whether a request or its response was in flight at the last poll.
     is_busy: bool,
     is_closing: bool,
@@ -94,7 +94,12 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     wire.feed_session(&first);
     drop(first);
     client.deadline.mark_idle();
-    if client.deadline.within(limits.header_timeout, poll_fn(|cx| wire.poll_preface(cx))).await.is_none() {
+    if client
+        .deadline
+        .run_with_timeout(limits.header_timeout, poll_fn(|cx| wire.poll_preface(cx)))
+        .await
+        .is_none()
+    {
         return;
     }
     let mut streams = ActiveStreams {
@@ -103,7 +108,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
         resets: 0,
         resets_since: now,
         streams_max: limits.streams,
-        wait: Wait::default(),
+        wait: WaitTimer::default(),
         is_busy: false,
         is_closing: false,
     };
@@ -121,7 +126,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
 /// client is idle.
 async fn flush_and_close(client: &Client, io: &Io) {
     client.deadline.mark_idle();
-    client.deadline.within(client.keep_alive, socket::wait_until_sent(io.tcp())).await;
+    client.deadline.run_with_timeout(client.keep_alive, socket::wait_until_sent(io.tcp())).await;
     Linger::DURING_DOWNLOAD.close(client, io).await;
 }
 
@@ -175,10 +180,10 @@ impl SessionIo<'_> {
             let now = self.client.worker.deadlines.last_tick_time();
             if self.io.made_progress() || written.is_ready() {
                 *made_progress = true;
-                session.sent(0, now);
+                session.mark_bytes_sent(0, now);
             }
             match ready!(written) {
-                Ok(bytes) => session.sent(bytes, now),
+                Ok(bytes) => session.mark_bytes_sent(bytes, now),
                 Err(_) => {
                     session.fail(None);
                     break;

@@ -31,7 +31,7 @@ use crate::{
             frame::Code,
             session::{Request, Session},
         },
-        worker::{deadline::Limit, error::ProxyError, listener_state::OpenStream},
+        worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
     },
     telemetry::metrics::OTHER,
 };
@@ -225,7 +225,7 @@ async fn send_chunk(
     stream: &ClientStream,
     data: Bytes,
     is_last: bool,
-    patience: Limit,
+    patience: TimeLimit,
 ) -> Option<()> {
     let mut unsent = stream.send_data(data, is_last).ok()?;
     let mut limit = patience;
@@ -234,7 +234,7 @@ async fn send_chunk(
             Ok(left) if left == unsent => Poll::Pending,
             left => Poll::Ready(left.ok()),
         });
-        match client.deadline.within(limit, less).await {
+        match client.deadline.run_with_timeout(limit, less).await {
             Some(left) => (unsent, limit) = (left?, patience),
             None => limit = remaining_send_timeout(client, stream, patience)?,
         }
@@ -244,13 +244,13 @@ async fn send_chunk(
 
 /// Extends the expired send timeout of a stream that is only queued behind other streams, which can take
 /// minutes on a slow connection. Returns `None` if the client has stopped reading the whole connection.
-fn remaining_send_timeout(client: &Client, stream: &ClientStream, patience: Limit) -> Option<Limit> {
+fn remaining_send_timeout(client: &Client, stream: &ClientStream, patience: TimeLimit) -> Option<TimeLimit> {
     let now = client.worker.deadlines.now();
     let time =
         patience.time.saturating_sub(now.saturating_duration_since(stream.send_queue_progressed_at()?));
     let is_over =
         time.is_zero() || patience.until.is_some_and(|until| until <= now) || client.deadline.is_evicted();
-    (!is_over).then_some(Limit { time, ..patience })
+    (!is_over).then_some(TimeLimit { time, ..patience })
 }
 
 fn set_length_and_date(client: &Client, head: &mut response::Parts, length: Option<u64>) {

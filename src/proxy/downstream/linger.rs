@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use crate::proxy::{exchange::client::Client, net::io::Io, worker::deadline::Wait};
+use crate::proxy::{exchange::client::Client, net::io::Io, worker::deadline::WaitTimer};
 
 const DISCARDED_BYTES_MAX: usize = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl Linger {
         mut read: impl FnMut(&mut Context<'_>) -> Poll<Option<usize>>,
     ) {
         let (deadline, began) = (&client.deadline, client.worker.deadlines.coarse_now());
-        let (mut wait, mut left) = (Wait::default(), DISCARDED_BYTES_MAX);
+        let (mut wait, mut left) = (WaitTimer::default(), DISCARDED_BYTES_MAX);
         poll_fn(|cx| {
             while let Poll::Ready(bytes) = read(cx) {
                 let Some(rest) = bytes.and_then(|bytes| left.checked_sub(bytes)) else {

@@ -172,7 +172,7 @@ pub(super) async fn accept(
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 if !std::mem::replace(&mut is_logged, true) {
-                    tracing::warn!(listener = %listener.state.name.borrow(), %error, "cannot accept a connection");
+                    tracing::warn!(listener = %listener.state.name.borrow(), %error, "cannot accept a connection from a client; retrying");
                 }
                 // If file descriptors or memory have run out, reject the queued connections. Other accept
                 // errors affect only a single connection (see accept(2)).
@@ -298,7 +298,7 @@ impl NewConnection {
         let deadline = self.server.worker.deadlines.add();
         deadline.mark_idle();
         let limit = self.view.table.routing.limits.header_timeout;
-        match deadline.within(limit, read_proxy_header(&mut self.tcp)).await {
+        match deadline.run_with_timeout(limit, read_proxy_header(&mut self.tcp)).await {
             Some(Ok(addresses)) => {
                 if let Some(Addresses { source, destination }) = addresses {
                     (self.client, self.destination) = (source, Some(destination));

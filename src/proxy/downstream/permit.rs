@@ -75,7 +75,7 @@ impl Permit {
         let (worker, connections) = (&server.worker, Arc::clone(&server.node.connections));
         let of_node = connections.fetch_add(1, Ordering::Relaxed);
         let of_listener = node.open.fetch_add(1, Ordering::Relaxed);
-        state.opened();
+        state.record_connection_opened();
         let _memory = UsedMemory::new(IDLE_CONNECTION_BYTES);
         let permit = Self { listener: state, node, connections, _used: UsedDescriptors::new(1), _memory };
         if of_listener >= listener_max {
@@ -112,6 +112,6 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         self.node.open.fetch_sub(1, Ordering::Relaxed);
-        self.listener.closed();
+        self.listener.record_connection_closed();
     }
 }

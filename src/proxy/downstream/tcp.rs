@@ -115,7 +115,7 @@ impl UnroutedConnection {
                     is_postgres = negotiate_postgres_tls(&self.client).await?;
                     read_sni(&self.client, &mut first).await
                 };
-                let name = self.deadline.within(limit, name).await;
+                let name = self.deadline.run_with_timeout(limit, name).await;
                 if self.deadline.is_evicted() {
                     return Ok(None);
                 }
@@ -192,7 +192,7 @@ impl UnroutedConnection {
                 }
                 Ok(endpoint)
             };
-            let connected = self.deadline.within(service.timeouts.connect, dial).await;
+            let connected = self.deadline.run_with_timeout(service.timeouts.connect, dial).await;
             if let (Some(record), Some(began)) = (&self.record, began) {
                 record.add_connect_time(began);
             }
@@ -203,7 +203,7 @@ impl UnroutedConnection {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {
-                    selected.succeeded(self.worker.deadlines.last_tick_time());
+                    selected.record_success(self.worker.deadlines.last_tick_time());
                     return Ok((endpoint, EndpointLoadGuard { _slot: slot, _picked: selected }));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),
@@ -216,7 +216,7 @@ impl UnroutedConnection {
                 Some(Err(error)) => error,
                 None => ProxyError::ConnectTimeout,
             };
-            selected.refused(error.report_info().detail);
+            selected.record_connect_failure(error.report_info().detail);
             failure = Some(error);
         }
         Err(failure.unwrap_or(ProxyError::NoEndpoint))

@@ -153,7 +153,7 @@ fn run(
                     }
                     None => break,
                 },
-                () = worker.deadlines.resumed() => ticks.reset(),
+                () = worker.deadlines.wait_until_resumed() => ticks.reset(),
                 _ = ticks.tick() => {
                     worker.deadlines.tick();
                     if let Some(lines) = &worker.access_log {
@@ -212,7 +212,7 @@ impl WorkerThread {
                 let _ = reply.send(self.traffic_totals());
             }
             Command::Failures(reply) => {
-                let _ = reply.send(self.server.worker.failures.copy());
+                let _ = reply.send(self.server.worker.failures.recent_requests());
             }
             Command::Sockets(reply) => {
                 let _ = reply.send(self.duplicate_listening_sockets());
@@ -231,7 +231,7 @@ impl WorkerThread {
             // Only log a failure to register the socket with tokio, because the other workers still accept on
             // the port.
             Err(error) => {
-                return tracing::error!(listener = %name, %error, "a worker cannot accept connections");
+                return tracing::error!(listener = %name, %error, "a worker cannot accept connections on this listener: registering the listening socket failed");
             }
         };
         let listener = Listener { state: ListenerState::new(id, name), node };
@@ -258,7 +258,7 @@ impl WorkerThread {
     }
 
     fn is_idle(&self) -> bool {
-        self.listeners.borrow().values().all(|listener| listener.state.counts().1 == 0)
+        self.listeners.borrow().values().all(|listener| listener.state.connection_counts().1 == 0)
     }
 
     /// Closes expired idle upstream connections, and removes closed listeners that have no connections left.
@@ -274,11 +274,12 @@ impl WorkerThread {
         }
         self.listeners
             .borrow_mut()
-            .retain(|_, listener| listener.open.is_some() || listener.state.counts().1 > 0);
+            .retain(|_, listener| listener.open.is_some() || listener.state.connection_counts().1 > 0);
     }
 
     fn traffic_totals(&self) -> Activity {
-        let connections = self.listeners.borrow().values().map(|listener| listener.state.counts().1).sum();
+        let connections =
+            self.listeners.borrow().values().map(|listener| listener.state.connection_counts().1).sum();
         let mut activity = Activity { connections, ..Activity::default() };
         let worker = &self.server.worker;
         worker.metrics.refused.add_to(&mut activity.refusals, Instant::now());
@@ -308,7 +309,7 @@ impl WorkerThread {
             upstream.metrics.copy_to(name, &mut traffic);
             let sum = traffic.upstream_connections.entry(Arc::clone(name)).or_default();
             for (index, endpoint) in (first..).zip(&*upstream.endpoints()) {
-                let Some(own) = endpoint.traffic() else { continue };
+                let Some(own) = endpoint.request_totals() else { continue };
                 sum.add(own.connections);
                 if index < ENDPOINT_METRIC_SERIES_MAX {
                     let address = Arc::clone(&endpoint.address);
@@ -318,16 +319,16 @@ impl WorkerThread {
             first += upstream.plan.endpoints.len();
         }
         for listener in self.listeners.borrow().values() {
-            let (total, active) = listener.state.counts();
+            let (total, active) = listener.state.connection_counts();
             let sum = traffic.connections.entry(Arc::clone(&listener.state.name.borrow())).or_default();
             sum.total += total;
             sum.active += active;
-            sum.streams += listener.state.streams();
+            sum.streams += listener.state.open_stream_count();
             sum.filled += listener.state.stream_limit_hits();
             sum.stream_bytes_in += listener.state.bytes_in.get();
             sum.stream_bytes_out += listener.state.bytes_out.get();
             let name = listener.state.name.borrow();
-            for ((version, result), count) in listener.state.handshakes() {
+            for ((version, result), count) in listener.state.tls_handshake_counts() {
                 *traffic.handshakes.entry((Arc::clone(&name), version, result)).or_default() += count;
             }
         }

@@ -68,7 +68,9 @@ pub(crate) async fn accept(
     deadline.mark_idle();
     let mut challenge_config = None;
     if let Some(answers) = tls.acme_challenge_responses() {
-        let Some(found) = deadline.within(time, Box::pin(acme_challenge_config(&tcp, &answers))).await else {
+        let Some(found) =
+            deadline.run_with_timeout(time, Box::pin(acme_challenge_config(&tcp, &answers))).await
+        else {
             listener.count_handshake("", RESULT_LABEL_TIMEOUT);
             return None;
         };
@@ -77,8 +79,9 @@ pub(crate) async fn accept(
     let is_ca = challenge_config.is_some();
     let session = ServerConnection::new(challenge_config.unwrap_or_else(|| tls.config())).ok()?;
     let stream = TlsStream::new(tcp, Connection::Server(session));
-    let outcome =
-        deadline.within(time, detect_protocol_and_handshake(&stream, &worker.handshakes.turns)).await;
+    let outcome = deadline
+        .run_with_timeout(time, detect_protocol_and_handshake(&stream, &worker.handshakes.turns))
+        .await;
     let result = match &outcome {
         Some(Ok(())) => RESULT_LABEL_OK,
         Some(Err(_)) => RESULT_LABEL_FAILED,

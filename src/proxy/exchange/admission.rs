@@ -27,7 +27,7 @@ use crate::proxy::{
     policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection},
-    worker::{deadline::Limit, error::ProxyError},
+    worker::{deadline::TimeLimit, error::ProxyError},
 };
 
 /// Limits on discarding an unneeded response body in order to reuse its connection.
@@ -163,7 +163,12 @@ fn relay_auth_rejection(
     let Some((head, mut body)) = response.filter(|_| !context.is_grpc) else { return Err(error) };
     let Some(exchange) = body.exchange.take() else { return Err(error) };
     context.count_failure(client, &error, parts);
-    Ok(Outcome::Endpoint(EndpointResponse { head, exchange, limit: Limit::from(body.idle), upload: None }))
+    Ok(Outcome::Endpoint(EndpointResponse {
+        head,
+        exchange,
+        limit: TimeLimit::from(body.idle),
+        upload: None,
+    }))
 }
 
 impl Drop for AuthResponseBody {

@@ -13,7 +13,7 @@ use crate::proxy::{
     exchange::{client::Client, upload::Upload},
     upstream::body::StreamingBody,
     worker::{
-        deadline::{Limit, Wait},
+        deadline::{TimeLimit, WaitTimer},
         error::ProxyError,
         memory::memory_max,
     },
@@ -34,7 +34,7 @@ pub(super) async fn read_whole_body(
     bytes_max: u64,
     until: Option<Instant>,
 ) -> Result<Bytes, ProxyError> {
-    let (mut body, mut wait) = (BufferedBody::default(), Wait::default());
+    let (mut body, mut wait) = (BufferedBody::default(), WaitTimer::default());
     loop {
         let frame = poll_fn(|cx| {
             if let Poll::Ready(frame) = upload.poll_frame(cx) {
@@ -43,7 +43,7 @@ pub(super) async fn read_whole_body(
             if upload.take_progress_flag() {
                 wait.restart();
             }
-            let limit = Limit { time: upload.timeout(), until };
+            let limit = TimeLimit { time: upload.timeout(), until };
             if wait.is_over(&client.deadline, cx, limit) { Poll::Ready(None) } else { Poll::Pending }
         });
         let Some(frame) = frame.await.ok_or(ProxyError::RequestTimeout)?.transpose().map_err(|_| {

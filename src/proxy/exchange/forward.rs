@@ -30,7 +30,7 @@ use crate::{
             retry::{self, RetryReason},
         },
         worker::{
-            deadline::{Limit, Wait},
+            deadline::{TimeLimit, WaitTimer},
             error::ProxyError,
         },
     },
@@ -294,7 +294,7 @@ impl<'a> RetryState<'a> {
     /// Returns the retry reason for an error, or `None` if the endpoint is not at fault. For a gRPC call, the
     /// reason is the gRPC status if the route retries that status.
     fn retry_reason(&self, error: &ProxyError) -> Option<RetryReason> {
-        let reason = RetryReason::of(error)?;
+        let reason = RetryReason::from_error(error)?;
         let status = RetryReason::Grpc(error.grpc_status());
         let is_listed = self.options.retries.is_some_and(|retries| status.is_in(retries.on));
         Some(if self.options.is_grpc && is_listed { status } else { reason })
@@ -342,7 +342,7 @@ impl<'a> RetryState<'a> {
         error: &ProxyError,
         reason: RetryReason,
     ) -> Option<Duration> {
-        let may_go = RetryReason::of(error) == Some(RetryReason::Connect)
+        let may_go = RetryReason::from_error(error) == Some(RetryReason::Connect)
             && self.unreachable < FAILOVERS_MAX
             && self.upstream.plan.endpoints.len() > self.tried.len() + 1
             && Instant::now() < self.deadline();
@@ -382,11 +382,19 @@ impl<'a> RetryState<'a> {
 /// failures.
 fn report_passive_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
     match status {
-        RetryReason::Status(StatusCode::BAD_GATEWAY) => selected.failed("it responded with 502"),
-        RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => selected.failed("it responded with 503"),
-        RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => selected.failed("it responded with 504"),
-        RetryReason::Grpc(grpc::UNAVAILABLE) => selected.failed("it responded with grpc-status 14"),
-        _ => selected.succeeded(last_tick_time),
+        RetryReason::Status(StatusCode::BAD_GATEWAY) => {
+            selected.record_failed_attempt("it responded with 502")
+        }
+        RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => {
+            selected.record_failed_attempt("it responded with 503")
+        }
+        RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => {
+            selected.record_failed_attempt("it responded with 504")
+        }
+        RetryReason::Grpc(grpc::UNAVAILABLE) => {
+            selected.record_failed_attempt("it responded with grpc-status 14")
+        }
+        _ => selected.record_success(last_tick_time),
     }
 }
 
@@ -402,11 +410,11 @@ async fn open_connection(
     // One timeout covers both waiting for a pool slot and connecting.
     let time = service.timeouts.connect;
     let end = client.worker.deadlines.coarse_now() + time;
-    let limit = Limit { time, until: Some(until.map_or(end, |until| until.min(end))) };
+    let limit = TimeLimit { time, until: Some(until.map_or(end, |until| until.min(end))) };
     let now = || log.map(|log| (log, Instant::now()));
     let queued = now();
     let late = if pool.is_opening() { ProxyError::ConnectTimeout } else { ProxyError::PoolOverload };
-    let pooled = client.deadline.within(limit, pool.take(&service.pool)).await;
+    let pooled = client.deadline.run_with_timeout(limit, pool.take(&service.pool)).await;
     if let Some((log, since)) = queued {
         log.add_pool_wait_time(since);
     }
@@ -416,14 +424,14 @@ async fn open_connection(
         let opened = now();
         let begun = client.worker.deadlines.coarse_now();
         let connect = pooled.connect(header.as_deref(), &client.worker, &client.server.node.forbidden);
-        let connected = client.deadline.within(limit, connect).await;
+        let connected = client.deadline.run_with_timeout(limit, connect).await;
         if let Some((log, since)) = opened {
             log.add_connect_time(since);
         }
         match connected.ok_or(ProxyError::ConnectTimeout)? {
             Err(error @ (ProxyError::TooManyConnections | ProxyError::NoLocalPort)) => {
                 let replaced = pooled.wait_for_released_connection(&service.pool, error.clone());
-                let replaced = client.deadline.within(limit, replaced).await;
+                let replaced = client.deadline.run_with_timeout(limit, replaced).await;
                 pooled = replaced.ok_or(error)??;
             }
             Ok(()) if client.server.address_may_have_been_reassigned(upstream, &pool.target, begun) => {
@@ -446,7 +454,7 @@ async fn send_attempt(
         return AttemptResult::Failed(ProxyError::ConnectFailed);
     };
     connection.begin(outgoing);
-    let (upload, mut wait) = (options.upload, Wait::default());
+    let (upload, mut wait) = (options.upload, WaitTimer::default());
     let outcome = poll_fn(|cx| {
         if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.queue_early_hints(hints)) {
             return Poll::Ready(Some(outcome));
@@ -457,7 +465,7 @@ async fn send_attempt(
             wait.restart();
         }
         let time = upload.map_or(options.response_timeout, Upload::timeout);
-        if wait.is_over(&client.deadline, cx, Limit { time, until: options.until }) {
+        if wait.is_over(&client.deadline, cx, TimeLimit { time, until: options.until }) {
             return Poll::Ready(None);
         }
         Poll::Pending

@@ -133,7 +133,7 @@ impl MirroredRequest {
         if let Some(pooled) = selected.pool().take_idle(bounds, Instant::now(), self.method.is_idempotent()) {
             let sent = self.send(pooled, request).await;
             if sent.is_ok() {
-                selected.succeeded(Instant::now());
+                selected.record_success(Instant::now());
             }
             if sent.is_ok() || !self.method.is_idempotent() {
                 return sent;
@@ -145,15 +145,15 @@ impl MirroredRequest {
                 .connect(self.proxy_header.as_deref(), &self.server.worker, &self.server.node.forbidden)
                 .await
         {
-            if RetryReason::of(&error).is_some() {
-                selected.failed(error.report_info().detail);
+            if RetryReason::from_error(&error).is_some() {
+                selected.record_failed_attempt(error.report_info().detail);
             }
             return Err(error);
         }
         let sent = self.send(pooled, request).await;
         match &sent {
-            Ok(()) => selected.succeeded(Instant::now()),
-            Err(error) => selected.failed(error.report_info().detail),
+            Ok(()) => selected.record_success(Instant::now()),
+            Err(error) => selected.record_failed_attempt(error.report_info().detail),
         }
         sent
     }

@@ -73,7 +73,7 @@ use crate::{
             outgoing::OutgoingRequest,
             sticky,
         },
-        worker::{deadline::Limit, error::ProxyError, memory},
+        worker::{deadline::TimeLimit, error::ProxyError, memory},
     },
 };
 
@@ -161,10 +161,9 @@ async fn run_request_pipeline(
         (Some(upload), _) => RequestBody::StreamingBody(Rc::clone(upload) as _),
     };
     let mut outgoing = build_upstream_request(client, upstream, parts, &request, context, body);
-    let session =
-        upstream.plan.service.sticky.as_ref().map(|sticky| {
-            sticky::Session::of(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
-        });
+    let session = upstream.plan.service.sticky.as_ref().map(|sticky| {
+        sticky::Session::from_request(sticky, &upstream.plan, &parts.headers, is_https(&parts.headers))
+    });
     options.pinned = session.as_ref().and_then(|session| session.pinned);
     // Free the request head before waiting for the endpoint, because freeing is cheaper while the memory is
     // still in the CPU cache.
@@ -184,7 +183,7 @@ async fn run_request_pipeline(
     }
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
         // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
-        let limit = Limit { time: options.idle, until: options.grpc_deadline };
+        let limit = TimeLimit { time: options.idle, until: options.grpc_deadline };
         return Ok(Outcome::Endpoint(EndpointResponse { head, exchange, limit, upload }));
     }
     let idle = view.table.listener(client.listener.id).and_then(|listener| listener.idle);

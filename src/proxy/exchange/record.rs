@@ -220,7 +220,7 @@ impl Record {
 
     /// Attributes the request to the metrics of the endpoint that responded.
     pub(crate) fn set_serving_endpoint(&mut self, selected: &SelectedEndpoint) {
-        self.served = Some((Rc::clone(selected.endpoint()), selected.since()));
+        self.served = Some((Rc::clone(selected.endpoint()), selected.selected_at()));
     }
 
     /// Records the status and arrival time of the endpoint's response head.
@@ -367,7 +367,7 @@ impl Drop for Record {
 impl FailedRequestDetails {
     fn into_failed_request(self, record: &Record, total: Duration) -> FailedRequest {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (route, service) = record.metrics.names();
+        let (route, service) = record.metrics.route_and_service_names();
         let client = match record.client_address {
             Some(address) => address.to_string(),
             None => text(record.client.peer.ip.as_bytes()),
@@ -463,7 +463,7 @@ impl LogFields {
                 &absolute
             }
         };
-        let (route, service) = record.metrics.names();
+        let (route, service) = record.metrics.route_and_service_names();
         let (listener, user, endpoint) =
             (client.listener.name.borrow(), self.user.borrow(), self.endpoint.borrow());
         let entry = Entry {

@@ -23,8 +23,8 @@ use crate::proxy::{
     head::headers::{self, X_REQUEST_ID},
     upstream::connection::Connection,
     worker::{
-        deadline::Limit,
-        error::{Blame, ProxyError},
+        deadline::TimeLimit,
+        error::{ErrorOrigin, ProxyError},
     },
 };
 
@@ -45,7 +45,7 @@ pub(super) struct EndpointResponse {
     pub(super) head: response::Parts,
     pub(super) exchange: UpstreamExchange,
     /// The idle timeout and deadline for the response body.
-    pub(super) limit: Limit,
+    pub(super) limit: TimeLimit,
     /// The request body, which the client may still be sending.
     pub(super) upload: Option<Rc<Upload>>,
 }
@@ -171,8 +171,8 @@ impl RequestContext {
         let host = host.or_else(|| request.uri.host()).unwrap_or_default();
         self.mark_for_failure_log(Target { host, path: request.uri.path() }, row.status);
         client.worker.metrics.count_rejection(row.reason);
-        if row.blame == Blame::Upstream {
-            tracing::debug!(reason = row.reason, service = %self.record.metrics.names().1, "request failed");
+        if row.blame == ErrorOrigin::Upstream {
+            tracing::debug!(reason = row.reason, service = %self.record.metrics.route_and_service_names().1, "request failed");
         }
     }
 
@@ -186,7 +186,7 @@ impl RequestContext {
         let mut response = if self.is_grpc {
             error.grpc_response(self.request_id()).map(LocalBody::Full)
         } else if self.prefers_html {
-            let mut page = error.page(self.request_id()).map(LocalBody::Full);
+            let mut page = error.html_response(self.request_id()).map(LocalBody::Full);
             if let Some(policies) = &self.policies {
                 policies.apply_error_page(&mut page, error, self.request_id());
             }

@@ -29,7 +29,7 @@ use crate::proxy::{
     policy::{Compressor, ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
     worker::{
-        deadline::{Limit, Wait},
+        deadline::{TimeLimit, WaitTimer},
         error::ProxyError,
     },
 };
@@ -61,8 +61,8 @@ enum BodySource {
     /// An endpoint's body. `exchange` becomes `None` when the body is complete.
     Endpoint {
         exchange: Option<UpstreamExchange>,
-        limit: Limit,
-        wait: Wait,
+        limit: TimeLimit,
+        wait: WaitTimer,
         /// The request body. Its progress restarts the idle timeout of the response.
         upload: Option<Rc<Upload>>,
     },
@@ -114,12 +114,12 @@ impl ResponseBody {
     /// Wraps an endpoint's body, with `limit` as its idle timeout and deadline.
     pub(crate) fn from_endpoint(
         exchange: UpstreamExchange,
-        limit: Limit,
+        limit: TimeLimit,
         upload: Option<Rc<Upload>>,
         client: &Rc<Client>,
         context: RequestContext,
     ) -> Box<Self> {
-        let wait = Wait::default();
+        let wait = WaitTimer::default();
         let content = BodySource::Endpoint { exchange: Some(exchange), limit, wait, upload };
         let mut body = Self::new(content, client, Some(context.record), context.policies);
         body.is_grpc = context.is_grpc;
@@ -140,7 +140,7 @@ impl ResponseBody {
     }
 
     /// Returns how long the client may go without reading any of the body.
-    pub(crate) fn client_read_timeout(&self) -> Limit {
+    pub(crate) fn client_read_timeout(&self) -> TimeLimit {
         match &self.content {
             BodySource::Endpoint { limit, .. } => *limit,
             _ => self.client.keep_alive.into(),
@@ -155,7 +155,7 @@ impl ResponseBody {
             if grpc::is_deadline_expired(limit.until) {
                 return self.abort(cx, ErrorKind::TimedOut);
             }
-            exchange.selected.failed("it did not end its response");
+            exchange.selected.record_failed_attempt("it did not end its response");
         }
         self.abort(cx, kind)
     }

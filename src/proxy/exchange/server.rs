@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use crate::proxy::{
     policy::{PasswordCache, PasswordVerifier},
     routing::{table::RoutingTable, view::View},
-    upstream::{LocalUpstream, forbidden::Forbidden, target::Target},
+    upstream::{LocalUpstream, forbidden::ForbiddenAddresses, target::Target},
     worker::Worker,
 };
 
@@ -27,7 +27,7 @@ pub(crate) struct NodeState {
     pub(crate) connections: Arc<AtomicUsize>,
     /// The thread pool that verifies passwords.
     pub(crate) passwords: PasswordVerifier,
-    pub(crate) forbidden: Arc<Forbidden>,
+    pub(crate) forbidden: Arc<ForbiddenAddresses>,
 }
 
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use http_body::Frame;
 use crate::proxy::{
     framing::http2::{
         frame::Code,
-        session::{Reset, Session},
+        session::{Session, StreamResetError},
     },
     worker::error::ProxyError,
 };
@@ -45,8 +45,8 @@ impl ClientStream {
 
     /// Returns the unsent size of the last response chunk. Wakes the task when that changes or the stream is
     /// reset.
-    pub(crate) fn watch_unsent_bytes(&self, cx: &Context<'_>) -> Result<usize, Reset> {
-        self.session.borrow_mut().watch(self.id, cx)
+    pub(crate) fn watch_unsent_bytes(&self, cx: &Context<'_>) -> Result<usize, StreamResetError> {
+        self.session.borrow_mut().watch_unsent_bytes(self.id, cx)
     }
 
     /// Returns the time at which the HTTP/2 connection last sent response data. Returns `None` unless this
@@ -61,7 +61,7 @@ impl ClientStream {
     }
 
     /// Sends the response head.
-    pub(crate) fn respond(&self, head: &response::Parts, ends_stream: bool) -> Result<(), Reset> {
+    pub(crate) fn respond(&self, head: &response::Parts, ends_stream: bool) -> Result<(), StreamResetError> {
         // `100 Continue` must not follow the final response.
         self.awaits_continue.set(false);
         self.session.borrow_mut().send_fields(self.id, Some(head.status), &head.headers, ends_stream)
@@ -76,12 +76,12 @@ impl ClientStream {
 
     /// Sends a response chunk and returns how many bytes remain queued. The next chunk must wait until none
     /// remain.
-    pub(crate) fn send_data(&self, data: Bytes, is_last: bool) -> Result<usize, Reset> {
+    pub(crate) fn send_data(&self, data: Bytes, is_last: bool) -> Result<usize, StreamResetError> {
         self.session.borrow_mut().send_data(self.id, data, is_last)
     }
 
     /// Ends the response, with trailers if there are any.
-    pub(crate) fn send_trailers(&self, trailers: &HeaderMap) -> Result<(), Reset> {
+    pub(crate) fn send_trailers(&self, trailers: &HeaderMap) -> Result<(), StreamResetError> {
         if trailers.is_empty() {
             // Without trailers, end the stream with an empty DATA frame, because some clients reject an empty
             // HEADERS frame.
@@ -111,7 +111,7 @@ impl ClientStream {
             return Poll::Ready(None);
         }
         let mut session = self.session.borrow_mut();
-        let frame = ready!(session.poll_body(self.id, cx)).map_err(|Reset| BROKEN_BODY_ERROR)?;
+        let frame = ready!(session.poll_body(self.id, cx)).map_err(|StreamResetError| BROKEN_BODY_ERROR)?;
         let bytes = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
         self.left.set(self.left.get().map(|left| left.saturating_sub(bytes as u64)));
         self.has_ended.set(session.is_read(self.id));

@@ -15,9 +15,9 @@ use bytes::{Buf, Bytes};
 
 use crate::proxy::{
     exchange::{client::Client, stream::ClientStream},
-    framing::http2::{frame::Code, session::Reset},
+    framing::http2::{frame::Code, session::StreamResetError},
     net::{io::Io, relay::RelayStats, socket::DisconnectWatch},
-    worker::{deadline::Wait, error::ProxyError},
+    worker::{deadline::WaitTimer, error::ProxyError},
 };
 
 pub(crate) struct StreamRelay<'a> {
@@ -55,7 +55,7 @@ impl<'a> StreamRelay<'a> {
 
     /// Relays until both directions have ended, or no bytes are transferred for `idle`.
     pub(crate) async fn run(mut self, idle: Duration) -> Result<(), ProxyError> {
-        let mut wait = Wait::default();
+        let mut wait = WaitTimer::default();
         let mut watch = DisconnectWatch::new(self.endpoint.tcp());
         let ended: io::Result<()> = poll_fn(|cx| {
             let carried = self.bytes_relayed();
@@ -159,6 +159,6 @@ impl<'a> StreamRelay<'a> {
     }
 }
 
-fn stream_reset_to_io_error(_: Reset) -> io::Error {
+fn stream_reset_to_io_error(_: StreamResetError) -> io::Error {
     io::ErrorKind::ConnectionReset.into()
 }

@@ -81,7 +81,7 @@ pub(crate) struct ClientFields<'a> {
 }
 
 impl ClientFields<'_> {
-    pub(crate) fn each(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
+    pub(crate) fn for_each_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
         let Self { peer, host, .. } = *self;
         put(X_FORWARDED_FOR, &peer.ip);
         put(X_REAL_IP, &peer.ip);
@@ -100,7 +100,7 @@ impl ClientFields<'_> {
     }
 
     pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
-        self.each(|name, value| _ = headers.append(name, value.clone()));
+        self.for_each_header(|name, value| _ = headers.append(name, value.clone()));
     }
 }
 

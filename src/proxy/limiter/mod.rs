@@ -251,8 +251,8 @@ impl Limiter {
         Duration::from_nanos(self.interval_ns)
     }
 
-    /// Tries to acquire a concurrency slot. On success, the caller must release it with [`Self::leave`].
-    pub(crate) fn enter(&self, at: Instant) -> bool {
+    /// Tries to acquire a concurrency slot. On success, the caller must release it with [`Self::release_concurrency_slot`].
+    pub(crate) fn try_acquire_concurrency_slot(&self, at: Instant) -> bool {
         let LimiterUsage::InFlight(slots) = &self.spent else { return true };
         let now = self.nanos_since_epoch(at);
         let most = match &self.schedule {
@@ -269,14 +269,14 @@ impl Limiter {
             self.admitted.fetch_add(1, Ordering::Relaxed);
             return true;
         }
-        self.leave();
+        self.release_concurrency_slot();
         slots.rejected.fetch_add(1, Ordering::Relaxed);
         self.refused.fetch_add(1, Ordering::Relaxed);
         false
     }
 
     /// Releases a concurrency slot.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn release_concurrency_slot(&self) {
         if let LimiterUsage::InFlight(slots) = &self.spent {
             slots.now.fetch_sub(1, Ordering::AcqRel);
         }
@@ -295,7 +295,7 @@ impl Limiter {
                 }
                 decision
             }
-            // A concurrency limit has no token bucket to charge. `Limiter::enter` enforces such limits.
+            // A concurrency limit has no token bucket to charge. `Limiter::try_acquire_concurrency_slot` enforces such limits.
             LimiterUsage::InFlight(_) => Decision::ALLOWED,
         }
     }

@@ -150,11 +150,17 @@ fn requests_in_flight_stay_counted_after_a_budget_change() {
         ..Budget::new(1, BudgetKey::Global)
     };
     let before = Limiter::concurrency(budget(2), None);
-    assert!(before.enter(Instant::now()) && before.enter(Instant::now()));
+    assert!(
+        before.try_acquire_concurrency_slot(Instant::now())
+            && before.try_acquire_concurrency_slot(Instant::now())
+    );
     let after = Limiter::concurrency(budget(3), Some(&before));
-    assert!(after.enter(Instant::now()) && !after.enter(Instant::now()));
-    before.leave();
-    assert!(after.enter(Instant::now()));
+    assert!(
+        after.try_acquire_concurrency_slot(Instant::now())
+            && !after.try_acquire_concurrency_slot(Instant::now())
+    );
+    before.release_concurrency_slot();
+    assert!(after.try_acquire_concurrency_slot(Instant::now()));
 }
 
 #[test]

@@ -27,7 +27,7 @@ use crate::proxy::{
         Worker,
         buffers::ByteSource,
         copying::{COPY_BUFFER_BYTES, Pipe, RelayBuffers},
-        deadline::{Deadline, Wait},
+        deadline::{Deadline, WaitTimer},
         error::ProxyError,
         listener_state::ListenerState,
         memory::UsedMemory,
@@ -69,7 +69,7 @@ struct RelayState {
     listener: Rc<ListenerState>,
     deadline: Rc<Deadline>,
     /// The idle timer, restarted whenever bytes are transferred.
-    wait: Wait,
+    wait: WaitTimer,
     idle: Duration,
     /// The time to enable TCP keep-alive towards the endpoint, or `None` once it is enabled.
     keep_alive_at: Option<Instant>,
@@ -133,7 +133,7 @@ impl Relay {
         endpoint: Io,
     ) -> Self {
         let (up, down) = (RelayDirection::new(), RelayDirection::new());
-        let wait = Wait::default();
+        let wait = WaitTimer::default();
         let keep_alive_at = Some(worker.deadlines.coarse_now() + TCP_KEEPALIVE_ENABLE_DELAY);
         let state =
             RelayState { worker, listener, deadline, wait, idle, keep_alive_at, up, down, carried: None };

@@ -201,7 +201,7 @@ impl RouteBuilder<'_, '_> {
                 .map(|limiter| MaxInFlight::Budget(name.as_str().into(), limiter)),
             _ => None,
         };
-        self.policies.before_auth.extend(limit.map(MaxInFlight::step));
+        self.policies.before_auth.extend(limit.map(MaxInFlight::into_request_step));
     }
 
     /// Adds a rate limit to the route and returns the handler that enforces it locally. Returns `None` for a
@@ -210,7 +210,7 @@ impl RouteBuilder<'_, '_> {
         let limit = Arc::new(RateLimit::new(budget, self.get_or_create_limiter(budget)?));
         let index = self.policies.rate_limits.len();
         self.policies.rate_limits.push(Arc::clone(&limit));
-        (!limit.limiter.budget().is_small()).then(|| limit.step(index))
+        (!limit.limiter.budget().is_small()).then(|| limit.into_request_step(index))
     }
 
     pub(super) fn add_authenticator(&mut self, policy: &str, kind: &PolicyKind) {
@@ -227,7 +227,7 @@ impl RouteBuilder<'_, '_> {
     pub(super) fn add_rewrite_step(&mut self) {
         if self.policies.rewrite.is_none() {
             let rewrite = Arc::new(Rewrite::new(self.kinds.iter().map(|(_, kind)| *kind)));
-            self.policies.after_auth.push(Arc::clone(&rewrite).step());
+            self.policies.after_auth.push(Arc::clone(&rewrite).into_request_step());
             self.policies.rewrite = Some(rewrite);
         }
     }

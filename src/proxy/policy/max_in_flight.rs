@@ -26,7 +26,7 @@ pub(super) enum MaxInFlight {
 }
 
 impl MaxInFlight {
-    pub(super) fn step(self) -> RequestStep {
+    pub(super) fn into_request_step(self) -> RequestStep {
         Box::new(move |request, state| {
             state.in_flight.extend(self.try_acquire(request.at, request.metrics)?);
             Ok(None)
@@ -45,7 +45,9 @@ impl MaxInFlight {
                 (before < *max).then_some(entered)
             }
             Self::Budget(name, limiter) => {
-                let entered = limiter.enter(at).then(|| InFlightPermit::Budget(Arc::clone(limiter)));
+                let entered = limiter
+                    .try_acquire_concurrency_slot(at)
+                    .then(|| InFlightPermit::Budget(Arc::clone(limiter)));
                 let enforced = limiter.budget().enforce;
                 metrics.count_rate_limit_decision(name, entered.is_some(), enforced);
                 if !enforced {

@@ -157,7 +157,9 @@ impl VerificationQueue {
             let thread = std::thread::Builder::new().name(format!("passwords-{number}"));
             match thread.spawn(move || run_jobs(&jobs, &state)) {
                 Ok(_) => started += 1,
-                Err(error) => tracing::error!(%error, "cannot start a password verification thread"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot start a password verification thread for basic authentication")
+                }
             }
         }
         (started > 0).then_some(queue)

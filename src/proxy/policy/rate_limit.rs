@@ -70,7 +70,7 @@ impl RateLimit {
 
     /// Returns the request step that enforces this rate limit. `index` is its position among the route's rate
     /// limits.
-    pub(super) fn step(self: Arc<Self>, index: usize) -> RequestStep {
+    pub(super) fn into_request_step(self: Arc<Self>, index: usize) -> RequestStep {
         let no_headers = HeaderMap::new();
         Box::new(move |request, state| {
             let (budget, client, claims) = (self.limiter.budget(), request.client, request.claims.as_deref());

@@ -175,7 +175,7 @@ impl<T: Send + Sync + 'static> Refreshable for WatchedFiles<T> {
                 // delay other files.
                 let watched = Arc::clone(&self);
                 if let Err(error) = tokio::task::spawn_blocking(move || watched.poll_changes()).await {
-                    tracing::error!(file = %self.paths[0].display(), %error, "a file could not be checked for changes");
+                    tracing::error!(file = %self.paths[0].display(), %error, "a file could not be checked for changes: the previous content stays in use");
                 }
                 tokio::time::sleep(LOOK).await;
             }

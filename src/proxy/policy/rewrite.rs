@@ -52,7 +52,7 @@ impl Rewrite {
         rewrite
     }
 
-    pub(super) fn step(self: Arc<Self>) -> RequestStep {
+    pub(super) fn into_request_step(self: Arc<Self>) -> RequestStep {
         Box::new(move |request, _| {
             self.apply(request.uri, request.readings, &mut request.parts.headers).map(|()| None)
         })

@@ -97,7 +97,7 @@ impl Drop for InFlightPermit {
             Self::Node(count) => {
                 count.fetch_sub(1, Ordering::Relaxed);
             }
-            Self::Budget(limiter) => limiter.leave(),
+            Self::Budget(limiter) => limiter.release_concurrency_slot(),
         }
     }
 }

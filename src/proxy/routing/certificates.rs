@@ -22,7 +22,7 @@ use crate::{
     },
     proxy::{
         policy::refresher::{Refreshable, WatchedFiles},
-        routing::managed::{ChallengeResponses, Managed},
+        routing::managed::{ChallengeResponses, ManagedCertificate},
     },
     telemetry::metrics,
 };
@@ -30,30 +30,30 @@ use crate::{
 /// The certificates of a document, by name.
 #[derive(Debug, Default)]
 pub(crate) struct Certificates {
-    all: BTreeMap<String, (Certificate, Source)>,
+    all: BTreeMap<String, (Certificate, CertificateSource)>,
     /// The responses to pending ACME challenges, shared across documents.
     pub(crate) answers: Arc<ArcSwap<ChallengeResponses>>,
     /// Maps a host to the TLS listener to which its plain HTTP requests are redirected.
     redirected: HashMap<String, String>,
     /// Maps a host to the explicitly configured certificates of each listener that serves it.
-    others: HashMap<String, Vec<Arc<[Source]>>>,
+    others: HashMap<String, Vec<Arc<[CertificateSource]>>>,
 }
 
 /// Where a certificate comes from.
 #[derive(Debug, Clone)]
-pub(crate) enum Source {
+pub(crate) enum CertificateSource {
     /// A certificate loaded from files or given inline in the document.
     Given(Arc<WatchedFiles<Certified>>),
-    Managed(Arc<Managed>),
+    Managed(Arc<ManagedCertificate>),
 }
 
 /// Selects among the certificates of one listener by SNI.
 #[derive(Debug, PartialEq)]
 pub(super) struct CertificateResolver {
     /// The explicitly configured certificates, starting with the default.
-    named: Vec<Source>,
+    named: Vec<CertificateSource>,
     /// The automatic certificates of route hosts. The key for `*.example.com` is `.example.com`.
-    hosts: BTreeMap<String, Source>,
+    hosts: BTreeMap<String, CertificateSource>,
 }
 
 impl Certificates {
@@ -64,13 +64,13 @@ impl Certificates {
         for (name, certificate) in &document.certificates {
             let source = match previous.all.get(name).filter(|(known, _)| known == certificate) {
                 Some((_, source)) => source.clone(),
-                None => Source::open(certificate).map_err(|reason| (name.clone(), reason))?,
+                None => CertificateSource::open(certificate).map_err(|reason| (name.clone(), reason))?,
             };
             compiled.all.insert(name.clone(), (certificate.clone(), source));
         }
         for (name, listener) in &document.listeners {
             let Some(tls) = &listener.tls else { continue };
-            let named: Arc<[Source]> = compiled.configured_certificates(tls).into();
+            let named: Arc<[CertificateSource]> = compiled.configured_certificates(tls).into();
             for host in tls.hosts() {
                 let redirected = compiled.redirected.entry(host_lookup_key(host).to_owned());
                 let to = redirected.or_insert_with(|| name.clone());
@@ -83,27 +83,28 @@ impl Certificates {
         Ok(compiled)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&Source> {
+    pub(crate) fn get(&self, name: &str) -> Option<&CertificateSource> {
         self.all.get(name).map(|(_, source)| source)
     }
 
     /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener
     /// has a configured certificate for that host.
     pub(crate) fn is_superseded(&self, name: &str) -> bool {
-        let has_other = |named: &Arc<[Source]>| named.iter().any(|source| source.covers_host(name));
+        let has_other =
+            |named: &Arc<[CertificateSource]>| named.iter().any(|source| source.covers_host(name));
         matches!(self.all.get(name), Some((Certificate::Acme { is_of_route: true, .. }, _)))
             && self.others.get(name).is_some_and(|listeners| listeners.iter().all(has_other))
     }
 
     /// Returns the ACME certificates that the cluster must order and renew.
-    pub(crate) fn managed(&self) -> impl Iterator<Item = (&str, &Arc<Managed>)> {
+    pub(crate) fn managed(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
         self.needed_certificates().filter_map(|(name, source)| match source {
-            Source::Managed(managed) => Some((name, managed)),
-            Source::Given(_) => None,
+            CertificateSource::Managed(managed) => Some((name, managed)),
+            CertificateSource::Given(_) => None,
         })
     }
 
-    fn needed_certificates(&self) -> impl Iterator<Item = (&str, &Source)> {
+    fn needed_certificates(&self) -> impl Iterator<Item = (&str, &CertificateSource)> {
         let all = self.all.iter().map(|(name, (_, source))| (name.as_str(), source));
         all.filter(|(name, _)| !self.is_superseded(name))
     }
@@ -130,8 +131,8 @@ impl Certificates {
     /// Returns the certificates that the file refresher must watch.
     pub(super) fn refreshables(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
         self.all.values().filter_map(|(_, source)| match source {
-            Source::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Refreshable>),
-            Source::Managed(_) => None,
+            CertificateSource::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Refreshable>),
+            CertificateSource::Managed(_) => None,
         })
     }
 
@@ -153,7 +154,7 @@ impl Certificates {
         }
     }
 
-    fn configured_certificates(&self, tls: &ListenerTls) -> Vec<Source> {
+    fn configured_certificates(&self, tls: &ListenerTls) -> Vec<CertificateSource> {
         tls.certificates.iter().filter_map(|name| self.get(name).cloned()).collect()
     }
 }
@@ -163,7 +164,7 @@ fn host_lookup_key(host: &str) -> &str {
     host.trim_start_matches('*')
 }
 
-impl Source {
+impl CertificateSource {
     fn open(certificate: &Certificate) -> Result<Self, String> {
         match certificate {
             Certificate::Files { cert, key } => {
@@ -174,7 +175,7 @@ impl Source {
                 let (cert, key) = (cert.clone(), key.0.clone());
                 WatchedFiles::open_all(Vec::new(), move |_| Certified::new(&cert, &key)).map(Self::Given)
             }
-            Certificate::Acme { acme, .. } => Ok(Self::Managed(Arc::new(Managed::new(acme)?))),
+            Certificate::Acme { acme, .. } => Ok(Self::Managed(Arc::new(ManagedCertificate::new(acme)?))),
         }
     }
 
@@ -229,7 +230,7 @@ impl Source {
     }
 }
 
-impl PartialEq for Source {
+impl PartialEq for CertificateSource {
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Given(one), Self::Given(other)) => Arc::ptr_eq(one, other),
@@ -245,12 +246,16 @@ impl CertificateResolver {
     fn find_for_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let wildcard = host.find('.').and_then(|dot| self.hosts.get(&host[dot..]));
         let mut all = self.named.iter().chain(self.hosts.get(host)).chain(wildcard);
-        if let Some(certified) = all.clone().filter_map(Source::certified).find(|one| one.covers(host)) {
+        if let Some(certified) =
+            all.clone().filter_map(CertificateSource::certified).find(|one| one.covers(host))
+        {
             return Some(Arc::clone(&certified.key));
         }
         all.find_map(|source| match source {
-            Source::Managed(managed) if managed.acme.is_for(host) => Some(Arc::clone(&managed.placeholder)),
-            Source::Managed(_) | Source::Given(_) => None,
+            CertificateSource::Managed(managed) if managed.acme.is_for(host) => {
+                Some(Arc::clone(&managed.placeholder))
+            }
+            CertificateSource::Managed(_) | CertificateSource::Given(_) => None,
         })
     }
 }
@@ -258,6 +263,8 @@ impl CertificateResolver {
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let own = hello.server_name().and_then(|name| self.find_for_host(&name.to_ascii_lowercase()));
-        own.or_else(|| self.named.iter().chain(self.hosts.values()).next().map(Source::certified_key))
+        own.or_else(|| {
+            self.named.iter().chain(self.hosts.values()).next().map(CertificateSource::certified_key)
+        })
     }
 }

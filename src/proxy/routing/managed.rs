@@ -28,7 +28,7 @@ pub(crate) const ACME_TLS_ALPN_PROTOCOL: &str = "acme-tls/1";
 
 /// A certificate that the cluster orders and renews through ACME.
 #[derive(Debug)]
-pub struct Managed {
+pub struct ManagedCertificate {
     /// The ACME settings from the document.
     pub acme: Acme,
     pub(super) placeholder: Arc<CertifiedKey>,
@@ -45,7 +45,7 @@ pub struct ChallengeResponses {
     tls: HashMap<String, Arc<ServerConfig>>,
 }
 
-impl Managed {
+impl ManagedCertificate {
     pub(super) fn new(acme: &Acme) -> Result<Self, String> {
         Ok(Self {
             acme: acme.clone(),

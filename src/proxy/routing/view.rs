@@ -41,8 +41,9 @@ impl View {
             services.iter().map(|before| (&*before.plan.name, before)).collect();
         let upstreams =
             table.upstreams.iter().map(|plan| upstream(plan, services.remove(&*plan.name))).collect();
-        services.values().for_each(|gone| gone.leave(&worker.metrics, since));
-        let mut routes: HashMap<_, _> = routes.iter().map(|metrics| (metrics.names(), metrics)).collect();
+        services.values().for_each(|gone| gone.retire_service(&worker.metrics, since));
+        let mut routes: HashMap<_, _> =
+            routes.iter().map(|metrics| (metrics.route_and_service_names(), metrics)).collect();
         let metrics = table.routing.counted.iter().map(|(route, service)| {
             routes
                 .remove(&(route, service))
@@ -89,7 +90,7 @@ mod tests {
                 crate::cost::print(&format!("{balance} among {endpoints}"), || {
                     hash = hash.wrapping_add(0x9e37_79b9_7f4a_7c15);
                     let query = EndpointQuery { hash: Some(hash), pinned: None, tried: &[], now };
-                    view.upstreams[0].choose(&query).unwrap().succeeded(now);
+                    view.upstreams[0].choose(&query).unwrap().record_success(now);
                 });
             }
         }

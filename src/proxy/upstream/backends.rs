@@ -66,7 +66,7 @@ pub struct ServiceView(pub(crate) Arc<Upstream>);
 
 impl Backends {
     /// Collects the endpoint status of each service.
-    pub(crate) fn of(upstreams: &[Arc<Upstream>], now: Instant) -> Vec<Self> {
+    pub(crate) fn from_upstreams(upstreams: &[Arc<Upstream>], now: Instant) -> Vec<Self> {
         let now = instant_to_ms(now);
         let backends = |upstream: &Arc<Upstream>| {
             let backend = |endpoint| Backend::new(&upstream.service, endpoint, now);

@@ -1,6 +1,6 @@
 //! Prevents server-side request forgery (SSRF) through endpoints that low-privilege callers register.
 //!
-//! [`Forbidden`] denies loopback and link-local addresses, where services often lack authentication, and
+//! [`ForbiddenAddresses`] denies loopback and link-local addresses, where services often lack authentication, and
 //! cloud metadata addresses. It also denies the nodes' own ports, because a request from the gateway to
 //! itself may be trusted, and may loop.
 //!
@@ -34,7 +34,7 @@ const NODE_ADDRESS_REASON: &str = "it is an address of a gateway node";
 
 /// An SSRF deny list: the addresses that low-privilege callers may not register as endpoints.
 #[derive(Debug, Default)]
-pub struct Forbidden {
+pub struct ForbiddenAddresses {
     nodes: ArcSwap<NodeAddresses>,
     /// Whether loopback addresses are allowed, except for the nodes' own ports.
     allows_loopback: bool,
@@ -53,7 +53,7 @@ struct NodeAddresses {
     ports: BTreeSet<u16>,
 }
 
-impl Forbidden {
+impl ForbiddenAddresses {
     /// Creates the SSRF deny list. Set `allows_loopback` if only local processes can register endpoints,
     /// because they can reach loopback services anyway.
     pub(crate) fn new(allows_loopback: bool, own_ports: Vec<u16>) -> Self {
@@ -184,7 +184,7 @@ mod tests {
 
     #[tokio::test]
     async fn internal_and_node_addresses_are_forbidden_in_any_notation() {
-        let forbidden = Forbidden::default();
+        let forbidden = ForbiddenAddresses::default();
         let listeners = ["[::]:8080", "10.0.0.1:8081"].map(|listener| listener.parse().unwrap());
         forbidden
             .set_nodes(vec!["10.0.0.1:7070".into(), "n2:7170".into(), "localhost:7171".into()], listeners);
@@ -231,7 +231,7 @@ mod tests {
 
     #[tokio::test]
     async fn allowing_loopback_still_forbids_node_ports_and_link_local_addresses() {
-        let forbidden = Forbidden::new(true, vec![7170]);
+        let forbidden = ForbiddenAddresses::new(true, vec![7170]);
         forbidden.set_nodes(vec!["127.0.0.1:7070".into()], ["127.0.0.1:8080".parse().unwrap()]);
         for (address, expected) in [
             ("127.0.0.1:9000", None),
@@ -259,7 +259,7 @@ mod tests {
         let Ok(own) = socket.connect("192.0.2.1:9").and_then(|()| socket.local_addr()) else {
             return eprintln!("SKIPPED: this machine has no address but loopback");
         };
-        let forbidden = Forbidden::default();
+        let forbidden = ForbiddenAddresses::default();
         // Advertise addresses other than this machine's own, so that only the ports can match.
         forbidden.set_nodes(vec!["gate.invalid:7070".into(), "10.99.99.99:7170".into()], []);
         for (port, expected) in

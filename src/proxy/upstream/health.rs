@@ -27,7 +27,7 @@ use crate::{
         net::sending::write_field,
         upstream::{
             endpoint::{EndpointState, Health},
-            forbidden::Forbidden,
+            forbidden::ForbiddenAddresses,
             plan::{PlannedEndpoint, Upstream},
             target::Target,
             transport::Transport,
@@ -87,7 +87,7 @@ struct RunningHealthChecks {
     /// The services of the latest routing table.
     services: Vec<Arc<Upstream>>,
     pools: Arc<[Semaphore; 2]>,
-    forbidden: Arc<Forbidden>,
+    forbidden: Arc<ForbiddenAddresses>,
 }
 
 /// The numbers of consecutive successful and failed probes.
@@ -99,7 +99,7 @@ struct ProbeStreak {
 
 impl Prober {
     /// Starts the health check thread without any services.
-    pub(crate) fn start(forbidden: Arc<Forbidden>) -> io::Result<Prober> {
+    pub(crate) fn start(forbidden: Arc<ForbiddenAddresses>) -> io::Result<Prober> {
         let (services, mut updates) = watch::channel(Vec::new());
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let metrics = runtime.metrics();
@@ -225,7 +225,7 @@ async fn run_checks(
     (check, proxy_protocol, transport): (HealthCheck, Option<ProxyProtocol>, Transport),
     state: Arc<EndpointState>,
     permits: Arc<ProbePermits>,
-    forbidden: Arc<Forbidden>,
+    forbidden: Arc<ForbiddenAddresses>,
 ) {
     let mut streak = ProbeStreak::default();
     let mut due = Instant::now();
@@ -262,8 +262,10 @@ async fn run_checks(
             && health != state.health()
         {
             match &outcome {
-                Ok(()) => info!(%service, endpoint, "an endpoint is healthy"),
-                Err(reason) => warn!(%service, endpoint, %reason, "an endpoint is unhealthy"),
+                Ok(()) => info!(%service, endpoint, "upstream health check passed: an endpoint is healthy"),
+                Err(reason) => {
+                    warn!(%service, endpoint, %reason, "upstream health check failed: an endpoint is unhealthy")
+                }
             }
             state.set_health(health);
         }
@@ -277,7 +279,7 @@ async fn probe(
     check: &HealthCheck,
     proxy_protocol: Option<ProxyProtocol>,
     transport: &Transport,
-    forbidden: &Forbidden,
+    forbidden: &ForbiddenAddresses,
 ) -> Option<Result<(), String>> {
     match target.connect(forbidden).await {
         Ok(tcp) => Some(handshake_and_probe(tcp, target, check, proxy_protocol, transport).await),

@@ -153,10 +153,10 @@ impl LocalEndpoint {
     }
 
     /// Returns the endpoint's metrics, or `None` if this worker has not used it.
-    pub(crate) fn traffic(&self) -> Option<RequestTotals> {
+    pub(crate) fn request_totals(&self) -> Option<RequestTotals> {
         let (active, idle) = self.pool().map_or((0, 0), |pool| pool.active_and_idle_counts());
         let connections = UpstreamConnections { active: active as u64, idle: idle as u64 };
-        let counted = self.metrics.get().map(|metrics| metrics.traffic());
+        let counted = self.metrics.get().map(|metrics| metrics.request_totals());
         (counted.is_some() || connections != UpstreamConnections::default())
             .then(|| RequestTotals { connections, ..counted.unwrap_or_default() })
     }

@@ -86,7 +86,7 @@ pub(crate) struct EndpointQuery<'a> {
 
 /// The endpoint chosen for a request, which counts as in flight until this value is dropped.
 ///
-/// Report the outcome with [`SelectedEndpoint::succeeded`] or [`SelectedEndpoint::failed`]. Dropping the
+/// Report the outcome with [`SelectedEndpoint::record_success`] or [`SelectedEndpoint::record_failed_attempt`]. Dropping the
 /// value without either, as when the client disconnects, does not affect the endpoint's health.
 #[derive(Debug)]
 pub(crate) struct SelectedEndpoint {
@@ -168,7 +168,7 @@ impl LocalUpstream {
     }
 
     /// Retires a service that was removed from the routing table at `since`.
-    pub(crate) fn leave(&self, metrics: &WorkerMetrics, since: Instant) {
+    pub(crate) fn retire_service(&self, metrics: &WorkerMetrics, since: Instant) {
         self.selector.borrow_mut().retire_all_endpoints(metrics, since);
         metrics.retain_removed_service(&self.plan.name, &self.metrics, since);
     }
@@ -204,7 +204,7 @@ impl SelectedEndpoint {
     }
 
     /// Returns when the endpoint was selected.
-    pub(crate) fn since(&self) -> Instant {
+    pub(crate) fn selected_at(&self) -> Instant {
         self.since
     }
 
@@ -217,17 +217,17 @@ impl SelectedEndpoint {
     /// Records a failure before the response head, counted under the status that the client would receive.
     pub(crate) fn failed_before_response(&self, error: &ProxyError) {
         let detail = error.report_info().detail;
-        match RetryReason::of(error) {
-            Some(RetryReason::Connect) => self.refused(detail),
-            _ => self.failed(detail),
+        match RetryReason::from_error(error) {
+            Some(RetryReason::Connect) => self.record_connect_failure(detail),
+            _ => self.record_failed_attempt(detail),
         }
         self.count(error.report_info().status);
     }
 
     /// Records a connect failure.
-    pub(crate) fn refused(&self, error: &str) {
+    pub(crate) fn record_connect_failure(&self, error: &str) {
         self.endpoint.state.record_connect_failure(instant_to_ms(Instant::now()));
-        self.failed(error);
+        self.record_failed_attempt(error);
     }
 
     fn stop_waiting_for_response(&self, has_response: bool) {
@@ -249,7 +249,7 @@ impl SelectedEndpoint {
 
     /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `last_tick_time` is
     /// the worker's cached time.
-    pub(crate) fn succeeded(&self, last_tick_time: Instant) {
+    pub(crate) fn record_success(&self, last_tick_time: Instant) {
         self.stop_waiting_for_response(true);
         let Some(selector) = self.selector.upgrade() else { return };
         let mut selector = selector.borrow_mut();
@@ -266,7 +266,7 @@ impl SelectedEndpoint {
     }
 
     /// Records a connect error, reset, timeout, malformed response, or a 502, 503 or 504.
-    pub(crate) fn failed(&self, error: &str) {
+    pub(crate) fn record_failed_attempt(&self, error: &str) {
         let had_response = !self.waits.get();
         self.stop_waiting_for_response(false);
         let Some(selector) = self.selector.upgrade() else { return };
@@ -283,7 +283,7 @@ impl SelectedEndpoint {
             let all = plan.endpoints.iter().map(|endpoint| &endpoint.state);
             if let Some(time) = state.eject(outlier, all, instant_to_ms(now)) {
                 let endpoint = &*self.endpoint.address;
-                tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected after consecutive errors");
+                tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected after consecutive errors: it is temporarily removed from load balancing");
             }
         }
         if service.balance == Balance::PeakEwma {

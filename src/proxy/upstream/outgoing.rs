@@ -90,7 +90,7 @@ impl OutgoingRequest {
                 field(name.as_str(), value.as_bytes());
             }
         }
-        client.inspect(|client| client.each(|name, value| field(name.as_str(), value.as_bytes())));
+        client.inspect(|client| client.for_each_header(|name, value| field(name.as_str(), value.as_bytes())));
         let length = body.length();
         match length {
             Some(0) if has_zero_content_length(headers) => field("content-length", b"0"),

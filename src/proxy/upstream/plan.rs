@@ -145,7 +145,7 @@ impl Upstream {
         for (endpoint, source) in declared.chain(discovered).chain(registered) {
             let Endpoint { address, weight, priority, epoch, .. } = endpoint;
             let Some(mut target) = Target::new(endpoint) else {
-                warn!(service = %name, %address, "instance skipped: its address is not host:port");
+                warn!(service = %name, %address, "service instance skipped: its address is not host:port, so the instance receives no requests");
                 continue;
             };
             target.is_checked &= !service.allow_loopback;

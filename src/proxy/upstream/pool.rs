@@ -24,7 +24,7 @@ use crate::{
         net::{io::Io, socket},
         upstream::{
             connection::Connection,
-            forbidden::Forbidden,
+            forbidden::ForbiddenAddresses,
             http1::Http1Connection,
             http2::Http2Session,
             target::Target,
@@ -131,7 +131,7 @@ impl Pool {
         &self,
         header: Option<&[u8]>,
         worker: &Worker,
-        forbidden: &Forbidden,
+        forbidden: &ForbiddenAddresses,
     ) -> Result<Io, ProxyError> {
         let opened = self.target.open(forbidden).await;
         let lacks_ports = matches!(opened, Err(ProxyError::NoLocalPort));
@@ -359,7 +359,7 @@ impl PooledConnection {
         &mut self,
         header: Option<&[u8]>,
         worker: &Worker,
-        forbidden: &Forbidden,
+        forbidden: &ForbiddenAddresses,
     ) -> Result<(), ProxyError> {
         let io = self.pool.dial(header, worker, forbidden).await?;
         socket::enable_tcp_keepalive(io.tcp());

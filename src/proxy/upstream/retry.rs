@@ -55,7 +55,7 @@ pub(crate) enum RetryReason {
 
 impl RetryReason {
     /// Classifies an error. Returns `None` if the endpoint did not cause it.
-    pub(crate) fn of(error: &ProxyError) -> Option<RetryReason> {
+    pub(crate) fn from_error(error: &ProxyError) -> Option<RetryReason> {
         match error {
             ProxyError::DnsError
             | ProxyError::ConnectFailed
@@ -198,11 +198,11 @@ mod tests {
             (ProxyError::UpstreamMalformed, only(|on| on.reset = true)),
             (ProxyError::UpstreamTimeout, only(|on| on.timeout = true)),
         ] {
-            let failure = RetryReason::of(&error).unwrap();
+            let failure = RetryReason::from_error(&error).unwrap();
             assert!(failure.is_in(on) && !failure.is_in(RetryOn::default()), "{error:?}");
         }
         for error in [ProxyError::PoolOverload, ProxyError::RequestTimeout, ProxyError::BodyTooLarge] {
-            assert_eq!(RetryReason::of(&error), None);
+            assert_eq!(RetryReason::from_error(&error), None);
         }
         let all = RetryOn {
             connect: true,

@@ -28,7 +28,12 @@ pub(crate) struct Session<'a> {
 
 impl<'a> Session<'a> {
     /// Parses the request's cookie. `is_https` describes the client's connection.
-    pub(crate) fn of(sticky: &'a Sticky, upstream: &Upstream, headers: &HeaderMap, is_https: bool) -> Self {
+    pub(crate) fn from_request(
+        sticky: &'a Sticky,
+        upstream: &Upstream,
+        headers: &HeaderMap,
+        is_https: bool,
+    ) -> Self {
         let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
         for pin in pinned_endpoint_ids(sticky, headers) {
             match upstream.endpoint_index_for_sticky_value(pin) {

@@ -1,7 +1,7 @@
 //! Parses endpoint addresses and opens TCP connections to them.
 //!
 //! A name that discovery has not resolved yet is looked up at each connect. For untrusted endpoints, each
-//! resulting address is checked against [`Forbidden`] immediately before connecting.
+//! resulting address is checked against [`ForbiddenAddresses`] immediately before connecting.
 
 use std::{
     io,
@@ -16,7 +16,7 @@ use crate::{
     config::document::Endpoint,
     proxy::{
         net::socket,
-        upstream::{balance::ring::stable_hash, forbidden::Forbidden, names::Found},
+        upstream::{balance::ring::stable_hash, forbidden::ForbiddenAddresses, names::Found},
         worker::{descriptors::Descriptors, error::ProxyError},
     },
 };
@@ -31,7 +31,7 @@ pub(crate) struct Target {
     pub(crate) location: TargetResolution,
     /// A hash of the address, stable across nodes and restarts.
     pub(crate) id: u64,
-    /// Whether the address must be checked against [`Forbidden`] before connecting.
+    /// Whether the address must be checked against [`ForbiddenAddresses`] before connecting.
     pub(crate) is_checked: bool,
 }
 
@@ -95,7 +95,7 @@ impl Target {
     }
 
     /// Opens a connection for client traffic. The caller must hold a pool slot and apply a timeout.
-    pub(crate) async fn open(&self, forbidden: &Forbidden) -> Result<TcpStream, ProxyError> {
+    pub(crate) async fn open(&self, forbidden: &ForbiddenAddresses) -> Result<TcpStream, ProxyError> {
         if Descriptors::are_exhausted() {
             return Err(ProxyError::TooManyConnections);
         }
@@ -109,7 +109,7 @@ impl Target {
 
     /// Opens a connection, trying each resolved address in order. The caller must apply a timeout, and call
     /// [`socket::finish_handshake`] unless it writes immediately.
-    pub(crate) async fn connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
+    pub(crate) async fn connect(&self, forbidden: &ForbiddenAddresses) -> Result<TcpStream, ConnectError> {
         let tcp = match self.location {
             TargetResolution::Address(address) if !self.is_checked => dial(address).await?,
             TargetResolution::Unknown => return Err(ConnectError::Name(io::ErrorKind::NotFound.into())),
@@ -122,7 +122,7 @@ impl Target {
 
     /// Resolves the host name and tries each address that passes the SSRF check. It connects to the checked
     /// address without another lookup, to prevent DNS rebinding.
-    async fn resolve_and_connect(&self, forbidden: &Forbidden) -> Result<TcpStream, ConnectError> {
+    async fn resolve_and_connect(&self, forbidden: &ForbiddenAddresses) -> Result<TcpStream, ConnectError> {
         let mut failure = ConnectError::Name(io::Error::from(io::ErrorKind::NotFound));
         for address in lookup_host(&*self.address).await.map_err(ConnectError::Name)? {
             if self.is_checked

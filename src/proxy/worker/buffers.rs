@@ -40,7 +40,7 @@ pub(crate) struct Buffers {
     block: SharedBuffer<BytesMut>,
     /// Maximum number of bytes per read. Memory pressure can lower the read size further.
     read_max: usize,
-    pub(crate) date: Date,
+    pub(crate) date: DateHeaderCache,
 }
 
 /// A chunk that counts against the memory limit until it is dropped.
@@ -57,12 +57,12 @@ impl AsRef<[u8]> for MemoryTrackedBytes {
 
 /// Caches the value of the Date header, which is formatted at most once per second.
 #[derive(Debug, Default)]
-pub(crate) struct Date {
+pub(crate) struct DateHeaderCache {
     second: Cell<u64>,
     text: RefCell<String>,
 }
 
-impl Date {
+impl DateHeaderCache {
     pub(crate) fn with_header_value(&self, write: impl FnOnce(&[u8])) {
         let second = wall_clock().as_secs();
         if self.second.replace(second) != second {
@@ -84,7 +84,7 @@ impl Buffers {
             scratch: SharedBuffer::default(),
             block: SharedBuffer::default(),
             read_max,
-            date: Date::default(),
+            date: DateHeaderCache::default(),
         }
     }
 

@@ -2,7 +2,7 @@
 //! must be registered and cancelled.
 //!
 //! Each client connection and HTTP/2 stream has one [`Deadline`], which wakes its task at the earliest of its
-//! timeouts. Use [`Deadline::within`] for a future and [`Wait`] in poll functions. A timeout never fires
+//! timeouts. Use [`Deadline::run_with_timeout`] for a future and [`WaitTimer`] in poll functions. A timeout never fires
 //! early, and at most two ticks late.
 //!
 //! A deadline has one valid wheel entry, at most [`WHEEL_SPAN_TICKS`] ticks ahead, so an idle connection is checked only
@@ -44,7 +44,7 @@ pub(crate) struct Deadline {
 
 /// A timeout, with an optional absolute deadline.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit {
+pub(crate) struct TimeLimit {
     pub(crate) time: Duration,
     /// An absolute deadline that applies even if `time` has not elapsed.
     pub(crate) until: Option<Instant>,
@@ -52,7 +52,7 @@ pub(crate) struct Limit {
 
 /// A timeout for use in poll functions. It starts when it is first polled.
 #[derive(Debug, Default)]
-pub(crate) struct Wait {
+pub(crate) struct WaitTimer {
     /// The expiry time, or `None` before the first poll.
     until: Option<Instant>,
 }
@@ -115,18 +115,23 @@ struct WheelEntry {
     generation: u64,
 }
 
-impl From<Duration> for Limit {
+impl From<Duration> for TimeLimit {
     fn from(time: Duration) -> Self {
         Self { time, until: None }
     }
 }
 
-impl Wait {
+impl WaitTimer {
     /// Returns whether the timeout has expired, and otherwise schedules a wake-up. `limit` is read only when
     /// the timeout starts.
-    pub(crate) fn is_over(&mut self, deadline: &Deadline, cx: &Context<'_>, limit: impl Into<Limit>) -> bool {
+    pub(crate) fn is_over(
+        &mut self,
+        deadline: &Deadline,
+        cx: &Context<'_>,
+        limit: impl Into<TimeLimit>,
+    ) -> bool {
         let until = *self.until.get_or_insert_with(|| {
-            let Limit { time, until } = limit.into();
+            let TimeLimit { time, until } = limit.into();
             let end = deadline.wheel.coarse_now() + time;
             until.map_or(end, |until| until.min(end))
         });
@@ -141,12 +146,12 @@ impl Wait {
 
 impl Deadline {
     /// Runs `work` with a timeout. Returns `None` if the timeout expires or the connection is evicted.
-    pub(crate) async fn within<T>(
+    pub(crate) async fn run_with_timeout<T>(
         &self,
-        limit: impl Into<Limit>,
+        limit: impl Into<TimeLimit>,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let (limit, mut wait, mut work) = (limit.into(), Wait::default(), pin!(work));
+        let (limit, mut wait, mut work) = (limit.into(), WaitTimer::default(), pin!(work));
         poll_fn(|cx| match work.as_mut().poll(cx) {
             Poll::Ready(done) => Poll::Ready(Some(done)),
             Poll::Pending if wait.is_over(self, cx, limit) || self.is_evicted() => Poll::Ready(None),
@@ -287,7 +292,7 @@ impl WorkerTimers {
     }
 
     /// Waits until a timer is added to the paused timer wheel.
-    pub(crate) async fn resumed(&self) {
+    pub(crate) async fn wait_until_resumed(&self) {
         self.resumed.notified().await;
     }
 
@@ -427,12 +432,12 @@ mod tests {
     /// A timeout that the tests poll manually.
     struct TestTimeout {
         deadline: Rc<Deadline>,
-        wait: Wait,
+        wait: WaitTimer,
     }
 
     impl TestTimeout {
         fn new(deadlines: &WorkerTimers) -> Self {
-            Self { deadline: deadlines.add(), wait: Wait::default() }
+            Self { deadline: deadlines.add(), wait: WaitTimer::default() }
         }
 
         fn is_over(&mut self, limit: Duration) -> bool {
@@ -467,7 +472,7 @@ mod tests {
         let deadlines = WorkerTimers::new();
         let (mut short, cx) = (TestTimeout::new(&deadlines), Context::from_waker(Waker::noop()));
         let deadline = Rc::clone(&short.deadline);
-        let mut long = Wait::default();
+        let mut long = WaitTimer::default();
         assert!(
             !short.is_over(ticks_to_duration(10)) && !long.is_over(&deadline, &cx, ticks_to_duration(200))
         );
@@ -477,14 +482,14 @@ mod tests {
         );
         short.wait.restart();
         assert!(!short.is_over(ticks_to_duration(10)), "the next step has a time of its own");
-        let bounded = Limit {
+        let bounded = TimeLimit {
             time: ticks_to_duration(100),
             until: Some(deadlines.wheel.began + ticks_to_duration(12)),
         };
-        assert!(!Wait::default().is_over(&deadline, &cx, bounded));
+        assert!(!WaitTimer::default().is_over(&deadline, &cx, bounded));
         advance(&deadlines, ticks_to_duration(13));
         assert!(deadline.alarm.get().is_none(), "the earliest moment wakes the task");
-        assert!(Wait::default().is_over(&deadline, &cx, bounded));
+        assert!(WaitTimer::default().is_over(&deadline, &cx, bounded));
     }
 
     #[test]

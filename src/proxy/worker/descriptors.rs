@@ -64,7 +64,7 @@ impl Descriptors {
         let limit = getrlimit(Resource::Nofile);
         let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, all) {
-            tracing::warn!(%error, "the limit of open files could not be raised");
+            tracing::warn!(%error, "the limit of open files could not be raised: the current limit caps the number of connections");
         }
         let open_file_limit = getrlimit(Resource::Nofile)
             .current

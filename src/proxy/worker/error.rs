@@ -123,7 +123,7 @@ pub(crate) struct Denial {
 
 /// The party that caused an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Blame {
+pub(crate) enum ErrorOrigin {
     Client,
     Gateway,
     Upstream,
@@ -137,7 +137,7 @@ pub(crate) struct ErrorInfo {
     pub(crate) reason: &'static str,
     /// The `error` parameter of the `Proxy-Status` response header (RFC 9209, section 2.3).
     token: &'static str,
-    pub(crate) blame: Blame,
+    pub(crate) blame: ErrorOrigin,
     pub(crate) detail: &'static str,
     retry_after: bool,
     /// Whether the connection must be closed after the response.
@@ -186,7 +186,7 @@ impl ProxyError {
 
     /// Returns the status, labels and message of this error.
     pub(crate) fn report_info(&self) -> ErrorInfo {
-        use Blame::{Client, Gateway, Upstream};
+        use ErrorOrigin::{Client, Gateway, Upstream};
         let row = |status: u16, reason, token, blame, detail| ErrorInfo {
             status: StatusCode::from_u16(status).expect("the table holds valid codes"),
             reason,
@@ -529,10 +529,13 @@ impl ProxyError {
     }
 
     /// Renders the error as an HTML page, for browsers.
-    pub(crate) fn page(&self, request_id: &HeaderValue) -> Response<Bytes> {
+    pub(crate) fn html_response(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let mut response = self.response(request_id);
-        let page =
-            html::page(response.status(), self.report_info().detail, request_id.to_str().unwrap_or(""));
+        let page = html::render_error_page(
+            response.status(),
+            self.report_info().detail,
+            request_id.to_str().unwrap_or(""),
+        );
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(page.len()));

@@ -20,7 +20,7 @@ pub(crate) const STORED_FAILURES_MAX: usize = 200;
 const FAILURES_PER_TIMER_TICK_MAX: u32 = 20;
 
 #[derive(Debug)]
-pub(crate) struct Failures {
+pub(crate) struct RecentFailures {
     refused: RefCell<VecDeque<FailedRequest>>,
     failed: RefCell<VecDeque<FailedRequest>>,
     /// The start of the current sampling interval and the number of failures in it. Index 0 is for client
@@ -28,7 +28,7 @@ pub(crate) struct Failures {
     recorded: [Cell<(Instant, u32)>; 2],
 }
 
-impl Failures {
+impl RecentFailures {
     pub(crate) fn new() -> Self {
         Self {
             refused: RefCell::default(),
@@ -56,7 +56,7 @@ impl Failures {
     }
 
     /// Returns copies of all stored failures.
-    pub(crate) fn copy(&self) -> Vec<FailedRequest> {
+    pub(crate) fn recent_requests(&self) -> Vec<FailedRequest> {
         self.refused.borrow().iter().chain(&*self.failed.borrow()).cloned().collect()
     }
 }
@@ -86,10 +86,10 @@ mod tests {
 
     #[test]
     fn client_errors_do_not_evict_server_errors() {
-        let failures = Failures::new();
+        let failures = RecentFailures::new();
         failures.add(failed_request(503, 0));
         (1..=2 * STORED_FAILURES_MAX).for_each(|id| failures.add(failed_request(404, id)));
-        let stored = failures.copy();
+        let stored = failures.recent_requests();
         assert_eq!(stored.len(), STORED_FAILURES_MAX + 1);
         assert!(stored.iter().any(|request| request.status == 503));
         assert!(
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn recorded_failures_are_limited_per_tick() {
-        let (failures, tick) = (Failures::new(), Instant::now());
+        let (failures, tick) = (RecentFailures::new(), Instant::now());
         let recorded =
             |status, tick| (0..1000).filter(|_| failures.should_store_failure(status, tick)).count();
         for tick in [tick, tick + Duration::from_millis(25)] {

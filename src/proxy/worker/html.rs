@@ -15,7 +15,7 @@ pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
 }
 
 /// Renders an error page. The first letter of `detail` is capitalized.
-pub(crate) fn page(status: StatusCode, detail: &str, request_id: &str) -> String {
+pub(crate) fn render_error_page(status: StatusCode, detail: &str, request_id: &str) -> String {
     let (code, title) = (status.as_str(), status.canonical_reason().unwrap_or("Error"));
     let mut letters = detail.chars();
     let first = letters.next().map(|first| first.to_ascii_uppercase()).into_iter().collect::<String>();
@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn the_request_id_is_html_escaped() {
-        let page = page(StatusCode::BAD_GATEWAY, "no endpoint took the connection", "<script>&'\"");
+        let page =
+            render_error_page(StatusCode::BAD_GATEWAY, "no endpoint took the connection", "<script>&'\"");
         assert!(page.contains("<code>&lt;script&gt;&amp;&#39;&quot;</code>"), "{page}");
         assert!(page.contains("<p>No endpoint took the connection.</p>"), "{page}");
     }

@@ -61,12 +61,12 @@ impl ListenerState {
     }
 
     /// Returns the numbers of accepted and currently open connections.
-    pub(crate) fn counts(&self) -> (u64, u64) {
+    pub(crate) fn connection_counts(&self) -> (u64, u64) {
         (self.accepted.get(), self.open.get())
     }
 
     /// Returns the number of open HTTP/2 streams.
-    pub(crate) fn streams(&self) -> u64 {
+    pub(crate) fn open_stream_count(&self) -> u64 {
         self.streams.get()
     }
 
@@ -81,7 +81,7 @@ impl ListenerState {
     }
 
     /// Counts a newly accepted connection.
-    pub(crate) fn opened(&self) {
+    pub(crate) fn record_connection_opened(&self) {
         self.accepted.set(self.accepted.get() + 1);
         self.open.set(self.open.get() + 1);
     }
@@ -92,12 +92,12 @@ impl ListenerState {
     }
 
     /// TLS handshakes so far, by version and result.
-    pub(crate) fn handshakes(&self) -> BTreeMap<(&'static str, &'static str), u64> {
+    pub(crate) fn tls_handshake_counts(&self) -> BTreeMap<(&'static str, &'static str), u64> {
         self.handshakes.borrow().clone()
     }
 
     /// Counts a connection that ended.
-    pub(crate) fn closed(&self) {
+    pub(crate) fn record_connection_closed(&self) {
         self.open.set(self.open.get() - 1);
     }
 }

@@ -47,7 +47,7 @@ impl UsedMemory {
         }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn accounted_bytes(&self) -> usize {
         self.0
     }
 }

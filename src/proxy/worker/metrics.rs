@@ -221,7 +221,9 @@ impl WorkerMetrics {
         self.gone.borrow().snapshot_with(|subject, counters, traffic| match (subject, counters) {
             (_, RetainedCounters::Route(metrics)) => metrics.copy_to(traffic),
             (MetricsOwner::Endpoint(service, address), RetainedCounters::Endpoint(metrics)) => {
-                traffic.endpoints.insert((Arc::clone(service), Arc::clone(address)), metrics.traffic());
+                traffic
+                    .endpoints
+                    .insert((Arc::clone(service), Arc::clone(address)), metrics.request_totals());
             }
             (MetricsOwner::Service(name), RetainedCounters::Service(metrics)) => {
                 metrics.copy_to(name, traffic)
@@ -278,7 +280,7 @@ impl EndpointMetrics {
     }
 
     /// Copies the endpoint's metrics for a scrape.
-    pub(crate) fn traffic(&self) -> RequestTotals {
+    pub(crate) fn request_totals(&self) -> RequestTotals {
         RequestTotals {
             codes: self.responses.borrow().iter().copied().collect(),
             durations: *self.durations.borrow(),
@@ -302,7 +304,7 @@ impl RouteMetrics {
     }
 
     /// Returns the route name and the service name.
-    pub(crate) fn names(&self) -> (&Arc<str>, &Arc<str>) {
+    pub(crate) fn route_and_service_names(&self) -> (&Arc<str>, &Arc<str>) {
         (&self.route, &self.service)
     }
 

@@ -26,7 +26,7 @@ use crate::{
         buffers::Buffers,
         copying::RelayBuffers,
         deadline::WorkerTimers,
-        failures::Failures,
+        failures::RecentFailures,
         handshakes::TlsHandshakeLimiter,
         metrics::{RouteMetrics, WorkerMetrics},
     },
@@ -40,7 +40,7 @@ pub(crate) struct Worker {
     pub(crate) number: usize,
     pub(crate) deadlines: WorkerTimers,
     pub(crate) metrics: WorkerMetrics,
-    pub(crate) failures: Failures,
+    pub(crate) failures: RecentFailures,
     /// This worker's access log buffer, or `None` if the access log is disabled.
     pub(crate) access_log: Option<access_log::Lines>,
     /// This worker's buffer of trace spans, or `None` if tracing is disabled.
@@ -72,7 +72,7 @@ impl Worker {
             number,
             deadlines: WorkerTimers::new(),
             metrics: WorkerMetrics::default(),
-            failures: Failures::new(),
+            failures: RecentFailures::new(),
             access_log: access_log.map(access_log::Handle::lines),
             spans: traces.map(traces::Handle::spans),
             copying: RelayBuffers::new(),

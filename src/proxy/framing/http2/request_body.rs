@@ -66,7 +66,7 @@ impl RequestBody {
 
     /// Returns how many bytes count against the node's memory limit.
     pub(super) fn reserved_memory(&self) -> usize {
-        self.memory.bytes()
+        self.memory.accounted_bytes()
     }
 
     /// Deducts a DATA frame from the window. Returns false if the frame exceeds the window.

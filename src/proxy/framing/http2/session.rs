@@ -124,7 +124,7 @@ pub(crate) struct Request {
 
 /// The error returned when a stream was reset or its connection has closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reset;
+pub(crate) struct StreamResetError;
 
 // === Connection operations ===
 
@@ -185,7 +185,7 @@ impl Session {
         mem::take(&mut self.shed_streams)
     }
 
-    /// Returns the bytes to write to the client. They stay at the front of the buffer until [`Session::sent`]
+    /// Returns the bytes to write to the client. They stay at the front of the buffer until [`Session::mark_bytes_sent`]
     /// is called.
     pub(crate) fn unsent(&mut self) -> &[u8] {
         if !self.has_failed() {
@@ -199,7 +199,7 @@ impl Session {
 
     /// Removes `bytes` written bytes from the output buffer and records the time of the progress. `bytes` is
     /// 0 for a partially flushed TLS write.
-    pub(crate) fn sent(&mut self, bytes: usize, now: Instant) {
+    pub(crate) fn mark_bytes_sent(&mut self, bytes: usize, now: Instant) {
         if self.output.has_data() {
             self.data_sent_at = now;
         }
@@ -294,12 +294,12 @@ impl Session {
         &mut self,
         id: u32,
         cx: &Context<'_>,
-    ) -> Poll<Result<Option<Frame<Bytes>>, Reset>> {
-        let stream = self.streams.get_mut(&id).ok_or(Reset)?;
+    ) -> Poll<Result<Option<Frame<Bytes>>, StreamResetError>> {
+        let stream = self.streams.get_mut(&id).ok_or(StreamResetError)?;
         // Deliver data received before a reset, because it may be the last message of a WebSocket.
         let Some(chunk) = stream.body.pop() else {
             if stream.is_reset {
-                return Poll::Ready(Err(Reset));
+                return Poll::Ready(Err(StreamResetError));
             }
             if stream.has_received_all {
                 return Poll::Ready(Ok(stream.trailers.take().map(|trailers| Frame::trailers(*trailers))));
@@ -323,7 +323,11 @@ impl Session {
 
     /// Returns the number of unsent bytes in the current response chunk. The task is woken when that number
     /// changes or the stream is reset.
-    pub(crate) fn watch(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, Reset> {
+    pub(crate) fn watch_unsent_bytes(
+        &mut self,
+        id: u32,
+        cx: &Context<'_>,
+    ) -> Result<usize, StreamResetError> {
         let stream = stream_unless_reset(&mut self.streams, id)?;
         stream.register_waker(cx.waker());
         Ok(stream.unsent.len())
@@ -342,7 +346,7 @@ impl Session {
         status: Option<StatusCode>,
         fields: &HeaderMap,
         is_last: bool,
-    ) -> Result<(), Reset> {
+    ) -> Result<(), StreamResetError> {
         stream_unless_reset(&mut self.streams, id)?.has_sent_all = is_last;
         // Drop `103 Early Hints` while the output buffer is full. They are optional, and would otherwise
         // accumulate for a client that does not read.
@@ -357,7 +361,12 @@ impl Session {
     }
 
     /// Sends a chunk of the response body, and returns how many of its bytes remain queued.
-    pub(crate) fn send_data(&mut self, id: u32, data: Bytes, is_last: bool) -> Result<usize, Reset> {
+    pub(crate) fn send_data(
+        &mut self,
+        id: u32,
+        data: Bytes,
+        is_last: bool,
+    ) -> Result<usize, StreamResetError> {
         let stream = stream_unless_reset(&mut self.streams, id)?;
         (stream.unsent, stream.is_last) = (data, is_last);
         if is_last && stream.unsent.is_empty() {
@@ -444,6 +453,6 @@ impl Session {
     }
 }
 
-fn stream_unless_reset(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, Reset> {
-    streams.get_mut(&id).filter(|stream| !stream.is_reset).ok_or(Reset)
+fn stream_unless_reset(streams: &mut HashMap<u32, Stream>, id: u32) -> Result<&mut Stream, StreamResetError> {
+    streams.get_mut(&id).filter(|stream| !stream.is_reset).ok_or(StreamResetError)
 }

@@ -17,7 +17,7 @@ use super::{
         WINDOW_UPDATE,
     },
     request_body::{INITIAL_WINDOW, WINDOW_MAX},
-    session::{Reset, Session},
+    session::{Session, StreamResetError},
 };
 use crate::config::document::Limits;
 
@@ -92,7 +92,7 @@ impl TestConnection {
                 read_u32(&bytes[5..]),
                 bytes[frame::FRAME_HEADER_BYTES..length].to_vec(),
             );
-            self.session.sent(length, self.now);
+            self.session.mark_bytes_sent(length, self.now);
             if kind == WINDOW_UPDATE {
                 assert!(read_u32(&payload) > 0);
                 *self.windows.entry(id).or_default() += i64::from(read_u32(&payload));
@@ -161,7 +161,10 @@ fn responses_are_sent_round_robin_within_the_windows() {
     assert_eq!(pair.read_data_frames(), [(1, 16_384), (3, 100), (5, 16_384), (1, 16_384), (5, 16_283)]);
     pair.send_frame(WINDOW_UPDATE, 0, 0, &100_000_u32.to_be_bytes()).unwrap();
     assert_eq!(pair.read_data_frames(), [(1, 7_232), (5, 7_333)]);
-    assert_eq!([1, 3, 5].map(|id| pair.session.watch(id, &noop_context())), [Ok(0), Ok(39_900), Ok(0)]);
+    assert_eq!(
+        [1, 3, 5].map(|id| pair.session.watch_unsent_bytes(id, &noop_context())),
+        [Ok(0), Ok(39_900), Ok(0)]
+    );
     pair.send_frame(SETTINGS, 0, 0, &encode_initial_window_setting(50)).unwrap();
     assert_eq!(pair.read_data_frames(), [(3, 50)]);
 }
@@ -310,7 +313,7 @@ fn data_before_a_reset_is_delivered_as_an_incomplete_body() {
     pair.send_frame(DATA, END_STREAM, 1, b"bye").unwrap();
     pair.send_frame(RST_STREAM, 0, 1, &[0; 4]).unwrap();
     assert_eq!((pair.consume_request_body(1), pair.session.is_read(1)), (3, false));
-    assert!(matches!(pair.session.poll_body(1, &noop_context()), Poll::Ready(Err(Reset))));
+    assert!(matches!(pair.session.poll_body(1, &noop_context()), Poll::Ready(Err(StreamResetError))));
 }
 
 #[test]
@@ -324,7 +327,7 @@ fn a_stream_holds_its_concurrency_slot_until_it_closes() {
     pair.respond(1, 5);
     pair.open_stream(5, 0);
     pair.send_frame(RST_STREAM, 0, 5, &[0; 4]).unwrap();
-    assert_eq!(pair.session.watch(5, &noop_context()), Err(Reset));
+    assert_eq!(pair.session.watch_unsent_bytes(5, &noop_context()), Err(StreamResetError));
     pair.open_stream(7, 0);
     pair.respond(7, 0);
     pair.read_frames();
@@ -436,7 +439,7 @@ fn no_input_leaks_a_stream_slot_or_window_bytes() {
         for &[step, choice] in input.as_chunks().0 {
             let (id, size) =
                 (next.saturating_sub(2 + 2 * u32::from(choice % 5)) | 1, 300 * usize::from(choice));
-            let is_handed_out = pair.session.watch(id, &noop_context()).is_ok();
+            let is_handed_out = pair.session.watch_unsent_bytes(id, &noop_context()).is_ok();
             match step % 10 {
                 0 | 1 => {
                     pair.send_frame(HEADERS, END_HEADERS | (choice & END_STREAM), next, POST_HEADER_BLOCK)

@@ -159,7 +159,7 @@ impl Jwks {
             Ok((lifetime, keys)) => {
                 let known = self.keys.swap(Some(Arc::new(keys)));
                 if known.is_none() || failures > 0 {
-                    tracing::info!(host = %self.url.host, "JWKS fetched");
+                    tracing::info!(host = %self.url.host, "JWKS fetched: the JWT verification keys are up to date");
                 }
                 Ok(lifetime)
             }

@@ -28,9 +28,9 @@ pub(crate) trait LocalAction: std::fmt::Debug + Send + Sync {
 /// An action that rejects every request. It replaces the action of a route whose configuration cannot be used
 /// on this node.
 #[derive(Debug)]
-pub(super) struct Unavailable;
+pub(super) struct UnavailableAction;
 
-impl LocalAction for Unavailable {
+impl LocalAction for UnavailableAction {
     fn respond(&self, _: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError> {
         Err(ProxyError::PartUnavailable)
     }

@@ -86,7 +86,7 @@ impl RouteCompiler<'_> {
             document::Action::Respond(respond) => {
                 self.compile_local_action(&name, respond::FixedResponse::new(respond))
             }
-            document::Action::Unavailable => self.compile_local_action(&name, local::Unavailable),
+            document::Action::Unavailable => self.compile_local_action(&name, local::UnavailableAction),
         };
         let mirror = route.mirror.as_ref().filter(|mirror| mirror.percent > 0).map(|mirror| {
             let (service, upstream) = service::resolve_service_index(self.services, &mirror.service);
