@@ -64,7 +64,7 @@ use crate::{
     control::{
         credentials::warn_of_open_folder,
         drain::{self, Drain},
-        publish::Published,
+        publish::ActiveConfigStatus,
     },
     proxy::{Descriptors, Proxy, ProxyConfig},
     takeover::{Binary, Handover, Predecessor, Successor},
@@ -289,7 +289,7 @@ impl Node {
             &mut control,
         )?;
         let start = api.start.clone();
-        let published = Arc::new(Published::default());
+        let published = Arc::new(ActiveConfigStatus::default());
         if predecessor.is_none() {
             control.start("ready", notify_when_ready(published.clone(), start.waits_for.subscribe()));
         }
@@ -442,7 +442,7 @@ async fn shut_down_cluster_member(cluster: Cluster, is_temporary: bool) {
 
 /// Reports readiness to systemd once the node serves or is waiting for its peers, so that waiting for the
 /// cluster to form does not count as a failed start.
-async fn notify_when_ready(published: Arc<Published>, mut waits: watch::Receiver<String>) {
+async fn notify_when_ready(published: Arc<ActiveConfigStatus>, mut waits: watch::Receiver<String>) {
     tokio::select! {
         () = published.first() => {}
         Ok(_) = waits.wait_for(|waits| !waits.is_empty()) => {}

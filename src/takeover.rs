@@ -227,7 +227,7 @@ impl Successor {
 
     /// Sends the sockets to the new process and waits until it serves. Kills the new process on failure or
     /// timeout.
-    async fn serves(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
+    async fn send_sockets_and_await_ready(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
         let served = match self.send_sockets(sockets) {
             Ok(()) => self.wait_for_startup_step(READY_TIMEOUT).await,
             Err(error) => Err(error),
@@ -298,7 +298,7 @@ impl<'a> Handover<'a> {
         let mut is_own_next = true;
         loop {
             if let Ok(successor) = &mut self.successor {
-                match successor.serves(sockets).await {
+                match successor.send_sockets_and_await_ready(sockets).await {
                     Ok(()) => return successor.id(),
                     Err(error) => self.successor = Err(error),
                 }

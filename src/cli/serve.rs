@@ -68,7 +68,7 @@ pub(super) fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) 
         tracing::warn!("--insecure: anyone who reaches the admin or the peer address can change everything");
     }
     for problem in &config.ignored_variables {
-        tracing::warn!("ignored {problem}");
+        tracing::warn!("problem with an environment variable: ignored {problem}");
     }
     let ended = node::run(config, takes_over, binary);
     log.flush();

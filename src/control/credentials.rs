@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// A set of credential files that are watched and reloaded together.
-pub struct Watched {
+pub struct WatchedCredentialFiles {
     /// The configuration key that names the files, such as `admin.tokens_file`, for log messages.
     key: &'static str,
     files: Vec<PathBuf>,
@@ -38,6 +38,10 @@ pub struct Watched {
     changing: Changing,
     load: Box<dyn FnMut() -> Result<(), String> + Send>,
 }
+
+/// A deprecated alias of [`WatchedCredentialFiles`].
+#[deprecated(since = "0.4.0", note = "renamed to `WatchedCredentialFiles`")]
+pub type Watched = WatchedCredentialFiles;
 
 /// Reads and parses a tokens file.
 ///
@@ -112,7 +116,7 @@ pub fn warn_of_open_folder(folder: &Path) {
 }
 
 /// Polls the credential files and reloads those that changed. SIGHUP reloads all of them.
-pub async fn keep(mut all: Vec<Watched>, mut hangup: Signal) {
+pub async fn keep(mut all: Vec<WatchedCredentialFiles>, mut hangup: Signal) {
     loop {
         let is_forced = tokio::select! {
             () = tokio::time::sleep(LOOK) => false,
@@ -132,7 +136,7 @@ pub async fn keep(mut all: Vec<Watched>, mut hangup: Signal) {
     }
 }
 
-impl Watched {
+impl WatchedCredentialFiles {
     /// Watches files that the caller has already loaded once. The callback `load` reads and applies them
     /// after each change.
     pub fn new(

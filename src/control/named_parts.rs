@@ -13,7 +13,7 @@ use gogate_cluster::{
 };
 use tokio::time::Instant;
 
-use super::publish::{Published, compile};
+use super::publish::{ActiveConfigStatus, compile};
 use crate::{
     clock::wall_clock_ms,
     config::{
@@ -35,21 +35,29 @@ pub(super) const CONTENTION_TIMEOUT_MESSAGE: &str =
 
 /// The whole document after one part has been replaced.
 #[derive(Debug)]
-pub struct Merged {
+pub struct MergedDocument {
     /// The text of the document.
     pub content: Arc<str>,
     /// The parsed document.
     pub document: Document,
 }
 
+/// A deprecated alias of [`MergedDocument`].
+#[deprecated(since = "0.4.0", note = "renamed to `MergedDocument`")]
+pub type Merged = MergedDocument;
+
 /// The result of successfully replacing a named part of the gateway configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Replaced {
+pub struct PartReplacementOutcome {
     /// The active configuration version, which contains the submitted text.
     pub version: u64,
     /// Whether the replacement created a new version.
     pub changed: bool,
 }
+
+/// A deprecated alias of [`PartReplacementOutcome`].
+#[deprecated(since = "0.4.0", note = "renamed to `PartReplacementOutcome`")]
+pub type Replaced = PartReplacementOutcome;
 
 /// An error from replacing a named part of the gateway configuration.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +89,7 @@ pub fn merged(
     part: &str,
     text: &str,
     rights: &Rights,
-) -> Result<Option<Merged>, Vec<Problem>> {
+) -> Result<Option<MergedDocument>, Vec<Problem>> {
     // If the configuration is not divided into named parts, the submitted text replaces all of it and is
     // stored verbatim.
     if part == DEFAULT_PART
@@ -90,10 +98,13 @@ pub fn merged(
         && !has_named_parts(text)
     {
         let document = compile::check(text)?;
-        return Ok((text != current).then(|| Merged { content: text.into(), document }));
+        return Ok((text != current).then(|| MergedDocument { content: text.into(), document }));
     }
     let Some((content, document)) = replace_part(current, part, text, rights)? else { return Ok(None) };
-    Ok(Some(Merged { content: content.into(), document: compile::compiles(document)? }))
+    Ok(Some(MergedDocument {
+        content: content.into(),
+        document: compile::ensure_document_compiles(document)?,
+    }))
 }
 
 /// Replaces `part` with the text that `make` derives from the current document, and waits for activation.
@@ -103,12 +114,12 @@ pub fn merged(
 /// See [`ReplaceError`].
 pub async fn replace(
     cluster: &Cluster,
-    published: &Published,
+    published: &ActiveConfigStatus,
     part: &str,
     by: &str,
     deadline: Instant,
     make: impl Fn(&str) -> String + Send + Sync + 'static,
-) -> Result<Replaced, ReplaceError> {
+) -> Result<PartReplacementOutcome, ReplaceError> {
     let make = Arc::new(make);
     loop {
         let base = MergeBase::read(cluster, part, deadline).await?;
@@ -118,8 +129,8 @@ pub async fn replace(
             merged(current, &name, &make(current), &Rights::All)
         });
         let made = made.await.map_err(unavailable)?.map_err(ReplaceError::Invalid)?;
-        let Some(Merged { content, document }) = made else {
-            return Ok(Replaced { version: base.version(), changed: false });
+        let Some(MergedDocument { content, document }) = made else {
+            return Ok(PartReplacementOutcome { version: base.version(), changed: false });
         };
         published.will_run(content.clone(), document);
         let document = NewDocument {
@@ -131,12 +142,14 @@ pub async fn replace(
         let outcome = cluster.propose(Command::PutDocument(document), time_until(deadline)).await;
         let version = match outcome.map_err(unavailable)? {
             Outcome::Staged { version } => version,
-            Outcome::Documented { version, .. } => return Ok(Replaced { version, changed: false }),
+            Outcome::Documented { version, .. } => {
+                return Ok(PartReplacementOutcome { version, changed: false });
+            }
             Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. }) => continue,
             outcome => return Err(unavailable(format!("the cluster responded with {outcome:?}"))),
         };
         return match cluster.activation_status(version, time_until(deadline)).await {
-            ActivationStatus::Activated => Ok(Replaced { version, changed: true }),
+            ActivationStatus::Activated => Ok(PartReplacementOutcome { version, changed: true }),
             ActivationStatus::Refused { reason } => {
                 Err(ReplaceError::Refused(format!("refused by {reason}")))
             }

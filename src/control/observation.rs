@@ -57,7 +57,7 @@ pub struct Fresh<T>(tokio::sync::Mutex<Option<(Instant, Arc<T>)>>);
 
 /// The request statistics of a route, a service or an endpoint.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Flow {
+pub struct RequestStatistics {
     /// The number of responses by status code since the node started.
     pub codes: BTreeMap<u16, u64>,
     /// Requests per second within the measurement window.
@@ -67,6 +67,10 @@ pub struct Flow {
     /// Request durations within the measurement window, or since the node started if there is no window.
     pub durations: Histogram,
 }
+
+/// A deprecated alias of [`RequestStatistics`].
+#[deprecated(since = "0.4.0", note = "renamed to `RequestStatistics`")]
+pub type Flow = RequestStatistics;
 
 /// A node's report of its traffic.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -80,11 +84,11 @@ pub struct NodeTraffic {
     /// Requests refused or failed, by reason.
     pub rejections: BTreeMap<String, u64>,
     /// The statistics of all requests together.
-    pub all: Flow,
+    pub all: RequestStatistics,
     /// Request statistics by route and service.
-    pub routes: Vec<(Arc<str>, Arc<str>, Flow)>,
+    pub routes: Vec<(Arc<str>, Arc<str>, RequestStatistics)>,
     /// Request statistics by service and endpoint address.
-    pub endpoints: Vec<(Arc<str>, Arc<str>, Flow)>,
+    pub endpoints: Vec<(Arc<str>, Arc<str>, RequestStatistics)>,
     /// The number of retries by service and reason.
     pub retries: Vec<(Arc<str>, String, u64)>,
     /// Each rate limit's name, and its admitted and refused requests per second.
@@ -245,7 +249,7 @@ impl Observer {
             now.iter().map(flow).collect::<Vec<_>>()
         };
         let mut routes = flows(&counters.routes, &before.routes);
-        let mut all = Flow::default();
+        let mut all = RequestStatistics::default();
         routes.iter().for_each(|(_, _, flow)| all.add(flow));
         let omitted_routes = routes.len().saturating_sub(REPORT_ROWS_MAX);
         truncate_to_busiest_rows(&mut routes);
@@ -312,7 +316,7 @@ fn to_json_bytes(view: &impl Serialize) -> Bytes {
     serde_json::to_vec(view).expect("a view has only string and integer keys").into()
 }
 
-fn truncate_to_busiest_rows(rows: &mut Vec<(Arc<str>, Arc<str>, Flow)>) {
+fn truncate_to_busiest_rows(rows: &mut Vec<(Arc<str>, Arc<str>, RequestStatistics)>) {
     if rows.len() > REPORT_ROWS_MAX {
         rows.sort_by(|(_, _, a), (_, _, b)| {
             b.rate.total_cmp(&a.rate).then_with(|| b.requests().cmp(&a.requests()))
@@ -347,11 +351,11 @@ impl CounterSnapshot {
 }
 
 impl RequestCounters {
-    fn stats_since(&self, before: Option<&RequestCounters>, window: Duration) -> Flow {
+    fn stats_since(&self, before: Option<&RequestCounters>, window: Duration) -> RequestStatistics {
         let count =
             |codes: &BTreeMap<u16, u64>, from| codes.range(from..).map(|(_, count)| count).sum::<u64>();
         let old = |from| before.map_or(0, |before| count(&before.codes, from));
-        Flow {
+        RequestStatistics {
             codes: self.codes.clone(),
             rate: counter_rate_per_second(count(&self.codes, 0), old(0), window),
             error_rate: counter_rate_per_second(count(&self.codes, 500), old(500), window),
@@ -360,7 +364,7 @@ impl RequestCounters {
     }
 }
 
-impl Flow {
+impl RequestStatistics {
     /// Returns the number of requests since the node started.
     #[must_use]
     pub fn requests(&self) -> u64 {
@@ -368,7 +372,7 @@ impl Flow {
     }
 
     /// Adds the statistics of another node or route.
-    pub fn add(&mut self, more: &Flow) {
+    pub fn add(&mut self, more: &RequestStatistics) {
         for (code, count) in &more.codes {
             *self.codes.entry(*code).or_default() += count;
         }

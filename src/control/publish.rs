@@ -24,7 +24,7 @@ use gogate_cluster::{Changes, Cluster, DryRun, state::Version};
 use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
-pub use self::published::Published;
+pub use self::published::ActiveConfigStatus;
 use self::{
     activation::{PreparedDocument, reject_settings_newer_than_storage_format},
     changes::{DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_state_changes, retry_timer},
@@ -52,7 +52,7 @@ routes:
 pub struct Publisher {
     cluster: Cluster,
     proxy: Arc<Proxy>,
-    published: Arc<Published>,
+    published: Arc<ActiveConfigStatus>,
     first_leases: Arc<FirstLeases>,
     discovery: Discovery,
     certificates: Certificates,
@@ -64,6 +64,10 @@ pub struct Publisher {
     /// The last warning logged for each certificate.
     warned: BTreeMap<String, String>,
 }
+
+/// A deprecated alias of [`ActiveConfigStatus`].
+#[deprecated(since = "0.4.0", note = "renamed to `ActiveConfigStatus`")]
+pub type Published = ActiveConfigStatus;
 
 /// Formats the error that a node reports for a version that it cannot run. [`refusal_of`] parses it.
 #[must_use]
@@ -89,7 +93,7 @@ impl Publisher {
     pub fn new(
         cluster: Cluster,
         proxy: Arc<Proxy>,
-        published: Arc<Published>,
+        published: Arc<ActiveConfigStatus>,
         first_leases: Arc<FirstLeases>,
         discovery: Discovery,
         certificates: Certificates,
@@ -275,7 +279,7 @@ impl Publisher {
             let running = self.published.version();
             let refused = refusal(current.version, &reason.to_string());
             if refused != self.published.error() {
-                error!(version = current.version, running, %reason, "this node cannot run the gateway document: retrying");
+                error!(version = current.version, running, %reason, "configuration activation failed; this node cannot run the gateway document: retrying");
             }
             self.report_config_status(running, refused, Vec::new());
         }
@@ -294,7 +298,7 @@ impl Publisher {
         }
         self.activate(ready, current).await?;
         for FailedPart { part, reason } in &failed {
-            error!(version = current.version, %part, %reason, "a part of the gateway document cannot run on this node: its requests are refused, retrying");
+            error!(version = current.version, %part, %reason, "cannot activate one part of the gateway configuration on this node; requests to the routes of that part are refused until a retry succeeds");
         }
         self.report_config_status(
             current.version,
@@ -326,7 +330,7 @@ impl Publisher {
         *self.published.services.lock() = services;
         self.published.version.store(version.version, Ordering::Release);
         self.certificates.refresh().await;
-        info!(version = version.version, by = %version.by, "gateway document active");
+        info!(version = version.version, by = %version.by, "configuration loaded: gateway document active on this node");
         for warning in &ready.warnings {
             warn!(version = version.version, %warning, "the gateway document has an unsafe or invalid setting; apply a corrected document");
         }

@@ -23,7 +23,7 @@ use self::{
     source::{Sink, Source, Task},
     status::Status,
 };
-use super::{publish::Published, secrets::Secrets};
+use super::{publish::ActiveConfigStatus, secrets::Secrets};
 use crate::config::node::NodeConfig;
 
 /// The tasks for DNS discovery, Docker discovery and the gateway file, and the handles through which the node
@@ -40,7 +40,7 @@ impl Sources {
     pub(crate) fn new(
         node: &NodeConfig,
         cluster: Cluster,
-        published: Arc<Published>,
+        published: Arc<ActiveConfigStatus>,
         secrets: Secrets,
         hangup: Arc<Notify>,
     ) -> Self {

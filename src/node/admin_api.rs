@@ -11,14 +11,14 @@ use crate::control::{
     admin::{
         auth::Access,
         connection::{Serves, serve},
-        context::{Context, Start, Starting},
+        context::{Context, SharedStartupState, Start},
     },
     watch::Watches,
 };
 
 pub(super) struct AdminApi {
     /// The startup progress that the API reports until the node has joined its cluster.
-    pub(super) start: Starting,
+    pub(super) start: SharedStartupState,
     stop: watch::Sender<bool>,
     ended: mpsc::Receiver<()>,
 }

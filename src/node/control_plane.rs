@@ -13,10 +13,10 @@ use super::{admin_api::AdminApi, components::Components};
 use crate::{
     config::node::NodeConfig,
     control::{
-        admin::{context::Context, part_versions::PartVersions, redacted::Redacted, views::Views},
+        admin::{context::Context, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views},
         certificates::{Certificates, leader::Leader},
         consul,
-        credentials::{self, Watched},
+        credentials::{self, WatchedCredentialFiles},
         drain::Drain,
         heartbeats,
         limits::{
@@ -24,7 +24,7 @@ use crate::{
             owners,
         },
         observation::Observer,
-        publish::{Published, Publisher},
+        publish::{ActiveConfigStatus, Publisher},
         secrets::{self, KeyFiles, Secrets, tickets},
         sources::Sources,
         watch::Watches,
@@ -45,7 +45,7 @@ pub(super) struct ControlPlane {
     pub(super) cluster_name: String,
     pub(super) cluster: Cluster,
     pub(super) proxy: Arc<Proxy>,
-    pub(super) published: Arc<Published>,
+    pub(super) published: Arc<ActiveConfigStatus>,
     pub(super) drain: Arc<Drain>,
     pub(super) keys: Arc<KeyFiles>,
     /// Whether the peer port is open.
@@ -62,7 +62,7 @@ impl ControlPlane {
     pub(super) fn start(
         self,
         predecessor: Option<Predecessor>,
-        credentials: Vec<Watched>,
+        credentials: Vec<WatchedCredentialFiles>,
         api: AdminApi,
         components: &mut Components,
     ) -> io::Result<()> {
@@ -145,7 +145,7 @@ impl ControlPlane {
             drain,
             caught_up: has_caught_up,
             file_error,
-            redacted: Redacted::default(),
+            redacted: RedactedConfigCache::default(),
             part_versions: PartVersions::default(),
             merging: tokio::sync::Mutex::default(),
             views: Views::default(),
@@ -178,7 +178,7 @@ async fn notify_watchers(cluster: Cluster, watches: Arc<Watches>, changes: Chang
 /// old process kills this one.
 async fn wait_until_serving(
     cluster: &Cluster,
-    published: &Published,
+    published: &ActiveConfigStatus,
     caught_up: &watch::Receiver<bool>,
     is_temporary: bool,
 ) {

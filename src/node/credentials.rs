@@ -15,7 +15,7 @@ use crate::{
             auth::Access,
             hosts::{self, Hosts},
         },
-        credentials::{self, Watched},
+        credentials::{self, WatchedCredentialFiles},
         secrets::{KeyFiles, KeySource},
     },
 };
@@ -26,7 +26,7 @@ pub(super) struct Credentials {
     pub(super) peer_secret: Option<Arc<PeerSecret>>,
     pub(super) peer_tls: Option<Arc<PeerTls>>,
     pub(super) keys: Arc<KeyFiles>,
-    pub(super) files: Vec<Watched>,
+    pub(super) files: Vec<WatchedCredentialFiles>,
 }
 
 impl Credentials {
@@ -41,13 +41,13 @@ impl Credentials {
         let access =
             Arc::new(Access::new(tokens, accepts_client_certificates, config.admin_change_rate, hosts));
         if let Some(file) = &config.admin_tokens_file {
-            files.push(Watched::tokens(file.clone(), access.clone()));
+            files.push(WatchedCredentialFiles::tokens(file.clone(), access.clone()));
         }
         let mut admin_tls = None;
         if let Some(tls) = &config.admin_tls {
             let server = credentials::read_admin_tls(tls).map_err(failed("admin.tls"))?;
             let server = admin_tls.insert(Arc::new(ArcSwap::new(server)));
-            files.push(Watched::admin_tls(tls.clone(), server.clone()));
+            files.push(WatchedCredentialFiles::admin_tls(tls.clone(), server.clone()));
         } else if config.has_tokens_in_the_clear() {
             warn!("admin.listen is not loopback and admin.tls is missing: tokens are sent unencrypted");
         }
@@ -60,7 +60,7 @@ impl Credentials {
             credentials::read_secret(file)
                 .and_then(|text| keys.replace(source, &text))
                 .map_err(failed(key))?;
-            files.push(Watched::key_file(key, file.clone(), source, keys.clone()));
+            files.push(WatchedCredentialFiles::key_file(key, file.clone(), source, keys.clone()));
         }
         let mut peer_secret = None;
         if let Some(file) = &config.peer_secret_file {
@@ -69,14 +69,14 @@ impl Credentials {
                 keys.replace(KeySource::Peers, &text).map(|()| secret)
             });
             let secret = peer_secret.insert(Arc::new(secret.map_err(failed("peer.secret_file"))?));
-            files.push(Watched::peer_secret(file.clone(), secret.clone(), keys.clone()));
+            files.push(WatchedCredentialFiles::peer_secret(file.clone(), secret.clone(), keys.clone()));
         }
         let mut peer_tls = None;
         if let Some(tls) = &config.peer_tls {
             let advertise = config.peer_advertise.clone();
             let (client, server) = credentials::read_peer_tls(tls, &advertise).map_err(failed("peer.tls"))?;
             let ends = peer_tls.insert(Arc::new(PeerTls::new(client, server)));
-            files.push(Watched::peer_tls(tls.clone(), advertise, ends.clone()));
+            files.push(WatchedCredentialFiles::peer_tls(tls.clone(), advertise, ends.clone()));
         }
         Ok(Self { access, admin_tls, peer_secret, peer_tls, keys, files })
     }

@@ -12,11 +12,11 @@ use tokio::{
     time::Instant,
 };
 
-use super::{part_versions::PartVersions, redacted::Redacted, views::Views};
+use super::{part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
 use crate::{
     control::{
         certificates::Certificates, discovery::Discovery, drain::Drain, heartbeats::Heartbeats,
-        publish::Published, secrets::Secrets, watch::Watches,
+        publish::ActiveConfigStatus, secrets::Secrets, watch::Watches,
     },
     proxy::Proxy,
     telemetry::metrics,
@@ -35,7 +35,7 @@ pub struct Context {
     /// The data plane.
     pub proxy: Arc<Proxy>,
     /// The configuration that is active on this node.
-    pub published: Arc<Published>,
+    pub published: Arc<ActiveConfigStatus>,
     /// The discovery of endpoints through DNS.
     pub discovery: Discovery,
     /// The cluster's secrets.
@@ -54,7 +54,7 @@ pub struct Context {
     /// `None` if the node has no gateway file.
     pub file_error: Option<Receiver<String>>,
     /// The cache of documents with their secrets redacted.
-    pub redacted: Redacted,
+    pub redacted: RedactedConfigCache,
     /// Caches the change history of each named part of the gateway configuration.
     pub part_versions: PartVersions,
     /// Makes partial configuration updates run one at a time, in arrival order. Concurrent updates would
@@ -82,7 +82,11 @@ pub struct Start {
 }
 
 /// The startup state, shared by all admin connections.
-pub type Starting = Arc<Start>;
+pub type SharedStartupState = Arc<Start>;
+
+/// A deprecated alias of [`SharedStartupState`].
+#[deprecated(since = "0.4.0", note = "renamed to `SharedStartupState`")]
+pub type Starting = SharedStartupState;
 
 /// Maximum time that calls wait while one process takes over from another.
 const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -91,7 +95,7 @@ impl Start {
     /// Creates the startup state. If this process `takes_over` from a running process, calls wait for
     /// readiness instead of failing, so that clients do not notice the restart.
     #[must_use]
-    pub fn new(takes_over: bool) -> Starting {
+    pub fn new(takes_over: bool) -> SharedStartupState {
         let waits_until = takes_over.then(|| Instant::now() + TAKEOVER_WAIT_MAX);
         Arc::new(Self { waits_until, ..Self::default() })
     }

@@ -156,7 +156,7 @@ fn format_problem_count(problems: usize) -> String {
 impl ApiError {
     /// Returns the error for watches and blocking queries on a node that has no leader and may therefore miss
     /// changes.
-    pub(crate) fn leaderless() -> Self {
+    pub(crate) fn no_leader_error() -> Self {
         let seconds = LEADERLESS_MAX.as_secs();
         Self::Unavailable(format!(
             "this node has heard of no leader for {seconds} s and may miss changes: use another node, or add `stale`"

@@ -12,10 +12,14 @@ use crate::config;
 /// Caches the text of configuration versions with their secrets redacted. Each version is redacted only once,
 /// even if the client disconnects, so that repeated reads cannot waste CPU.
 #[derive(Default)]
-pub struct Redacted {
+pub struct RedactedConfigCache {
     /// Entries for versions that the cluster has dropped are removed at the next insertion.
     cached: Arc<Mutex<Vec<CacheEntry>>>,
 }
+
+/// A deprecated alias of [`RedactedConfigCache`].
+#[deprecated(since = "0.4.0", note = "renamed to `RedactedConfigCache`")]
+pub type Redacted = RedactedConfigCache;
 
 struct CacheEntry {
     version: Weak<Version>,
@@ -30,7 +34,7 @@ pub(crate) struct RedactedDocument {
     pub(crate) sha256: Arc<str>,
 }
 
-impl Redacted {
+impl RedactedConfigCache {
     pub(crate) async fn text(&self, document: &Arc<Version>) -> Result<Bytes, ApiError> {
         Ok(self.get(document).await?.text)
     }
@@ -63,7 +67,8 @@ mod tests {
             let content = content.into();
             Arc::new(Version { version: 1, content, sha256: String::new(), by: String::new(), at_ms: 0 })
         };
-        let (redacted, first) = (Redacted::default(), version("policies: { a: { jwt: { secret: x } } }"));
+        let (redacted, first) =
+            (RedactedConfigCache::default(), version("policies: { a: { jwt: { secret: x } } }"));
         let text = redacted.text(&first).await.unwrap();
         assert_eq!(text, "policies: { a: { jwt: { secret: \"***\" } } }");
         assert_eq!(redacted.text(&first).await.unwrap().as_ptr(), text.as_ptr());

@@ -27,7 +27,7 @@ use self::{
 use super::{
     body,
     call::Call,
-    context::{Context, Starting},
+    context::{Context, SharedStartupState},
     error::ApiError,
     grpc,
     handlers::{console, health},
@@ -37,7 +37,7 @@ use super::{
 use crate::{control::consul::api as consul, telemetry::metrics};
 
 async fn handle_request(
-    start: &Starting,
+    start: &SharedStartupState,
     access: &Access,
     origin: &Origin,
     request: Request<Incoming>,
@@ -49,7 +49,7 @@ async fn handle_request(
         head.headers.insert(header::HOST, host);
     }
     console::route_browser_to_console(&mut head);
-    let is_consul = consul::has(head.uri.path());
+    let is_consul = consul::is_consul_api_path(head.uri.path());
     if is_consul {
         consul::move_token(&mut head);
     }
@@ -79,7 +79,11 @@ async fn handle_request(
 
 /// Responds while this node has not joined its cluster yet. Only the probes and the console's files are
 /// served.
-fn respond_during_startup(start: &Starting, mut received: ReceivedCall<'_>, is_grpc: bool) -> Response {
+fn respond_during_startup(
+    start: &SharedStartupState,
+    mut received: ReceivedCall<'_>,
+    is_grpc: bool,
+) -> Response {
     let starting = ApiError::Unavailable(
         "this node is starting: `/readyz?verbose` says what it waits for; nothing was done".into(),
     );
@@ -101,7 +105,7 @@ fn respond_during_startup(start: &Starting, mut received: ReceivedCall<'_>, is_g
 
 /// Authorizes and executes a call, whether it arrived over HTTP or gRPC.
 async fn respond(
-    start: &Starting,
+    start: &SharedStartupState,
     context: &Context,
     received: &mut ReceivedCall<'_>,
     body: Incoming,
@@ -134,7 +138,7 @@ async fn respond(
 /// Routes the request, then authenticates and authorizes the caller. Only the request head is used.
 fn authorize(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller), ApiError> {
     let ReceivedCall { access, origin, head, .. } = received;
-    let find = if consul::has(head.uri.path()) { consul::find } else { calls::find };
+    let find = if consul::is_consul_api_path(head.uri.path()) { consul::find } else { calls::find };
     let call = find(&head.method, head.uri.path())?;
     received.call = Some(call);
     // Skip the origin check for the console's files. They contain no data, and behind a reverse proxy the

@@ -92,7 +92,7 @@ static UNSUPPORTED_CALL: Call = get("/v1/{other}", Some(Read), |_| {
 });
 
 /// Returns whether the path belongs to Consul's API.
-pub(crate) fn has(path: &str) -> bool {
+pub(crate) fn is_consul_api_path(path: &str) -> bool {
     let area = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
     area.is_some_and(|area| CONSUL_PATH_SEGMENTS.contains(&area))
 }
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn admin_paths_do_not_overlap_consul_paths() {
-        let shared = crate::control::admin::calls::CALLS.iter().find(|call| has(call.path));
+        let shared = crate::control::admin::calls::CALLS.iter().find(|call| is_consul_api_path(call.path));
         assert!(shared.is_none(), "{shared:?}");
     }
 

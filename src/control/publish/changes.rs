@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     endpoints::{ChangedServices, Endpoints},
-    published::Published,
+    published::ActiveConfigStatus,
 };
 use crate::proxy::Names;
 
@@ -50,7 +50,7 @@ pub(super) async fn follow_state_changes(
     mut changes: Changes,
     mut names: watch::Receiver<Arc<Names>>,
     endpoints: Arc<Endpoints>,
-    published: Arc<Published>,
+    published: Arc<ActiveConfigStatus>,
     pending: Arc<PendingChanges>,
 ) {
     let mut retry = retry_timer();

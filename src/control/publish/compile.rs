@@ -65,13 +65,13 @@ pub fn services(document: &Document) -> BTreeSet<String> {
 /// Parses, validates and test-compiles a document. Call it on a blocking thread, because a large document is
 /// slow to compile.
 pub fn check(content: &str) -> Result<Document, Vec<Problem>> {
-    compiles(check::document(content)?)
+    ensure_document_compiles(check::document(content)?)
 }
 
 /// Like [`check()`], but ignores problems that `current` already has, because an older release accepted them.
 pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Problem>> {
     let mut problems = match check::document(content) {
-        Ok(document) => return compiles(document),
+        Ok(document) => return ensure_document_compiles(document),
         Err(problems) => problems,
     };
     let existing = check::document(current).err().unwrap_or_default();
@@ -82,11 +82,11 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
     if !problems.is_empty() {
         return Err(problems);
     }
-    compiles(check::stored_document(content)?.0)
+    ensure_document_compiles(check::stored_document(content)?.0)
 }
 
 /// Returns the document if it compiles to a routing table.
-pub(crate) fn compiles(document: Document) -> Result<Document, Vec<Problem>> {
+pub(crate) fn ensure_document_compiles(document: Document) -> Result<Document, Vec<Problem>> {
     let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
     compiled.map_err(|error| vec![Problem::general(error.to_string(), None)])?;
     Ok(document)

@@ -17,7 +17,7 @@ use crate::{config::document::Document, proxy::Proxy};
 
 /// The status of this node's configuration, as reported by `/readyz`, `/metrics` and the admin API.
 #[derive(Debug, Default)]
-pub struct Published {
+pub struct ActiveConfigStatus {
     pub(super) version: AtomicU64,
     pub(super) once: watch::Sender<bool>,
     pub(super) error: Mutex<String>,
@@ -28,7 +28,7 @@ pub struct Published {
     proposed: Mutex<Option<(Arc<str>, Document)>>,
 }
 
-impl Published {
+impl ActiveConfigStatus {
     /// Returns the document version that this node runs, or 0 if it runs none.
     #[must_use]
     pub fn version(&self) -> u64 {

@@ -354,7 +354,7 @@ impl Lookups {
             }
             drop(errors);
             if cached.failures == 0 {
-                warn!(%name, reason, "cannot look up the name of an endpoint: its last addresses stay in use");
+                warn!(%name, reason, "DNS resolution of a backend failed; cannot look up the name of an endpoint: its last addresses stay in use");
             }
             // Lengthen the retry delay with the number of failing names, so that their lookups use at most
             // half of `CONCURRENT_LOOKUPS_MAX`.

@@ -185,7 +185,7 @@ impl Reload {
             FileAction::Propose(current)
                 if current > 0 && why == STARTUP_RELOAD_REASON && !self.watch && saved.sha256 != sha256 =>
             {
-                info!(%file, "the gateway file changed while this node was away; send SIGHUP to apply it");
+                info!(%file, "configuration file not applied at startup: the gateway file changed while this node was away; send SIGHUP to apply it");
                 return true;
             }
             FileAction::Propose(current) => match self.propose(content, current, why).await {
@@ -242,7 +242,7 @@ impl Reload {
             Ok(content) => content,
             Err(problems) => {
                 problems.iter().for_each(|problem| error!("{}", problem.in_file(&file.to_string())));
-                error!(%file, why, "the gateway file conflicts with other named parts of the gateway document; keeping the current configuration");
+                error!(%file, why, "cannot merge the configuration file with configuration from other sources (such as teams or Docker labels): the gateway file conflicts with other named parts of the gateway document; keeping the current configuration");
                 return Some(format!(
                     "{file} conflicts with other named parts of the gateway document: `gogate config apply --dry-run {file}` says why"
                 ));

@@ -13,8 +13,8 @@ use super::status::{Notice, Status};
 use crate::{
     config::node::NodeConfig,
     control::{
-        named_parts::{self, ReplaceError, Replaced},
-        publish::Published,
+        named_parts::{self, PartReplacementOutcome, ReplaceError},
+        publish::ActiveConfigStatus,
         secrets::Secrets,
     },
 };
@@ -39,7 +39,7 @@ pub(super) trait Source {
 #[derive(Clone)]
 pub(super) struct Sink {
     pub(super) cluster: Cluster,
-    pub(super) published: Arc<Published>,
+    pub(super) published: Arc<ActiveConfigStatus>,
     /// Encrypted, replicated storage for data that a source shares between nodes.
     pub(super) secrets: Secrets,
     pub(super) status: Arc<Status>,
@@ -68,7 +68,7 @@ impl Sink {
         part: &str,
         author: &str,
         make: impl Fn(&str) -> String + Send + Sync + 'static,
-    ) -> Result<Replaced, ReplaceError> {
+    ) -> Result<PartReplacementOutcome, ReplaceError> {
         let deadline = Instant::now() + DOCUMENT_WRITE_TIMEOUT;
         named_parts::replace(&self.cluster, &self.published, part, author, deadline, make).await
     }

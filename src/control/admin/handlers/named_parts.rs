@@ -30,7 +30,7 @@ use crate::{
             time::rfc3339,
             work::{check_validation_deadline, run_on_blocking_thread},
         },
-        named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, Merged, ReplaceError, merged},
+        named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged},
     },
 };
 
@@ -282,7 +282,7 @@ impl PartChange {
         let made = made.await?.map_err(ApiError::Invalid)?;
         check_validation_deadline(begun, self.deadline)?;
         match made {
-            Some(Merged { content, document }) => {
+            Some(MergedDocument { content, document }) => {
                 context.published.will_run(content.clone(), document);
                 Ok(content)
             }

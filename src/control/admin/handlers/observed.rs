@@ -17,7 +17,7 @@ use crate::{
             time::rfc3339,
             views::{NodeReports, serialize_blocking},
         },
-        observation::{BudgetRefusals, Flow, NodeTraffic, TRAFFIC},
+        observation::{BudgetRefusals, NodeTraffic, RequestStatistics, TRAFFIC},
     },
     telemetry::failures::FailedRequest,
 };
@@ -32,16 +32,16 @@ const TOP_RATE_LIMITED_KEYS_MAX: usize = 5;
 /// The request statistics of a service and of each of its endpoints.
 #[derive(Default)]
 struct ServiceTotals {
-    flow: Flow,
+    flow: RequestStatistics,
     retries: BTreeMap<String, u64>,
-    endpoints: BTreeMap<Arc<str>, Flow>,
+    endpoints: BTreeMap<Arc<str>, RequestStatistics>,
 }
 
 /// The request statistics of a route, in total and by service.
 #[derive(Default)]
 struct RouteTotals<'a> {
-    flow: Flow,
-    services: BTreeMap<&'a Arc<str>, Flow>,
+    flow: RequestStatistics,
+    services: BTreeMap<&'a Arc<str>, RequestStatistics>,
 }
 
 /// The requests per second that a rate limit admitted and rejected.
@@ -148,7 +148,7 @@ fn to_rate_limit_stats((name, flows): (&Arc<str>, RateLimitTotals)) -> api::Budg
     }
 }
 
-fn to_request_totals(flow: &Flow) -> api::Totals {
+fn to_request_totals(flow: &RequestStatistics) -> api::Totals {
     let latency_ms =
         |share| flow.durations.quantile(share).map(|seconds| round_to_thousandths(seconds * 1e3));
     api::Totals {

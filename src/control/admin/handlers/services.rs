@@ -198,7 +198,7 @@ async fn wait_for_change(
                 Notification::Events(events) if events.iter().any(concerns) => return Ok(true),
                 Notification::Events(_) | Notification::Heartbeat(_) => {}
                 Notification::Reset | Notification::TooSlow | Notification::Stopping => return Ok(true),
-                Notification::Leaderless => return Err(ApiError::leaderless()),
+                Notification::Leaderless => return Err(ApiError::no_leader_error()),
             }
         }
     };

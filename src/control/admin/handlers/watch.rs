@@ -79,7 +79,7 @@ pub(crate) async fn watch(
     // `Last-Event-ID` takes precedence, because a reconnecting browser repeats its original URL.
     let since = last_event_id(&head.headers)?.or(since);
     if context.watches.is_leaderless() && !stale {
-        return Err(ApiError::leaderless());
+        return Err(ApiError::no_leader_error());
     }
     let watcher = context.watches.join(name)?.stale(stale);
     let cluster = context.cluster.clone();
@@ -263,7 +263,7 @@ impl WatchStream {
             }
             let notification = tokio::select! {
                 notification = self.watcher.next() => notification,
-                () = self.revocation.revoked() => continue,
+                () = self.revocation.wait_until_revoked() => continue,
             };
             match notification {
                 Notification::Events(events) => {
@@ -285,7 +285,7 @@ impl WatchStream {
                     }
                 }
                 Notification::TooSlow => return Some(self.end_with_error(&ApiError::TooSlow)),
-                Notification::Leaderless => return Some(self.end_with_error(&ApiError::leaderless())),
+                Notification::Leaderless => return Some(self.end_with_error(&ApiError::no_leader_error())),
                 Notification::Stopping => {
                     let stopping = "this node no longer receives changes: reconnect to another node with the last event's id";
                     return Some(self.end_with_error(&ApiError::Unavailable(stopping.into())));

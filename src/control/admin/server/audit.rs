@@ -65,7 +65,7 @@ impl<'a> ReceivedCall<'a> {
             tracing::info!(
                 target: AUDIT_LOG_TARGET,
                 from = %self.origin.address.ip().to_canonical(),
-                "audit: further refusals to this address are not logged for up to a minute"
+                "audit: further refusals to this address are not logged for up to a minute (too many admin API requests from this client were denied)"
             );
         }
     }

@@ -354,7 +354,7 @@ impl RevocationWatch {
     }
 
     /// Waits until the credential is revoked. Cancel-safe.
-    pub(crate) async fn revoked(&mut self) {
+    pub(crate) async fn wait_until_revoked(&mut self) {
         if let Some(is_revoked) = &mut self.is_revoked
             && is_revoked.wait_for(|revoked| *revoked).await.is_ok()
         {

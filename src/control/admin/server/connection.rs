@@ -44,7 +44,7 @@ use super::{
 use crate::{
     config::{certificates, document::Limits},
     control::{
-        admin::{context::Starting, error::ApiError, response},
+        admin::{context::SharedStartupState, error::ApiError, response},
         consul::api as consul,
         watch::HEARTBEAT,
     },
@@ -101,7 +101,7 @@ struct Connections {
 /// The state that the requests on one connection share.
 struct Connection {
     access: Arc<Access>,
-    start: Starting,
+    start: SharedStartupState,
     origin: Origin,
     slot: Arc<ConnectionSlot>,
     /// The reason why the HTTP/1.1 framing is ambiguous, which could allow request smuggling.
@@ -127,7 +127,7 @@ pub async fn serve(
     serves: Serves,
     access: Arc<Access>,
     tls: Option<Arc<ArcSwap<ServerConfig>>>,
-    context: Starting,
+    context: SharedStartupState,
     mut stop: Receiver<bool>,
 ) {
     let mut connections = Connections::default();
@@ -185,7 +185,7 @@ pub async fn serve(
 
 /// Returns the connection limit. It grows with the number of watchers, so that capacity for other calls
 /// remains.
-fn connections_max(start: &Starting) -> usize {
+fn connections_max(start: &SharedStartupState) -> usize {
     let watchers = start.context.get().map_or(0, |context| context.watches.watchers());
     let admin = Descriptors::get().admin;
     admin.max(watchers + admin / 8)
@@ -218,7 +218,7 @@ async fn is_http2(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool>
 }
 
 impl Connection {
-    fn new(access: Arc<Access>, start: Starting, peer: SocketAddr) -> Self {
+    fn new(access: Arc<Access>, start: SharedStartupState, peer: SocketAddr) -> Self {
         let origin = Origin { address: peer, names: Arc::default() };
         Self {
             access,
@@ -342,9 +342,11 @@ impl Connection {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
                 response
             }
-            None if self.serves == Serves::Consul && !consul::has(request.uri().path()) => consul::refusal(
-                &ApiError::NotFound("this port has Consul's calls only: use `admin.listen`".into()),
-            ),
+            None if self.serves == Serves::Consul && !consul::is_consul_api_path(request.uri().path()) => {
+                consul::refusal(&ApiError::NotFound(
+                    "this port has Consul's calls only: use `admin.listen`".into(),
+                ))
+            }
             None => handle_request(&self.start, &self.access, &self.origin, request).await,
         };
         // hyper omits the body of a `HEAD` response by itself only over HTTP/1.1.
@@ -415,7 +417,7 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, address) = listener.accept().await.unwrap();
         let access = Arc::new(Access::new(None, false, 1, Hosts::default()));
-        let connection = Connection::new(access, Starting::default(), address);
+        let connection = Connection::new(access, SharedStartupState::default(), address);
         connections.serve(connection, stream, tls, stopped.clone());
         client
     }

@@ -21,7 +21,7 @@ use crate::{
     config::problem::shown,
     control::admin::{
         body::{Incoming, read_body},
-        context::Starting,
+        context::SharedStartupState,
         error::ApiError,
         grpc::{
             encode_with_prefix, status_trailers, strip_length_prefix, unary_reply, with_grpc_content_type,
@@ -65,7 +65,11 @@ impl StandardCall {
         Some(call)
     }
 
-    pub(crate) async fn respond(self, start: &Starting, body: Incoming) -> Result<Response, ApiError> {
+    pub(crate) async fn respond(
+        self,
+        start: &SharedStartupState,
+        body: Incoming,
+    ) -> Result<Response, ApiError> {
         if let Self::Reflect(head) = self {
             return Ok(serve_reflection(Request::from_parts(*head, body)).await);
         }
@@ -107,7 +111,7 @@ async fn serve_reflection(request: Request<Incoming>) -> Response {
     })
 }
 
-fn serving_status(start: &Starting) -> ServingStatus {
+fn serving_status(start: &SharedStartupState) -> ServingStatus {
     let is_ready = start.context.get().is_some_and(health::is_ready);
     if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
@@ -117,7 +121,7 @@ fn health_message(status: ServingStatus) -> HealthCheckResponse {
 }
 
 /// Streams this node's health status, initially and after every change, until the node stops.
-fn stream_health_status(start: Starting, is_known: bool) -> Result<Response, ApiError> {
+fn stream_health_status(start: SharedStartupState, is_known: bool) -> Result<Response, ApiError> {
     let Ok(permit) = HEALTH_WATCH_PERMITS.try_acquire() else {
         return Err(ApiError::Unavailable(
             "this node's health already has too many watchers: use `Check`".into(),

@@ -62,7 +62,7 @@ async fn run_with_timeout(time: Duration, program: &Path, arguments: [&str; 3]) 
         Err(_) => format!("did not end within {} s", time.as_secs()),
     };
     let output = String::from_utf8_lossy(&output);
-    tracing::warn!(command = %program.display(), output = ?output.trim(), "the command for dns-01 failed");
+    tracing::warn!(command = %program.display(), output = ?output.trim(), "cannot update the DNS record of an ACME challenge: the command for dns-01 failed");
     Err(failed(format!("{how}: the leader's log has what it printed")))
 }
 

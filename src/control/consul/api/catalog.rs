@@ -210,7 +210,7 @@ async fn wait_for_change(mut watcher: Watcher, client_index: u64, wait: Duration
                 }
                 Notification::Events(_) | Notification::Heartbeat(_) => {}
                 Notification::Reset | Notification::TooSlow | Notification::Stopping => return Ok(true),
-                Notification::Leaderless => return Err(ApiError::leaderless()),
+                Notification::Leaderless => return Err(ApiError::no_leader_error()),
             }
         }
     };

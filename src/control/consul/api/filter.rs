@@ -138,14 +138,14 @@ impl Filter {
             Self::All(all) => all.iter().all(|one| one.matches(entry)),
             Self::Not(filter) => !filter.matches(entry),
             Self::Match { selector, test, is_negated } => {
-                any_selected_value_matches(entry, selector, &|value| test.holds(value) != *is_negated)
+                any_selected_value_matches(entry, selector, &|value| test.matches_value(value) != *is_negated)
             }
         }
     }
 }
 
 impl Predicate {
-    fn holds(&self, value: &Value) -> bool {
+    fn matches_value(&self, value: &Value) -> bool {
         match (self, value) {
             (Self::Equals(wanted), Value::String(text)) => text == wanted,
             (Self::Equals(wanted), Value::Number(number)) => number.as_u64() == wanted.parse().ok(),

@@ -1,9 +1,10 @@
-//! This node's index of the container labels that the cluster stores for all Docker engines. It decides which
-//! definition applies when several containers define the same router, service or middleware.
+//! An index of the Docker container labels that the cluster stores. The index decides which definition
+//! applies when several containers define the same router, service or middleware.
 //!
-//! Containers with identical labels share one [`Entry`]. An entry with a running container takes precedence,
-//! and then the older entry, so that a new container cannot break working routes. Within one Compose service,
-//! the newer entry replaces the older. A refresh loads only the labels that changed.
+//! A label set is all the routing labels of one container, identified by their hash (digest). Containers with
+//! identical labels share one [`Entry`]. In a conflict, running containers win over stopped containers, and
+//! then older labels win over newer labels, so that a new container cannot break working routes. Within one
+//! Docker Compose service the newer labels win, so that a redeployment takes effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,15 +22,18 @@ use super::{
 use crate::control::secrets::Secrets;
 
 #[derive(Debug, Default)]
-pub(super) struct Catalog {
-    /// The revision of the secret store, which holds the container labels, when they were last loaded.
+pub(super) struct LabelCatalog {
+    /// Container labels are kept in the cluster's secret store. This is the store's revision at the last
+    /// successful refresh.
     revision: u64,
-    /// The revision and size in bytes of each secret that stores container labels, by secret name.
+    /// Maps the name of each secret that contains container labels to the secret's revision and the size of
+    /// the labels in bytes.
     stored: BTreeMap<Arc<str>, (u64, usize)>,
     bytes: usize,
     entries: BTreeMap<String, Entry>,
-    /// For each router, rule, service or middleware name, the digests of the label sets that define it.
-    holders: BTreeMap<(DefinitionKind, String), BTreeSet<String>>,
+    /// An index for finding conflicts between containers. Maps each router, rule, service or middleware to
+    /// the hashes of the container labels that define it.
+    defining_digests: BTreeMap<(DefinitionKind, String), BTreeSet<String>>,
 }
 
 /// One distinct set of container labels, which containers on several Docker engines may share.
@@ -37,7 +41,8 @@ pub(super) struct Catalog {
 pub(super) struct Entry {
     pub(super) digest: String,
     pub(super) labels: Arc<Labels>,
-    /// The stored copy of these labels and its revision, by Docker engine id. The map is never empty.
+    /// Each Docker engine's copy of these container labels, as (storage revision, record), keyed by engine
+    /// id. The map is never empty.
     pub(super) records: BTreeMap<String, (u64, Record)>,
 }
 
@@ -46,19 +51,19 @@ pub(super) enum DefinitionKind {
     Router,
     Middleware,
     Service,
-    /// The text of a router's rule.
+    /// A router's matching rule, such as ``Host(`example.com`)``.
     Rule,
 }
 
-/// The changes that [`Catalog::refresh`] found.
+/// The changes to container labels that [`LabelCatalog::refresh`] found.
 #[derive(Debug, Default)]
-pub(super) struct Changed {
-    /// The digests of the label sets that changed, and of those that define the same router, rule or service
-    /// as a changed set.
+pub(super) struct LabelChanges {
+    /// The hashes of the container labels that changed. Labels of other containers are included if they
+    /// define the same router, rule or service, because a conflict may now have a different winner.
     pub(super) digests: BTreeSet<String>,
-    /// Whether the container routes must be rebuilt. A container that merely stops or restarts needs no
-    /// rebuild, unless other labels define the same router, service or middleware.
-    pub(super) concerns_routes: bool,
+    /// Whether the routes must be regenerated from the container labels. Stopping or restarting a container
+    /// requires this only if another container defines the same router, service or middleware.
+    pub(super) needs_route_rebuild: bool,
     pub(super) has_removals: bool,
 }
 
@@ -71,8 +76,8 @@ fn defined_names(labels: &Labels) -> impl Iterator<Item = (DefinitionKind, Strin
     routers.chain(middlewares).chain(services).map(|(kind, name)| (kind, name.clone()))
 }
 
-/// Returns the normalized name if `reference` refers to a definition in labels, and `None` for other
-/// providers such as `NAME@file`.
+/// Normalizes a Traefik-style reference to a service or middleware: `NAME`, `NAME@docker` or `NAME@swarm`.
+/// Returns `None` for any other suffix, such as `@file`, because container labels do not define those.
 pub(super) fn name_in_docker_provider(reference: &str) -> Option<String> {
     match reference.rsplit_once('@') {
         None => Some(document_name(reference)),
@@ -81,14 +86,14 @@ pub(super) fn name_in_docker_provider(reference: &str) -> Option<String> {
     }
 }
 
-impl Catalog {
+impl LabelCatalog {
     /// Reloads the container labels that have changed in the cluster, and notes them in `changed`. After an
     /// error, some labels remain out of date.
     pub(super) fn refresh(
         &mut self,
         cluster: &Cluster,
         secrets: &Secrets,
-        changed: &mut Changed,
+        changed: &mut LabelChanges,
     ) -> Result<(), String> {
         let (revision, names) =
             cluster.read(|state| (state.sealed().revision(), self.changed_label_secret_names(state)));
@@ -116,8 +121,8 @@ impl Catalog {
         let all = state.sealed().values().range::<str, _>(from);
         let mut known = self.stored.iter().peekable();
         for (name, value) in all.take_while(|(name, _)| name.starts_with(records::SECRET_NAME_PREFIX)) {
-            // Skip a secret that is already cached. Its name need not be compared, because no two secrets
-            // have the same revision.
+            // Skip a secret that has not changed since the last refresh. Comparing revisions is enough,
+            // because every write to the secret store gets a unique revision.
             if known.next_if(|(_, (revision, _))| *revision == value.revision).is_some() {
                 continue;
             }
@@ -137,7 +142,7 @@ impl Catalog {
         &mut self,
         name: Arc<str>,
         loaded: Option<(u64, Record)>,
-        changed: &mut Changed,
+        changed: &mut LabelChanges,
     ) {
         let Some((engine, digest)) = records::split_record_name(&name) else { return };
         let before =
@@ -150,7 +155,7 @@ impl Catalog {
             let entry = self.entries.entry(digest.to_owned()).or_insert_with(new);
             entry.records.insert(engine.to_owned(), (revision, record));
             for key in defined_names(&entry.labels) {
-                self.holders.entry(key).or_default().insert(digest.to_owned());
+                self.defining_digests.entry(key).or_default().insert(digest.to_owned());
             }
         } else if let Some(entry) = self.entries.get_mut(digest) {
             entry.records.remove(engine);
@@ -163,8 +168,8 @@ impl Catalog {
         changed.digests.insert(digest.to_owned());
         let [was, is] = [&before, &after].map(|entry| entry.as_ref().map(|(_, precedence)| *precedence));
         if let Some((labels, _)) = after.or(before).filter(|_| was != is) {
-            let is_flip = was.map(|(since, _)| since) == is.map(|(since, _)| since);
-            changed.concerns_routes |= !is_flip;
+            let only_started_or_stopped = was.map(|(since, _)| since) == is.map(|(since, _)| since);
+            changed.needs_route_rebuild |= !only_started_or_stopped;
             self.mark_entries_sharing_names_as_changed(digest, &labels, changed);
         }
         self.bytes -= self.stored.remove(&name).map_or(0, |(_, bytes)| bytes);
@@ -175,52 +180,56 @@ impl Catalog {
     fn remove_entry(&mut self, digest: &str) {
         let Some(entry) = self.entries.remove(digest) else { return };
         for key in defined_names(&entry.labels) {
-            let Some(holders) = self.holders.get_mut(&key) else { continue };
-            holders.remove(digest);
-            if holders.is_empty() {
-                self.holders.remove(&key);
+            let Some(defining_digests) = self.defining_digests.get_mut(&key) else { continue };
+            defining_digests.remove(digest);
+            if defining_digests.is_empty() {
+                self.defining_digests.remove(&key);
             }
         }
     }
 
-    fn mark_entries_sharing_names_as_changed(&self, digest: &str, labels: &Labels, changed: &mut Changed) {
+    fn mark_entries_sharing_names_as_changed(
+        &self,
+        digest: &str,
+        labels: &Labels,
+        changed: &mut LabelChanges,
+    ) {
         for (kind, name) in defined_names(labels) {
             for other in self.entries_defining(kind, &name).filter(|other| other.digest != digest) {
                 if kind == DefinitionKind::Middleware {
-                    changed.concerns_routes |=
+                    changed.needs_route_rebuild |=
                         other.labels.middlewares.get(&name) != labels.middlewares.get(&name);
                 } else {
-                    changed.concerns_routes = true;
+                    changed.needs_route_rebuild = true;
                     changed.digests.insert(other.digest.clone());
                 }
             }
         }
     }
 
-    /// Returns the revision of the secret store, which holds the container labels, when they were last
-    /// loaded.
+    /// Returns the revision of the cluster's secret store from which the container labels were last loaded.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the highest storage revision among `entry` and the other label sets that define one of its
-    /// services, or `None` if there are no such sets.
+    /// Checks whether containers with different labels define the same service as `entry`. If so, returns the
+    /// secret store revision of the latest write to any of these labels, including those of `entry`.
     ///
-    /// The containers of `entry` must not be registered until the routes have been rebuilt from that
-    /// revision. Otherwise, another container's route could reach them without the authentication that their
-    /// labels require.
+    /// The containers of `entry` must not be registered until the routes include that write. Otherwise,
+    /// another container's route to the shared service could reach them without the authentication that their
+    /// own labels require.
     pub(super) fn latest_revision_sharing_service(&self, entry: &Entry) -> Option<u64> {
-        let holders = entry
+        let candidates = entry
             .labels
             .services
             .keys()
             .flat_map(|name| self.entries_defining(DefinitionKind::Service, name));
-        let others: Vec<&Entry> = holders.filter(|other| other.digest != entry.digest).collect();
+        let others: Vec<&Entry> = candidates.filter(|other| other.digest != entry.digest).collect();
         let records = others.iter().flat_map(|other| other.records.values().chain(entry.records.values()));
         records.map(|(revision, _)| *revision).max()
     }
 
-    /// Returns the number of stored label sets and their total size in bytes.
+    /// Returns how many sets of container labels the cluster stores, and their total size in bytes.
     pub(super) fn label_set_count_and_bytes(&self) -> (usize, usize) {
         (self.stored.len(), self.bytes)
     }
@@ -238,32 +247,35 @@ impl Catalog {
         kind: DefinitionKind,
         name: &str,
     ) -> impl Iterator<Item = &Entry> + Clone + use<'_> {
-        let digests = self.holders.get(&(kind, name.to_owned())).into_iter().flatten();
+        let digests = self.defining_digests.get(&(kind, name.to_owned())).into_iter().flatten();
         digests.filter_map(|digest| self.entries.get(digest))
     }
 
-    /// Returns the label set whose definition takes effect when several containers define `name`.
-    pub(super) fn winner(&self, kind: DefinitionKind, name: &str) -> Option<&Entry> {
-        let holders = self.entries_defining(kind, name);
-        let first = holders.clone().min_by_key(|entry| (!entry.is_present(), entry.since_ms()))?;
-        Some(first.newest_of_same_compose_service(holders))
+    /// Chooses whose labels apply when several containers define the router, service or middleware `name`.
+    /// Prefers running containers, and then the oldest labels, except that the newest labels win within one
+    /// Docker Compose service.
+    pub(super) fn winning_definition(&self, kind: DefinitionKind, name: &str) -> Option<&Entry> {
+        let candidates = self.entries_defining(kind, name);
+        let first = candidates.clone().min_by_key(|entry| (!entry.is_present(), entry.since_ms()))?;
+        Some(first.newest_of_same_compose_service(candidates))
     }
 
-    /// Returns the label set whose definition of the middleware `name` applies to containers that use the
-    /// middleware without defining it. Labels of stopped containers count too, so that no other container can
-    /// redefine the middleware during a restart.
+    /// Returns the container labels that define the middleware `name`, for use by other containers that only
+    /// refer to it. Stopped containers are considered too, so that a middleware cannot be taken over while
+    /// its container restarts.
     pub(super) fn middleware_owner(&self, name: &str) -> Option<&Entry> {
-        let holders = self.entries_defining(DefinitionKind::Middleware, name);
-        let first = holders.clone().min_by_key(|entry| entry.since_ms())?;
-        Some(first.newest_of_same_compose_service(holders))
+        let candidates = self.entries_defining(DefinitionKind::Middleware, name);
+        let first = candidates.clone().min_by_key(|entry| entry.since_ms())?;
+        Some(first.newest_of_same_compose_service(candidates))
     }
 
-    /// Returns the services in which the containers with these labels must not be registered, because they
-    /// would receive requests meant for another container's conflicting router.
+    /// Returns the services for which `entry` lost a naming conflict with another container's labels. The
+    /// containers of `entry` must not be registered in these services, because they would receive the other
+    /// container's requests.
     pub(super) fn services_blocked_by_conflicts(&self, entry: &Entry) -> BTreeSet<String> {
         let Labels { routers, services, .. } = &*entry.labels;
         let rival = |kind, name: &str| {
-            self.winner(kind, name).filter(|winner| !winner.is_same_compose_service(entry))
+            self.winning_definition(kind, name).filter(|winner| !winner.is_same_compose_service(entry))
         };
         let by_service = services.iter().filter(|(name, own)| {
             rival(DefinitionKind::Service, name)
@@ -302,14 +314,14 @@ impl Entry {
         records.min_by_key(|record| !record.is_present).map_or("", |record| &record.container)
     }
 
-    /// Returns whether two label sets are identical or belong to the same Docker Compose service.
+    /// Returns whether two containers have identical labels or belong to the same Docker Compose service.
     pub(super) fn is_same_compose_service(&self, other: &Self) -> bool {
         self.digest == other.digest
             || self.labels.compose.is_some() && self.labels.compose == other.labels.compose
     }
 
-    /// Returns the newest label set of the same Docker Compose service, preferring one with a running
-    /// container.
+    /// Returns the labels of the latest deployment of this Docker Compose service. Running containers are
+    /// preferred to stopped containers.
     fn newest_of_same_compose_service<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
         let versions = all.filter(|other| other.is_same_compose_service(self));
         versions.max_by_key(|other| (other.is_present(), other.since_ms())).unwrap_or(self)

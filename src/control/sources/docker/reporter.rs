@@ -1,11 +1,13 @@
-//! Watches one Docker engine, and syncs its containers to the registry and their labels to the catalog.
+//! Watches one Docker engine, registers its containers as service instances, and stores their labels in the
+//! cluster.
 //!
-//! A container is registered from when it is healthy until it receives its stop signal. Deregistrations
-//! precede registrations, because Docker reuses addresses. An event causes work only for its own container,
-//! and nothing changes while the engine is unreachable.
+//! A container is registered once it is healthy, and deregistered when it receives its stop signal.
+//! Deregistrations are written first, because Docker may give a stopped container's address to a new
+//! container. A Docker event causes work only for the container that it names. Registrations stay unchanged
+//! while Docker is unreachable.
 //!
-//! Several nodes may watch the same engine. Each writes only missing data, and corrects another node's writes
-//! only every few seconds, so that a disagreement cannot flood the cluster.
+//! Several nodes may watch the same engine. Each node writes only missing data, and corrects another node's
+//! writes only every few seconds, so that two nodes that disagree cannot flood the cluster with writes.
 
 mod wanted;
 
@@ -28,7 +30,7 @@ use tracing::info;
 use self::wanted::{DesiredInstance, DesiredState};
 use super::{
     address::NodeLocation,
-    catalog::{Catalog, Changed},
+    catalog::{LabelCatalog, LabelChanges},
     container::Container,
     engine::{Engine, Event, EventKind},
     names,
@@ -47,13 +49,13 @@ use crate::{
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for comparing the running containers with the instances and labels that the cluster stores.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between full container listings, which make up for lost events.
+/// How often all running containers are listed, in case a Docker event was missed.
 const CONTAINER_LIST_INTERVAL: Duration = Duration::from_secs(30);
 const CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent inspect calls to the engine.
+/// Maximum number of concurrent "inspect container" requests to the Docker API.
 const CONCURRENT_INSPECTIONS_MAX: usize = 8;
-/// Maximum number and total bytes of the container label sets that the cluster stores. They may use a quarter
-/// of the secret store, which leaves space for certificates.
+/// Limits on the container labels that the cluster stores: (number of label sets, total bytes). Labels share
+/// the secret store with TLS certificates, so they may fill only a quarter of it.
 const LABEL_SET_COUNT_AND_BYTES_MAX: (usize, usize) = (5000, 8 << 20);
 
 const WARNING_SOURCE_NAME: &str = "docker engine";
@@ -68,30 +70,32 @@ pub struct Reporter {
     node: String,
     /// This machine's host name. Inside a container, it is a prefix of the container id.
     host: String,
-    /// The advertised peer address, or `None` on a standalone node.
+    /// The address at which other cluster nodes reach this node, or `None` on a standalone node.
     advertise: Option<String>,
 }
 
-/// The state of one subscription to the engine's events.
+/// The state kept during one connection to Docker's event stream.
 struct EngineSession<'a> {
     reporter: &'a Reporter,
     engine_id: String,
     wanted: DesiredState<'a>,
-    catalog: Catalog,
-    /// The ids of the containers to inspect next. Those whose inspection fails move to `unread`.
+    catalog: LabelCatalog,
+    /// The ids of the containers whose details must be fetched from Docker again.
     changed: BTreeSet<String>,
-    unread: BTreeSet<String>,
-    /// The digests of label sets whose routes are not in the document yet.
-    unrouted: BTreeSet<String>,
-    /// Containers that received a stop signal, each with the time at which it is registered again if it still
-    /// runs.
+    failed_inspections: BTreeSet<String>,
+    /// The hashes of the container labels for which the leader has yet to generate routes. Registration of
+    /// those containers is delayed until the routes exist.
+    labels_awaiting_routes: BTreeSet<String>,
+    /// Maps the id of each container that received a stop signal to a deadline. A container that is still
+    /// running at its deadline is registered again.
     stopping: &'a mut BTreeMap<String, Instant>,
     /// The error of the last write to the cluster, if it failed.
     failure: Option<String>,
 }
 
 impl Reporter {
-    /// Returns `None` if the node has no `discovery.docker` section.
+    /// Creates the task that watches Docker. Returns `None` if the node's configuration has no
+    /// `discovery.docker` section.
     #[must_use]
     pub fn new(node: &NodeConfig, cluster: Cluster, secrets: Secrets, status: Arc<Status>) -> Option<Self> {
         Self::with_sink(node, Sink { cluster, secrets, status, published: Arc::default() })
@@ -109,7 +113,7 @@ impl Reporter {
         })
     }
 
-    /// Watches the engine and reconnects after errors, until the task is dropped.
+    /// Watches the Docker engine and reconnects after errors, until the task is dropped.
     pub async fn run(self) {
         let mut stopping = BTreeMap::new();
         loop {
@@ -171,22 +175,23 @@ impl Reporter {
         }
     }
 
-    /// Inspects containers, and returns the results and the ids whose inspection failed.
+    /// Fetches the details of containers from Docker. Returns the details by container id (`None` if not
+    /// running), and the ids for which the request failed.
     async fn inspect_containers(
         &self,
         ids: Vec<String>,
     ) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
-        let (mut read, mut unread) = (Vec::new(), BTreeSet::new());
+        let (mut read, mut failed_inspections) = (Vec::new(), BTreeSet::new());
         for ids in ids.chunks(CONCURRENT_INSPECTIONS_MAX) {
             let calls: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
             for (found, id) in join_all(calls).await.into_iter().zip(ids) {
                 match found {
                     Ok(found) => read.push((id.clone(), found.filter(|container| container.is_running))),
-                    Err(_) => unread.extend([id.clone()]),
+                    Err(_) => failed_inspections.extend([id.clone()]),
                 }
             }
         }
-        (read, unread)
+        (read, failed_inspections)
     }
 
     async fn detect_node_location(&self, containers: &[Container]) -> Result<NodeLocation, String> {
@@ -216,7 +221,7 @@ impl<'a> EngineSession<'a> {
         engine_id: String,
         stopping: &'a mut BTreeMap<String, Instant>,
     ) -> Result<Self, String> {
-        let (read, unread) =
+        let (read, failed_inspections) =
             reporter.inspect_containers(reporter.engine.list_running_container_ids().await?).await;
         let containers: Vec<Container> = read.into_iter().filter_map(|(_, found)| found).collect();
         let location = reporter.detect_node_location(&containers).await?;
@@ -226,13 +231,22 @@ impl<'a> EngineSession<'a> {
             .into_iter()
             .filter(|container| !stopping.contains_key(&container.id))
             .for_each(|container| wanted.insert(container));
-        let (changed, unrouted) = Default::default();
-        let catalog = Catalog::default();
-        let mut session =
-            Self { reporter, engine_id, wanted, catalog, changed, unread, unrouted, stopping, failure: None };
-        // Catch up with the leader, then compare the registered instances with the running containers.
-        // Containers that stopped while Docker was unreachable must be deregistered before their addresses
-        // are reused.
+        let (changed, labels_awaiting_routes) = Default::default();
+        let catalog = LabelCatalog::default();
+        let mut session = Self {
+            reporter,
+            engine_id,
+            wanted,
+            catalog,
+            changed,
+            failed_inspections,
+            labels_awaiting_routes,
+            stopping,
+            failure: None,
+        };
+        // Deregister the containers that stopped while Docker was unreachable, because new containers may
+        // reuse their addresses. Finding them requires an up-to-date registry, so catch up with the Raft
+        // leader first.
         let _ = reporter.sink.cluster.linearizable(CLUSTER_READ_TIMEOUT).await;
         session.reconcile_with_cluster();
         session.changed.clear();
@@ -268,17 +282,17 @@ impl<'a> EngineSession<'a> {
     /// Queues another inspection for containers whose inspection failed or whose stop timeout has passed.
     fn queue_reinspections(&mut self) {
         let now = Instant::now();
-        self.changed.extend(self.unread.iter().cloned());
+        self.changed.extend(self.failed_inspections.iter().cloned());
         self.changed.extend(self.stopping.iter().filter(|(_, end)| **end <= now).map(|(id, _)| id.clone()));
         self.stopping.retain(|_, end| *end > now);
     }
 
     async fn inspect_changed_containers(&mut self) {
         let mut ids = mem::take(&mut self.changed);
-        self.unread.retain(|id| !ids.contains(id));
+        self.failed_inspections.retain(|id| !ids.contains(id));
         ids.retain(|id| !self.stopping.contains_key(id));
-        let (read, unread) = self.reporter.inspect_containers(ids.into_iter().collect()).await;
-        self.unread.extend(unread);
+        let (read, failed_inspections) = self.reporter.inspect_containers(ids.into_iter().collect()).await;
+        self.failed_inspections.extend(failed_inspections);
         for (id, found) in read {
             match found {
                 Some(container) => self.wanted.insert(container),
@@ -303,32 +317,32 @@ impl<'a> EngineSession<'a> {
             state.registry().with_id_prefix(&start).map(|instance| instance.id.clone()).collect()
         });
         let (lacking, mut surplus) = self.wanted.diff_against_registered(registered);
-        // Inspect the containers that are missing from the registry before registering them again. Another
-        // node may have deregistered them because it saw them stop first.
+        // A container may be missing from the registry because another node saw it stop first. Check with
+        // Docker that it still runs before registering it again.
         self.changed.extend(lacking);
-        for id in self.unread.iter().chain(&self.changed) {
+        for id in self.failed_inspections.iter().chain(&self.changed) {
             let start = names::container_instance_id_prefix(&self.engine_id, id);
             surplus.retain(|instance| !instance.starts_with(&start));
         }
         self.wanted.pending.obsolete.extend(surplus);
         let _ = self.reload_stored_labels();
         let stored = self.catalog.entries().filter(|entry| entry.records.contains_key(&self.engine_id));
-        // Check for stored labels that no container uses any more only if every container could be inspected,
-        // because an uninspected container may still use them.
-        let stored = stored.map(|entry| &entry.digest).filter(|_| self.unread.is_empty());
+        // If any container could not be inspected, do not mark stored labels as unused, because that
+        // container may still have them.
+        let stored = stored.map(|entry| &entry.digest).filter(|_| self.failed_inspections.is_empty());
         let all = stored.chain(self.wanted.label_digests());
         let wrong: Vec<String> =
             all.filter(|digest| self.label_set_to_store(digest).is_some()).cloned().collect();
         self.wanted.pending.digests.extend(wrong);
     }
 
-    /// Reloads the container labels that the cluster stores. Labels of running containers that are missing
-    /// there are queued to be stored again.
+    /// Reloads the container labels from the cluster's secret store. If the labels of a running container
+    /// were deleted from the store, queues a write to restore them.
     fn reload_stored_labels(&mut self) -> Result<(), String> {
-        let mut changed = Changed::default();
+        let mut changed = LabelChanges::default();
         let read =
             self.catalog.refresh(&self.reporter.sink.cluster, &self.reporter.sink.secrets, &mut changed);
-        changed.digests.append(&mut self.unrouted);
+        changed.digests.append(&mut self.labels_awaiting_routes);
         changed.digests.iter().for_each(|digest| self.allow_registration_if_labels_stored(digest));
         read
     }
@@ -346,7 +360,7 @@ impl<'a> EngineSession<'a> {
                     self.catalog.services_blocked_by_conflicts(entry),
                     is_routed,
                 );
-                self.unrouted.extend((!is_routed).then(|| digest.to_owned()));
+                self.labels_awaiting_routes.extend((!is_routed).then(|| digest.to_owned()));
             }
             None if self.wanted.labels(digest).is_some() => {
                 self.wanted.pending.digests.insert(digest.into());
@@ -355,8 +369,8 @@ impl<'a> EngineSession<'a> {
         }
     }
 
-    /// Returns the container labels to write to the cluster and the revision that they replace, or `None` if
-    /// the stored copy is up to date.
+    /// Prepares a write of the container labels with the hash `digest` to the secret store. Returns the new
+    /// record and the revision to overwrite (0 for a first write), or `None` if no write is needed.
     fn label_set_to_store(&self, digest: &str) -> Option<(Record, u64)> {
         let entry = self.catalog.get(digest);
         let stored = entry.and_then(|entry| entry.records.get(&self.engine_id));
@@ -374,7 +388,8 @@ impl<'a> EngineSession<'a> {
         stored.is_none_or(|(_, stored)| *stored != record).then_some((record, revision))
     }
 
-    /// Writes the pending changes to the cluster. Failed changes stay pending.
+    /// Writes the queued container registrations, deregistrations and labels to the cluster. Failed writes
+    /// stay queued for a retry.
     async fn flush_pending_changes(&mut self) {
         let failure = match self.reload_stored_labels() {
             Ok(()) if self.wanted.pending.is_empty() => None,

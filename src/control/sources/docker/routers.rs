@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::{
-    catalog::{Catalog, DefinitionKind, Entry, name_in_docker_provider},
+    catalog::{DefinitionKind, Entry, LabelCatalog, name_in_docker_provider},
     known,
     labels::{self, Middleware, Service, Tls},
     names,
@@ -58,7 +58,7 @@ pub(super) enum Step<'a> {
 }
 
 struct RouterResolver<'a> {
-    catalog: &'a Catalog,
+    catalog: &'a LabelCatalog,
     surroundings: &'a OtherDocumentParts,
     /// Caches which container's labels define each router, service or middleware, because a thousand
     /// containers may define the same name.
@@ -71,7 +71,7 @@ type DefinitionCacheKey = (DefinitionKind, String, bool);
 
 /// Resolves the routers of all containers and returns them oldest first.
 pub(super) fn resolve_all_routers<'a>(
-    catalog: &'a Catalog,
+    catalog: &'a LabelCatalog,
     surroundings: &'a OtherDocumentParts,
     notices: &mut BTreeSet<Notice>,
 ) -> Vec<Router<'a>> {
@@ -112,8 +112,8 @@ impl Step<'_> {
 }
 
 impl<'a> RouterResolver<'a> {
-    fn winner(&self, kind: DefinitionKind, name: &str) -> Option<&'a Entry> {
-        self.cached_definition((kind, name.to_owned(), false), || self.catalog.winner(kind, name))
+    fn winning_definition(&self, kind: DefinitionKind, name: &str) -> Option<&'a Entry> {
+        self.cached_definition((kind, name.to_owned(), false), || self.catalog.winning_definition(kind, name))
     }
 
     fn middleware_owner(&self, name: &str) -> Option<&'a Entry> {
@@ -137,7 +137,7 @@ impl<'a> RouterResolver<'a> {
         definition: &'a labels::Router,
         report: &mut dyn FnMut(String),
     ) -> Option<Router<'a>> {
-        let winner = self.winner(DefinitionKind::Router, name)?;
+        let winner = self.winning_definition(DefinitionKind::Router, name)?;
         let is_own = winner.digest == entry.digest;
         let is_rival =
             !winner.is_same_compose_service(entry) && winner.labels.routers.get(name) != Some(definition);
@@ -252,7 +252,7 @@ impl<'a> RouterResolver<'a> {
             return Ok(Action::NotFound);
         }
         let of_labels = name_in_docker_provider(&definition.service)
-            .and_then(|name| Some((self.winner(DefinitionKind::Service, &name)?, name)));
+            .and_then(|name| Some((self.winning_definition(DefinitionKind::Service, &name)?, name)));
         let (service, declared) = match of_labels {
             // Deny the requests of a stopped container's router if containers with different labels now
             // provide its service, because they did not define this route.
@@ -388,7 +388,7 @@ impl<'a> RouterResolver<'a> {
             || format!("no container has the middleware `{reference}`, and no part a policy for it");
         let name = name.ok_or_else(missing)?;
         let holder = match own {
-            Some(_) => self.winner(DefinitionKind::Middleware, &name),
+            Some(_) => self.winning_definition(DefinitionKind::Middleware, &name),
             None => self.middleware_owner(&name),
         };
         let holder = holder.ok_or_else(missing)?;

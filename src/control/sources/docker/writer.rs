@@ -1,10 +1,10 @@
-//! Generates routes from the container labels of all Docker engines, and writes them to the gateway
-//! configuration as the named part `docker`. It acts only on the leader.
+//! Generates routes from Docker container labels, and writes them to the `docker` part of the gateway
+//! configuration. Only the Raft leader does this.
 //!
-//! The output depends only on the stored labels and the rest of the configuration, so every leader writes the
-//! same text and restores it if it is overwritten. A router that would make the configuration invalid denies
-//! all its requests, without blocking other routers. Labels are retained for 30 s after their last container
-//! stops.
+//! The routes depend only on the stored labels and the rest of the configuration, so every leader generates
+//! the same routes and restores them if they are overwritten. If labels define an invalid router, that router
+//! denies all requests and the other routers keep working. Routes are kept for 30 s after their last
+//! container stops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    catalog::{Catalog, Changed},
+    catalog::{LabelCatalog, LabelChanges},
     names::DOCUMENT_PART_NAME,
     part::{self, Builder, InvalidRouterAction, InvalidRouterActions},
     records,
@@ -36,7 +36,7 @@ use crate::{
     },
     control::{
         named_parts::{self, ReplaceError},
-        publish::Published,
+        publish::ActiveConfigStatus,
         secrets::Secrets,
         sources::source::Sink,
     },
@@ -45,11 +45,12 @@ use crate::{
 /// How long the routes generated from container labels are kept after the last container with those labels
 /// stops.
 const STOPPED_CONTAINER_GRACE: Duration = Duration::from_secs(30);
-/// Polling interval for leadership and the document version.
+/// How often to check whether this node is the leader and whether the gateway configuration has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Retry interval after the routes generated from container labels were rejected.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of invalid routers of one container after which its remaining routers are omitted.
+/// Limit on invalid routers in one container's labels. Above the limit, the container's remaining routers are
+/// skipped without validation.
 const INVALID_ROUTERS_PER_CONTAINER_MAX: usize = 3;
 const CONCURRENT_REMOVALS_MAX: usize = 256;
 const WARNING_SOURCE_NAME: &str = "docker labels";
@@ -57,13 +58,14 @@ const WARNING_SOURCE_NAME: &str = "docker labels";
 /// The task that writes the routes generated from container labels to the gateway configuration. It runs on
 /// every node, but acts only on the leader.
 pub struct Writer {
-    /// The cluster whose document is updated.
+    /// The cluster whose gateway configuration receives the generated routes.
     pub cluster: Cluster,
-    /// Caches the validated document, so that the publisher need not parse it again.
-    pub published: Arc<Published>,
+    /// This node's configuration status. A newly validated configuration is cached there, so that it is not
+    /// parsed again on activation.
+    pub published: Arc<ActiveConfigStatus>,
     /// The encrypted store that holds the container labels.
     pub secrets: Secrets,
-    /// Receives notices about invalid labels.
+    /// Collects warnings about invalid container labels for the operator.
     pub status: Arc<Status>,
 }
 
@@ -71,42 +73,46 @@ pub(super) struct ContainerRouteWriter {
     pub(super) sink: Sink,
 }
 
-/// The writer's state during one period of leadership.
+/// The progress of generating routes from container labels. It is discarded when this node stops being the
+/// leader.
 #[derive(Default)]
 struct LeaderState {
     planner: ContainerRouteGenerator,
-    changed: Changed,
-    /// The latest version of the gateway document whose container routes are known to be up to date with both
-    /// the labels and the rest of the document.
+    changed: LabelChanges,
+    /// The gateway configuration version for which the container routes were last generated. If the current
+    /// version differs, the routes are regenerated.
     version: Option<u64>,
-    /// The stored label sets that no running container has, keyed by label digest and Docker engine. Each
-    /// value is the stored revision and the time at which to delete the set.
-    absent: BTreeMap<(String, String), (u64, Instant)>,
-    /// Whether the generated routes failed validation, so that the next rebuild must identify the invalid
-    /// routers.
+    /// The deletion schedule for the labels of stopped containers. Maps (label hash, Docker engine id) to
+    /// (storage revision, deletion time).
+    scheduled_label_removals: BTreeMap<(String, String), (u64, Instant)>,
+    /// Whether the routes last generated from container labels failed validation. If so, the next attempt
+    /// searches for the routers that caused the failure.
     is_invalid: bool,
-    /// Whether nodes may be delaying the registration of containers until the leader confirms that their
-    /// routes are in the gateway document.
-    is_awaited: bool,
+    /// Whether the leader still has to notify the other nodes that the container routes are up to date.
+    ///
+    /// When a new container shares a service with differently labelled containers, its node waits for this
+    /// notification before registering it. Otherwise an old route could reach the container without the
+    /// authentication that its labels require.
+    must_announce_route_update: bool,
     has_seen_labels: bool,
-    /// The time since which writing the container routes has been postponed, because a node may still submit
-    /// its gateway file as the first configuration.
+    /// When the leader began waiting for a node to submit its `gateway.file` as the cluster's first
+    /// configuration. A long wait is reported to the operator.
     waiting_since: Option<Instant>,
-    /// The time since which the configuration has contained container routes although no container labels are
-    /// stored, as happens after a restore.
-    unexplained_since: Option<Instant>,
+    /// When the leader first found container routes in the configuration but no stored container labels, as
+    /// happens after restoring a backup. The routes are kept for a grace period from this time.
+    routes_without_labels_since: Option<Instant>,
     not_before: Option<Instant>,
 }
 
-/// Builds the `docker` part of the gateway document from the stored container labels. It runs on a blocking
-/// thread, because it is too slow for the control thread.
+/// Generates routes from the stored container labels. Generation is CPU-intensive, so it runs in
+/// `spawn_blocking`.
 #[derive(Default)]
 struct ContainerRouteGenerator {
-    catalog: Catalog,
+    catalog: LabelCatalog,
     surroundings: OtherDocumentParts,
     translator: Translator,
     verdicts: InvalidRouterActions,
-    /// The text of the most recently built `docker` part of the gateway document.
+    /// The configuration text most recently generated from container labels.
     text: Arc<str>,
     notices: BTreeSet<Notice>,
 }
@@ -160,12 +166,13 @@ impl ContainerRouteWriter {
             current.map_or_else(|| (0, Arc::from("")), |one| (one.version, one.content.clone()));
         let is_empty = term.planner.catalog.label_set_count_and_bytes().0 == 0;
         term.has_seen_labels |= !is_empty;
-        if term.version != Some(version) || term.changed.concerns_routes {
+        if term.version != Some(version) || term.changed.needs_route_rebuild {
             if is_empty && !whole.contains(ENDING) {
                 *term = LeaderState { version: Some(version), ..LeaderState::default() };
                 self.sink.report(WARNING_SOURCE_NAME, BTreeSet::new());
             } else if !term.has_seen_labels
-                && term.unexplained_since.get_or_insert_with(Instant::now).elapsed() < STOPPED_CONTAINER_GRACE
+                && term.routes_without_labels_since.get_or_insert_with(Instant::now).elapsed()
+                    < STOPPED_CONTAINER_GRACE
             {
                 // Leave the existing container routes unchanged for now. A restored backup contains the
                 // routes but not the labels, so the nodes need time to report the labels again.
@@ -178,9 +185,9 @@ impl ContainerRouteWriter {
                 self.rebuild_container_routes(term, version, whole).await?;
             }
         }
-        if term.version.is_some() && !term.changed.concerns_routes {
-            if term.is_awaited {
-                term.is_awaited = !records::store_label_revision_of_active_routes(
+        if term.version.is_some() && !term.changed.needs_route_rebuild {
+            if term.must_announce_route_update {
+                term.must_announce_route_update = !records::store_label_revision_of_active_routes(
                     &self.sink.secrets,
                     term.planner.catalog.revision(),
                 )
@@ -191,9 +198,10 @@ impl ContainerRouteWriter {
         Ok(())
     }
 
-    /// Returns whether a node may still submit its `gateway.file` as the cluster's first configuration, which
-    /// is assumed of unresponsive nodes too. Container routes must wait for that, because the file is applied
-    /// at startup only if the cluster has no configuration yet.
+    /// Returns `true` if any node has a `gateway.file` configured or does not respond.
+    ///
+    /// A node applies that file at startup only if the cluster has no configuration yet, so writing container
+    /// routes first would cause the file to be ignored.
     async fn must_wait_for_gateway_file(&self) -> bool {
         query_sources_of_members(&self.sink.cluster)
             .await
@@ -208,13 +216,13 @@ impl ContainerRouteWriter {
         whole: Arc<str>,
     ) -> Result<(), String> {
         let is_known = term.version.take() == Some(version) && !term.planner.text.is_empty();
-        let Changed { has_removals, .. } = mem::take(&mut term.changed);
+        let LabelChanges { has_removals, .. } = mem::take(&mut term.changed);
         let (mut planner, is_invalid) = (mem::take(&mut term.planner), mem::take(&mut term.is_invalid));
         let (before, base) = (planner.text.clone(), whole.clone());
         let planned = tokio::task::spawn_blocking(move || {
             if has_removals {
-                // Some container labels were removed, which may have resolved conflicts. Forget which routers
-                // were invalid, so that they are validated again.
+                // Validate the rejected routers again, because the container labels that they conflicted with
+                // may just have been removed.
                 planner.verdicts.clear();
             }
             let read = if is_known { Ok(()) } else { planner.load_surrounding_config(&base) };
@@ -238,8 +246,8 @@ impl ContainerRouteWriter {
         Ok(())
     }
 
-    /// Writes the container routes to the gateway configuration. Sets `term.version` only on success, so that
-    /// a failed write makes the next poll rebuild the routes.
+    /// Writes the routes generated from container labels to the gateway configuration. After a failed write,
+    /// `term.version` stays `None`, which makes the main loop try again.
     async fn submit_container_routes(
         &self,
         term: &mut LeaderState,
@@ -247,9 +255,9 @@ impl ContainerRouteWriter {
         whole: Arc<str>,
         text: Arc<str>,
     ) -> Result<(), String> {
-        // Write the new container routes only if the configuration is still the one that they were built
-        // against. Otherwise keep the old routes, because the new ones could take over a host that an
-        // operator has just configured.
+        // If the gateway configuration changed while the container routes were being generated, keep the old
+        // routes. The new routes could otherwise capture traffic for a host name that an operator has just
+        // configured.
         let (stale, is_stale) = tokio::sync::watch::channel(false);
         let make = move |current: &str| {
             if current == &*whole {
@@ -261,7 +269,10 @@ impl ContainerRouteWriter {
         match self.sink.replace_part(DOCUMENT_PART_NAME, "labels of containers", make).await {
             _ if *is_stale.borrow() => {}
             Ok(replaced) if replaced.changed => {
-                info!(version = replaced.version, "the routes of containers have changed");
+                info!(
+                    version = replaced.version,
+                    "updated the gateway configuration from Docker labels because the routes of containers have changed"
+                );
                 term.version = Some(replaced.version);
             }
             Ok(_) => term.version = Some(version),
@@ -274,13 +285,17 @@ impl ContainerRouteWriter {
 
     async fn remove_expired_label_records(&self, term: &LeaderState) {
         let now = Instant::now();
-        let due = term.absent.iter().filter(|(_, (_, end))| *end <= now).take(CONCURRENT_REMOVALS_MAX);
+        let due = term
+            .scheduled_label_removals
+            .iter()
+            .filter(|(_, (_, end))| *end <= now)
+            .take(CONCURRENT_REMOVALS_MAX);
         let due: Vec<_> = due
             .map(|((digest, engine), (revision, _))| (records::label_secret_name(engine, digest), *revision))
             .collect();
         let removals: Vec<_> =
             due.iter().map(|(name, revision)| self.sink.secrets.remove(name, Some(*revision))).collect();
-        // Ignore failures, because labels that are still stored are deleted on the next poll.
+        // Ignore failures to delete expired container labels, because the main loop retries the deletion.
         join_all(removals).await;
     }
 }
@@ -288,21 +303,23 @@ impl ContainerRouteWriter {
 impl LeaderState {
     fn schedule_label_record_removals(&mut self) {
         for digest in mem::take(&mut self.changed.digests) {
-            let previous =
-                self.absent.range((digest.clone(), String::new())..).take_while(|(key, _)| key.0 == digest);
+            let previous = self
+                .scheduled_label_removals
+                .range((digest.clone(), String::new())..)
+                .take_while(|(key, _)| key.0 == digest);
             let previous: BTreeMap<_, _> = previous.map(|(key, value)| (key.clone(), *value)).collect();
             for key in previous.keys() {
-                self.absent.remove(key);
+                self.scheduled_label_removals.remove(key);
             }
             let catalog = &self.planner.catalog;
-            self.is_awaited |= catalog
+            self.must_announce_route_update |= catalog
                 .get(&digest)
                 .is_some_and(|entry| catalog.latest_revision_sharing_service(entry).is_some());
             let records = catalog.get(&digest).into_iter().flat_map(|entry| &entry.records);
             for (engine, (revision, _)) in records.filter(|(_, (_, record))| !record.is_present) {
                 let key = (digest.clone(), engine.clone());
                 let same = previous.get(&key).filter(|(before, _)| before == revision).copied();
-                self.absent.insert(
+                self.scheduled_label_removals.insert(
                     key,
                     same.unwrap_or_else(|| (*revision, Instant::now() + STOPPED_CONTAINER_GRACE)),
                 );
@@ -321,15 +338,16 @@ impl ContainerRouteGenerator {
         Ok(())
     }
 
-    /// Generates the configuration for all container routers. `rejected_by` is the gateway document with
-    /// which the previous result failed validation, if any. In that case, the invalid routers are found by
-    /// bisection and are disabled or omitted.
+    /// Generates configuration text for all routers that container labels define.
+    ///
+    /// If the previous attempt failed validation, pass the current gateway configuration as `rejected_by`. A
+    /// binary search then finds the invalid routers, which are set to deny all requests or are omitted.
     fn build_docker_part(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
         let Self { catalog, surroundings, translator, verdicts, .. } = self;
         let mut notices = BTreeSet::new();
         let routers = routers::resolve_all_routers(catalog, surroundings, &mut notices);
         translator.evict_unused_translations();
-        // The routers before this index are known to be valid together.
+        // The lower bound of the binary search for an invalid router: `routers[..valid]` passes validation.
         let mut valid = 0;
         while let Some(whole) = rejected_by {
             let mut problem = |routers: &[Router<'_>]| {
@@ -355,8 +373,8 @@ impl ContainerRouteGenerator {
                 // cause. Give up.
                 Some(InvalidRouterAction::LeftOut(_)) => return Err(why),
             };
-            // Give up on a container with too many invalid routers, because finding each of them by bisection
-            // validates the whole document several times.
+            // Skip the remaining routers of a container that has too many invalid routers, because each
+            // binary search validates the whole configuration several times.
             if verdicts.keys().filter(|(digest, _)| *digest == key.0).count()
                 >= INVALID_ROUTERS_PER_CONTAINER_MAX
             {

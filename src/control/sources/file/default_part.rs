@@ -66,7 +66,7 @@ pub(super) fn merge_file_into_document(current: &Arc<str>, file: Arc<str>) -> Re
         return compile::check(&whole).map(|_| whole.as_ref().into());
     }
     match replace_part(current, DEFAULT_PART, &file, &Rights::All)? {
-        Some((whole, document)) => compile::compiles(document).map(|_| whole.into()),
+        Some((whole, document)) => compile::ensure_document_compiles(document).map(|_| whole.into()),
         None => Ok(current.clone()),
     }
 }

@@ -42,7 +42,7 @@ pub(super) async fn read_and_validate(path: &Path, why: &str) -> Result<Arc<str>
     let checked = tokio::task::spawn_blocking(move || {
         let text: Arc<str> = config::text(&bytes).map_err(|problem| vec![problem])?.into();
         let document = config::check::document(&text)?;
-        Ok((text, compile::compiles(document).err().unwrap_or_default()))
+        Ok((text, compile::ensure_document_compiles(document).err().unwrap_or_default()))
     });
     let checked = checked.await.unwrap_or_else(|error| {
         Err(vec![Problem::general(format!("the gateway file could not be checked: {error}"), None)])
@@ -55,6 +55,6 @@ pub(super) async fn read_and_validate(path: &Path, why: &str) -> Result<Arc<str>
         format!("{file} is not valid: `gogate check {file}` says why")
     })?;
     let Some(reason) = compile_errors.first() else { return Ok(text) };
-    error!(%file, why, %reason, "the gateway file cannot run on this node; keeping the current configuration");
+    error!(%file, why, %reason, "configuration reload failed: the gateway file cannot run on this node; keeping the current configuration");
     Err(format!("{file} cannot run on this node: {reason}; correct that, and send SIGHUP"))
 }

@@ -31,7 +31,7 @@ impl ReloadState {
         let path = file.to_owned();
         let written = tokio::task::spawn_blocking(move || write_atomically(&path, &text)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
-            warn!(file = %file.display(), %error, "cannot save the reload state of the gateway file");
+            warn!(file = %file.display(), %error, "cannot save the checksum of the gateway configuration file; after a restart, this node may misjudge whether the file has changed");
         }
     }
 }
