@@ -18,7 +18,7 @@ use crate::{
     budgets::asks::LeaseDemands,
     config::Timers,
     consensus::{
-        admission::Admission, batch::Batcher, election::Election, group::Group,
+        admission::NodeAdmission, batch::Batcher, election::Election, group::RaftGroup,
         leadership::LeaderHeartbeatTask, reads::ReadBatcher,
     },
     error::StartError,
@@ -64,7 +64,7 @@ pub(crate) struct AssembledNode {
 }
 
 /// The stores of an open data directory.
-pub(crate) struct Stores {
+pub(crate) struct RaftStores {
     pub(crate) formats: Arc<Formats>,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) snapshots: Arc<Snapshots>,
@@ -78,7 +78,7 @@ pub(crate) struct Stores {
 pub(crate) async fn open_node(
     node_identity: &Arc<NodeIdentity>,
     settings: &StartupSettings,
-    stores: Stores,
+    stores: RaftStores,
     before: Option<&Node>,
 ) -> Result<(AssembledNode, ThreadExitReceiver), StartError> {
     let (profile, links, timers) = (&node_identity.profile, node_identity.links.clone(), &settings.timers);
@@ -87,7 +87,7 @@ pub(crate) async fn open_node(
     let commit = before.map_or_else(Arc::default, |before| before.commit.clone());
     let fsync: Arc<DurationHistogram> = before.map_or_else(Arc::default, |before| before.fsync.clone());
     let replica = Arc::new(Replica::new());
-    let Stores { formats, log, snapshots } = stores;
+    let RaftStores { formats, log, snapshots } = stores;
     let machine = StateMachine::open(replica.clone(), snapshots, formats.clone())?;
     let (log, writer) = RaftLog::open(
         log,
@@ -101,7 +101,7 @@ pub(crate) async fn open_node(
     let core = RaftHandle::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
         .await
         .map_err(|problem| StartError::Bootstrap { cluster: configured.cluster_name.clone(), problem })?;
-    let group = Group { core: core.clone(), links };
+    let group = RaftGroup { core: core.clone(), links };
     let election = Arc::new(Election::new(
         group.clone(),
         replica.clone(),
@@ -114,7 +114,7 @@ pub(crate) async fn open_node(
     }
     let (proposer, batcher) = Batcher::new(group.clone(), replica.clone(), commit.clone());
     let (reader, read_batcher) = ReadBatcher::new(group.clone(), replica.clone());
-    let inbox = Arc::new(HeartbeatInbox::new(core.roles()));
+    let inbox = Arc::new(HeartbeatInbox::new(core.state_watcher()));
     let asks = Arc::new(LeaseDemands::default());
     let leadership = LeaderHeartbeatTask {
         group: group.clone(),
@@ -123,8 +123,13 @@ pub(crate) async fn open_node(
         timers: timers.clone(),
         unreachable: Arc::<Notify>::default(),
     };
-    let admission =
-        Admission::new(profile.clone(), group.clone(), replica.clone(), proposer.clone(), timers.replacement);
+    let admission = NodeAdmission::new(
+        profile.clone(),
+        group.clone(),
+        replica.clone(),
+        proposer.clone(),
+        timers.replacement,
+    );
     let admission = Arc::new(admission);
     let duties = LeaderDuties::new(
         group.clone(),
@@ -170,7 +175,7 @@ pub(crate) async fn open_node(
     Ok((AssembledNode { node: Arc::new(node), batcher, read_batcher, duties, leadership, log_bytes }, writer))
 }
 
-impl Stores {
+impl RaftStores {
     pub(crate) fn from_data_dir(dir: &DataDir) -> Self {
         Self { formats: dir.formats.clone(), log: dir.log.clone(), snapshots: dir.snapshots.clone() }
     }

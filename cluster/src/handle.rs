@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    assemble::{StartupSettings, Stores, Tasks, open_node},
+    assemble::{RaftStores, StartupSettings, Tasks, open_node},
     budgets::owners::Spent,
     bugs,
     config::ClusterConfig,
@@ -38,7 +38,7 @@ use crate::{
     peers,
     platform::{self, Listener},
     profile::{NodeSettings, role_name},
-    raft::Links,
+    raft::PeerLinks,
     state::{ActivationStatus, Change, ChangeKind, Command, Heartbeat, NodeId, Outcome, PART_BYTES, State},
     storage::{DataDir, Owner},
 };
@@ -106,7 +106,7 @@ impl Cluster {
             ..
         } = config;
         let secret = config.secret;
-        let links = Links::new(secret.clone(), config.tls.clone(), &advertise);
+        let links = PeerLinks::new(secret.clone(), config.tls.clone(), &advertise);
         let settings = StartupSettings { data_dir, build: config.build, timers: config.timers };
         let (dir, copied) = {
             let (path, cluster, name) = (settings.data_dir.clone(), cluster_name.clone(), name.clone());
@@ -125,7 +125,7 @@ impl Cluster {
             tracing::warn!(role, "`cluster.role` is ignored: a node keeps the role of its first start");
         }
         let learner = dir.identity.learner;
-        let stores = Stores::from_data_dir(&dir);
+        let stores = RaftStores::from_data_dir(&dir);
         let configured =
             NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
         let node_identity = Arc::new(NodeIdentity::new(configured, links, dir));
@@ -141,7 +141,10 @@ impl Cluster {
                 if let Err(error) =
                     peers::serve(listener, unauthenticated_connections_max, tls, served, server_stop).await
                 {
-                    tracing::error!(error, "the peer server has failed");
+                    tracing::error!(
+                        error,
+                        "other cluster nodes cannot connect to this node, because the peer server has failed"
+                    );
                 }
             });
         }
@@ -468,12 +471,12 @@ impl Cluster {
     /// Returns [`Status::leader`] without the cost of building the member list.
     pub fn leader(&self) -> Option<NodeId> {
         let node = self.node();
-        status::responsive_leader(&node, node.group.core.roles().leader())
+        status::responsive_leader(&node, node.group.core.state_watcher().leader())
     }
 
     /// Returns whether this node is the leader and a majority has responded recently.
     pub fn leads(&self) -> bool {
-        self.node().group.core.roles().term_if_leader_with_quorum().is_some()
+        self.node().group.core.state_watcher().term_if_leader_with_quorum().is_some()
     }
 
     /// Returns the index of the last applied log entry.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
 
 use crate::{
-    assemble::{StartupSettings, Stores, Tasks, open_node},
+    assemble::{RaftStores, StartupSettings, Tasks, open_node},
     error::StartError,
     membership::bootstrap::NodeIdentity,
     node::{Divergence, Node, set_aside},
@@ -103,7 +103,7 @@ impl RaftSession {
     pub(crate) async fn start(
         node_identity: &Arc<NodeIdentity>,
         settings: &StartupSettings,
-        stores: Stores,
+        stores: RaftStores,
         before: Option<&Node>,
     ) -> Result<Self, StartError> {
         let (assembled, writer) = open_node(node_identity, settings, stores, before).await?;
@@ -271,7 +271,7 @@ async fn restart_raft(
 ) -> Result<RaftSession, StartError> {
     let (path, format) = (settings.data_dir.clone(), node_identity.profile.configured.format);
     let dir = run_blocking_io(settings, move || DataDir::reopen(&path, format)).await?;
-    let stores = Stores::from_data_dir(&dir);
+    let stores = RaftStores::from_data_dir(&dir);
     node_identity
         .reopen(dir)
         .map_err(|problem| StartError::DataDir { path: settings.data_dir.clone(), problem })?;
@@ -306,7 +306,7 @@ async fn supervise_tasks(
     let watched = async {
         while let Some(ended) = tasks.join_next().await {
             if ended.is_err() {
-                tracing::error!("a cluster task panicked, which is a bug");
+                tracing::error!("a cluster task panicked, which is a bug; restarting Raft on this node");
                 return end_core.await;
             }
         }

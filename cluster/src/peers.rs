@@ -232,7 +232,10 @@ impl PeerService {
         refused.retain(|_, logged| logged.elapsed() < Duration::from_secs(60));
         if refused.len() < LOGGED_REFUSALS_MAX && !refused.contains_key(status.message()) {
             refused.insert(status.message().to_owned(), Instant::now());
-            tracing::warn!("a peer was refused: {}", status.message());
+            tracing::warn!(
+                "rejected a request on the cluster port; a peer was refused: {}",
+                status.message()
+            );
         }
         status
     }

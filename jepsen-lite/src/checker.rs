@@ -100,19 +100,19 @@ pub enum Verdict {
 /// Checks a history in which each instance is written by a single client.
 pub fn check(events: &[Event], requirements: &Requirements) -> CheckResult {
     check_with_rules(events, requirements, |operations, judgement| {
-        registry::check(operations, requirements, judgement);
-        documents::check(operations, judgement);
-        leadership::check(events, operations, judgement);
-        progress::check(events, operations, judgement);
+        registry::check_registry_history(operations, requirements, judgement);
+        documents::check_document_history(operations, judgement);
+        leadership::check_leader_stability(events, operations, judgement);
+        progress::check_write_availability(events, operations, judgement);
     })
 }
 
 /// Checks the history of a rolling upgrade, which has both writes and proxied requests.
 pub fn check_upgrade(events: &[Event], requirements: &Requirements) -> CheckResult {
     check_with_rules(events, requirements, |operations, judgement| {
-        registry::check(operations, requirements, judgement);
-        documents::check(operations, judgement);
-        traffic::check(events, operations, judgement);
+        registry::check_registry_history(operations, requirements, judgement);
+        documents::check_document_history(operations, judgement);
+        traffic::check_proxied_requests(events, operations, judgement);
     })
 }
 
@@ -124,29 +124,29 @@ pub fn check_workload(work: WorkloadKind, events: &[Event], requirements: &Requi
             _ => requirements.nodes.clone(),
         };
         match work {
-            WorkloadKind::Registry => contended::check(operations, judgement),
-            WorkloadKind::Leases => leases::check(events, operations, judgement),
+            WorkloadKind::Registry => contended::check_registry_linearizability(operations, judgement),
+            WorkloadKind::Leases => leases::check_instance_expiry(events, operations, judgement),
             WorkloadKind::Documents => {
-                documents::check(operations, judgement);
+                documents::check_document_history(operations, judgement);
                 served::check(events, operations, judgement);
             }
             WorkloadKind::Traffic => {
-                documents::check(operations, judgement);
-                traffic::check(events, operations, judgement);
+                documents::check_document_history(operations, judgement);
+                traffic::check_proxied_requests(events, operations, judgement);
             }
             WorkloadKind::Budgets => {
-                documents::check(operations, judgement);
-                budgets::check(events, operations, judgement);
+                documents::check_document_history(operations, judgement);
+                budgets::check_rate_limit_usage(events, operations, judgement);
             }
             WorkloadKind::Certificates => {
-                documents::check(operations, judgement);
-                certificates::check(operations, &members, judgement);
+                documents::check_document_history(operations, judgement);
+                certificates::check_served_certificates(operations, &members, judgement);
             }
-            WorkloadKind::StartFirst => start_first::check(operations, judgement),
-            WorkloadKind::Watches => watches::check(events, operations, judgement),
+            WorkloadKind::StartFirst => start_first::check_start_first_replacements(operations, judgement),
+            WorkloadKind::Watches => watches::check_watch_history(events, operations, judgement),
             WorkloadKind::Membership => {
-                contended::check(operations, judgement);
-                membership::check(operations, requirements, judgement);
+                contended::check_registry_linearizability(operations, judgement);
+                membership::check_membership_history(operations, requirements, judgement);
             }
         }
         judgement.flag_nodes_without_final_read(operations, &members);

@@ -45,7 +45,7 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One planned kill.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kill {
+pub struct PlannedKill {
     /// The delay from the end of the previous round to this kill.
     pub after: Duration,
     /// Whether the kill interrupts the restart after the previous kill.
@@ -55,12 +55,12 @@ pub struct Kill {
 
 /// Plans kills in pairs. The first hits running nodes, and the second hits the same nodes during their
 /// restart.
-pub fn plan(rounds: usize, nodes: usize, rng: &mut StdRng) -> Vec<Kill> {
+pub fn plan(rounds: usize, nodes: usize, rng: &mut StdRng) -> Vec<PlannedKill> {
     let mut plan = Vec::with_capacity(rounds);
     while plan.len() < rounds {
         let all = rng.random_ratio(1, KILL_ALL_ONE_IN);
         let targets = if all { (0..nodes).collect() } else { vec![rng.random_range(0..nodes)] };
-        let mut kill = |starting, ms_max| Kill {
+        let mut kill = |starting, ms_max| PlannedKill {
             after: Duration::from_millis(rng.random_range(0..=ms_max)),
             starting,
             nodes: targets.clone(),

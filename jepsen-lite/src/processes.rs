@@ -557,12 +557,12 @@ impl Node {
         fs::create_dir_all(data)?;
         let (ours, theirs) = UnixStream::pair()?;
         let child = command.stdin(OwnedFd::from(theirs)).spawn();
-        let mut child = child.map_err(|error| mount::unavailable(&format!("unshare: {error}")))?;
+        let mut child = child.map_err(|error| mount::fuse_unavailable_error(&format!("unshare: {error}")))?;
         // Drop the command's copy of the child's socket, so that `receive` sees EOF if the child exits.
         drop(command);
         let Some(device) = mount::receive(&ours)? else {
             child.wait()?;
-            return Err(mount::unavailable(self.read_log().trim()));
+            return Err(mount::fuse_unavailable_error(self.read_log().trim()));
         };
         disk.attach(device);
         Ok(child)

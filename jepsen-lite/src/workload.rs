@@ -98,7 +98,7 @@ pub struct WorkloadEnv {
 }
 
 /// One iteration of a client's loop. It returns the pause before the next iteration.
-type Step = Box<dyn FnMut() -> Duration + Send>;
+type ClientStepFn = Box<dyn FnMut() -> Duration + Send>;
 
 /// The running client threads. Dropping this value stops them.
 pub struct Workload {
@@ -166,7 +166,7 @@ impl Workload {
 
     /// Starts the clients of a workload, and one client that polls the current leader.
     pub fn start_kind(work: WorkloadKind, env: &WorkloadEnv) -> io::Result<Self> {
-        let clients: Box<dyn Iterator<Item = Step>> = match work {
+        let clients: Box<dyn Iterator<Item = ClientStepFn>> = match work {
             WorkloadKind::Registry | WorkloadKind::Membership => Box::new(contended::clients(env)),
             WorkloadKind::Leases => Box::new(leases::clients(env)),
             WorkloadKind::Documents => Box::new(documents::clients(env)),
@@ -180,7 +180,7 @@ impl Workload {
     }
 
     /// Starts one thread per client, which repeats the client's step until the workload stops.
-    fn spawn(clients: impl Iterator<Item = Step>) -> Self {
+    fn spawn(clients: impl Iterator<Item = ClientStepFn>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let steps = Arc::new(RwLock::new(()));
         let threads = clients
@@ -228,7 +228,7 @@ impl WorkloadEnv {
 
     /// Applies `document` and waits until every proxy serves `path`. Returns a client that keeps creating new
     /// versions of the document, which differ only in a unique string.
-    fn document_updater(&self, document: Value, path: &str) -> io::Result<Step> {
+    fn document_updater(&self, document: Value, path: &str) -> io::Result<ClientStepFn> {
         let mut client = self.client("c0", TIMEOUTS);
         let mut web = self.web_client("probe", TIMEOUTS);
         let mut number = 0;
@@ -266,7 +266,7 @@ impl WorkloadEnv {
 
 /// Returns a client that polls leader and term, which the checker needs for election safety and for expiry
 /// deadlines.
-fn leader_polling_client(env: &WorkloadEnv) -> Step {
+fn leader_polling_client(env: &WorkloadEnv) -> ClientStepFn {
     let mut client = env.client("observer", OBSERVER_TIMEOUTS);
     let mut turn = 0;
     Box::new(move || {
@@ -283,7 +283,7 @@ impl Writer {
         Self { client, rng, owned: Vec::new(), next: 0, writes_documents: true }
     }
 
-    fn into_step(mut self, pause_ms_max: u64) -> Step {
+    fn into_step(mut self, pause_ms_max: u64) -> ClientStepFn {
         Box::new(move || {
             self.send_random_operation();
             Duration::from_millis(self.rng.random_range(0..=pause_ms_max))

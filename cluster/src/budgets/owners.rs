@@ -1,7 +1,7 @@
 //! Rate limits that cannot be divided into leases, and are counted by one owner node instead.
 //!
-//! For per-client budgets, [`Owners::report_usage`] reports this node's admitted requests to the owner of each key,
-//! and receives the cluster-wide usage. For budgets that are too small for leases, [`Owners::request_admission`] calls the
+//! For per-client budgets, [`RateLimitOwners::report_usage`] reports this node's admitted requests to the owner of each key,
+//! and receives the cluster-wide usage. For budgets that are too small for leases, [`RateLimitOwners::request_admission`] calls the
 //! budget's owner for each request. The counters themselves are in the data plane.
 //!
 //! The owner is chosen by rendezvous hashing (Thaler and Ravishankar, 1998), so all nodes agree on it without
@@ -16,7 +16,7 @@ use gogate_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{consensus::group::Group, raft::Membership, state::NodeId};
+use crate::{consensus::group::RaftGroup, raft::Membership, state::NodeId};
 
 /// Timeout for reporting the usage of a rate-limit key to the node that counts that key.
 const USAGE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -48,19 +48,22 @@ type AdmitCallback = Box<dyn Fn(&str, u32) -> Option<u32> + Send + Sync>;
 /// Finds and calls the node that keeps the counter of a rate limit or a rate-limit key, and serves such calls
 /// from peers.
 #[derive(Default)]
-pub(crate) struct Owners {
+pub(crate) struct RateLimitOwners {
     count: OnceLock<RecordUsageCallback>,
     admit: OnceLock<AdmitCallback>,
     unresponsive: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
-impl fmt::Debug for Owners {
+impl fmt::Debug for RateLimitOwners {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Owners").field("unresponsive", &self.unresponsive).finish_non_exhaustive()
+        formatter
+            .debug_struct("RateLimitOwners")
+            .field("unresponsive", &self.unresponsive)
+            .finish_non_exhaustive()
     }
 }
 
-impl Owners {
+impl RateLimitOwners {
     /// Installs the callback that counts the rate-limit usage that peers report. Only the first call has an
     /// effect.
     pub(crate) fn count_with(&self, count: RecordUsageCallback) {
@@ -80,11 +83,16 @@ impl Owners {
 
     /// Calls the node that counts the rate limit `budget`, and returns how many of `requests` it allows.
     /// Returns `None` if neither that node nor its fallback responds.
-    pub(crate) async fn request_admission(&self, group: &Group, budget: &str, requests: u32) -> Option<u32> {
+    pub(crate) async fn request_admission(
+        &self,
+        group: &RaftGroup,
+        budget: &str,
+        requests: u32,
+    ) -> Option<u32> {
         let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
-        let membership = group.core.roles().membership();
+        let membership = group.core.state_watcher().membership();
         for _ in 0..OWNER_ATTEMPTS_MAX {
             let owner = self
                 .responsive_members(&membership)
@@ -128,11 +136,11 @@ impl Owners {
     /// out.
     pub(crate) async fn report_usage(
         &self,
-        group: &Group,
+        group: &RaftGroup,
         budget: &str,
         spent: Vec<Spent>,
     ) -> Vec<(u64, u64)> {
-        let membership = group.core.roles().membership();
+        let membership = group.core.state_watcher().membership();
         let responsive_members = self.responsive_members(&membership);
         let mut by_owner: BTreeMap<NodeId, Vec<Spent>> = BTreeMap::new();
         for (key, requests) in spent {

@@ -1,8 +1,8 @@
 //! Handles join requests on the leader.
 //!
-//! [`Admission`] assigns an unused id to a joining node, adds the node as a learner, and promotes it once it
+//! [`NodeAdmission`] assigns an unused id to a joining node, adds the node as a learner, and promotes it once it
 //! has caught up. The promotion also removes a dead member of the same name, so a node with a wiped disk
-//! replaces its former identity. [`Admission::update_member_address`] updates the address of a member that
+//! replaces its former identity. [`NodeAdmission::update_member_address`] updates the address of a member that
 //! has moved.
 //!
 //! - Every step is idempotent and is driven by the joining node, which retries across leader changes.
@@ -24,11 +24,11 @@ use crate::{
     compatibility,
     consensus::{
         batch::Proposer,
-        group::{Group, Leader},
+        group::{Leader, RaftGroup},
         pending_joins::PendingJoins,
     },
     profile::NodeProfile,
-    raft::{Link, Membership, Replica},
+    raft::{Membership, PeerLink, Replica},
     state::{Command, NewNode, NodeId, Outcome},
     storage::codec::NodeRecord,
 };
@@ -50,9 +50,9 @@ const VOTER_RESPONSE_AGE_MAX: Duration = Duration::from_millis(300);
 
 const NO_MAJORITY_MESSAGE: &str = "no majority of the other voters agreed in time";
 
-pub(crate) struct Admission {
+pub(crate) struct NodeAdmission {
     profile: Arc<NodeProfile>,
-    group: Group,
+    group: RaftGroup,
     replica: Arc<Replica>,
     proposer: Proposer,
     /// How long a member must be unresponsive before a new node with the same name may replace it.
@@ -82,10 +82,10 @@ impl JoinError {
     }
 }
 
-impl Admission {
+impl NodeAdmission {
     pub(crate) fn new(
         profile: Arc<NodeProfile>,
-        group: Group,
+        group: RaftGroup,
         replica: Arc<Replica>,
         proposer: Proposer,
         replacement: Duration,
@@ -146,7 +146,7 @@ impl Admission {
         if request.cluster_name != self.cluster_name() {
             return Err(JoinError::Refused(format!("this is cluster `{}`", self.cluster_name())));
         }
-        let membership = self.group.core.roles().membership();
+        let membership = self.group.core.state_watcher().membership();
         let waiting = is_new_node(request, &membership).then(|| self.pending_joins.add(request)).flatten();
         let membership_lock = match waiting {
             Some(_) => self.lock_membership_until(Instant::now() + MEMBERSHIP_LOCK_TIMEOUT).await,
@@ -155,7 +155,7 @@ impl Admission {
         let _membership_lock =
             membership_lock.ok_or_else(|| JoinError::Retry("another node is joining".to_owned()))?;
         self.check_data_format_supported(request)?;
-        let membership = self.group.core.roles().membership();
+        let membership = self.group.core.state_watcher().membership();
         let known = membership.nodes.iter().find(|(_, node)| node.incarnation == request.incarnation);
         if let Some((id, known)) = known.filter(|(id, _)| !self.is_retired(**id)) {
             let record = joining_node_record(request);
@@ -214,7 +214,7 @@ impl Admission {
         to: NodeRecord,
         process: u64,
     ) -> Result<(), JoinError> {
-        let membership = self.group.core.roles().membership();
+        let membership = self.group.core.state_watcher().membership();
         let Some(known) = membership.nodes.get(&id) else { return Ok(()) };
         if known.peer != to.peer {
             self.check_not_cloned(id, known, &to.peer, process).await.map_err(JoinError::Copied)?;
@@ -335,7 +335,7 @@ impl Admission {
     /// overwritten.
     fn check_not_removed(&self, request: &v1::JoinRequest) -> Result<(), JoinError> {
         let newer = |id: NodeId| {
-            let membership = self.group.core.roles().membership();
+            let membership = self.group.core.state_watcher().membership();
             membership.nodes.iter().any(|(other, node)| node.name == request.name && *other > id)
         };
         let known = self.replica.read(|state| {
@@ -512,7 +512,7 @@ fn joining_node_record(request: &v1::JoinRequest) -> NodeRecord {
     }
 }
 
-async fn forward_to_leader(leader: &Link, mut request: v1::JoinRequest) -> v1::JoinReply {
+async fn forward_to_leader(leader: &PeerLink, mut request: v1::JoinRequest) -> v1::JoinReply {
     request.passed_on = true;
     match leader.client().join(leader.request(request, Some(FORWARD_TIMEOUT))).await {
         Ok(reply) => reply.into_inner(),

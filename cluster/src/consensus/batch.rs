@@ -27,11 +27,11 @@ use crate::{
     bugs, compatibility,
     consensus::{
         forward::{self, ForwardOutcome},
-        group::{Group, Leader},
+        group::{Leader, RaftGroup},
     },
     error::{NO_LEADER_MESSAGE, ProposeError},
     metrics::DurationHistogram,
-    raft::{Link, RaftStateWatcher, Replica, SubmitError},
+    raft::{PeerLink, RaftStateWatcher, Replica, SubmitError},
     state::{
         Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, Registrar, Registration,
         RestoreStep, Seal, State, checks_bytes,
@@ -79,7 +79,7 @@ const STOPPING_MESSAGE: &str = "this node is stopping";
 /// A handle for submitting commands to the batcher. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Proposer {
-    queue: mpsc::Sender<Submission>,
+    queue: mpsc::Sender<CommandSubmission>,
     pause: Arc<BatcherPauseSignals>,
     replica: Arc<Replica>,
 }
@@ -97,7 +97,7 @@ pub(crate) struct PauseGuard {
 }
 
 /// One caller's commands, which are committed in the same entry and share one reply.
-struct Submission {
+struct CommandSubmission {
     commands: Vec<Command>,
     bytes: usize,
     origin: SubmissionOrigin,
@@ -119,15 +119,15 @@ enum SubmissionOrigin {
 
 /// The task that batches queued commands. It ends when `stop` turns true or all [`Proposer`]s are dropped.
 pub(crate) struct Batcher {
-    group: Group,
+    group: RaftGroup,
     roles: RaftStateWatcher,
     replica: Arc<Replica>,
     commit: Arc<DurationHistogram>,
-    queue: mpsc::Receiver<Submission>,
+    queue: mpsc::Receiver<CommandSubmission>,
     pause: Arc<BatcherPauseSignals>,
-    pending: VecDeque<Submission>,
+    pending: VecDeque<CommandSubmission>,
     /// One task for each batch in flight. A task returns the submissions that must be retried.
-    flights: JoinSet<Vec<Submission>>,
+    flights: JoinSet<Vec<CommandSubmission>>,
     clock: BatchTimestamper,
     swept: Instant,
 }
@@ -186,7 +186,7 @@ impl Proposer {
         let deadline = now + timeout;
         let give_up = deadline - SEND_DEADLINE_MARGIN.min(timeout / 4);
         let (reply, replied) = oneshot::channel();
-        let submission = Submission { commands, bytes, origin, deadline, give_up, reply };
+        let submission = CommandSubmission { commands, bytes, origin, deadline, give_up, reply };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
                 not_written_error("too many writes are waiting on this node".to_owned())
@@ -329,7 +329,7 @@ impl Drop for PauseGuard {
     }
 }
 
-impl Submission {
+impl CommandSubmission {
     fn is_clock_tick(&self) -> bool {
         matches!(self.commands.first(), Some(Command::Tick { .. }))
     }
@@ -341,7 +341,7 @@ impl Submission {
 
 impl Batcher {
     pub(crate) fn new(
-        group: Group,
+        group: RaftGroup,
         replica: Arc<Replica>,
         commit: Arc<DurationHistogram>,
     ) -> (Proposer, Self) {
@@ -351,7 +351,7 @@ impl Batcher {
             drained: watch::Sender::new(false),
         });
         let batcher = Self {
-            roles: group.core.roles(),
+            roles: group.core.state_watcher(),
             group,
             replica: replica.clone(),
             commit,
@@ -407,7 +407,7 @@ impl Batcher {
 
     /// Queues a submission. A `Tick` command, which advances the replicated clock, goes to the front because
     /// the other commands' timestamps are relative to it.
-    fn enqueue(&mut self, submission: Submission) {
+    fn enqueue(&mut self, submission: CommandSubmission) {
         match submission.is_clock_tick() {
             true => self.pending.push_front(submission),
             false => self.pending.push_back(submission),
@@ -527,7 +527,7 @@ impl Batcher {
         });
     }
 
-    fn send_to_leader(&mut self, link: Box<Link>, flight: InFlightBatch) {
+    fn send_to_leader(&mut self, link: Box<PeerLink>, flight: InFlightBatch) {
         let roles = self.roles.clone();
         self.flights.spawn(async move {
             let begun = Instant::now();
@@ -565,7 +565,7 @@ struct InFlightBatch {
 struct InFlightSubmission {
     count: usize,
     /// The original submission, whose commands were moved into the batch.
-    submission: Submission,
+    submission: CommandSubmission,
 }
 
 impl InFlightBatch {
@@ -584,7 +584,7 @@ impl InFlightBatch {
     }
 
     /// Splits a batch that was not written back into its submissions, so that they can be retried.
-    fn into_retries(self) -> Vec<Submission> {
+    fn into_retries(self) -> Vec<CommandSubmission> {
         let mut commands = self.commands.into_iter();
         let mut retries = Vec::with_capacity(self.waiting.len());
         for InFlightSubmission { count, mut submission } in self.waiting {
@@ -649,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_tick_of_a_term_has_no_elapsed_time() {
+    fn a_new_leaders_first_tick_does_not_advance_the_cluster_clock() {
         let mut clock = BatchTimestamper::default();
         let start = Instant::now();
         let mut stamp = |term, now| {
@@ -691,7 +691,7 @@ mod tests {
     }
 
     #[test]
-    fn other_commands_are_stamped_with_the_time_since_the_tick() {
+    fn ordinary_commands_carry_the_time_since_the_last_clock_tick() {
         let mut clock = BatchTimestamper::default();
         let start = Instant::now();
         clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);

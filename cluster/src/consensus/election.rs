@@ -26,10 +26,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::{
     bugs,
     config::Timers,
-    consensus::group::Group,
+    consensus::group::RaftGroup,
     platform,
     raft::{
-        LEARNER_HEARTBEAT_INTERVAL, Link, PROBE_TIMEOUT, RaftStateWatcher, Replica, log_position_from_message,
+        LEARNER_HEARTBEAT_INTERVAL, PROBE_TIMEOUT, PeerLink, RaftStateWatcher, Replica,
+        log_position_from_message,
     },
     state::NodeId,
     storage::codec::LogPosition,
@@ -61,7 +62,7 @@ pub(crate) enum VotingSuspension {
 
 /// This node's election state, as a candidate and as a voter.
 pub(crate) struct Election {
-    group: Group,
+    group: RaftGroup,
     replica: Arc<Replica>,
     timers: Timers,
     /// This node's peer address.
@@ -100,7 +101,7 @@ impl fmt::Display for VotingSuspension {
 
 impl Election {
     pub(crate) fn new(
-        group: Group,
+        group: RaftGroup,
         replica: Arc<Replica>,
         timers: Timers,
         advertise: String,
@@ -126,7 +127,7 @@ impl Election {
         if self.is_outdated.load(Ordering::Acquire) {
             return Some(VotingSuspension::Outdated);
         }
-        let membership = self.group.core.roles().membership();
+        let membership = self.group.core.state_watcher().membership();
         // A node without other members cannot conflict with a copy of itself.
         if let Some(record) = membership.nodes.get(&self.group.id()).filter(|_| membership.nodes.len() > 1)
             && *self
@@ -184,7 +185,7 @@ impl Election {
     /// Returns the time since the leader's last message, less the expected network delay and a learner's
     /// longer heartbeat interval.
     pub(crate) fn leader_overdue_by(&self) -> Duration {
-        let is_voter = self.group.core.roles().membership().is_voter(self.group.id());
+        let is_voter = self.group.core.state_watcher().membership().is_voter(self.group.id());
         self.time_without_leader().saturating_sub(if is_voter {
             Duration::ZERO
         } else {
@@ -195,7 +196,7 @@ impl Election {
     /// Returns the time since a leader's last message, less two round trips for a lost packet and its
     /// retransmission.
     fn time_without_leader(&self) -> Duration {
-        let leader = self.group.core.roles().leader();
+        let leader = self.group.core.state_watcher().leader();
         let round_trip = leader.map_or(Duration::ZERO, |leader| self.group.latency().round_trip_to(leader));
         self.leader_contact.lock().elapsed().saturating_sub(2 * round_trip)
     }
@@ -203,7 +204,7 @@ impl Election {
     /// Returns whether this node is a leader with a quorum or has recent contact with a leader, so that no
     /// election is needed.
     fn has_leader(&self) -> bool {
-        let roles = self.group.core.roles();
+        let roles = self.group.core.state_watcher();
         match roles.is_leader() {
             true => roles.term_if_leader_with_quorum().is_some(),
             false => self.time_without_leader() <= self.timers.election_max,
@@ -275,7 +276,7 @@ impl Election {
         term: u64,
         leaders_log: Option<LogPosition>,
     ) -> Result<(), String> {
-        let mut roles = self.group.core.roles();
+        let mut roles = self.group.core.state_watcher();
         if roles.term() != term || roles.is_leader() {
             return Err("it is in another term".to_owned());
         }
@@ -310,7 +311,7 @@ impl Election {
 
     /// Campaigns whenever the leader's heartbeats stop. Runs until Raft stops or this node is removed.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut roles = self.group.core.roles();
+        let mut roles = self.group.core.state_watcher();
         let mut failed_campaigns = 0;
         while roles.is_running() {
             let (leads, membership) = (roles.is_leader(), roles.membership());
@@ -391,7 +392,7 @@ impl Election {
     /// Polls the other voters until a majority would vote for this node. Returns false if a leader is heard
     /// first, or after [`PROBE_TIMEOUT`].
     async fn try_win_pre_vote(&self) -> bool {
-        let membership = self.group.core.roles().membership();
+        let membership = self.group.core.state_watcher().membership();
         // Set the deadline until which this node refuses pre-votes from competing candidates that lose the
         // tie-break. It is only half the pre-vote timeout, so that a node which cannot win does not block the
         // others forever.
@@ -414,7 +415,7 @@ impl Election {
 
     /// Repeats the pre-vote at one voter until it is granted, and returns the voter's id. Returns `None` if a
     /// leader is heard.
-    async fn request_pre_vote_until_granted(&self, link: Link, precedence: Instant) -> Option<NodeId> {
+    async fn request_pre_vote_until_granted(&self, link: PeerLink, precedence: Instant) -> Option<NodeId> {
         while !self.has_leader() {
             let last_log = self.group.core.last_log_position();
             let request = v1::VoteRequest {

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use crate::{
     bugs,
-    raft::{Link, RaftStateWatcher, was_request_never_sent},
+    raft::{PeerLink, RaftStateWatcher, was_request_never_sent},
     state::{Command, NodeId, Outcome},
     storage::codec,
 };
@@ -35,7 +35,7 @@ const OLD_LEADER_RESPONSE_GRACE: Duration = Duration::from_millis(100);
 
 /// Forwards `commands`, and waits for the response until `deadline` or until the leader changes.
 pub(crate) async fn send_commands_to_leader(
-    link: &Link,
+    link: &PeerLink,
     roles: RaftStateWatcher,
     commands: &[Command],
     deadline: Instant,

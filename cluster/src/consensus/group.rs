@@ -3,15 +3,15 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    raft::{Latency, Link, Links, Membership, RaftHandle},
+    raft::{LatencyTracker, Membership, PeerLink, PeerLinks, RaftHandle},
     state::NodeId,
 };
 
 /// The local Raft core and the connections to the other members. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Group {
+pub(crate) struct RaftGroup {
     pub(crate) core: RaftHandle,
-    pub(crate) links: Links,
+    pub(crate) links: PeerLinks,
 }
 
 /// Where the leader is, as far as this node knows.
@@ -19,22 +19,22 @@ pub(crate) enum Leader {
     /// This node is the leader of `term`, and a majority has responded recently.
     Here { term: u64 },
     /// Another node is the leader, and is reached through this link.
-    There(Box<Link>),
+    There(Box<PeerLink>),
     /// No usable leader is known.
     Unknown,
 }
 
-impl Group {
+impl RaftGroup {
     pub(crate) fn id(&self) -> NodeId {
         self.core.id()
     }
 
-    pub(crate) fn latency(&self) -> &Latency {
+    pub(crate) fn latency(&self) -> &LatencyTracker {
         self.links.latency()
     }
 
     pub(crate) fn leader(&self) -> Leader {
-        let roles = self.core.roles();
+        let roles = self.core.state_watcher();
         if let Some(term) = roles.term_if_leader_with_quorum() {
             return Leader::Here { term };
         }
@@ -51,8 +51,8 @@ impl Group {
     }
 
     /// Returns the connection to member `id`, or `None` if there is no such member.
-    pub(crate) fn link_to_member(&self, id: NodeId) -> Option<Link> {
-        let membership = self.core.roles().membership();
+    pub(crate) fn link_to_member(&self, id: NodeId) -> Option<PeerLink> {
+        let membership = self.core.state_watcher().membership();
         Some(self.links.member(id, membership.nodes.get(&id)?))
     }
 }

@@ -18,9 +18,9 @@ use crate::{
     config::Timers,
     consensus::{
         election::{Election, VotingSuspension},
-        group::Group,
+        group::RaftGroup,
     },
-    raft::{HeartbeatReply, Link, Membership, RaftStateWatcher, Replica, send_heartbeat},
+    raft::{HeartbeatReply, Membership, PeerLink, RaftStateWatcher, Replica, send_heartbeat},
     state::{NodeId, State},
 };
 
@@ -35,7 +35,7 @@ const FIRST_FORMAT_WITHOUT_LEARNER_HEARTBEATS: u8 = 6;
 /// The task that sends the leader's Raft heartbeats, and steps down when no majority responds. It is idle on
 /// other nodes.
 pub(crate) struct LeaderHeartbeatTask {
-    pub(crate) group: Group,
+    pub(crate) group: RaftGroup,
     pub(crate) replica: Arc<Replica>,
     pub(crate) election: Arc<Election>,
     pub(crate) timers: Timers,
@@ -44,14 +44,14 @@ pub(crate) struct LeaderHeartbeatTask {
     pub(crate) unreachable: Arc<Notify>,
 }
 
-async fn send_heartbeat_to_member(link: Link, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply>) {
+async fn send_heartbeat_to_member(link: PeerLink, vote: v1::Vote) -> (NodeId, Option<HeartbeatReply>) {
     (link.peer_id(), send_heartbeat(&link, vote).await.ok())
 }
 
 impl LeaderHeartbeatTask {
     /// Sends heartbeats in every term that this node leads. Runs until Raft stops.
     pub(crate) async fn run(self) {
-        let mut roles = self.group.core.roles();
+        let mut roles = self.group.core.state_watcher();
         loop {
             if roles.is_leader() {
                 let term = roles.term();
@@ -83,7 +83,7 @@ impl LeaderHeartbeatTask {
                 _ = periods.tick() => {
                     liveness.add_unresponsive_time(self.unresponsive_time_increments(&membership));
                     if let Some(reason) = self.reason_to_step_down(&membership) {
-                        tracing::warn!(term, reason, "the leader steps down");
+                        tracing::warn!(term, reason, "this node gives up the Raft leadership: the leader steps down");
                         liveness.set_quorum_deadline(Some(Instant::now()));
                         return core.step_down(term).await;
                     }
@@ -127,7 +127,7 @@ impl LeaderHeartbeatTask {
 
     /// Returns the members that get a heartbeat. A leader with a stalled disk sends none, so that another
     /// node takes over.
-    fn heartbeat_recipients(&self, membership: &Membership) -> Vec<Link> {
+    fn heartbeat_recipients(&self, membership: &Membership) -> Vec<PeerLink> {
         if self.group.latency().is_disk_stalled() {
             return Vec::new();
         }

@@ -15,7 +15,7 @@ use crate::{
     bugs,
     consensus::{
         forward,
-        group::{Group, Leader},
+        group::{Leader, RaftGroup},
     },
     raft::{RaftStateWatcher, Replica},
 };
@@ -38,7 +38,7 @@ pub(crate) struct LinearizableReader {
 
 /// The task that obtains one read index for all queued readers.
 pub(crate) struct ReadBatcher {
-    group: Group,
+    group: RaftGroup,
     roles: RaftStateWatcher,
     queue: mpsc::Receiver<oneshot::Sender<v1::ReadIndexReply>>,
     waiting: Vec<oneshot::Sender<v1::ReadIndexReply>>,
@@ -67,7 +67,7 @@ impl LinearizableReader {
 
 /// Handles a follower's read index request on the leader.
 pub(crate) async fn handle_read_index(
-    group: &Group,
+    group: &RaftGroup,
     replica: &Replica,
 ) -> Result<v1::ReadIndexReply, String> {
     let index = group.core.read_index().await?;
@@ -77,9 +77,9 @@ pub(crate) async fn handle_read_index(
 }
 
 impl ReadBatcher {
-    pub(crate) fn new(group: Group, replica: Arc<Replica>) -> (LinearizableReader, Self) {
+    pub(crate) fn new(group: RaftGroup, replica: Arc<Replica>) -> (LinearizableReader, Self) {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
-        let rounds = Self { roles: group.core.roles(), group, queue, waiting: Vec::new() };
+        let rounds = Self { roles: group.core.state_watcher(), group, queue, waiting: Vec::new() };
         (LinearizableReader { queue: sender, replica }, rounds)
     }
 

@@ -17,7 +17,7 @@ pub(crate) async fn wrong_port_message(node: &Node, address: &str) -> Option<Str
     if !timeout(PROBE_TIMEOUT, is_admin_port(address)).await.is_ok_and(|found| found.unwrap_or(false)) {
         return None;
     }
-    let nodes = node.group.core.roles().membership().nodes.clone();
+    let nodes = node.group.core.state_watcher().membership().nodes.clone();
     Some(match nodes.iter().find(|(_, record)| record.admin == address) {
         Some((id, record)) => {
             format!(

@@ -35,7 +35,7 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
             node.mark_removed();
             return;
         }
-        let roles = node.group.core.roles();
+        let roles = node.group.core.state_watcher();
         let membership = roles.membership();
         let has_moved = membership
             .nodes
@@ -49,7 +49,7 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
                 Ok::<_, String>(())
             });
             if let Err(error) = saved {
-                tracing::warn!(%error, "cannot save this node's role; it will need `gogate cluster promote`");
+                tracing::warn!(%error, "this voter's address has changed, but gogate cannot save this node's role; it will need `gogate cluster promote` to vote again");
             }
         }
         let silent = node.election.leader_overdue_by() >= REMOVAL_CHECK_PERIOD && !roles.is_leader();
@@ -92,7 +92,7 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
 /// stops.
 pub(crate) async fn request_promotion(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let Some(identity) = node_identity.stored_identity() else { return };
-    let mut roles = node.group.core.roles();
+    let mut roles = node.group.core.state_watcher();
     let mut logged = String::new();
     loop {
         let membership = roles.membership();
@@ -113,7 +113,9 @@ pub(crate) async fn request_promotion(node_identity: Arc<NodeIdentity>, node: Ar
                 Err(status) => format!("{address}: {}", status.message()),
             };
             if !reason.is_empty() && reason != logged {
-                tracing::info!("this node is not a voter yet: {reason}");
+                tracing::info!(
+                    "waiting for promotion in the cluster; this node is not a voter yet: {reason}"
+                );
                 logged = reason;
             }
         }

@@ -34,7 +34,7 @@ use crate::{
     membership::admin_port,
     node::{Node, live_members::collect_replies_from_live_members, status},
     profile::role_name,
-    raft::{Link, Membership, was_request_never_sent},
+    raft::{Membership, PeerLink, was_request_never_sent},
     state::{Command, NewNode, NodeId, Outcome},
     storage::{Identity, codec::NodeRecord},
 };
@@ -93,7 +93,7 @@ pub(crate) async fn execute_cluster_change(
     timeout: Duration,
 ) -> Result<NodeId, ManageError> {
     let deadline = Instant::now() + timeout;
-    let mut roles = node.group.core.roles();
+    let mut roles = node.group.core.state_watcher();
     let mut last = NO_LEADER_MESSAGE.to_owned();
     // If the node to add is an existing voter at a new address, confirm that address first, because its vote
     // may be needed to elect a leader.
@@ -134,7 +134,7 @@ pub(crate) async fn execute_cluster_change(
 async fn confirm_voter_address_change(node: &Node, address: &str) -> Result<bool, ManageError> {
     let (link, cluster_name) = (node.group.links.for_address(address), &node.profile.configured.cluster_name);
     let message = v1::IdentifyRequest { cluster_name: cluster_name.clone() };
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     let mut client = link.client();
     let identified = tokio::time::timeout(
         status::extend_timeout_for_connection_setup(node, STATUS_TIMEOUT),
@@ -159,7 +159,7 @@ async fn confirm_voter_address_change(node: &Node, address: &str) -> Result<bool
 
 /// Waits until the change is visible on this node, so that the caller's next status query reflects it.
 async fn wait_until_change_applied_locally(node: &Node, change: &Change, id: NodeId) {
-    let mut roles = node.group.core.roles();
+    let mut roles = node.group.core.state_watcher();
     if matches!(change, Change::Promote(_)) {
         let _ = node.replica.applied().wait_for(|_| !node.replica.is_learner(id)).await;
     }
@@ -178,7 +178,7 @@ async fn wait_until_change_applied_locally(node: &Node, change: &Change, id: Nod
     }
 }
 
-async fn forward_to_leader(link: &Link, change: &Change, deadline: Instant) -> AttemptOutcome {
+async fn forward_to_leader(link: &PeerLink, change: &Change, deadline: Instant) -> AttemptOutcome {
     let timeout = deadline.saturating_duration_since(Instant::now());
     let message = v1::ManageRequest {
         change: Some(match change.clone() {
@@ -235,7 +235,7 @@ const FORWARDED_REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 // === Execution on the leader ===
 
 async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> AttemptOutcome {
-    if node.group.core.roles().term_if_leader_with_quorum().is_none() {
+    if node.group.core.state_watcher().term_if_leader_with_quorum().is_none() {
         return AttemptOutcome::NotLeader(NOT_LEADER_MESSAGE.to_owned());
     }
     let done = match change {
@@ -259,7 +259,9 @@ async fn execute_on_leader(node: &Node, change: &Change, deadline: Instant) -> A
         Ok(id) => AttemptOutcome::Done(id),
         // This node lost the leadership before it changed anything, so the request can be retried at the next
         // leader.
-        Err(ManageError::NotDone(why)) if node.group.core.roles().term_if_leader_with_quorum().is_none() => {
+        Err(ManageError::NotDone(why))
+            if node.group.core.state_watcher().term_if_leader_with_quorum().is_none() =>
+        {
             AttemptOutcome::NotLeader(why)
         }
         Err(error) => AttemptOutcome::Failed(error),
@@ -342,7 +344,7 @@ async fn transfer_leadership(
     to: Option<NodeId>,
     deadline: Instant,
 ) -> Result<NodeId, ManageError> {
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     if let Some(to) = to {
         find_member(node, &membership, to)?;
         if to == node.id {
@@ -355,7 +357,7 @@ async fn transfer_leadership(
     let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
         return Err(change_in_progress_error());
     };
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     let others = voters_unless_joint_consensus(&membership)?.iter().copied().filter(|id| *id != node.id);
     let others: Vec<_> = others.filter(|id| to.is_none_or(|to| to == *id)).collect();
     if others.is_empty() {
@@ -374,7 +376,7 @@ async fn transfer_leadership(
             Ok(()) => return Ok(id),
             Err(problem) => why = problem,
         }
-        if node.group.core.roles().term_if_leader_with_quorum().is_none() {
+        if node.group.core.state_watcher().term_if_leader_with_quorum().is_none() {
             return Err(ManageError::Unknown(why));
         }
     }
@@ -403,7 +405,7 @@ async fn transfer_leadership_to(
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-    let mut roles = node.group.core.roles();
+    let mut roles = node.group.core.state_watcher();
     let term = roles.term();
     let begun = Instant::now();
     let latency = node.group.latency();
@@ -439,7 +441,7 @@ async fn transfer_leadership_to(
     let wait = if refused.is_empty() { campaign_timeout } else { Duration::ZERO };
     if tokio::time::timeout(wait, taken_over).await == Ok(true) {
         let took_ms = begun.elapsed().as_millis();
-        tracing::info!(to, took_ms, "leadership transferred");
+        tracing::info!(to, took_ms, "Raft leadership transferred");
         return Ok(());
     }
     Err(format!("node {to} did not become the leader: {refused}"))
@@ -481,12 +483,12 @@ async fn add_member(
         ));
     }
     let known = || {
-        let nodes = node.group.core.roles().membership().nodes.clone();
+        let nodes = node.group.core.state_watcher().membership().nodes.clone();
         nodes.into_iter().find(|(_, record)| record.incarnation == reply.incarnation).map(|(id, _)| id)
     };
     // Take the role from the membership, because a learner that was promoted to voter is still configured as
     // a learner.
-    let is_voter = known().is_some_and(|id| node.group.core.roles().membership().is_voter(id));
+    let is_voter = known().is_some_and(|id| node.group.core.state_watcher().membership().is_voter(id));
     if reply.role != role_name(learner) && !is_voter {
         return refused(format!(
             "is configured as a {}, not as a {}: see `cluster.role` in its node file",
@@ -501,7 +503,8 @@ async fn add_member(
             admin: reply.admin,
             incarnation: reply.incarnation,
         };
-        if reply.process != 0 && node.group.core.roles().membership().nodes.get(&id) != Some(&record) {
+        if reply.process != 0 && node.group.core.state_watcher().membership().nodes.get(&id) != Some(&record)
+        {
             let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
                 return Err(change_in_progress_error());
             };
@@ -534,7 +537,7 @@ async fn add_member(
         Ok(reply) if !reply.refused.is_empty() => return refused(reply.refused),
         Ok(_) => {}
     }
-    let mut roles = node.group.core.roles();
+    let mut roles = node.group.core.state_watcher();
     loop {
         if let Some(id) = known() {
             return Ok(id);
@@ -552,7 +555,7 @@ async fn add_member(
 
 async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
     loop {
-        let membership = node.group.core.roles().membership();
+        let membership = node.group.core.state_watcher().membership();
         let record = find_member(node, &membership, id)?;
         if membership.is_voter(id) {
             return Ok(id);
@@ -583,7 +586,7 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
                 }
             }
         };
-        if node.group.core.roles().term_if_leader_with_quorum().is_none() {
+        if node.group.core.state_watcher().term_if_leader_with_quorum().is_none() {
             return Err(ManageError::Unknown("this node is no longer the leader".to_owned()));
         }
         if Instant::now() + RETRY_PAUSE >= deadline {
@@ -597,7 +600,7 @@ async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<Nod
     let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
         return Err(change_in_progress_error());
     };
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     find_member(node, &membership, id)?;
     let voters = voters_unless_joint_consensus(&membership)?;
     if voters.contains(&id) {
@@ -643,9 +646,9 @@ async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<Nod
     // The removal is now committed. If this leader fails, the next leader completes it.
     wait_until_removal_applied(node, &membership, id, deadline).await;
     loop {
-        let membership = node.group.core.roles().membership();
+        let membership = node.group.core.state_watcher().membership();
         if !membership.nodes.contains_key(&id) {
-            tracing::info!(node = id, "node removed");
+            tracing::info!(node = id, "cluster membership changed: node removed");
             return Ok(id);
         }
         let change = node.admission.remove_members(BTreeSet::from([id]), &membership);

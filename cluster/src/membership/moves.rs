@@ -18,7 +18,7 @@ use crate::{
     consensus::election::VotingSuspension,
     membership::bootstrap::{NodeIdentity, request_peer_identity},
     node::{Node, status},
-    raft::{Link, Membership, PROBE_TIMEOUT},
+    raft::{Membership, PROBE_TIMEOUT, PeerLink},
     state::NodeId,
     storage::{ConfirmedMove, codec::NodeRecord},
 };
@@ -39,7 +39,7 @@ type ProcessesByDataDir = BTreeMap<u64, BTreeMap<u64, String>>;
 /// After this voter's address has changed, requests the other voters' approval of the new address while there
 /// is no leader. Runs until the node is removed or Raft stops.
 pub(crate) async fn run_address_change_confirmation(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
-    let roles = node.group.core.roles();
+    let roles = node.group.core.state_watcher();
     let mut attempts = 0;
     while roles.is_running() && !*node.removed.borrow() {
         let membership = roles.membership();
@@ -121,7 +121,7 @@ async fn confirm_address_with_voters(
 
 async fn request_address_confirmation(
     node: &Node,
-    link: &Link,
+    link: &PeerLink,
     commit: bool,
 ) -> Option<v1::ConfirmMoveReply> {
     let NodeRecord { peer: address, incarnation, .. } = node.profile.to_node_record();
@@ -143,7 +143,7 @@ pub(crate) async fn handle_address_confirmation_request(
 ) -> v1::ConfirmMoveReply {
     let refuse = |refused| v1::ConfirmMoveReply { refused, copied: false };
     let v1::ConfirmMoveRequest { node: id, incarnation, process, address, commit } = request;
-    let (roles, name) = (node.group.core.roles(), &node.profile.configured.name);
+    let (roles, name) = (node.group.core.state_watcher(), &node.profile.configured.name);
     let membership = roles.membership();
     let Some(known) = membership.nodes.get(&id).filter(|known| known.incarnation == incarnation) else {
         return refuse(format!("node `{name}` does not know node {id} as a member"));
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voter_is_located_only_if_exactly_one_process_has_its_data() {
+    fn a_voters_address_is_resolved_only_if_exactly_one_process_uses_its_data_directory() {
         let record = |id: NodeId| NodeRecord {
             peer: format!("old:{id}"),
             incarnation: id * 10,

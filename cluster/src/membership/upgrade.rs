@@ -5,7 +5,7 @@
 //!
 //! - The format never decreases, and an unresponsive member blocks the upgrade.
 //! - No member receives a format that it does not support. Upgrades and joins take the same lock
-//!   (`Admission::try_lock_membership`), and a joining node is checked again after its id is committed, when all earlier
+//!   (`NodeAdmission::try_lock_membership`), and a joining node is checked again after its id is committed, when all earlier
 //!   upgrades are applied.
 //! - `RaiseFormat` is itself encoded in the new format. A node that was downgraded too late stops before it
 //!   writes that entry (`storage::formats`).
@@ -47,7 +47,7 @@ impl DataFormatUpgrader {
 
     /// Raises the cluster's data format whenever all members support a newer one. Runs until Raft stops.
     pub(crate) async fn run(mut self) {
-        let mut roles = self.node.group.core.roles();
+        let mut roles = self.node.group.core.state_watcher();
         loop {
             self.update_legacy_peers();
             let is_newest = self.node.replica.read(State::format) >= self.node.newest_supported_format();
@@ -67,7 +67,7 @@ impl DataFormatUpgrader {
     /// builds that do not implement the handshake.
     fn update_legacy_peers(&self) {
         let members = match self.node.replica.read(State::format) {
-            ..FIRST_FORMAT_WITH_HANDSHAKE => self.node.group.core.roles().membership().nodes.clone(),
+            ..FIRST_FORMAT_WITH_HANDSHAKE => self.node.group.core.state_watcher().membership().nodes.clone(),
             FIRST_FORMAT_WITH_HANDSHAKE.. => BTreeMap::new(),
         };
         self.node.group.links.set_legacy_peers(members.into_values().map(|record| record.peer).collect());
@@ -103,7 +103,7 @@ impl DataFormatUpgrader {
     /// Returns the newest format that all members support, or the reason why the cluster must keep its
     /// current format.
     async fn newest_common_format(&self) -> Result<u8, String> {
-        let membership = self.node.group.core.roles().membership();
+        let membership = self.node.group.core.state_watcher().membership();
         let replies = query_statuses(&self.node, &membership, membership.nodes.keys().copied()).await;
         let current = self.node.replica.read(State::format);
         if let Some((id, reply)) = replies.iter().find(|(_, reply)| reply.holds_format) {

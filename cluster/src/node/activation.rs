@@ -53,7 +53,7 @@ impl ConfigActivator {
 
     /// Activates or refuses each pending configuration while this node is the leader. Runs until Raft stops.
     pub(crate) async fn run(self) {
-        let mut roles = self.node.group.core.roles();
+        let mut roles = self.node.group.core.state_watcher();
         let mut applied = self.node.replica.applied();
         loop {
             let staged = self.node.replica.read(staged_config_version);
@@ -89,7 +89,7 @@ impl ConfigActivator {
     /// Checks that all responsive members can run the configuration `version`. The error names a member that
     /// cannot, and its reason.
     async fn validate_config_on_all_members(&self, version: u64) -> Result<(), String> {
-        let members = self.node.group.core.roles().membership();
+        let members = self.node.group.core.state_watcher().membership();
         let calls =
             members.nodes.iter().map(|(id, record)| (*id, self.poll_member_readiness(*id, record, version)));
         for (name, reply) in

@@ -98,7 +98,7 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
     }
 
     fn time_until_next_check(&self) -> Duration {
-        let membership = self.node.group.core.roles().membership();
+        let membership = self.node.group.core.state_watcher().membership();
         if !membership.is_voter(self.node.id) {
             let periods = membership.nodes.len().div_ceil(LEARNER_HASH_COMPARISONS_PER_PERIOD);
             return HASH_COMPARISON_PERIOD * u32::try_from(periods).unwrap_or(1).max(1);
@@ -114,7 +114,7 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
     /// Returns `None` if that voter does not respond.
     async fn check_for_divergence(&mut self, refused: Option<v1::Vote>) -> Option<DivergenceVerdict> {
         let node = self.node.clone();
-        let roles = node.group.core.roles();
+        let roles = node.group.core.state_watcher();
         let grown = node.grown_cluster.lock().clone();
         let grown = grown.filter(|grown| has_additional_voters(&node, grown));
         let electorate = grown.clone().unwrap_or_else(|| roles.membership());
@@ -183,7 +183,7 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
         if self.node.election.lower_log_index_required_to_vote(leaders_log)
             && let Err(error) = (self.save_log_index_required_to_vote)(leaders_log)
         {
-            tracing::warn!(%error, "cannot save the log index from which this node may vote; after a restart this node will not vote until a leader contacts it");
+            tracing::warn!(%error, "cannot write the Raft catch-up target to the data directory; after a restart this node will not vote in elections until a leader contacts it");
         }
     }
 
@@ -201,7 +201,7 @@ impl<F: Fn(u64) -> Result<(), String>> DivergenceDetector<F> {
 
 /// Returns whether this node is a voter, and forms a majority with the voters that respond to its calls.
 async fn can_reach_majority(node: &Node) -> bool {
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     if !membership.is_voter(node.id) {
         return false;
     }
@@ -242,7 +242,7 @@ pub(crate) fn handle_hash_comparison_request(node: &Node, request: v1::CompareRe
 /// Returns whether the membership that a peer has `reported` is a strict superset of the voters that this
 /// node knows, and contains no removed node.
 fn has_additional_voters(node: &Node, reported: &Membership) -> bool {
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     let [voters] = membership.voters.as_slice() else { return false };
     let incarnation = |of: &Membership, id| of.nodes.get(id).map(|record| record.incarnation);
     voters.contains(&node.id)
@@ -278,7 +278,7 @@ async fn request_replica_hashes(
     record: &NodeRecord,
     index: u64,
 ) -> Option<v1::CompareReply> {
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     let voters = membership.voters.last().into_iter().flatten().filter_map(|id| {
         let NodeRecord { name, peer, incarnation, .. } = membership.nodes.get(id)?.clone();
         Some(v1::Founder { node: *id, name, peer, admin: String::new(), incarnation })

@@ -34,7 +34,7 @@ use crate::{
     },
     error::ProposeError,
     node::Node,
-    raft::Link,
+    raft::PeerLink,
     state::{Heartbeat, NodeId},
     storage::codec::NodeRecord,
 };
@@ -127,7 +127,7 @@ pub(crate) async fn deliver_while_raft_stopped(
 /// Resends to each new leader the heartbeats that the previous leader may not have committed. Runs until Raft
 /// stops.
 pub(crate) async fn resend_to_new_leaders(node: Arc<Node>) {
-    let mut roles = node.group.core.roles();
+    let mut roles = node.group.core.state_watcher();
     loop {
         if roles.leader().is_some() && resend_uncommitted(&node).await.is_err() {
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -185,7 +185,7 @@ async fn send_to_leader(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Heart
     };
     let ack = tokio::select! {
         ack = call_heartbeats_rpc(&leader, &heartbeats, FORWARD_TIMEOUT) => ack?,
-        () = forward::wait_for_new_leader_with_grace(node.group.core.roles(), leader.peer_id()) => return Err(unknown_outcome_error(begun)),
+        () = forward::wait_for_new_leader_with_grace(node.group.core.state_watcher(), leader.peer_id()) => return Err(unknown_outcome_error(begun)),
     };
     node.unlogged.retain_for_resend(ack.inbox, ack.ticks, ack.ticks, heartbeats, begun);
     Ok(ack)
@@ -193,7 +193,7 @@ async fn send_to_leader(node: &Node, heartbeats: Vec<Heartbeat>) -> Result<Heart
 
 /// Sends instance heartbeats to one peer. The error distinguishes a definite failure from an unknown outcome.
 async fn call_heartbeats_rpc(
-    link: &Link,
+    link: &PeerLink,
     heartbeats: &[Heartbeat],
     timeout: Duration,
 ) -> Result<HeartbeatAck, ProposeError> {
@@ -264,7 +264,7 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
     copy_heartbeats_to_voter: impl FnOnce(u64, u64) -> K,
 ) -> Result<HeartbeatAck, ProposeError> {
     let begun = Instant::now();
-    let roles = node.group.core.roles();
+    let roles = node.group.core.state_watcher();
     let Some(term) = roles.term_if_leader_with_quorum() else {
         return Err(not_written_error("this node is not the leader"));
     };
@@ -305,7 +305,7 @@ async fn accept_on_leader<K: Future<Output = Result<(), ()>>>(
 
 /// Returns all voters except this node and `leader`.
 fn other_voters(node: &Node, leader: NodeId) -> Vec<(NodeId, NodeRecord)> {
-    let membership = node.group.core.roles().membership();
+    let membership = node.group.core.state_watcher().membership();
     membership
         .other_voters(node.id)
         .filter(|(id, _)| *id != leader)

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_is_forgotten_once_the_tick_after_it_is_applied() {
+    fn a_buffered_heartbeat_is_dropped_once_the_next_clock_tick_is_applied() {
         let unlogged = UncommittedHeartbeats::default();
         let now = Instant::now();
         retain_for_resend(&unlogged, 7, 3, &["a"], now);

@@ -13,7 +13,7 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use crate::{
     budgets::asks::LeaseDemands,
-    consensus::{admission::Admission, batch::Proposer, group::Group},
+    consensus::{admission::NodeAdmission, batch::Proposer, group::RaftGroup},
     node::inbox::HeartbeatInbox,
     raft::{RaftStateWatcher, Replica},
     state::{Change, ChangeKind, Command, ELAPSED_MS_MAX, NewNode, SPREAD_TICKS, TICK_PERIOD},
@@ -40,12 +40,12 @@ type TermChangeSubscription = Option<(u64, Receiver<Arc<[Change]>>)>;
 /// The leader's task that advances the replicated clock, commits instance heartbeats and maintains the
 /// membership. It is idle on other nodes.
 pub(crate) struct LeaderDuties {
-    group: Group,
+    group: RaftGroup,
     replica: Arc<Replica>,
     proposer: Proposer,
     inbox: Arc<HeartbeatInbox>,
     asks: Arc<LeaseDemands>,
-    admission: Arc<Admission>,
+    admission: Arc<NodeAdmission>,
     /// The services for which a warning was logged that most of their instances are expiring.
     spread: Mutex<BTreeSet<Arc<str>>>,
     /// How long a temporary node may be unresponsive before it is removed.
@@ -54,12 +54,12 @@ pub(crate) struct LeaderDuties {
 
 impl LeaderDuties {
     pub(crate) fn new(
-        group: Group,
+        group: RaftGroup,
         replica: Arc<Replica>,
         proposer: Proposer,
         inbox: Arc<HeartbeatInbox>,
         asks: Arc<LeaseDemands>,
-        admission: Arc<Admission>,
+        admission: Arc<NodeAdmission>,
         silence_max: Duration,
     ) -> Self {
         Self { group, replica, proposer, inbox, asks, admission, spread: Mutex::default(), silence_max }
@@ -71,11 +71,11 @@ impl LeaderDuties {
 
     /// Does the leader's periodic work in every term that this node leads. Runs until Raft stops.
     pub(crate) async fn run(self) {
-        let mut roles = self.group.core.roles();
+        let mut roles = self.group.core.state_watcher();
         let mut changes = None;
         loop {
             if let Some(term) = roles.term_if_leader_with_quorum() {
-                tracing::info!(term, "this node is the leader");
+                tracing::info!(term, "Raft election won: this node is the leader");
                 // Do the leader's work until the leadership ends. The buffer of instance heartbeats is not
                 // cleared afterwards, because this node may lead again and an old heartbeat is harmless.
                 self.run_term(term, &mut roles, &mut changes).await;
@@ -153,8 +153,8 @@ impl LeaderDuties {
             if let Err(error) = self.proposer.propose_as_leader(commands, self.commit_timeout()).await {
                 // Warn about the failed commit only if this node still leads. After a leader change, the
                 // instance heartbeats are resent to the new leader.
-                if self.group.core.roles().term_if_leader_with_quorum().is_some() {
-                    tracing::warn!(%error, "instance heartbeats could not be committed: retrying");
+                if self.group.core.state_watcher().term_if_leader_with_quorum().is_some() {
+                    tracing::warn!(%error, "service instance heartbeats could not be committed: retrying");
                 }
                 self.inbox.put_back(part);
                 return false;
@@ -191,7 +191,10 @@ impl LeaderDuties {
             }
         }
         if count > EXPIRY_LOG_LINES_MAX {
-            tracing::info!(more = count - EXPIRY_LOG_LINES_MAX, "further instances expired");
+            tracing::info!(
+                more = count - EXPIRY_LOG_LINES_MAX,
+                "in addition to the service instances logged above, further instances expired"
+            );
         }
     }
 

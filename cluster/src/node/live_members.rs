@@ -15,7 +15,7 @@ use futures_util::{
 use gogate_proto::v1;
 
 use crate::{
-    consensus::group::{Group, Leader},
+    consensus::group::{Leader, RaftGroup},
     state::NodeId,
 };
 
@@ -36,7 +36,7 @@ const LIVENESS_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Unresponsive members are called too, because they may have just recovered. Each call must have a timeout
 /// of its own.
 pub(crate) async fn collect_replies_from_live_members<T>(
-    group: &Group,
+    group: &RaftGroup,
     calls: impl IntoIterator<Item = (NodeId, impl Future<Output = T>)>,
     is_final: impl Fn(&T) -> bool,
 ) -> BTreeMap<NodeId, T> {
@@ -70,12 +70,12 @@ pub(crate) async fn collect_replies_from_live_members<T>(
 
 /// Returns the members that this node, as the leader, knows to be unresponsive. The set is empty on every
 /// other node.
-pub(crate) fn known_unresponsive_members(group: &Group) -> BTreeSet<NodeId> {
+pub(crate) fn known_unresponsive_members(group: &RaftGroup) -> BTreeSet<NodeId> {
     group.core.liveness().members_unresponsive_for(MEMBER_UNRESPONSIVE_THRESHOLD)
 }
 
 /// Returns the members that the leader knows to be unresponsive, or none if there is no leader to consult.
-async fn query_unresponsive_members(group: &Group) -> BTreeSet<NodeId> {
+async fn query_unresponsive_members(group: &RaftGroup) -> BTreeSet<NodeId> {
     let Leader::There(link) = group.leader() else { return known_unresponsive_members(group) };
     let request = link.request(v1::StatusRequest { without_budgets: true }, None);
     link.call_and_measure_round_trip(link.client().status(request))

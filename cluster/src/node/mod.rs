@@ -1,4 +1,6 @@
-//! [`Node`], the components of a running cluster member, and the tasks that work on them.
+//! Defines [`Node`], which holds the shared components of a running cluster member. The submodules implement
+//! the features built on Raft, such as configuration activation, backups, instance heartbeats, rate-limit
+//! leases and status reports.
 
 pub(super) mod activation;
 pub(super) mod backup;
@@ -27,9 +29,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
-    budgets::{asks::LeaseDemands, owners::Owners},
+    budgets::{asks::LeaseDemands, owners::RateLimitOwners},
     consensus::{
-        admission::Admission, batch::Proposer, election::Election, group::Group, reads::LinearizableReader,
+        admission::NodeAdmission, batch::Proposer, election::Election, group::RaftGroup,
+        reads::LinearizableReader,
     },
     metrics::DurationHistogram,
     node::{
@@ -47,7 +50,7 @@ pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) profile: Arc<NodeProfile>,
     pub(crate) build: String,
-    pub(crate) group: Group,
+    pub(crate) group: RaftGroup,
     pub(crate) replica: Arc<Replica>,
     pub(crate) election: Arc<Election>,
     pub(crate) proposer: Proposer,
@@ -55,8 +58,8 @@ pub(crate) struct Node {
     pub(crate) inbox: Arc<HeartbeatInbox>,
     pub(crate) unlogged: UncommittedHeartbeats,
     pub(crate) asks: Arc<LeaseDemands>,
-    pub(crate) owners: Arc<Owners>,
-    pub(crate) admission: Arc<Admission>,
+    pub(crate) owners: Arc<RateLimitOwners>,
+    pub(crate) admission: Arc<NodeAdmission>,
     pub(crate) commit: Arc<DurationHistogram>,
     pub(crate) fsync: Arc<DurationHistogram>,
     pub(crate) report: Arc<Mutex<ConfigReport>>,

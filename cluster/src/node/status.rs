@@ -11,7 +11,7 @@ use crate::{
     consensus::election::VotingSuspension,
     metrics::ClusterMetrics,
     node::{Node, live_members::collect_replies_from_live_members},
-    raft::Link,
+    raft::PeerLink,
     state::{NodeId, State},
 };
 
@@ -106,7 +106,7 @@ pub struct BudgetReport {
 /// Returns this node's view of the cluster.
 pub(crate) fn local_status(node: &Node, cluster_uuid: &str) -> Status {
     let progress = node.group.core.progress();
-    let roles = node.group.core.roles();
+    let roles = node.group.core.state_watcher();
     let membership = roles.membership();
     let leads = roles.term_if_leader_with_quorum().is_some();
     // Take the leader and the term from the same metrics snapshot, so that they belong together.
@@ -140,7 +140,7 @@ pub(crate) fn local_status(node: &Node, cluster_uuid: &str) -> Status {
 
 /// Returns `leader` if this node has recent contact with it, or if this node is that leader and has a quorum.
 pub(crate) fn responsive_leader(node: &Node, leader: Option<NodeId>) -> Option<NodeId> {
-    let roles = node.group.core.roles();
+    let roles = node.group.core.state_watcher();
     leader.filter(|leader| {
         roles.is_running()
             && if *leader == node.id {
@@ -153,7 +153,7 @@ pub(crate) fn responsive_leader(node: &Node, leader: Option<NodeId>) -> Option<N
 
 /// Returns why a write at this node cannot succeed now, if there is a reason.
 pub(crate) fn write_unavailable_reason(node: &Node) -> Option<String> {
-    let Some(leader) = responsive_leader(node, node.group.core.roles().leader()) else {
+    let Some(leader) = responsive_leader(node, node.group.core.state_watcher().leader()) else {
         return Some("this node has no leader".to_owned());
     };
     if node.unreachable_leader.load(Ordering::Acquire) == leader {
@@ -180,7 +180,7 @@ pub(crate) fn voting_blocked_reason(node: &Node) -> Option<String> {
 }
 
 pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
-    let roles = node.group.core.roles();
+    let roles = node.group.core.state_watcher();
     ClusterMetrics {
         term: roles.term(),
         is_leader: roles.term_if_leader_with_quorum().is_some(),
@@ -256,7 +256,7 @@ pub(crate) async fn query_members<T, F: Future<Output = Option<T>>>(
     node: &Node,
     timeout: Duration,
     local: impl Future<Output = Option<T>>,
-    remote: impl Fn(Link) -> F,
+    remote: impl Fn(PeerLink) -> F,
 ) -> Vec<(Member, Option<T>)> {
     let members = local_status(node, "").members;
     let others = members.iter().filter(|member| member.id != node.id);
@@ -282,7 +282,7 @@ pub(crate) fn extend_timeout_for_connection_setup(node: &Node, timeout: Duration
 }
 
 /// Requests another node's status. The caller sets the timeout.
-pub(crate) async fn query_status(link: &Link, request: v1::StatusRequest) -> Option<v1::StatusReply> {
+pub(crate) async fn query_status(link: &PeerLink, request: v1::StatusRequest) -> Option<v1::StatusReply> {
     Some(link.client().status(link.request(request, None)).await.ok()?.into_inner())
 }
 

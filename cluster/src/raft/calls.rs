@@ -204,7 +204,7 @@ impl RaftHandle {
             false => decode("a lineage", &message.lineage)?,
         };
         if let Some(HashAtIndex { index, hash }) = self.replica.hash_checkpoint_at(last.index)
-            && lineage.at(index).is_some_and(|theirs| theirs != hash)
+            && lineage.hash_at(index).is_some_and(|theirs| theirs != hash)
         {
             return Err(self.refuse_diverged_leader(&parse_required_vote(message.vote.as_ref())?, index));
         }
@@ -227,7 +227,11 @@ impl RaftHandle {
             self.state_including_uncommitted().await.map_err(raft_stopped_status)?,
             own.index.min(last.index),
         );
-        Ok(state.lineage().at(end).zip(lineage.at(end)).is_some_and(|(own, theirs)| own != theirs))
+        Ok(state
+            .hash_checkpoints()
+            .hash_at(end)
+            .zip(lineage.hash_at(end))
+            .is_some_and(|(own, theirs)| own != theirs))
     }
 
     /// Receives one chunk of a leader's snapshot.

@@ -22,7 +22,7 @@ const DISK_STALL_MARGIN: Duration = Duration::from_secs(1);
 const DISK_LATENCY_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyTracker {
     measurements: Mutex<LatencyMeasurements>,
 }
 
@@ -51,7 +51,7 @@ impl LatencySamples {
     }
 }
 
-impl Latency {
+impl LatencyTracker {
     /// Records the round-trip time of a call to `peer`. Overlapping calls count as one sample, because a
     /// short partition delays all of them.
     pub(super) fn record_round_trip(&self, peer: NodeId, started: Instant, ended: Instant) {
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn timeouts_ignore_one_outlier_and_follow_a_lasting_change() {
-        let (latency, ms) = (Latency::default(), Duration::from_millis);
+        let (latency, ms) = (LatencyTracker::default(), Duration::from_millis);
         assert_eq!(latency.extend_timeout(ms(300)), ms(300));
         let start = Instant::now();
         let call = |peer, from, to| latency.record_round_trip(peer, start + ms(from), start + ms(to));
@@ -138,8 +138,8 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_one_partition_delays_do_not_extend_timeouts() {
-        let (latency, ms, start) = (Latency::default(), Duration::from_millis, Instant::now());
+    fn rpcs_delayed_by_a_single_network_partition_do_not_extend_timeouts() {
+        let (latency, ms, start) = (LatencyTracker::default(), Duration::from_millis, Instant::now());
         latency.record_round_trip(2, start, start + ms(1));
         for (peer, from) in [(2, 100), (2, 200), (2, 300), (3, 100), (3, 200)] {
             latency.record_round_trip(peer, start + ms(from), start + ms(1900));
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_stalled_only_if_a_write_takes_much_longer_than_usual() {
-        let latency = Latency::default();
+        let latency = LatencyTracker::default();
         latency.set_disk_write_start(Some(Instant::now() - Duration::from_secs(2)));
         assert!(latency.is_disk_stalled());
         latency.record_disk_sync(Duration::from_secs(5));

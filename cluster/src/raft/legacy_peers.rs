@@ -59,7 +59,7 @@ mod tests {
         net::TcpListener,
     };
 
-    use crate::{raft::Links, secret::PeerSecret};
+    use crate::{raft::PeerLinks, secret::PeerSecret};
 
     /// Accepts a connection like a 0.1.0 node, by sending HTTP/2 SETTINGS, and returns the client's first
     /// three bytes.
@@ -75,7 +75,7 @@ mod tests {
     async fn only_v0_1_members_get_legacy_authentication() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let links = Links::new(Some(Arc::new(PeerSecret::new("s").unwrap())), None, "n1:7170");
+        let links = PeerLinks::new(Some(Arc::new(PeerSecret::new("s").unwrap())), None, "n1:7170");
         let call = || async {
             let link = links.for_address(&address);
             let request = link.request(v1::IdentifyRequest::default(), None);

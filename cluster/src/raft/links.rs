@@ -24,7 +24,7 @@ use tonic::{
 };
 
 use super::{
-    latency::Latency,
+    latency::LatencyTracker,
     legacy_peers::LegacyPeers,
     stream::{AuthMethod, Connector, PeerChannel},
     wire::{
@@ -56,7 +56,7 @@ const LOGGED_REFUSALS_MAX: usize = 64;
 
 /// The connections to all peers. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Links {
+pub(crate) struct PeerLinks {
     shared: Arc<ConnectionPool>,
 }
 
@@ -72,14 +72,14 @@ struct ConnectionPool {
     /// Confirmed address changes that the membership does not contain yet.
     moves: RwLock<BTreeMap<NodeId, ConfirmedMove>>,
     legacy_peers: Arc<LegacyPeers>,
-    latency: Arc<Latency>,
+    latency: Arc<LatencyTracker>,
     /// The connection and authentication errors that were already logged, so that each is logged once.
     refusals: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// The connection to one peer. Cheap to make.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     channel: Channel,
     address: String,
     shared: Arc<ConnectionPool>,
@@ -95,7 +95,7 @@ struct TargetMember {
     incarnation: AsciiMetadataValue,
 }
 
-impl Links {
+impl PeerLinks {
     /// Creates an empty connection pool. `advertise` is the address at which peers reach this node.
     pub(crate) fn new(secret: Option<Arc<PeerSecret>>, tls: Option<Arc<PeerTls>>, advertise: &str) -> Self {
         let shared = ConnectionPool {
@@ -114,7 +114,7 @@ impl Links {
     }
 
     /// Returns the measured latencies of this node's peers and disk.
-    pub(crate) fn latency(&self) -> &Arc<Latency> {
+    pub(crate) fn latency(&self) -> &Arc<LatencyTracker> {
         &self.shared.latency
     }
 
@@ -146,7 +146,7 @@ impl Links {
 
     /// Returns the connection to a member. A confirmed address change takes precedence over the address in
     /// `node`.
-    pub(crate) fn member(&self, id: NodeId, node: &NodeRecord) -> Link {
+    pub(crate) fn member(&self, id: NodeId, node: &NodeRecord) -> PeerLink {
         let cluster = self.shared.cluster.read().clone();
         let target = TargetMember {
             id,
@@ -171,11 +171,11 @@ impl Links {
     }
 
     /// Returns the connection to any node that listens at `address`.
-    pub(crate) fn for_address(&self, address: &str) -> Link {
+    pub(crate) fn for_address(&self, address: &str) -> PeerLink {
         self.pooled_link(address, None)
     }
 
-    fn pooled_link(&self, address: &str, target: Option<TargetMember>) -> Link {
+    fn pooled_link(&self, address: &str, target: Option<TargetMember>) -> PeerLink {
         let mut channels = self.shared.channels.lock();
         let channel = match channels.get(address) {
             Some(channel) => channel.clone(),
@@ -191,7 +191,7 @@ impl Links {
                 channel
             }
         };
-        Link { channel, address: address.to_owned(), shared: self.shared.clone(), target }
+        PeerLink { channel, address: address.to_owned(), shared: self.shared.clone(), target }
     }
 
     /// Drops all shared connections.
@@ -200,9 +200,9 @@ impl Links {
     }
 }
 
-impl fmt::Debug for Links {
+impl fmt::Debug for PeerLinks {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Links").finish_non_exhaustive()
+        formatter.debug_struct("PeerLinks").finish_non_exhaustive()
     }
 }
 
@@ -230,7 +230,7 @@ fn grpc_endpoint(address: &str) -> Endpoint {
         .initial_connection_window_size(FLOW_CONTROL_WINDOW_BYTES)
 }
 
-impl Link {
+impl PeerLink {
     /// Returns the id of the target member, or 0 if the link is to an address only.
     pub(crate) fn peer_id(&self) -> NodeId {
         self.target.as_ref().map_or(0, |target| target.id)
@@ -256,7 +256,11 @@ impl Link {
         if refusals.len() < LOGGED_REFUSALS_MAX
             && refusals.insert(format!("{} {}", self.address, status.message()))
         {
-            tracing::warn!(peer = self.address, "a peer refuses this node: {}", status.message());
+            tracing::warn!(
+                peer = self.address,
+                "cluster requests to another node fail, because a peer refuses this node: {}",
+                status.message()
+            );
         }
     }
 

@@ -15,7 +15,7 @@ use crate::state::NodeId;
 
 /// When each member last responded. The record is empty unless this node leads.
 #[derive(Debug, Default)]
-pub(crate) struct Liveness {
+pub(crate) struct PeerLiveness {
     record: Mutex<LivenessState>,
 }
 
@@ -32,7 +32,7 @@ struct LastResponse {
     silence: Duration,
 }
 
-impl Liveness {
+impl PeerLiveness {
     /// Forgets all members, when this node stops leading.
     pub(crate) fn clear(&self) {
         *self.record.lock() = LivenessState::default();
@@ -101,8 +101,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_grows_until_a_member_responds_or_leaves() {
-        let (liveness, second) = (Liveness::default(), Duration::from_secs(1));
+    fn time_since_the_last_response_grows_until_a_member_responds_or_leaves() {
+        let (liveness, second) = (PeerLiveness::default(), Duration::from_secs(1));
         (0..3).for_each(|_| liveness.add_unresponsive_time([2, 3].into_iter().map(|id| (id, second))));
         liveness.record_response(2);
         liveness.add_unresponsive_time([2, 3, 4].into_iter().map(|id| (id, second)));

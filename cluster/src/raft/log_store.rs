@@ -62,7 +62,7 @@ use self::{
 };
 use super::{
     convert::{self, RaftStorageError},
-    latency::Latency,
+    latency::LatencyTracker,
     types::TypeConfig,
 };
 use crate::{
@@ -140,7 +140,7 @@ impl RaftLog {
         store: Arc<dyn LogStore>,
         formats: Arc<Formats>,
         fsync: Arc<DurationHistogram>,
-        latency: Arc<Latency>,
+        latency: Arc<LatencyTracker>,
         covered: watch::Receiver<Option<u64>>,
     ) -> Result<(Self, ThreadExitReceiver), StorageError> {
         let tail = LogTailCache::load(store.as_ref())?;

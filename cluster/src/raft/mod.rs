@@ -50,10 +50,10 @@ use tokio::sync::{RwLock, watch};
 pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
 pub(crate) use self::{
     convert::log_position_from_message,
-    latency::Latency,
+    latency::LatencyTracker,
     learner::LEARNER_HEARTBEAT_INTERVAL,
-    links::{Link, Links, PROBE_TIMEOUT, was_request_never_sent},
-    liveness::Liveness,
+    links::{PROBE_TIMEOUT, PeerLink, PeerLinks, was_request_never_sent},
+    liveness::PeerLiveness,
     log_store::{CommitIndexWriter, RaftLog},
     network::{HeartbeatReply, send_heartbeat},
     recent_hashes::HashAtIndex,
@@ -87,7 +87,7 @@ pub(crate) struct RaftHandle {
     raft: openraft::Raft<TypeConfig>,
     log: LogView,
     replica: Arc<Replica>,
-    liveness: Arc<Liveness>,
+    liveness: Arc<PeerLiveness>,
     /// The term and node id of the last leader that this node refused because their logs had diverged.
     refused_leader: watch::Sender<Option<v1::Vote>>,
     /// The term of the election that this node started for a leadership transfer, or 0 if there was none.
@@ -109,7 +109,7 @@ type MembershipCache = Mutex<(Arc<StoredMembership<NodeId, NodeRecord>>, Arc<Mem
 pub(crate) struct RaftStateWatcher {
     id: NodeId,
     metrics: watch::Receiver<RaftServerMetrics<NodeId, NodeRecord>>,
-    liveness: Arc<Liveness>,
+    liveness: Arc<PeerLiveness>,
     refused_leader: watch::Receiver<Option<v1::Vote>>,
     membership_cache: Arc<MembershipCache>,
 }
@@ -164,7 +164,7 @@ impl RaftHandle {
         id: NodeId,
         cluster: &str,
         timers: &Timers,
-        links: Links,
+        links: PeerLinks,
         log: RaftLog,
         mut machine: StateMachine,
     ) -> Result<Self, String> {
@@ -174,7 +174,7 @@ impl RaftHandle {
         let view = log.view();
         machine.set_durable_index(log.watch_durable_index());
         let replica = machine.replica();
-        let (liveness, transfer_term) = (Arc::<Liveness>::default(), Arc::<AtomicU64>::default());
+        let (liveness, transfer_term) = (Arc::<PeerLiveness>::default(), Arc::<AtomicU64>::default());
         let network = Network::new(NetworkContext {
             links,
             durable: log.watch_durable_index(),
@@ -237,7 +237,7 @@ impl RaftHandle {
         self.id
     }
 
-    pub(crate) fn liveness(&self) -> &Liveness {
+    pub(crate) fn liveness(&self) -> &PeerLiveness {
         &self.liveness
     }
 
@@ -247,7 +247,7 @@ impl RaftHandle {
         self.refused_leader.subscribe()
     }
 
-    pub(crate) fn roles(&self) -> RaftStateWatcher {
+    pub(crate) fn state_watcher(&self) -> RaftStateWatcher {
         RaftStateWatcher {
             id: self.id,
             metrics: self.raft.server_metrics(),
@@ -273,8 +273,8 @@ impl RaftHandle {
     pub(crate) fn followed_leader_vote(&self) -> Option<v1::Vote> {
         let vote = self.log.saved_vote().filter(|vote| vote.committed)?;
         let applied = self.raft.data_metrics().borrow().last_applied?;
-        let is_followed =
-            applied.leader_id == vote.leader_id && self.roles().leader() == Some(vote.leader_id.node_id);
+        let is_followed = applied.leader_id == vote.leader_id
+            && self.state_watcher().leader() == Some(vote.leader_id.node_id);
         is_followed.then(|| convert::vote_to_message(&vote))
     }
 
@@ -343,7 +343,7 @@ impl RaftHandle {
     /// real leader may be sending it entries at the same time, and the commit would invalidate their
     /// divergence check. Incoming appends and snapshots are therefore blocked until the new entry is applied.
     pub(crate) async fn start_election(&self) {
-        let is_alone = || self.roles().membership().is_majority(&[self.id].into());
+        let is_alone = || self.state_watcher().membership().is_majority(&[self.id].into());
         // Ignore the error, which only means that Raft has stopped.
         let campaign = async || _ = self.raft.trigger().elect().await;
         if !is_alone() {

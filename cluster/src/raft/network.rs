@@ -29,8 +29,8 @@ use tonic::{Response, Status};
 use super::{
     convert,
     learner::LearnerProgress,
-    links::{Link, Links, was_request_never_sent},
-    liveness::Liveness,
+    links::{PeerLink, PeerLinks, was_request_never_sent},
+    liveness::PeerLiveness,
     log_store::{DurableIndex, LogView},
     state_machine::Replica,
     types::TypeConfig,
@@ -83,11 +83,11 @@ const READ_CONFIRMATIONS_IN_FLIGHT_MAX: usize = 128;
 
 /// The state that the Raft clients for all peers share.
 pub(super) struct NetworkContext {
-    pub(super) links: Links,
+    pub(super) links: PeerLinks,
     pub(super) durable: DurableIndex,
     pub(super) log: LogView,
     pub(super) replica: Arc<Replica>,
-    pub(super) liveness: Arc<Liveness>,
+    pub(super) liveness: Arc<PeerLiveness>,
     /// The term of the election that this node started for a leadership transfer, or 0 if there was none.
     pub(super) transfer_term: Arc<AtomicU64>,
 }
@@ -103,9 +103,9 @@ pub(super) struct Network {
 /// linearizable read.
 pub(super) struct PeerNetwork {
     context: Arc<NetworkContext>,
-    link: Link,
+    link: PeerLink,
     /// The connection for large messages, and the time of its last use.
-    dedicated: Option<(Link, Instant)>,
+    dedicated: Option<(PeerLink, Instant)>,
     learner_transfers: Arc<Semaphore>,
     confirmations: Arc<Semaphore>,
     /// Whether this client has sent log entries. Until it has, its appends count towards the limit on quorum
@@ -130,7 +130,7 @@ pub(crate) enum HeartbeatReply {
 type RpcError<E> = RPCError<NodeId, NodeRecord, RaftError<NodeId, E>>;
 
 /// Sends a Raft heartbeat. `vote` holds the sending leader's term and node id.
-pub(crate) async fn send_heartbeat(link: &Link, vote: v1::Vote) -> Result<HeartbeatReply, Status> {
+pub(crate) async fn send_heartbeat(link: &PeerLink, vote: v1::Vote) -> Result<HeartbeatReply, Status> {
     let message = v1::AppendRequest { vote: Some(vote), heartbeat: true, ..v1::AppendRequest::default() };
     let reply =
         link.call_and_measure_round_trip(link.client().append_entries(link.request(message, None))).await?;
@@ -208,8 +208,9 @@ impl PeerNetwork {
             heartbeat: false,
         };
         let reply = if message.entries.iter().map(Bytes::len).sum::<usize>() > LARGE_MESSAGE_BYTES {
-            let call =
-                |link: Link| async move { link.client().append_entries(link.request(message, None)).await };
+            let call = |link: PeerLink| async move {
+                link.client().append_entries(link.request(message, None)).await
+            };
             Box::pin(self.send_large_message(&rpc.vote, call)).await?
         } else {
             self.dedicated.take_if(|(_, used)| used.elapsed() > DEDICATED_CONNECTION_IDLE_TIMEOUT);
@@ -249,7 +250,7 @@ impl PeerNetwork {
     async fn send_large_message<T, F: Future<Output = Result<Response<T>, Status>>>(
         &mut self,
         vote: &Vote<NodeId>,
-        call: impl FnOnce(Link) -> F,
+        call: impl FnOnce(PeerLink) -> F,
     ) -> Result<T, Status> {
         let _permit = match self.is_learner() {
             true => tokio::time::timeout(LARGE_MESSAGE_PERMIT_TIMEOUT, self.learner_transfers.acquire())
@@ -326,12 +327,12 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             // Send the log hash checkpoints with the first and the last chunk. The receiver checks for
             // divergence twice, because it may apply entries during the transfer.
             lineage: match rpc.offset == 0 || rpc.done {
-                true => self.context.replica.read(|state| codec::encode(state.lineage())),
+                true => self.context.replica.read(|state| codec::encode(state.hash_checkpoints())),
                 false => Bytes::new(),
             },
         };
         let call =
-            |link: Link| async move { link.client().install_snapshot(link.request(message, None)).await };
+            |link: PeerLink| async move { link.client().install_snapshot(link.request(message, None)).await };
         let reply = cancel_on_newer_election(
             self.context.log.wait_for_higher_vote(rpc.vote),
             self.send_large_message(&rpc.vote, call),
@@ -423,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_vote_that_names_the_deposed_leader_is_not_taken_as_its_own() {
+    fn a_deposed_leader_never_treats_a_higher_term_response_as_a_vote_for_itself() {
         let own = Vote::new_committed(5, 2);
         let reported = |term, node| vote_from_peer_response(&v1::Vote { term, node, committed: true }, &own);
         assert_eq!(reported(7, 2), Vote::new(7, 3));

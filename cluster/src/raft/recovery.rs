@@ -271,5 +271,5 @@ fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
 }
 
 fn decode_error(error: &CodecError) -> StartError {
-    StorageError::of("the node's data folder", error).into()
+    StorageError::from_codec_error("the node's data folder", error).into()
 }

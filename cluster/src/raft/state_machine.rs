@@ -152,7 +152,7 @@ impl Replica {
     /// entries than [`Self::log_hash_at`], but are sparse and so can miss a recent divergence.
     pub(crate) fn hash_checkpoint_at(&self, index: u64) -> Option<HashAtIndex> {
         let index = index.min(*self.applied.borrow());
-        self.read(|state| state.lineage().at(index)).map(|hash| HashAtIndex { index, hash })
+        self.read(|state| state.hash_checkpoints().hash_at(index)).map(|hash| HashAtIndex { index, hash })
     }
 
     /// Returns the last applied index with its log hashes, which peers use to detect divergence. Returns
@@ -218,7 +218,7 @@ impl Replica {
                 }
                 state.extend_log_hash((term, node), index, &digest);
                 recent_hashes.push(rolling_log_hash(&state, position));
-                if state.chain().is_some() && index.is_multiple_of(STATE_HASH_INTERVAL_ENTRIES) {
+                if state.rolling_log_hash().is_some() && index.is_multiple_of(STATE_HASH_INTERVAL_ENTRIES) {
                     checkpoint = Some((index, state.freeze()));
                 }
             }
@@ -260,8 +260,9 @@ impl Replica {
 /// Returns the rolling hash of the log up to `position`, the last entry applied to `state`. Old data formats
 /// have no rolling hash, so the entry's id is hashed instead.
 fn rolling_log_hash(state: &State, position: LogPosition) -> HashAtIndex {
-    let hash =
-        state.chain().unwrap_or_else(|| state::truncate_digest(&state::digest(&codec::encode(&position))));
+    let hash = state
+        .rolling_log_hash()
+        .unwrap_or_else(|| state::truncate_digest(&state::digest(&codec::encode(&position))));
     HashAtIndex { index: position.index, hash }
 }
 
@@ -313,8 +314,9 @@ impl StateMachine {
     }
 
     fn restore(&mut self, snapshot: &storage::Snapshot) -> Result<SnapshotMetadata, StorageError> {
-        let decode_error =
-            |error| StorageError::of(format!("the snapshot of index {}", snapshot.index), &error);
+        let decode_error = |error| {
+            StorageError::from_codec_error(format!("the snapshot of index {}", snapshot.index), &error)
+        };
         let record = codec::decode("a snapshot's description", &snapshot.meta).map_err(decode_error)?;
         let state = codec::decode_state(&snapshot.state).map_err(decode_error)?;
         let meta = convert::snapshot_meta_from_record(record);
@@ -349,7 +351,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     let batch = codec::decode::<Batch>("a batch of commands", &proposal.batch);
                     Some(batch.map_err(|error| {
                         let index = entry.log_id.index;
-                        tracing::error!(index, %error, "an entry cannot be applied: this node leaves the consensus");
+                        tracing::error!(index, %error, "Raft state machine failure, an entry cannot be applied: this node leaves the consensus (no voting or replication) and serves its last known state");
                         convert::storage_read_error(&error)
                     })?)
                 }
@@ -420,7 +422,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         })
         .await?;
         let meta = self.restore(&snapshot).map_err(|error| convert::storage_read_error(&error))?;
-        tracing::info!(index = snapshot.index, "snapshot installed");
+        tracing::info!(index = snapshot.index, "Raft snapshot installed");
         *self.store.newest.lock() = Some(meta);
         Ok(())
     }

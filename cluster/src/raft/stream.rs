@@ -137,7 +137,7 @@ pub(crate) async fn accept(
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a peer connection cannot be accepted");
+                tracing::warn!(%error, "error on the cluster port: a peer connection cannot be accepted; retrying");
                 sleep(ACCEPT_ERROR_PAUSE).await;
                 continue;
             }

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_lease_does_not_grow_into_named_leases_of_other_nodes() {
+    fn a_wildcard_lease_does_not_take_rate_limit_shares_leased_to_other_nodes() {
         let mut budgets = Budgets::default();
         budgets.grant(vec![wildcard_grant(1, 0, 1000), grant(2, 0, LEASED)], 0);
         assert_eq!([1, 2].map(|node| budgets.part(node, "b")), [0, LEASED]);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn floors_and_leases_never_exceed_the_whole_budget() {
+    fn guaranteed_and_leased_shares_together_never_exceed_the_rate_limit() {
         for members in [2, 3, 4, 5, 16, 17, 300] {
             assert!(places(members) as usize >= members);
             assert!(floor(members) > 0 && floor(members) * places(members) + LEASED <= WHOLE, "{members}");

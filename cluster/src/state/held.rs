@@ -56,7 +56,7 @@ pub(super) struct HoldExpiry {
 
 /// The exclusions from load balancing (holds), by instance id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Holds {
+pub(crate) struct InstanceHolds {
     reasons: BTreeMap<Arc<str>, BTreeMap<HoldReason, HoldPeriod>>,
     /// The disabled instances that are no longer registered, each with the number of its last registration,
     /// by which the oldest is evicted.
@@ -77,7 +77,7 @@ impl HoldReason {
     }
 }
 
-impl Holds {
+impl InstanceHolds {
     /// Returns why the instance `id` gets no new requests. If several reasons apply, only the first is
     /// reported.
     pub(super) fn active_hold(&self, id: &str) -> Option<Hold> {
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holds_of_the_oldest_unregistered_ids_are_evicted() {
-        let mut held = Holds::default();
+    fn the_oldest_traffic_holds_of_unregistered_instances_are_evicted() {
+        let mut held = InstanceHolds::default();
         let id = |number: usize| Arc::from(format!("i{number}"));
         for number in 0..UNREGISTERED_IDS_MAX + 3 {
             held.add(id(number), HoldReason::Disabled, 0, None);

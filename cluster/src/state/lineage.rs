@@ -43,7 +43,7 @@ impl HashCheckpoints {
 
     /// Returns the hash of the last checkpoint at or before the applied entry `index`, or `None` if that
     /// checkpoint was evicted.
-    pub(crate) fn at(&self, index: u64) -> Option<u64> {
+    pub(crate) fn hash_at(&self, index: u64) -> Option<u64> {
         self.checkpoints.iter().rfind(|(marked, _)| *marked <= index).map(|(_, chain)| *chain)
     }
 }
@@ -57,10 +57,10 @@ mod tests {
         let mut lineage = HashCheckpoints::default();
         (0..2000).for_each(|index| lineage.extend((1 + index / 1000, 1), index, index));
         assert_eq!(
-            [15, 31, 999, 1003, 1999].map(|index| lineage.at(index)),
+            [15, 31, 999, 1003, 1999].map(|index| lineage.hash_at(index)),
             [15, 16, 512, 1003, 1512].map(Some)
         );
         (2000..2000 + CHECKPOINTS_MAX as u64).for_each(|index| lineage.extend((index, 1), index, index));
-        assert_eq!([1999, 2000].map(|index| lineage.at(index)), [None, Some(2000)]);
+        assert_eq!([1999, 2000].map(|index| lineage.hash_at(index)), [None, Some(2000)]);
     }
 }

@@ -44,7 +44,7 @@ pub use command::{
 pub use config::{ActivationStatus, Documents, HISTORY};
 pub(crate) use contents::DocumentHashes;
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
-pub(crate) use held::Holds;
+pub(crate) use held::InstanceHolds;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::HashCheckpoints;
 pub use members::Members;
@@ -59,7 +59,7 @@ use self::{
     format::Format,
     held::HoldExpiry,
     once::{OutcomeCache, restore_metadata_and_tags, strip_metadata_and_tags},
-    registry::{ChecksSnapshot, INSTANCES_MAX, RegisteredBy, RegistrySnapshot, Replaced},
+    registry::{ChecksSnapshot, INSTANCES_MAX, OldAndNewInstance, RegisteredBy, RegistrySnapshot},
     restore::{RestoreProgress, RestoreTracker, RestoredChecks},
     uploads::Uploads,
 };
@@ -127,7 +127,7 @@ pub struct StateSnapshot {
     #[serde(skip)]
     budgets: Budgets,
     #[serde(skip)]
-    held: Holds,
+    held: InstanceHolds,
     #[serde(skip)]
     chain: LogHash,
     #[serde(skip)]
@@ -348,12 +348,12 @@ impl State {
         }
     }
 
-    pub(crate) fn lineage(&self) -> &HashCheckpoints {
+    pub(crate) fn hash_checkpoints(&self) -> &HashCheckpoints {
         &self.lineage
     }
 
     /// Returns the rolling hash of the applied log, or `None` before storage format 6.
-    pub(crate) fn chain(&self) -> Option<u64> {
+    pub(crate) fn rolling_log_hash(&self) -> Option<u64> {
         (self.chain != LogHash::default()).then_some(self.chain.0)
     }
 
@@ -411,7 +411,7 @@ impl State {
 
     fn record_hold_change(
         &mut self,
-        result: Result<Option<Replaced>, Refusal>,
+        result: Result<Option<OldAndNewInstance>, Refusal>,
         changes: &mut Vec<Change>,
     ) -> Outcome {
         match result {
@@ -629,7 +629,7 @@ impl State {
         self
     }
 
-    pub(crate) fn with_holds(mut self, held: Holds) -> Self {
+    pub(crate) fn with_holds(mut self, held: InstanceHolds) -> Self {
         self.registry.replace_holds(held);
         self
     }
@@ -726,7 +726,7 @@ impl StateSnapshot {
         self.registry.registrars_by_instance()
     }
 
-    pub(crate) fn instance_holds(&self) -> &Holds {
+    pub(crate) fn instance_holds(&self) -> &InstanceHolds {
         &self.held
     }
 
@@ -734,11 +734,11 @@ impl StateSnapshot {
         self.documents.document_hashes()
     }
 
-    pub(crate) fn lineage(&self) -> &HashCheckpoints {
+    pub(crate) fn hash_checkpoints(&self) -> &HashCheckpoints {
         &self.lineage
     }
 
-    pub(crate) fn chain(&self) -> u64 {
+    pub(crate) fn rolling_log_hash(&self) -> u64 {
         self.chain.0
     }
 

@@ -23,7 +23,7 @@ pub(super) use self::checks::{CheckEffect, PlannedRegistration};
 use super::{
     check::{Checks, checks_bytes},
     command::{Heartbeat, Refusal, Registrar, Registration},
-    held::{HoldExpiry, HoldReason, Holds},
+    held::{HoldExpiry, HoldReason, InstanceHolds},
     types::Instance,
 };
 
@@ -58,7 +58,7 @@ pub struct Registry {
     /// The quota usage of each client that registers instances, by client name.
     totals: BTreeMap<Arc<str>, QuotaUsage>,
     /// The exclusions of instances from load balancing, mirrored in `Instance::held`.
-    held: Holds,
+    held: InstanceHolds,
     /// Expired instances that are retained because a health-check report can still revive them.
     lapsed: BTreeMap<Arc<str>, RegistryEntry>,
     lapsed_services: InstanceIdIndex,
@@ -71,7 +71,7 @@ pub struct Registry {
 /// An index from a service name or a check id to instance ids.
 type InstanceIdIndex = BTreeMap<Arc<str>, BTreeSet<Arc<str>>>;
 
-pub(super) type Replaced = (Arc<Instance>, Arc<Instance>);
+pub(super) type OldAndNewInstance = (Arc<Instance>, Arc<Instance>);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct QuotaUsage {
@@ -230,7 +230,7 @@ impl Registry {
 
     /// Copies the fields that a snapshot stores, which takes half the work of a clone and a third of its memory.
     #[deny(unused_variables)]
-    pub(super) fn freeze(&self) -> (RegistrySnapshot, Holds) {
+    pub(super) fn freeze(&self) -> (RegistrySnapshot, InstanceHolds) {
         // The ignored fields are indexes, which are rebuilt when a snapshot is read.
         let Self {
             instances,
@@ -354,7 +354,7 @@ impl Registry {
         was: Option<&Instance>,
         instance: &Instance,
         now_ms: u64,
-    ) -> Vec<Replaced> {
+    ) -> Vec<OldAndNewInstance> {
         let Instance { name, address, .. } = instance;
         if !instance.has_port() || was.is_some_and(|was| (&was.name, &was.address) == (name, address)) {
             return Vec::new();
@@ -380,7 +380,7 @@ impl Registry {
     }
 
     /// Replaces all exclusions from load balancing, and updates the affected instances.
-    pub(super) fn replace_holds(&mut self, held: Holds) {
+    pub(super) fn replace_holds(&mut self, held: InstanceHolds) {
         self.held = held;
         let ids: Vec<_> = self.held.ids().filter(|id| self.instances.contains_key(*id)).cloned().collect();
         for id in ids {
@@ -397,7 +397,7 @@ impl Registry {
         reason: HoldReason,
         now_ms: u64,
         end: Option<HoldExpiry>,
-    ) -> Result<Option<Replaced>, Refusal> {
+    ) -> Result<Option<OldAndNewInstance>, Refusal> {
         if !self.instances.contains_key(&id) {
             return Err(Refusal::UnknownInstance { id });
         }
@@ -407,7 +407,11 @@ impl Registry {
 
     /// Ends an exclusion from load balancing, even if the id is no longer registered. Returns the old and the
     /// new instance if its status changed.
-    pub(super) fn release(&mut self, id: Arc<str>, reason: HoldReason) -> Result<Option<Replaced>, Refusal> {
+    pub(super) fn release(
+        &mut self,
+        id: Arc<str>,
+        reason: HoldReason,
+    ) -> Result<Option<OldAndNewInstance>, Refusal> {
         if !self.held.remove(&id, reason) && !self.instances.contains_key(&id) {
             return Err(Refusal::UnknownInstance { id });
         }
@@ -415,14 +419,14 @@ impl Registry {
     }
 
     /// Ends the expired exclusions from load balancing, and returns the instances whose status changed.
-    pub(super) fn expire_holds(&mut self, now_ms: u64) -> Vec<Replaced> {
+    pub(super) fn expire_holds(&mut self, now_ms: u64) -> Vec<OldAndNewInstance> {
         let ended = self.held.expire(now_ms);
         ended.iter().filter_map(|id| self.refresh_hold(id)).collect()
     }
 
     /// Copies an instance's current exclusion from load balancing into `Instance::held`. Returns the old and
     /// the new instance if that field changed.
-    fn refresh_hold(&mut self, id: &str) -> Option<Replaced> {
+    fn refresh_hold(&mut self, id: &str) -> Option<OldAndNewInstance> {
         let held = self.held.active_hold(id);
         let entry = self.instances.get_mut(id).filter(|entry| entry.instance.held != held)?;
         let now = Arc::new(Instance { held, ..Instance::clone(&entry.instance) });
@@ -475,7 +479,7 @@ impl Registry {
     /// Extends an instance's deadline to one TTL after the heartbeat arrived, and never shortens it. The
     /// heartbeat also ends an exclusion from load balancing for a reused address. Returns the old and the new
     /// instance if that changed its status.
-    pub(super) fn renew(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Option<Replaced> {
+    pub(super) fn renew(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Option<OldAndNewInstance> {
         let Some(entry) = self.instances.get_mut(&heartbeat.id) else {
             self.renew_check(heartbeat, now_ms);
             return None;
@@ -767,7 +771,7 @@ mod tests {
     }
 
     #[test]
-    fn expiry_is_not_spread_for_half_a_service_or_for_a_small_service() {
+    fn instance_expiry_is_not_staggered_if_only_half_are_overdue_or_the_service_is_small() {
         let mut registry = Registry::default();
         for number in 0..100 {
             let ttl_ms = if number < 50 { 1000 } else { 0 };

@@ -87,7 +87,7 @@ fn a_heartbeat_renews_the_ttl_from_its_arrival_time() {
 }
 
 #[test]
-fn a_tick_without_elapsed_time_renews_from_the_heartbeats_arrival() {
+fn a_heartbeat_restarts_the_instance_ttl_even_if_the_cluster_clock_does_not_advance() {
     let mut state = state_after([register("a", 1500)]);
     let tick = Command::Tick { elapsed_ms: 0, heartbeats: vec![heartbeat("a", 1, 100)] };
     state.apply(tick, 900, &mut Vec::new());
@@ -124,7 +124,7 @@ fn deregistering_an_old_epoch_does_not_remove_the_new_registration() {
 }
 
 #[test]
-fn a_hold_survives_reregistration_until_it_expires_or_is_released() {
+fn a_traffic_hold_on_an_instance_survives_reregistration_until_expired_or_released() {
     let mut state = state_after([Command::RaiseFormat { to: FORMAT }, register("a", 0), register("b", 0)]);
     let reason = HoldReason::Disabled;
     let hold = |id: &str, for_ms| Command::HoldBack { id: id.into(), reason, for_ms, at_ms: 7_000_000 };
@@ -157,7 +157,7 @@ fn a_hold_survives_reregistration_until_it_expires_or_is_released() {
 }
 
 #[test]
-fn an_instance_whose_address_is_taken_is_held_until_its_next_heartbeat() {
+fn an_instance_whose_address_is_reused_gets_no_traffic_until_its_next_heartbeat() {
     let register = |id: &str, name: &str, address: &str, ttl_ms| {
         let Command::Register(registration) = register(id, ttl_ms) else { unreachable!() };
         Command::Register(Registration { name: name.into(), address: address.to_owned(), ..registration })

@@ -159,12 +159,12 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
     },
     SnapshotSection {
         since: 6,
-        write: |state, bytes| append_encoded(bytes, &state.chain()),
+        write: |state, bytes| append_encoded(bytes, &state.rolling_log_hash()),
         read: |state, bytes| read_section(state, bytes, State::with_log_hash),
     },
     SnapshotSection {
         since: 6,
-        write: |state, bytes| append_encoded(bytes, state.lineage()),
+        write: |state, bytes| append_encoded(bytes, state.hash_checkpoints()),
         read: |state, bytes| read_section(state, bytes, State::with_hash_checkpoints),
     },
     SnapshotSection {

@@ -36,7 +36,7 @@ pub enum StorageError {
 impl StorageError {
     /// Converts an error from decoding `path`. An unsupported format version becomes `Refused` rather than
     /// `Damaged`, because the data is intact.
-    pub(crate) fn of(path: impl Into<PathBuf>, error: &codec::CodecError) -> Self {
+    pub(crate) fn from_codec_error(path: impl Into<PathBuf>, error: &codec::CodecError) -> Self {
         let (path, problem) = (path.into(), error.to_string());
         match error {
             codec::CodecError::Newer { .. } | codec::CodecError::Older { .. } => {

@@ -398,7 +398,7 @@ async fn nodes_restored_to_before_their_first_vote_do_not_form_a_new_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_majority_keeps_its_state_when_the_first_node_is_restored_to_when_it_was_alone() {
+async fn restoring_a_disk_from_the_single_node_phase_does_not_overwrite_the_majority() {
     let fixtures = node_fixtures(3);
     let first = fixtures[0].start(&fixtures[..1]).await.unwrap();
     register(&first, "always").await;
@@ -445,7 +445,7 @@ async fn a_node_with_a_longer_diverged_log_serves_no_stale_linearizable_read() {
 /// When the nodes stop, the third node has the last write in its log but may not have stored that it is
 /// committed. It must still save that write to a backup file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_write_of_a_log_is_saved_before_restored_nodes_replace_it() {
+async fn the_last_log_entry_is_backed_up_before_nodes_with_restored_disks_overwrite_it() {
     let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     eventually("the format supports log hashes", || (nodes[0].read(State::format) >= 6).then_some(())).await;

@@ -187,7 +187,7 @@ fn find_all_offsets(content: &[u8], pattern: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn a_flipped_byte_in_a_value_is_damage() {
+fn a_flipped_byte_in_a_value_is_reported_as_corruption() {
     let intact = create_closed_log();
     let content = fs::read(intact.path().join("db")).unwrap();
     let mut patterns: Vec<_> = [1, 2, 50, 77, 199, 200].map(|index| format!("record {index:08}")).into();
@@ -208,7 +208,7 @@ fn a_flipped_byte_in_a_value_is_damage() {
 }
 
 #[test]
-fn a_flipped_byte_anywhere_is_damage_or_harmless() {
+fn a_flipped_byte_anywhere_is_either_detected_or_harmless() {
     let intact = create_closed_log();
     let mut rng = Rng(7);
     let mut found = 0;

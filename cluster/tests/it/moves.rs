@@ -174,7 +174,7 @@ async fn two_nodes_write_again_after_the_follower_has_moved() {
 /// cannot rule out that the moved node is a clone, and that the two other voters still commit writes behind a
 /// partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_it() {
+async fn voting_from_a_new_address_needs_operator_confirmation_while_another_voter_is_down() {
     let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
@@ -200,7 +200,7 @@ async fn a_moved_node_beside_a_dead_one_votes_only_after_the_operator_confirms_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_outlives_a_dead_and_a_moved_voter_writes_after_the_operator_confirms_the_move() {
+async fn writes_resume_with_one_voter_down_once_the_operator_confirms_another_voters_new_address() {
     let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     let leads = wait_for_leader(&nodes).await;

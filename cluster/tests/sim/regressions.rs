@@ -37,7 +37,7 @@ fn a_retried_write_does_not_make_the_replicated_clock_jump_ahead() {
 }
 
 #[test]
-fn a_clone_that_takes_over_waits_for_the_lease_of_the_original() {
+fn a_cloned_node_waits_for_the_original_nodes_rate_limit_lease() {
     assert_no_violation(short_plan(66, &[Fault::FullDisk], &[Operation::Clone]));
 }
 

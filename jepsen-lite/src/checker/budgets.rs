@@ -7,10 +7,10 @@
 use super::{CheckResult, seconds, timeline};
 use crate::{
     history::{Call, Event, Operation, Outcome},
-    workload::budgets::{BURST, RATE},
+    workload::budgets::{RATE_LIMIT_BURST, RATE_LIMIT_PER_SECOND},
 };
 
-/// The cost of one request in millionths of a token. In this unit, the token bucket refills by [`RATE`] per
+/// The cost of one request in millionths of a token. In this unit, the token bucket refills by [`RATE_LIMIT_PER_SECOND`] per
 /// microsecond.
 const MICROTOKENS_PER_REQUEST: i64 = 1_000_000;
 
@@ -20,20 +20,24 @@ const UTILIZATION_PERCENT_MIN: usize = 95;
 /// Minimum number of fault-free seconds with enough demand for a conclusive utilization check.
 const FAULT_FREE_SECONDS_MIN: usize = 8;
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_rate_limit_usage(
+    events: &[Event],
+    operations: &[Operation],
+    judgement: &mut CheckResult,
+) {
     let requests = || operations.iter().filter(|operation| operation.call == Call::Request);
     let admitted: Vec<&Operation> = requests().filter(|request| is_admitted(request)).collect();
     if let Some(AdmissionWindow { first, last, excess }) = window_with_largest_excess(&admitted) {
         let time_us = ended_us(last) - first.invoked_us;
-        let refilled = i64::from(RATE) * saturating_i64(time_us);
+        let refilled = i64::from(RATE_LIMIT_PER_SECOND) * saturating_i64(time_us);
         let text = format!(
-            "{} requests were admitted in {:.3} s; a rate of {RATE}/s and a burst of {BURST} allow {:.1}",
+            "{} requests were admitted in {:.3} s; a rate of {RATE_LIMIT_PER_SECOND}/s and a burst of {RATE_LIMIT_BURST} allow {:.1}",
             (excess + refilled) / MICROTOKENS_PER_REQUEST,
             seconds(time_us),
-            seconds((refilled + i64::from(BURST) * MICROTOKENS_PER_REQUEST).unsigned_abs()),
+            seconds((refilled + i64::from(RATE_LIMIT_BURST) * MICROTOKENS_PER_REQUEST).unsigned_abs()),
         );
         judgement.figures.push(format!("the worst window: {text}"));
-        if excess > i64::from(BURST) * MICROTOKENS_PER_REQUEST {
+        if excess > i64::from(RATE_LIMIT_BURST) * MICROTOKENS_PER_REQUEST {
             judgement.add_violation("a budget is exceeded", text, vec![first, last]);
         }
     }
@@ -73,7 +77,7 @@ fn window_with_largest_excess<'a>(admitted: &[&'a Operation]) -> Option<Admissio
     // exactly the requests that started in the window.
     for (first, end) in admitted.iter().zip(end_ranks).rev() {
         let (sum, last) = sums.add_request(end);
-        let excess = sum + i64::from(RATE) * saturating_i64(first.invoked_us);
+        let excess = sum + i64::from(RATE_LIMIT_PER_SECOND) * saturating_i64(first.invoked_us);
         if worst.as_ref().is_none_or(|worst| excess > worst.excess) {
             worst = Some(AdmissionWindow { first, last: admitted[by_end[last]], excess });
         }
@@ -97,7 +101,7 @@ impl MaxPrefixTree {
         let mut nodes = vec![(0, None); 2 * leaves];
         let mut before_us = 0;
         for (end, end_us) in ends_us.iter().enumerate() {
-            nodes[leaves + end].0 = -i64::from(RATE) * saturating_i64(end_us - before_us);
+            nodes[leaves + end].0 = -i64::from(RATE_LIMIT_PER_SECOND) * saturating_i64(end_us - before_us);
             before_us = *end_us;
         }
         let mut sums = Self { leaves, nodes };
@@ -130,7 +134,7 @@ fn check_utilization<'a>(
     requests: impl Iterator<Item = &'a Operation>,
     judgement: &mut CheckResult,
 ) {
-    let rate = RATE as usize;
+    let rate = RATE_LIMIT_PER_SECOND as usize;
     // For each second, the number of responses and the number of admitted requests.
     let mut answered: Vec<(usize, usize)> = Vec::new();
     for request in requests {

@@ -22,7 +22,11 @@ struct ObservedHandshake<'a> {
 /// Maps each certificate to the certificates that some node presented directly after it.
 type CertificateSuccessors<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-pub(super) fn check(operations: &[Operation], nodes: &[String], judgement: &mut CheckResult) {
+pub(super) fn check_served_certificates(
+    operations: &[Operation],
+    nodes: &[String],
+    judgement: &mut CheckResult,
+) {
     let mut hosts: BTreeMap<&str, Vec<ObservedHandshake<'_>>> = BTreeMap::new();
     for operation in operations {
         let Call::Handshake { host } = &operation.call else { continue };

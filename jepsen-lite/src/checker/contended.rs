@@ -27,7 +27,7 @@ struct InstanceHistory<'a> {
     operations: Vec<&'a Operation>,
 }
 
-pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_registry_linearizability(operations: &[Operation], judgement: &mut CheckResult) {
     for (id, entry) in &group_by_instance(operations) {
         entry.check(id, judgement);
         check_epochs(id, &entry.operations, judgement);

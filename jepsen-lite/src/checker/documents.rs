@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{CheckResult, FINAL_CLIENT};
 use crate::history::{Call, Observation, Operation, Outcome};
 
-pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_document_history(operations: &[Operation], judgement: &mut CheckResult) {
     let acknowledged = acknowledged_writes(operations, judgement);
     check_version_order(operations, &acknowledged, judgement);
     check_lost_updates(operations, &acknowledged, judgement);

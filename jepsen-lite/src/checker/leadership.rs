@@ -32,7 +32,11 @@ struct PartitionWindow<'a> {
 
 /// Checks that leader and term stay unchanged while a follower is partitioned and rejoins. The partitioned
 /// follower must agree only after it has rejoined.
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_leader_stability(
+    events: &[Event],
+    operations: &[Operation],
+    judgement: &mut CheckResult,
+) {
     let statuses: Vec<_> = operations.iter().filter_map(|op| Some((op, reported_leader(op)?))).collect();
     for window in partition_windows(events) {
         let before = statuses.iter().rfind(|(op, (leader, _))| {

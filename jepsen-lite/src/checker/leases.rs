@@ -29,7 +29,7 @@ struct InstanceLease<'a> {
     silent_since_us: Option<u64>,
 }
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_instance_expiry(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let fault_periods = timeline::fault_periods(events);
     let first_seen_terms = first_seen_terms(operations);
     let mut by_end: Vec<&Operation> =

@@ -27,7 +27,11 @@ struct ExpectedMembership {
     maybe_added: BTreeSet<String>,
 }
 
-pub(super) fn check(operations: &[Operation], requirements: &Requirements, judgement: &mut CheckResult) {
+pub(super) fn check_membership_history(
+    operations: &[Operation],
+    requirements: &Requirements,
+    judgement: &mut CheckResult,
+) {
     let changing: Vec<&Operation> =
         operations.iter().filter(|operation| operation.client == MEMBERSHIP_CLIENT).collect();
     let mut expected = ExpectedMembership::default();

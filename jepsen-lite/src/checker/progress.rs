@@ -17,7 +17,11 @@ pub const WRITES_IN_A_ROW: usize = 3;
 /// The maximum time without progress. It is generous, because it has to hold on a slow and busy machine.
 pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_write_availability(
+    events: &[Event],
+    operations: &[Operation],
+    judgement: &mut CheckResult,
+) {
     let mut from_us = 0;
     for event in events {
         let Event::Fault { at_us, fault } = event else { continue };

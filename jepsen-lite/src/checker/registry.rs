@@ -31,7 +31,11 @@ struct FinalRead<'a> {
     instances: &'a BTreeMap<String, String>,
 }
 
-pub(super) fn check(operations: &[Operation], requirements: &Requirements, judgement: &mut CheckResult) {
+pub(super) fn check_registry_history(
+    operations: &[Operation],
+    requirements: &Requirements,
+    judgement: &mut CheckResult,
+) {
     let mut states_by_id: BTreeMap<&str, PossibleInstanceStates<'_>> = BTreeMap::new();
     for operation in operations {
         let Some(id) = operation.call.instance() else { continue };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::CheckResult;
 use crate::history::{Call, Observation, Operation, Outcome};
 
-pub(super) fn check(operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_start_first_replacements(operations: &[Operation], judgement: &mut CheckResult) {
     let mut registrations: BTreeMap<&str, (u64, &Operation)> = BTreeMap::new();
     let mut refused = 0;
     for operation in operations {

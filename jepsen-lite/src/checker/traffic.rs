@@ -10,7 +10,11 @@ use crate::history::{Call, Event, FaultKind, Operation, Outcome};
 /// Minimum number of successful requests for a conclusive run.
 const SUCCESSFUL_REQUESTS_MIN: usize = 1000;
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_proxied_requests(
+    events: &[Event],
+    operations: &[Operation],
+    judgement: &mut CheckResult,
+) {
     let fault_periods = timeline::fault_periods(events);
     let mut answered = 0;
     for request in operations.iter().filter(|operation| operation.call == Call::Request) {

@@ -26,7 +26,7 @@ struct WatchSegment<'a> {
     changes: Vec<(ChangeKey<'a>, Change<'a>, &'a str)>,
 }
 
-pub(super) fn check(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
+pub(super) fn check_watch_history(events: &[Event], operations: &[Operation], judgement: &mut CheckResult) {
     let segments = split_at_snapshots(events, judgement);
     let mut known = acknowledged_changes(operations);
     for segment in &segments {

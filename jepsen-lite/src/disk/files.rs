@@ -31,7 +31,7 @@ pub(super) struct Files {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum InodeKind {
     File,
     Directory,
 }
@@ -86,10 +86,12 @@ impl Files {
             for entry in fs::read_dir(path)? {
                 let entry = entry?;
                 if entry.file_type()?.is_dir() {
-                    directories
-                        .push((files.create(directory, &entry.file_name(), Kind::Directory)?, entry.path()));
+                    directories.push((
+                        files.create(directory, &entry.file_name(), InodeKind::Directory)?,
+                        entry.path(),
+                    ));
                 } else {
-                    let inode = files.create(directory, &entry.file_name(), Kind::File)?;
+                    let inode = files.create(directory, &entry.file_name(), InodeKind::File)?;
                     let current = fs::read(entry.path())?;
                     *files.file_mut(inode)? = File { synced: current.clone(), current, unsynced: Vec::new() };
                 }
@@ -131,13 +133,13 @@ impl Files {
     }
 
     /// Creates a file or directory. The kernel has already checked that the name does not exist.
-    pub(super) fn create(&mut self, directory: Inode, name: &OsStr, kind: Kind) -> Result<Inode, Errno> {
+    pub(super) fn create(&mut self, directory: Inode, name: &OsStr, kind: InodeKind) -> Result<Inode, Errno> {
         self.last += 1;
         let inode = self.last;
         self.directory_entries_mut(directory)?.insert(name.to_owned(), inode);
         match kind {
-            Kind::File => drop(self.files.insert(inode, File::default())),
-            Kind::Directory => drop(self.directories.insert(inode, Directory::default())),
+            InodeKind::File => drop(self.files.insert(inode, File::default())),
+            InodeKind::Directory => drop(self.directories.insert(inode, Directory::default())),
         }
         Ok(inode)
     }
@@ -313,7 +315,7 @@ mod tests {
     }
 
     fn create(files: &mut Files, name: &str, letters: &str) -> Inode {
-        let file = files.create(ROOT_INODE, name.as_ref(), Kind::File).unwrap();
+        let file = files.create(ROOT_INODE, name.as_ref(), InodeKind::File).unwrap();
         files.write(file, 0, &sectors_from_letters(letters)).unwrap();
         file
     }

@@ -8,7 +8,7 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
 
 use rustix::io::Errno;
 
-use super::files::{Files, Inode, Kind};
+use super::files::{Files, Inode, InodeKind};
 
 const WRITE_BYTES_MAX: u32 = 128 << 10;
 
@@ -97,11 +97,11 @@ impl<'a> Request<'a> {
                 Ok([encode_struct(&[CACHE_TTL_S], &[0, 0]), encode_attributes(files, inode)?].concat())
             }
             MKDIR => {
-                let directory = files.create(inode, name_at(body, 8), Kind::Directory)?;
+                let directory = files.create(inode, name_at(body, 8), InodeKind::Directory)?;
                 encode_entry(files, directory)
             }
             CREATE => {
-                let file = files.create(inode, name_at(body, 16), Kind::File)?;
+                let file = files.create(inode, name_at(body, 16), InodeKind::File)?;
                 Ok([&encode_entry(files, file)?[..], &OPEN_REPLY].concat())
             }
             UNLINK | RMDIR => files.remove(inode, name_at(body, 0)).map(empty),

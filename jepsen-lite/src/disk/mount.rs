@@ -67,7 +67,7 @@ pub fn receive(socket: &UnixStream) -> io::Result<Option<File>> {
     }))
 }
 
-pub fn unavailable(reason: &str) -> io::Error {
+pub fn fuse_unavailable_error(reason: &str) -> io::Error {
     io::Error::other(format!(
         "this machine cannot simulate power cuts or slow disks, which need /dev/fuse, the programs unshare and mount, and root or user namespaces: {reason}"
     ))

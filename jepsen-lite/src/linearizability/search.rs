@@ -64,7 +64,7 @@ struct Search<'a, M: Model> {
     /// The stack of choices that led to the current state, for backtracking.
     choices: Vec<BacktrackPoint<M::State>>,
     /// The position of the next operation that the search tries to linearize.
-    cursor: Cursor,
+    cursor: SearchCursor,
 
     visited: VisitedStates,
     longest: LongestOrder,
@@ -80,7 +80,7 @@ struct BacktrackPoint<S> {
     candidate: Candidate,
     operation: usize,
     /// The cursor before this choice, which backtracking restores together with `state`.
-    cursor: Cursor,
+    cursor: SearchCursor,
     state: S,
 }
 
@@ -95,7 +95,7 @@ enum Candidate {
 /// Tracks which operation the search tries to linearize next. The search tries the pending reads first, then
 /// the pending writes, and finally the operations with an unknown outcome.
 #[derive(Debug, Clone, Copy)]
-struct Cursor {
+struct SearchCursor {
     reads: bool,
     entry: usize,
     group: usize,
@@ -137,7 +137,7 @@ impl<'a, M: Model> Search<'a, M> {
             used: UnknownOperationSet::empty(unknown.len()),
             remaining: returned,
             choices: Vec::new(),
-            cursor: Cursor::at_entry(timeline.first()),
+            cursor: SearchCursor::at_entry(timeline.first()),
             visited: VisitedStates::default(),
             longest: LongestOrder::default(),
             timeline,
@@ -156,7 +156,7 @@ impl<'a, M: Model> Search<'a, M> {
                 }
                 self.cursor.entry = self.timeline.next[entry];
             } else if self.cursor.reads {
-                self.cursor = Cursor { reads: false, ..Cursor::at_entry(self.timeline.first()) };
+                self.cursor = SearchCursor { reads: false, ..SearchCursor::at_entry(self.timeline.first()) };
             } else {
                 break;
             }
@@ -203,7 +203,7 @@ impl<'a, M: Model> Search<'a, M> {
             self.timeline.unlink(entry);
             self.remaining -= 1;
         }
-        self.cursor = Cursor::at_entry(self.timeline.first());
+        self.cursor = SearchCursor::at_entry(self.timeline.first());
     }
 
     /// Returns whether the search gains nothing by applying `operation`, whose outcome is unknown. That is
@@ -274,7 +274,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-impl Cursor {
+impl SearchCursor {
     fn at_entry(entry: usize) -> Self {
         Self { reads: true, entry, group: 0 }
     }

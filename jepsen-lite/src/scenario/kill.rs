@@ -11,7 +11,7 @@ use rand::{SeedableRng, rngs::StdRng};
 use super::Testbed;
 use crate::{
     history::Event,
-    nemesis::{self, Kill},
+    nemesis::{self, PlannedKill},
     workload::Workload,
 };
 
@@ -53,7 +53,7 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
 
 /// Kills and restarts nodes. Unless the next kill is to interrupt their startup, waits until they serve, and
 /// returns false if they do not.
-fn kill_and_restart(testbed: &mut Testbed, kill: &Kill, starts_next: bool) -> io::Result<bool> {
+fn kill_and_restart(testbed: &mut Testbed, kill: &PlannedKill, starts_next: bool) -> io::Result<bool> {
     thread::sleep(kill.after);
     let note = match (kill.starting, kill.nodes.len()) {
         (true, _) => format!("{} ms after its start", kill.after.as_millis()),

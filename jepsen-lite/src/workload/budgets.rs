@@ -11,17 +11,17 @@ use std::{
 
 use serde_json::json;
 
-use super::{Step, WorkloadEnv};
+use super::{ClientStepFn, WorkloadEnv};
 use crate::client::Timeouts;
 
 /// The cluster-wide rate limit, in requests per second.
-pub const RATE: u32 = 200;
+pub const RATE_LIMIT_PER_SECOND: u32 = 200;
 
 /// The burst of the rate limit. It is small, so that a slight excess is detected.
-pub const BURST: u32 = 20;
+pub const RATE_LIMIT_BURST: u32 = 20;
 
 /// The offered load, in requests per second.
-const OFFERED_REQUESTS_PER_SECOND: u32 = 3 * RATE;
+const OFFERED_REQUESTS_PER_SECOND: u32 = 3 * RATE_LIMIT_PER_SECOND;
 
 /// How long all load goes to a single node. The load is then spread evenly for twice this time, which is long
 /// enough to detect a node that keeps using an expired share of the rate limit.
@@ -32,9 +32,9 @@ const SINGLE_NODE_PHASE: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(2) };
 
 /// Waits until the rate limit is active on every node, and returns the clients.
-pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step>> {
+pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = ClientStepFn>> {
     let document = json!({
-        "budgets": { "all": { "rate": RATE, "burst": BURST } },
+        "budgets": { "all": { "rate": RATE_LIMIT_PER_SECOND, "burst": RATE_LIMIT_BURST } },
         "policies": { "fair": { "rate_limit": { "budget": "all" } } },
         "routes": [
             { "name": "limited", "match": { "path": "/limited" }, "respond": { "status": 200 }, "policies": ["fair"] },
@@ -54,7 +54,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
             // Do not send extra requests to catch up after a delay.
             due = (due + period).max(now);
             due - now
-        }) as Step
+        }) as ClientStepFn
     });
     Ok(requests.chain(std::iter::once(document_updater)))
 }

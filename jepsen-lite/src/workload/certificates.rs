@@ -9,7 +9,7 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
-use super::{Step, WorkloadEnv};
+use super::{ClientStepFn, WorkloadEnv};
 use crate::{
     client::{Client, Timeouts},
     history::Outcome,
@@ -39,7 +39,7 @@ const HANDSHAKE_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the renewing clients, one client that replaces the document, and one handshake client per proxy.
-pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step>> {
+pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = ClientStepFn>> {
     let routes = HOSTS.map(|host| json!({ "name": host, "match": { "host": host }, "respond": {} }));
     let probe = json!({ "name": "probe", "match": { "path": "/probe" }, "respond": { "status": 200 } });
     let document = json!({
@@ -59,7 +59,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
                 HOSTS[rng.random_range(0..HOSTS.len())],
             );
             Duration::from_millis(rng.random_range(0..=RENEWAL_PAUSE_MS_MAX))
-        }) as Step
+        }) as ClientStepFn
     });
     let probes = (0..env.secure.len()).map(|node| {
         let (client, mut hosts) = (handshake_client(env, &format!("look{node}")), HOSTS);
@@ -67,7 +67,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
             hosts.rotate_left(1);
             client.tls_handshake(node, hosts[0]);
             HANDSHAKE_INTERVAL
-        }) as Step
+        }) as ClientStepFn
     });
     Ok(renewers.chain(probes).chain([document_updater]))
 }

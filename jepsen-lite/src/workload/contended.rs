@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{Step, TIMEOUTS, WorkloadEnv};
+use super::{ClientStepFn, TIMEOUTS, WorkloadEnv};
 use crate::client::{Client, Instance};
 
 /// The service of the shared instances, and the prefix of their ids.
@@ -18,7 +18,7 @@ const SHARED_INSTANCE_COUNT: usize = 5;
 /// Maximum pause between a client's operations. It gives dozens of operations per second on each instance.
 const CLIENT_PAUSE_MS_MAX: u64 = 40;
 
-pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = ClientStepFn> {
     (0..env.clients).map(|index| {
         let mut client = env.client(&format!("c{index}"), TIMEOUTS);
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
@@ -27,7 +27,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
             number += 1;
             send_random_operation(&mut client, &mut rng, number);
             Duration::from_millis(rng.random_range(0..=CLIENT_PAUSE_MS_MAX))
-        }) as Step
+        }) as ClientStepFn
     })
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
-use super::{Step, TIMEOUTS, WorkloadEnv};
+use super::{ClientStepFn, TIMEOUTS, WorkloadEnv};
 use crate::{
     client::{Client, DOCUMENT_MARKER_PREFIX, Timeouts, marker_route},
     history::{Observation, Outcome},
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const POLL_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(2) };
 
 /// Returns the writing clients, and one polling client per proxy.
-pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = ClientStepFn> {
     let writers = (0..env.clients).map(|index| {
         let mut client = env.client(&format!("c{index}"), TIMEOUTS);
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
@@ -34,14 +34,14 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
             number += 1;
             replace_document(&mut client, &mut rng, number);
             Duration::from_millis(rng.random_range(0..=WRITE_PAUSE_MS_MAX))
-        }) as Step
+        }) as ClientStepFn
     });
     let pollers = (0..env.web.len()).map(|node| {
         let mut client = env.web_client(&format!("look{node}"), POLL_TIMEOUTS);
         Box::new(move || {
             client.served_marker(node);
             POLL_INTERVAL
-        }) as Step
+        }) as ClientStepFn
     });
     writers.chain(pollers)
 }

@@ -10,7 +10,7 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{Step, WorkloadEnv};
+use super::{ClientStepFn, WorkloadEnv};
 use crate::{
     client::{Client, Instance, Timeouts},
     history::Outcome,
@@ -34,7 +34,7 @@ const LIST_PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=150;
 
 /// Returns the clients. A quarter let their instances expire, a quarter list instances, and the rest keep one
 /// instance alive each.
-pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = ClientStepFn> {
     (0..env.clients).map(|index| {
         let client = env.client(&format!("c{index}"), TIMEOUTS);
         let rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
@@ -47,7 +47,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
 }
 
 /// Returns `count` clients that register instances and let them expire.
-pub(super) fn expiring_clients(env: &WorkloadEnv, count: usize) -> impl Iterator<Item = Step> {
+pub(super) fn expiring_clients(env: &WorkloadEnv, count: usize) -> impl Iterator<Item = ClientStepFn> {
     (0..count).map(|index| {
         let rng = StdRng::seed_from_u64(env.seed.wrapping_add(100 + index as u64));
         expiring_client(env.client(&format!("q{index}"), TIMEOUTS), rng)
@@ -70,7 +70,7 @@ fn random_pause(rng: &mut StdRng, ms: std::ops::RangeInclusive<u64>) -> Duration
     Duration::from_millis(rng.random_range(ms))
 }
 
-fn heartbeat_client(mut client: Client, mut rng: StdRng) -> Step {
+fn heartbeat_client(mut client: Client, mut rng: StdRng) -> ClientStepFn {
     let instance = instance_with_ttl(format!("kept-{}", client.name()));
     let mut registered = false;
     Box::new(move || {
@@ -85,7 +85,7 @@ fn heartbeat_client(mut client: Client, mut rng: StdRng) -> Step {
     })
 }
 
-fn expiring_client(mut client: Client, mut rng: StdRng) -> Step {
+fn expiring_client(mut client: Client, mut rng: StdRng) -> ClientStepFn {
     let mut number = 0;
     Box::new(move || {
         number += 1;
@@ -101,7 +101,7 @@ fn expiring_client(mut client: Client, mut rng: StdRng) -> Step {
     })
 }
 
-fn listing_client(mut client: Client, mut rng: StdRng) -> Step {
+fn listing_client(mut client: Client, mut rng: StdRng) -> ClientStepFn {
     Box::new(move || {
         let node = rng.random_range(0..client.node_count());
         client.list(node, false);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{Step, TIMEOUTS, WorkloadEnv};
+use super::{ClientStepFn, TIMEOUTS, WorkloadEnv};
 use crate::{
     client::Instance,
     history::{Observation, Outcome},
@@ -20,7 +20,7 @@ const TTL_MS: u64 = 3_600_000;
 /// Maximum pause before a client simulates the next redeployment of its instance.
 const REDEPLOY_PAUSE_MS_MAX: u64 = 200;
 
-pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = ClientStepFn> {
     (0..env.clients).map(|index| {
         let mut client = env.client(&format!("c{index}"), TIMEOUTS);
         let mut rng = StdRng::seed_from_u64(env.seed.wrapping_add(index as u64));
@@ -46,6 +46,6 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
                 Outcome::Ok { .. } | Outcome::Unknown { .. } => (given_up, running) = (given_up + 1, None),
             }
             Duration::from_millis(rng.random_range(0..=REDEPLOY_PAUSE_MS_MAX))
-        }) as Step
+        }) as ClientStepFn
     })
 }

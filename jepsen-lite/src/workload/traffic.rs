@@ -15,7 +15,7 @@ use rcgen::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 
-use super::{Step, WorkloadEnv};
+use super::{ClientStepFn, WorkloadEnv};
 use crate::client::{Client, Protocol, Timeouts};
 
 /// A proxied request counts as failed after this timeout.
@@ -28,7 +28,7 @@ const BACKEND_RESPONSE_BODY: &str = "served";
 
 /// Waits until the route is active on every node, and returns the clients, which are spread evenly over the
 /// nodes.
-pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step>> {
+pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = ClientStepFn>> {
     let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).map_err(io::Error::other)?;
     let CertifiedKey { cert, signing_key } = &certified;
     let document = json!({
@@ -50,7 +50,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Step
             clients.rotate_left(1);
             clients[0].request(node, "/traffic", BACKEND_RESPONSE_BODY);
             PAUSE_BETWEEN_REQUESTS
-        }) as Step
+        }) as ClientStepFn
     });
     Ok(requests.chain(std::iter::once(document_updater)))
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
-use super::{Step, WorkloadEnv, contended, leases};
+use super::{ClientStepFn, WorkloadEnv, contended, leases};
 use crate::{
     client::Client,
     history::{Observation, Outcome},
@@ -27,7 +27,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns writers, clients whose instances expire, one SSE and one gRPC watcher per node, and long-polling
 /// clients.
-pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
+pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = ClientStepFn> {
     let streams = (0..env.admin.len())
         .flat_map(|index| [("w", index, Client::watch as Watch), ("g", index, Client::watch_grpc)]);
     let watchers = streams.map(|(kind, index, watch)| {
@@ -39,7 +39,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
             let until = Instant::now() + Duration::from_millis(rng.random_range(CONNECTION_DURATION_MS));
             last = watch(&mut client, node, last, until);
             RECONNECT_DELAY
-        }) as Step
+        }) as ClientStepFn
     });
     let waiting = LONG_POLL_FILTERS.into_iter().enumerate().map(|(index, service)| {
         let mut client = env.client(&format!("p{index}"), super::TIMEOUTS);
@@ -54,7 +54,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> impl Iterator<Item = Step> {
                 last = Some(index);
             }
             RECONNECT_DELAY
-        }) as Step
+        }) as ClientStepFn
     });
     contended::clients(env).chain(leases::expiring_clients(env, 2)).chain(watchers).chain(waiting)
 }

@@ -15,7 +15,7 @@ use crate::{
     node::Node,
     platform,
     profile::{NodeProfile, NodeSettings, role_name},
-    raft::Links,
+    raft::PeerLinks,
     state::NodeId,
     storage::{DataDir, Identity, codec::NodeRecord},
 };
@@ -28,7 +28,7 @@ const OPERATOR_CONFIRMATION_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) struct NodeIdentity {
     pub(crate) profile: Arc<NodeProfile>,
-    pub(crate) links: Links,
+    pub(crate) links: PeerLinks,
     /// The open data directory, or `None` once the node has stopped.
     dir: Mutex<Option<DataDir>>,
     node: RwLock<Option<Arc<Node>>>,
@@ -41,7 +41,7 @@ pub(crate) struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    pub(crate) fn new(configured: NodeSettings, links: Links, dir: DataDir) -> Self {
+    pub(crate) fn new(configured: NodeSettings, links: PeerLinks, dir: DataDir) -> Self {
         let profile = Arc::new(NodeProfile::new(configured, &dir.identity));
         if let Some(uuid) = &dir.identity.cluster_uuid {
             links.set_cluster_uuid(uuid);
@@ -300,7 +300,7 @@ mod tests {
             secret: None,
             format: FORMAT,
         };
-        NodeIdentity::new(configured, Links::new(None, None, "b:1"), dir)
+        NodeIdentity::new(configured, PeerLinks::new(None, None, "b:1"), dir)
     }
 
     fn adopt_request(uuid: &str, own: u64) -> v1::AdoptRequest {
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_uuid_is_accepted_only_from_a_coordinator_that_lost_its_disk() {
+    async fn bootstrap_changes_the_cluster_uuid_only_if_the_coordinator_lost_its_disk() {
         let folder = tempfile::tempdir().unwrap();
         let adopted = node_identity(open_data_dir(&folder));
         let own = adopted.profile.identity().incarnation;
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stopped_node_refuses_identify_and_adopt() {
+    async fn a_stopped_node_refuses_bootstrap_rpcs() {
         let folder = tempfile::tempdir().unwrap();
         let stopped = node_identity(open_data_dir(&folder));
         let own = stopped.profile.identity().incarnation;

@@ -212,5 +212,5 @@ impl LogTailCache {
 }
 
 fn decode_record<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, StorageError> {
-    codec::decode("a record of the log", bytes).map_err(|error| StorageError::of("log", &error))
+    codec::decode("a record of the log", bytes).map_err(|error| StorageError::from_codec_error("log", &error))
 }

@@ -299,7 +299,7 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
 }
 
 #[tokio::test]
-async fn a_committed_entry_that_is_purged_during_the_comparison_is_no_contradiction() {
+async fn purging_a_committed_entry_during_a_log_comparison_is_not_reported_as_divergence() {
     let (store, covered) = (Arc::new(MemoryLog::default()), watch::Sender::new(None));
     open(&store, &covered).blocking_append(blank_entries(1, 0..10)).await.unwrap();
     // Reopen the log to empty its cache, so that `compare_append` has to read from the store.

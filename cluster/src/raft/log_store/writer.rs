@@ -13,7 +13,7 @@ use super::tail::SharedLogState;
 use crate::{
     bugs,
     metrics::DurationHistogram,
-    raft::{latency::Latency, types::TypeConfig},
+    raft::{latency::LatencyTracker, types::TypeConfig},
     storage::{Formats, LogStore, Meta, StorageError},
 };
 
@@ -68,7 +68,7 @@ pub(super) struct LogWriter {
     shared: Arc<SharedLogState>,
     formats: Arc<Formats>,
     fsync: Arc<DurationHistogram>,
-    latency: Arc<Latency>,
+    latency: Arc<LatencyTracker>,
     /// The index after the last entry that was written to the store, whether or not it is synced.
     end: u64,
     /// The index after the last synced entry, or `None` after a disk failure.
@@ -88,7 +88,7 @@ impl LogWriter {
         shared: Arc<SharedLogState>,
         formats: Arc<Formats>,
         fsync: Arc<DurationHistogram>,
-        latency: Arc<Latency>,
+        latency: Arc<LatencyTracker>,
         durable: watch::Sender<Option<u64>>,
         appended_bytes: watch::Sender<u64>,
     ) -> Self {
@@ -266,7 +266,7 @@ impl LogWriter {
         let result = write(self.shared.store.as_ref());
         self.latency.set_disk_write_start(None);
         if let Err(error) = &result {
-            tracing::error!(%error, "the log cannot be written: this node leaves the consensus");
+            tracing::error!(%error, "Raft storage failure, the log cannot be written: this node leaves the consensus (no voting or replication) and serves its last known state");
             self.broken = true;
             self.shared.failure.send_replace(Some(error.to_string()));
             self.durable.send_replace(None);

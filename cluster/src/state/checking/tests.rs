@@ -80,7 +80,7 @@ fn status_and_is_routable(state: &State) -> (Option<CheckStatus>, bool) {
 }
 
 #[test]
-fn a_check_begins_critical_lapses_with_its_ttl_and_is_revived_by_a_pass() {
+fn a_health_check_starts_critical_expires_after_its_ttl_and_recovers_on_a_passing_report() {
     let mut state = new_state();
     assert_eq!(
         apply_and_list_changes(&mut state, register_command(vec![ttl_check("c", 2000, None)])),
@@ -143,7 +143,7 @@ fn each_check_has_its_own_ttl() {
 }
 
 #[test]
-fn a_lapsed_instance_counts_towards_the_quota_but_frees_its_check_id() {
+fn an_instance_with_an_expired_health_check_counts_towards_the_quota_but_frees_its_check_id() {
     let mut state = new_state();
     let by = || Some(Registrar { name: "shop".into(), instances_max: 1, bytes_max: 100, is_checked: true });
     apply_and_list_changes(

@@ -15,7 +15,7 @@ use super::{
         held::HoldReason,
         types::Instance,
     },
-    EXPIRY_GRACE_MS, RegisteredBy, Registry, RegistryEntry, RegistrySnapshot, Replaced,
+    EXPIRY_GRACE_MS, OldAndNewInstance, RegisteredBy, Registry, RegistryEntry, RegistrySnapshot,
 };
 
 /// The output of a check that was not renewed within its TTL.
@@ -40,7 +40,7 @@ pub struct InstanceHealth {
 /// The visible effect of changing an instance's checks.
 pub(in crate::state) enum CheckEffect {
     /// The instance was excluded from or returned to load balancing.
-    Replaced(Replaced),
+    Replaced(OldAndNewInstance),
     /// Only the instance's health-check details changed, which does not affect routing.
     Checked(Arc<Instance>),
     /// A live instance was removed.

@@ -26,7 +26,11 @@ fn check_script(script: &str) -> CheckResult {
         }
     }
     let mut judgement = CheckResult::default();
-    crate::checker::progress::check(&history.events, &history::operations(&history.events), &mut judgement);
+    crate::checker::progress::check_write_availability(
+        &history.events,
+        &history::operations(&history.events),
+        &mut judgement,
+    );
     judgement
 }
 
@@ -36,7 +40,7 @@ fn writes_that_resume_before_the_timeout_count_as_progress() {
 }
 
 #[test]
-fn writes_after_the_repair_or_at_another_node_are_no_progress() {
+fn writes_after_the_fault_ends_or_on_another_node_do_not_count_as_progress() {
     assert_violates(&check_script("?|+++"), NO_PROGRESS_RULE);
     assert_violates(&check_script("222|"), NO_PROGRESS_RULE);
 }
