@@ -310,7 +310,7 @@ impl Client {
                     unknown_outcome.get_or_insert(unknown);
                 }
                 AttemptOutcome::NotSent(problem) | AttemptOutcome::Interrupted(problem) => {
-                    failures.push((node, problem))
+                    failures.push((node, problem));
                 }
             }
         }

@@ -309,7 +309,7 @@ impl NewConnection {
             Some(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {}
             None if deadline.is_evicted() => {}
             Some(Err(_)) | None => {
-                self.server.worker.metrics.count_rejection(ProxyError::ProxyHeader.report_info().reason)
+                self.server.worker.metrics.count_rejection(ProxyError::ProxyHeader.report_info().reason);
             }
         }
     }

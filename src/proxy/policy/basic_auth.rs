@@ -174,12 +174,9 @@ mod tests {
         assert_eq!(parse("ada:a:b"), Some(("ada".into(), b"a:b".to_vec())));
         assert_eq!(parse("ada:"), Some(("ada".into(), Vec::new())));
         assert_eq!(parse("ada"), None);
-        assert_eq!(
-            crate::proxy::policy::basic_auth::parse_basic_credentials("YWRhOng"),
-            Some(("ada".into(), b"x".to_vec()))
-        );
-        assert_eq!(crate::proxy::policy::basic_auth::parse_basic_credentials("YWRhOng=="), None);
-        assert_eq!(crate::proxy::policy::basic_auth::parse_basic_credentials("***"), None);
+        assert_eq!(parse_basic_credentials("YWRhOng"), Some(("ada".into(), b"x".to_vec())));
+        assert_eq!(parse_basic_credentials("YWRhOng=="), None);
+        assert_eq!(parse_basic_credentials("***"), None);
     }
 
     #[test]

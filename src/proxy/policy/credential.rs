@@ -190,7 +190,7 @@ pub(super) fn remove_credentials(
             remove_credentials(&CredentialPlace::Bearer, forwarded, headers, uri);
         }
         CredentialPlace::Header(name) if name == header::COOKIE => {
-            cookie::remove_all_except(headers, forwarded)
+            cookie::remove_all_except(headers, forwarded);
         }
         CredentialPlace::Header(name) => {
             let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == forwarded).cloned();

@@ -149,7 +149,7 @@ impl LocalUpstream {
             Some(previous) => Rc::clone(&previous.selector),
             None => {
                 previous.inspect(|previous| {
-                    previous.selector.borrow_mut().retire_all_endpoints(&worker.metrics, since)
+                    previous.selector.borrow_mut().retire_all_endpoints(&worker.metrics, since);
                 });
                 Rc::new(RefCell::new(EndpointSelector::new(&plan, worker.number)))
             }

@@ -226,7 +226,7 @@ impl WorkerMetrics {
                     .insert((Arc::clone(service), Arc::clone(address)), metrics.request_totals());
             }
             (MetricsOwner::Service(name), RetainedCounters::Service(metrics)) => {
-                metrics.copy_to(name, traffic)
+                metrics.copy_to(name, traffic);
             }
             (MetricsOwner::Budget(name), RetainedCounters::Budget(metrics)) => metrics.copy_to(name, traffic),
             _ => {}

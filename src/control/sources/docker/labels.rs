@@ -220,7 +220,8 @@ impl LabelParser {
                     self.warn_if_label_unsupported(key, OptionSupport::Unknown, "the routers for TCP");
             }
             ["http", ..] => {
-                self.closes_http |= self.warn_if_label_unsupported(key, OptionSupport::Unknown, "all routers")
+                self.closes_http |=
+                    self.warn_if_label_unsupported(key, OptionSupport::Unknown, "all routers");
             }
             ["udp", ..] => {
                 self.has_udp = true;
@@ -314,7 +315,7 @@ impl LabelParser {
         match option {
             // The port is not stored with the labels, because it may differ between replicas.
             "server.port" => {
-                drop(self.reading.ports.insert(names::http_service_name(name), parse_port(value)))
+                self.reading.ports.insert(names::http_service_name(name), parse_port(value));
             }
             "passhostheader" => {}
             // The health check targets another port or protocol. Disable it, because probing the service's

@@ -565,7 +565,7 @@ fn fuzzed_lookups_agree_with_the_naive_matcher() {
                 headers: pick_by_byte(HEADERS, headers),
                 query: pick_by_byte(QUERIES, query),
             });
-            let routes = self::routes_from_specs(&written.collect::<Vec<_>>());
+            let routes = routes_from_specs(&written.collect::<Vec<_>>());
             let index = RouteIndex::new(&routes, |_| true).unwrap();
             for &[method, host, path, query, fields] in requests {
                 let test_request = TestRequest {
