@@ -9,7 +9,9 @@ mod subject;
 
 use std::{path::Path, sync::Arc};
 
-use gogate_config::{Refusal, certificates::Certified, named_file, pem, permissions::explain, saved_text};
+use gogate_config::{
+    Refusal, certificates::ValidatedCertificate, named_file, pem, permissions::explain, saved_text,
+};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
 use tokio_rustls::rustls::{
@@ -126,7 +128,7 @@ fn server_config(
 pub fn for_service(
     verify: bool,
     ca: Option<&str>,
-    own: Option<Certified>,
+    own: Option<ValidatedCertificate>,
     protocols: &[&str],
 ) -> Result<Arc<ClientConfig>, Refusal> {
     let verifier: Arc<dyn ServerCertVerifier> = match ca {
@@ -149,7 +151,7 @@ fn server_verifier(ca: Option<&str>) -> Result<Arc<WebPkiServerVerifier>, Refusa
 
 fn client_config(
     verifier: Arc<dyn ServerCertVerifier>,
-    own: Option<Certified>,
+    own: Option<ValidatedCertificate>,
     protocols: &[&str],
 ) -> Result<Arc<ClientConfig>, Refusal> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
@@ -297,8 +299,9 @@ fn system_roots() -> Result<RootCertStore, String> {
 ///
 /// # Errors
 /// Fails if a file cannot be read or is invalid, or if the key does not match.
-pub fn certified(cert: &Path, key: &Path) -> Result<Certified, String> {
-    Certified::new(&read_text(cert)?, &read_text(key)?).map_err(|refusal| file_error(&[cert, key], refusal))
+pub fn certified(cert: &Path, key: &Path) -> Result<ValidatedCertificate, String> {
+    ValidatedCertificate::new(&read_text(cert)?, &read_text(key)?)
+        .map_err(|refusal| file_error(&[cert, key], refusal))
 }
 
 /// Reads a text file. Unlike `named_file::read`, this accepts pipes, because the path comes from the local

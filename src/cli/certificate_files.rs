@@ -5,7 +5,7 @@
 
 use crate::config::{
     self, Problem,
-    certificates::Certified,
+    certificates::ValidatedCertificate,
     document::{Certificate, Document, HostPattern},
 };
 
@@ -30,7 +30,7 @@ pub(super) fn validate(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
                 .collect::<Result<Vec<_>, _>>()
                 .map(|mut texts| (texts.remove(0), texts.remove(0))),
         };
-        match texts.map(|(cert, key)| Certified::new(&cert, &key)) {
+        match texts.map(|(cert, key)| ValidatedCertificate::new(&cert, &key)) {
             Ok(Ok(certified)) => {
                 let is_of_files = matches!(certificate, Certificate::Files { .. });
                 let warning = certified.warning().filter(|_| is_of_files);

@@ -17,7 +17,7 @@ use super::{
     fetch::parse,
     output::{Table, show},
 };
-use crate::config::{self, certificates::Certified, pem};
+use crate::config::{self, certificates::ValidatedCertificate, pem};
 
 /// Maximum directory depth to search. Caddy needs three levels (`certificates/CA/HOST`).
 const DIRECTORY_DEPTH_MAX: usize = 3;
@@ -71,7 +71,7 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
 
 /// Builds the API call that uploads a certificate. Rejects invalid, expired and staging certificates.
 fn upload_call(chain: &str, key: &str) -> Result<Call, String> {
-    let certified = Certified::new(chain, key).map_err(|(problem, _)| problem)?;
+    let certified = ValidatedCertificate::new(chain, key).map_err(|(problem, _)| problem)?;
     let all = pem::certificates(chain).unwrap_or_default();
     if certified.seconds_left() <= 0 {
         return Err("it has expired".to_owned());

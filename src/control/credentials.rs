@@ -21,7 +21,7 @@ use super::{
 use crate::{
     config::{
         self,
-        named_file::{Changing, LOOK, LOST_ITS_NAME, Stamp, stamp},
+        named_file::{FileChangeDebouncer, LOOK, LOST_ITS_NAME, Stamp, stamp},
         node::TlsFiles,
         permissions,
         tokens::{self, Credential},
@@ -35,7 +35,7 @@ pub struct WatchedCredentialFiles {
     key: &'static str,
     files: Vec<PathBuf>,
     seen: Vec<Option<Stamp>>,
-    changing: Changing,
+    changing: FileChangeDebouncer,
     load: Box<dyn FnMut() -> Result<(), String> + Send>,
 }
 
@@ -145,7 +145,7 @@ impl WatchedCredentialFiles {
         load: impl FnMut() -> Result<(), String> + Send + 'static,
     ) -> Self {
         let seen = files.iter().map(|file| stamp(file)).collect();
-        Self { key, files, seen, changing: Changing::default(), load: Box::new(load) }
+        Self { key, files, seen, changing: FileChangeDebouncer::default(), load: Box::new(load) }
     }
 
     /// Watches `admin.tokens_file` and updates the tokens in `access`.

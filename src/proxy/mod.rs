@@ -99,7 +99,7 @@ pub use self::{
     upstream::{
         backends::{Backend, Backends, ServiceView},
         forbidden::ForbiddenAddresses,
-        names::{Found, Names},
+        names::{Names, ResolvedAddress},
     },
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
 };
@@ -111,6 +111,10 @@ pub(crate) use self::{
 /// Deprecated name of [`ForbiddenAddresses`].
 #[deprecated(since = "0.4.0", note = "renamed to `ForbiddenAddresses`")]
 pub type Forbidden = ForbiddenAddresses;
+
+/// Deprecated name of [`ResolvedAddress`].
+#[deprecated(since = "0.4.0", note = "renamed to `ResolvedAddress`")]
+pub type Found = ResolvedAddress;
 
 /// How long to wait for a worker thread to reply to a query, such as for its metrics.
 const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(2);

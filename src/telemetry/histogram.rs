@@ -84,7 +84,7 @@ impl Histogram {
         since
     }
 
-    pub(super) fn to_prometheus(&self) -> HistogramProto {
+    pub(super) fn prometheus_histogram(&self) -> HistogramProto {
         prometheus_histogram(&DURATION_BUCKETS, &self.buckets, self.sum_us as f64 / 1e6)
     }
 }
@@ -97,7 +97,7 @@ impl StreamDurations {
         self.sum_seconds += seconds;
     }
 
-    pub(super) fn to_prometheus(&self) -> HistogramProto {
+    pub(super) fn prometheus_histogram(&self) -> HistogramProto {
         prometheus_histogram(&STREAM_BUCKETS, &self.buckets, self.sum_seconds)
     }
 
@@ -134,7 +134,7 @@ mod tests {
         for us in [500, 501, 10_000_000, 10_000_001] {
             histogram.observe(Duration::from_micros(us));
         }
-        let proto = histogram.to_prometheus();
+        let proto = histogram.prometheus_histogram();
         let cumulative: Vec<u64> = proto.get_bucket().iter().map(Bucket::cumulative_count).collect();
         assert_eq!(cumulative, [1, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2, 3]);
         assert_eq!(proto.get_sample_count(), 4);

@@ -203,14 +203,14 @@ impl Traffic {
                 metrics::REQUEST_DURATION_SECONDS,
                 "from a request's head to the end of the response, or to the beginning of a stream",
                 self.durations.iter().map(|((route, service), histogram)| {
-                    ([("route", &**route), ("service", &**service)], histogram.to_prometheus())
+                    ([("route", &**route), ("service", &**service)], histogram.prometheus_histogram())
                 }),
             ),
             histograms(
                 metrics::STREAM_DURATION_SECONDS,
                 "how long upgraded connections and streams of server-sent events lasted",
                 self.streams.iter().map(|((route, service), streams)| {
-                    ([("route", &**route), ("service", &**service)], streams.to_prometheus())
+                    ([("route", &**route), ("service", &**service)], streams.prometheus_histogram())
                 }),
             ),
             family(
@@ -234,7 +234,7 @@ impl Traffic {
                     |((service, endpoint), traffic)| {
                         (
                             [("service", &**service), ("endpoint", &**endpoint)],
-                            traffic.durations.to_prometheus(),
+                            traffic.durations.prometheus_histogram(),
                         )
                     },
                 ),

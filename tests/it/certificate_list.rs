@@ -135,7 +135,7 @@ fn expired_issuer_and_not_yet_valid_certificate_cause_warnings() {
     for (chain, expected) in
         [(pem(2089, 2090), "certificate is not valid yet"), (pem(2020, 2090) + &pem(2019, 2020), "an issuer")]
     {
-        let warning = gogate::config::certificates::Certified::new(&chain, &key.serialize_pem())
+        let warning = gogate::config::certificates::ValidatedCertificate::new(&chain, &key.serialize_pem())
             .unwrap()
             .warning()
             .unwrap();

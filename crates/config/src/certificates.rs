@@ -13,7 +13,7 @@ const EXPIRY_WARNING_DAYS: i64 = 14;
 
 /// A validated certificate chain and private key for a TLS listener.
 #[derive(Debug)]
-pub struct Certified {
+pub struct ValidatedCertificate {
     /// The chain and signing key that rustls uses in handshakes.
     pub key: Arc<CertifiedKey>,
     /// The subject alternative names without a wildcard, in lower case.
@@ -27,7 +27,11 @@ pub struct Certified {
     is_in_order: bool,
 }
 
-impl Certified {
+/// Deprecated alias of [`ValidatedCertificate`].
+#[deprecated(since = "0.4.0", note = "renamed to `ValidatedCertificate`")]
+pub type Certified = ValidatedCertificate;
+
+impl ValidatedCertificate {
     /// Parses a PEM certificate chain and its PEM private key.
     ///
     /// # Errors

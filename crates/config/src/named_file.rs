@@ -50,7 +50,7 @@ const STABLE_POLLS_MIN: u32 = 3;
 
 /// Debounces file changes, so that partly written files are not loaded.
 #[derive(Debug, Default)]
-pub struct Changing {
+pub struct FileChangeDebouncer {
     last: Vec<Option<Stamp>>,
     stable_polls: u32,
 }
@@ -127,7 +127,11 @@ impl Stamp {
     }
 }
 
-impl Changing {
+/// Deprecated alias of [`FileChangeDebouncer`].
+#[deprecated(since = "0.4.0", note = "renamed to `FileChangeDebouncer`")]
+pub type Changing = FileChangeDebouncer;
+
+impl FileChangeDebouncer {
     /// Records the files' latest metadata, `now`. Returns whether it differs from that of the loaded files,
     /// `used`, and has been stable for several polls.
     pub fn is_done(&mut self, used: &[Option<Stamp>], now: &[Option<Stamp>]) -> bool {
@@ -184,7 +188,7 @@ mod tests {
     #[test]
     fn a_changed_file_is_used_after_three_stable_polls() {
         let of = |bytes| [Some(Stamp { inode: 1, modified: (0, 0), bytes, has_name: true })];
-        let mut changing = Changing::default();
+        let mut changing = FileChangeDebouncer::default();
         let mut look = |now: [Option<Stamp>; 1]| changing.is_done(&of(0), &now);
         for _ in 0..5 {
             assert!(!look(of(0)));

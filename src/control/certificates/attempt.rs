@@ -28,7 +28,7 @@ use crate::control::secrets::SecretError;
 use crate::{
     clock::wall_clock_s,
     config::{
-        certificates::Certified,
+        certificates::ValidatedCertificate,
         document::{Acme, Challenge, Directory},
     },
 };
@@ -60,8 +60,11 @@ impl Attempt {
         if !stored.record.is_due(&stored.record.settings, wall_clock_s()) {
             return Ok(());
         }
-        let current =
-            stored.record.issued.as_ref().and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
+        let current = stored
+            .record
+            .issued
+            .as_ref()
+            .and_then(|issued| ValidatedCertificate::new(&issued.chain, &issued.key).ok());
         let is_served =
             current.as_ref().is_some_and(|current| imported::is_valid_for(current, &self.acme.domains));
         if !is_served
@@ -197,7 +200,7 @@ impl Attempt {
     }
 
     /// Returns whether the current certificate can be kept until its renewal time.
-    fn can_keep_certificate(&self, record: &Record, current: &Certified) -> bool {
+    fn can_keep_certificate(&self, record: &Record, current: &ValidatedCertificate) -> bool {
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.as_ref());
         let is_named =
             |issuer: &String| self.acme.directories().iter().any(|named| named.to_string() == *issuer);
@@ -213,7 +216,11 @@ impl Attempt {
     }
 
     /// Returns the seconds until the next renewal check, or `None` if the certificate must be renewed now.
-    async fn seconds_until_renewal_check(&self, record: &mut Record, current: &Certified) -> Option<i64> {
+    async fn seconds_until_renewal_check(
+        &self,
+        record: &mut Record,
+        current: &ValidatedCertificate,
+    ) -> Option<i64> {
         let issued = record.issued.as_ref()?;
         let issuer = issued.directory.clone().unwrap_or_else(|| self.acme.directories()[0].to_string());
         let is_rate_limited = is_rate_limited(record, &issuer, wall_clock_s());
@@ -253,7 +260,7 @@ impl Attempt {
     async fn obtain_certificate(
         &self,
         directory: &Directory,
-        current: Option<&Certified>,
+        current: Option<&ValidatedCertificate>,
         client: &mut Option<Client>,
         stored: &mut StoredRecord,
     ) -> Result<(String, String), OrderFailure> {
@@ -282,7 +289,7 @@ impl Attempt {
     async fn run_acme_order(
         &self,
         client: &Client,
-        current: Option<&Certified>,
+        current: Option<&ValidatedCertificate>,
         stored: &mut StoredRecord,
     ) -> Result<(String, String), OrderFailure> {
         let secrets = self.certificates.secrets();
@@ -320,13 +327,13 @@ impl Attempt {
         chain: &str,
         key: &str,
         now: i64,
-    ) -> Result<Certified, OrderFailure> {
+    ) -> Result<ValidatedCertificate, OrderFailure> {
         let unusable =
             |reason: &str| OrderFailure::refused(format!("the CA's certificate is not used: {reason}"));
         if chain.len() > 24 << 10 {
             return Err(unusable("its chain is too long"));
         }
-        let new = Certified::new(chain, key).map_err(|(problem, _)| unusable(&problem))?;
+        let new = ValidatedCertificate::new(chain, key).map_err(|(problem, _)| unusable(&problem))?;
         if let Some(domain) = self.acme.domains.iter().find(|domain| !new.covers(domain)) {
             return Err(unusable(&format!("it is not for {domain}")));
         }
@@ -356,7 +363,7 @@ fn is_rate_limited(record: &Record, directory: &str, now: i64) -> bool {
 
 /// Counts the consecutive certificates, including the current one, that were due for renewal soon after
 /// issuance.
-fn count_short_lived_certificates(record: &Record, current: Option<&Certified>) -> u32 {
+fn count_short_lived_certificates(record: &Record, current: Option<&ValidatedCertificate>) -> u32 {
     let (Some(issued), Some(current)) = (&record.issued, current) else { return 0 };
     let soon = ATTEMPT_DELAY_SECONDS_MAX.min((current.not_after() - current.not_before()) / 4);
     let was_due = record.renew_at.is_some_and(|due_at| due_at < issued.at + soon);

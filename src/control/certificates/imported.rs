@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::record::{RENEWAL_REQUEST_PREFIX, StoredRecord};
 use crate::{
     clock::wall_clock_s,
-    config::{certificates::Certified, sha256_hex},
+    config::{certificates::ValidatedCertificate, sha256_hex},
     control::secrets::{SecretError, Secrets},
     proxy::RoutingTable,
 };
@@ -61,12 +61,13 @@ pub async fn import(
     table: &RoutingTable,
     chain: String,
     key: String,
-) -> Result<Certified, ImportError> {
+) -> Result<ValidatedCertificate, ImportError> {
     let unusable = |problem: &str| Err(ImportError::Unusable(problem.to_owned()));
     if chain.len() + key.len() > CHAIN_AND_KEY_BYTES_MAX {
         return unusable("the certificate and its key have more than 16 KiB");
     }
-    let certified = Certified::new(&chain, &key).map_err(|(problem, _)| ImportError::Unusable(problem))?;
+    let certified =
+        ValidatedCertificate::new(&chain, &key).map_err(|(problem, _)| ImportError::Unusable(problem))?;
     let domains = certified.domains();
     if certified.not_after() <= wall_clock_s() {
         return unusable("the certificate has expired");
@@ -107,7 +108,7 @@ pub async fn import(
 fn replaceable_certificates(
     secrets: &Secrets,
     table: &RoutingTable,
-    certified: &Certified,
+    certified: &ValidatedCertificate,
 ) -> Vec<(String, String)> {
     let mut replaceable = Vec::new();
     for (name, managed) in table.routing.certificates.managed() {
@@ -161,12 +162,12 @@ pub(super) async fn remove_expired(secrets: &Secrets) {
 }
 
 /// Returns whether the certificate covers all `domains` and has not expired.
-pub(super) fn is_valid_for(certified: &Certified, domains: &[String]) -> bool {
+pub(super) fn is_valid_for(certified: &ValidatedCertificate, domains: &[String]) -> bool {
     certified.not_after() > wall_clock_s() && domains.iter().all(|domain| certified.covers(domain))
 }
 
 fn pem_is_valid_for(chain: &str, key: &str, domains: &[String]) -> bool {
-    Certified::new(chain, key).is_ok_and(|certified| is_valid_for(&certified, domains))
+    ValidatedCertificate::new(chain, key).is_ok_and(|certified| is_valid_for(&certified, domains))
 }
 
 fn retention_end_from_secret_name(name: &str) -> i64 {

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     clock::wall_clock_s,
     config::{
-        certificates::Certified,
+        certificates::ValidatedCertificate,
         document::{Acme, Challenge, Listener},
     },
     proxy::{Proxy, RoutingTable},
@@ -203,7 +203,8 @@ impl Leader {
                 continue;
             }
             let Some(StoredRecord { record, .. }) = StoredRecord::read(secrets, name) else { continue };
-            let issued = record.issued.and_then(|issued| Certified::new(&issued.chain, &issued.key).ok());
+            let issued =
+                record.issued.and_then(|issued| ValidatedCertificate::new(&issued.chain, &issued.key).ok());
             let kept_until = issued.map_or(record.next_step, |issued| issued.not_after());
             let is_over = secret.starts_with(RENEWAL_REQUEST_PREFIX) || kept_until < wall_clock_s();
             if is_over && secrets.remove(&secret, Some(revision)).await.is_err() {

@@ -11,7 +11,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
 
 use super::{client::Client, record::ATTEMPT_DELAY_SECONDS_MAX};
-use crate::config::{certificates::Certified, sha256};
+use crate::config::{certificates::ValidatedCertificate, sha256};
 
 /// Certificates with a shorter lifetime than this, in seconds, are renewed halfway through.
 const SHORT_LIFETIME_SECONDS: i64 = 10 * 24 * 3600;
@@ -40,7 +40,7 @@ struct RenewalWindow {
 }
 
 /// Returns the certificate's ARI identifier (RFC 9773, section 4.1).
-pub(super) fn ari_identifier(certified: &Certified) -> Option<CertificateIdentifier<'static>> {
+pub(super) fn ari_identifier(certified: &ValidatedCertificate) -> Option<CertificateIdentifier<'static>> {
     let (_, parsed) = X509Certificate::from_der(certified.key.cert.first()?).ok()?;
     let issuer = parsed.iter_extensions().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref(),
@@ -50,7 +50,10 @@ pub(super) fn ari_identifier(certified: &Certified) -> Option<CertificateIdentif
 }
 
 /// Fetches renewal information. Returns `None` if the CA is unreachable or does not support ARI.
-pub(super) async fn fetch_renewal_advice(client: &Client, certified: &Certified) -> Option<RenewalAdvice> {
+pub(super) async fn fetch_renewal_advice(
+    client: &Client,
+    certified: &ValidatedCertificate,
+) -> Option<RenewalAdvice> {
     let base = client.directory_info().await.ok()?.renewal_info?;
     let url = format!("{}/{}", base.trim_end_matches('/'), ari_identifier(certified)?);
     let info = client.get::<RenewalInfo>(&url).await.ok();
@@ -65,7 +68,7 @@ pub(super) async fn fetch_renewal_advice(client: &Client, certified: &Certified)
 }
 
 /// Returns the Unix time at which the certificate should be renewed.
-pub(super) fn due_at(certified: &Certified, window: Option<(i64, i64)>) -> i64 {
+pub(super) fn due_at(certified: &ValidatedCertificate, window: Option<(i64, i64)>) -> i64 {
     let hash = sha256(certified.key.cert.first().map_or(&[][..], |own| &own[..]));
     renewal_time(
         (certified.not_before(), certified.not_after()),

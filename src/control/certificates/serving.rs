@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     config::{
-        certificates::Certified,
+        certificates::ValidatedCertificate,
         document::{Acme, Challenge},
     },
     control::secrets::{SecretError, Secrets},
@@ -54,7 +54,7 @@ struct Inner {
 struct CachedRecord {
     revision: u64,
     record: Arc<Record>,
-    certified: Option<Arc<Certified>>,
+    certified: Option<Arc<ValidatedCertificate>>,
 }
 
 /// The status of a managed certificate. Times are Unix seconds.
@@ -153,7 +153,7 @@ impl Certificates {
         };
         let certified = match &record.issued {
             Some(issued) if record.issued != before.record.issued => {
-                Certified::new(&issued.chain, &issued.key).ok().map(Arc::new).or(before.certified)
+                ValidatedCertificate::new(&issued.chain, &issued.key).ok().map(Arc::new).or(before.certified)
             }
             // Keep serving the cached certificate if the stored one is unchanged, or if restoring a backup
             // has removed it. The only alternative would be a self-signed certificate.

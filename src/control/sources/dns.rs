@@ -34,7 +34,7 @@ use super::source::{Sink, Source, Task};
 use crate::{
     config::{document::DnsName, node::NodeConfig},
     control::resolver::{LookupError, Records, Resolver, SYSTEM_CONFIG_FILES, SrvRecord},
-    proxy::{Found, Names},
+    proxy::{Names, ResolvedAddress},
 };
 
 /// How long activation of a document waits for the first lookup of its new names.
@@ -120,7 +120,7 @@ struct CachedLookup {
     due: Option<Instant>,
     addresses: Addresses,
     /// The addresses of this name that were last made available to the proxy.
-    found: Option<Arc<[Found]>>,
+    found: Option<Arc<[ResolvedAddress]>>,
     was_looked_up: bool,
     /// The number of consecutive lookups that failed completely or for some SRV targets.
     failures: u32,
@@ -128,7 +128,7 @@ struct CachedLookup {
 }
 
 struct Response {
-    found: Vec<Found>,
+    found: Vec<ResolvedAddress>,
     /// SRV targets (`host:port`) whose lookup failed, and which keep their previous addresses.
     unknown: Vec<Arc<str>>,
     ttl: Duration,
@@ -430,7 +430,7 @@ impl Lookups {
         }
         for (name, cached) in &mut self.cached {
             let has_name = cached.gone_since.is_none();
-            let is_over = |found: &Found| {
+            let is_over = |found: &ResolvedAddress| {
                 used.contains_key(&found.address.ip()) || (has_name && failed.contains(&found.address))
             };
             let has_lost = cached.failures > 0
@@ -518,11 +518,16 @@ async fn resolve_host_addresses(
 ) -> Result<Response, LookupError> {
     let Records { records, ttl } = resolver.addresses(host).await?;
     let host = host_and_port(host, port);
-    let found = |ip| Found { address: SocketAddr::new(ip, port), host: Arc::clone(&host), weight, priority };
+    let found = |ip| ResolvedAddress {
+        address: SocketAddr::new(ip, port),
+        host: Arc::clone(&host),
+        weight,
+        priority,
+    };
     Ok(Response { found: records.into_iter().map(found).collect(), unknown: Vec::new(), ttl })
 }
 
-/// Formats a host and port as [`Found::host`] stores them.
+/// Formats a host and port as [`ResolvedAddress::host`] stores them.
 fn host_and_port(host: &str, port: u16) -> Arc<str> {
     format!("{}:{port}", host.trim_end_matches('.')).into()
 }
@@ -542,7 +547,7 @@ mod tests {
 
     /// Completes a lookup of `host` with the address `10.0.0.{last}`, or with a failure if `last` is `None`.
     fn complete_lookup(lookups: &mut Lookups, host: &str, last: Option<u8>) {
-        let found = |last| Found {
+        let found = |last| ResolvedAddress {
             address: ([10, 0, 0, last], 80).into(),
             host: host.into(),
             weight: 1,

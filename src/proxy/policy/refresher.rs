@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::config::{
     Refusal,
-    named_file::{self, Changing, LOOK, LOST_ITS_NAME, Stamp},
+    named_file::{self, FileChangeDebouncer, LOOK, LOST_ITS_NAME, Stamp},
 };
 
 /// The maximum size of a watched file.
@@ -52,7 +52,7 @@ pub(crate) struct WatchedFiles<T> {
     parse: Box<ParseFn<T>>,
     value: ArcSwap<T>,
     stamps: ArcSwap<Vec<Option<Stamp>>>,
-    changing: Mutex<Changing>,
+    changing: Mutex<FileChangeDebouncer>,
     problem: ArcSwapOption<String>,
 }
 

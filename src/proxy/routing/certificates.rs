@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{
 
 use crate::{
     config::{
-        certificates::Certified,
+        certificates::ValidatedCertificate,
         document::{Certificate, Document, ListenerTls},
     },
     proxy::{
@@ -43,7 +43,7 @@ pub(crate) struct Certificates {
 #[derive(Debug, Clone)]
 pub(crate) enum CertificateSource {
     /// A certificate loaded from files or given inline in the document.
-    Given(Arc<WatchedFiles<Certified>>),
+    Given(Arc<WatchedFiles<ValidatedCertificate>>),
     Managed(Arc<ManagedCertificate>),
 }
 
@@ -169,18 +169,20 @@ impl CertificateSource {
         match certificate {
             Certificate::Files { cert, key } => {
                 let files = vec![cert.clone(), key.clone()];
-                WatchedFiles::open_all(files, |texts| Certified::new(&texts[0], &texts[1])).map(Self::Given)
+                WatchedFiles::open_all(files, |texts| ValidatedCertificate::new(&texts[0], &texts[1]))
+                    .map(Self::Given)
             }
             Certificate::Inline { cert, key } => {
                 let (cert, key) = (cert.clone(), key.0.clone());
-                WatchedFiles::open_all(Vec::new(), move |_| Certified::new(&cert, &key)).map(Self::Given)
+                WatchedFiles::open_all(Vec::new(), move |_| ValidatedCertificate::new(&cert, &key))
+                    .map(Self::Given)
             }
             Certificate::Acme { acme, .. } => Ok(Self::Managed(Arc::new(ManagedCertificate::new(acme)?))),
         }
     }
 
     /// Returns the certificate, or `None` if the CA has not issued it yet.
-    pub(crate) fn certified(&self) -> Option<Arc<Certified>> {
+    pub(crate) fn certified(&self) -> Option<Arc<ValidatedCertificate>> {
         match self {
             Self::Given(kept) => Some(Arc::clone(&kept.value())),
             Self::Managed(managed) => managed.issued(),

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    config::{certificates::Certified, document::Acme},
+    config::{certificates::ValidatedCertificate, document::Acme},
     tls::{self, self_signed},
 };
 
@@ -32,7 +32,7 @@ pub struct ManagedCertificate {
     /// The ACME settings from the document.
     pub acme: Acme,
     pub(super) placeholder: Arc<CertifiedKey>,
-    issued: ArcSwapOption<Certified>,
+    issued: ArcSwapOption<ValidatedCertificate>,
     revision: AtomicU64,
 }
 
@@ -57,12 +57,12 @@ impl ManagedCertificate {
 
     /// Returns the issued certificate, or `None` while the self-signed placeholder is served.
     #[must_use]
-    pub fn issued(&self) -> Option<Arc<Certified>> {
+    pub fn issued(&self) -> Option<Arc<ValidatedCertificate>> {
         self.issued.load_full()
     }
 
     /// Starts serving an issued ACME certificate. `revision` is its version in the cluster's store.
-    pub fn show(&self, issued: Option<Arc<Certified>>, revision: u64) {
+    pub fn show(&self, issued: Option<Arc<ValidatedCertificate>>, revision: u64) {
         self.issued.store(issued);
         self.revision.store(revision, Ordering::Release);
     }

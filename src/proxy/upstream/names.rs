@@ -10,14 +10,14 @@ use crate::config::document::DnsName;
 /// The latest resolved addresses of each DNS name.
 #[derive(Debug, Default, Clone)]
 pub struct Names {
-    resolved: HashMap<DnsName, Arc<[Found]>>,
+    resolved: HashMap<DnsName, Arc<[ResolvedAddress]>>,
     /// Whether the node has configured name servers, in which case the system resolver is not used.
     pub(crate) has_own_servers: bool,
 }
 
 /// One address from a DNS lookup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Found {
+pub struct ResolvedAddress {
     /// The resolved IP address and port.
     pub address: SocketAddr,
     /// The `host:port` that was resolved. The endpoint's certificate must match this host.
@@ -37,12 +37,12 @@ impl Names {
 
     /// Returns the addresses of `name`, or `None` if it is unresolved.
     #[must_use]
-    pub fn get(&self, name: &DnsName) -> Option<&Arc<[Found]>> {
+    pub fn get(&self, name: &DnsName) -> Option<&Arc<[ResolvedAddress]>> {
         self.resolved.get(name)
     }
 
     /// Stores the addresses of `name`, or removes the name if `found` is `None`.
-    pub fn set(&mut self, name: DnsName, found: Option<Arc<[Found]>>) {
+    pub fn set(&mut self, name: DnsName, found: Option<Arc<[ResolvedAddress]>>) {
         match found {
             Some(found) => self.resolved.insert(name, found),
             None => self.resolved.remove(&name),

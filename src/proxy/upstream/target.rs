@@ -16,7 +16,7 @@ use crate::{
     config::document::Endpoint,
     proxy::{
         net::socket,
-        upstream::{balance::ring::stable_hash, forbidden::ForbiddenAddresses, names::Found},
+        upstream::{balance::ring::stable_hash, forbidden::ForbiddenAddresses, names::ResolvedAddress},
         worker::{descriptors::Descriptors, error::ProxyError},
     },
 };
@@ -81,7 +81,7 @@ impl Target {
     }
 
     /// Creates a target from one result of a DNS lookup.
-    pub(crate) fn from_dns_result(found: &Found, is_checked: bool) -> Target {
+    pub(crate) fn from_dns_result(found: &ResolvedAddress, is_checked: bool) -> Target {
         let address: Arc<str> = found.address.to_string().into();
         let (id, location) = (stable_hash(address.as_bytes()), TargetResolution::Address(found.address));
         Target { address, host: Arc::clone(&found.host), location, id, is_checked }

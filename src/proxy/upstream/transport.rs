@@ -13,7 +13,7 @@ use tokio_rustls::rustls::{
 
 use crate::{
     config::{
-        certificates::Certified,
+        certificates::ValidatedCertificate,
         document::{self, ServiceProtocol},
     },
     proxy::{
@@ -92,7 +92,7 @@ impl UpstreamTlsConfig {
         let protocol = if is_http2 { "h2" } else { "http/1.1" };
         let config = WatchedFiles::open_all(files, move |texts| {
             let (ca, rest) = texts.split_at(usize::from(has_ca));
-            let own = if has_own { Some(Certified::new(&rest[0], &rest[1])?) } else { None };
+            let own = if has_own { Some(ValidatedCertificate::new(&rest[0], &rest[1])?) } else { None };
             crate::tls::for_service(verify, ca.first().map(String::as_str), own, &[protocol])
         })?;
         Ok(Self { settings: settings.clone(), is_http2, config })

@@ -6,7 +6,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::{
     super::{
-        certificates::Certified,
+        certificates::ValidatedCertificate,
         field::{Field, Section},
         kind::{BOOLEAN, FILE, NAME, fn_parser, keywords, list, text_schema, validated},
         problem::shown,
@@ -172,7 +172,7 @@ fn parse_certificate(field: &Field<'_>) -> Option<Certificate> {
 }
 
 fn validate_inline_certificate(field: &Field<'_>, cert: String, key: Secret) -> Option<Certificate> {
-    match Certified::new(&cert, &key.0) {
+    match ValidatedCertificate::new(&cert, &key.0) {
         Ok(certified) => {
             if let Some(warning) = certified.warning() {
                 field.warning(warning, None);

@@ -8,26 +8,26 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::proxy::Found;
+use crate::proxy::ResolvedAddress;
 
 /// The current and recently returned addresses of a name.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     /// The addresses of the last response in sorted order, each with the time at which it appeared.
-    last: Vec<(Found, Instant)>,
+    last: Vec<(ResolvedAddress, Instant)>,
     /// The time of the last successful response.
     received_at: Option<Instant>,
     /// The time at which the TTL of the last response expires.
     valid_until: Option<Instant>,
     /// Addresses from earlier responses that the last response lacks, with their expiry times.
-    missing: Vec<(Found, Instant)>,
+    missing: Vec<(ResolvedAddress, Instant)>,
 }
 
 impl Addresses {
     /// Records a response, which must be sorted by address.
-    pub(super) fn record_response(&mut self, response: Vec<Found>, ttl: Duration, now: Instant) {
+    pub(super) fn record_response(&mut self, response: Vec<ResolvedAddress>, ttl: Duration, now: Instant) {
         let valid_until = self.valid_until.unwrap_or(now);
-        let since = |found: &Found| {
+        let since = |found: &ResolvedAddress| {
             let before = self.last.binary_search_by_key(&found.address, |(found, _)| found.address);
             before.map_or(now, |index| self.last[index].1)
         };
@@ -44,7 +44,12 @@ impl Addresses {
         self.replace_last_response(Vec::new(), until, now);
     }
 
-    fn replace_last_response(&mut self, response: Vec<(Found, Instant)>, until: Instant, now: Instant) {
+    fn replace_last_response(
+        &mut self,
+        response: Vec<(ResolvedAddress, Instant)>,
+        until: Instant,
+        now: Instant,
+    ) {
         let before = std::mem::replace(&mut self.last, response);
         self.missing.extend(before.into_iter().map(|(found, _)| (found, until)));
         let last = &self.last;
@@ -54,7 +59,7 @@ impl Addresses {
     }
 
     /// Returns the addresses of the last response, each with the time at which it appeared.
-    pub(super) fn last_response(&self) -> &[(Found, Instant)] {
+    pub(super) fn last_response(&self) -> &[(ResolvedAddress, Instant)] {
         &self.last
     }
 
@@ -65,7 +70,7 @@ impl Addresses {
 
     /// Drops the addresses that the last DNS response no longer contained and that match `is_over`. Returns
     /// whether any were dropped.
-    pub(super) fn drop_missing(&mut self, is_over: impl Fn(&Found) -> bool) -> bool {
+    pub(super) fn drop_missing(&mut self, is_over: impl Fn(&ResolvedAddress) -> bool) -> bool {
         let before = self.missing.len();
         self.missing.retain(|(found, _)| !is_over(found));
         self.missing.len() < before
@@ -73,19 +78,22 @@ impl Addresses {
 
     /// Drops the addresses that another name has acquired since this name's last response, and returns
     /// whether there were any. Used while the name's lookups fail.
-    pub(super) fn drop_reassigned_addresses(&mut self, since: impl Fn(&Found) -> Option<Instant>) -> bool {
+    pub(super) fn drop_reassigned_addresses(
+        &mut self,
+        since: impl Fn(&ResolvedAddress) -> Option<Instant>,
+    ) -> bool {
         let (before, received_at) = (self.last.len(), self.received_at);
         self.last.retain(|(found, _)| since(found) <= received_at);
         self.last.len() < before
     }
 
     /// Returns up to `max` usable addresses, sorted so that all nodes agree, or `None` if there are none.
-    pub(super) fn usable_addresses(&self, max: usize) -> Option<Arc<[Found]>> {
+    pub(super) fn usable_addresses(&self, max: usize) -> Option<Arc<[ResolvedAddress]>> {
         let missing = self.missing.iter().map(|(found, _)| found);
         let last = self.last.iter().map(|(found, _)| found);
         let mut all: Vec<_> = last.chain(missing).take(max).cloned().collect();
         all.sort_unstable();
-        Some(all.into()).filter(|all: &Arc<[Found]>| !all.is_empty())
+        Some(all.into()).filter(|all: &Arc<[ResolvedAddress]>| !all.is_empty())
     }
 }
 
@@ -93,15 +101,20 @@ impl Addresses {
 mod tests {
     use super::*;
 
-    fn address_with_last_octet(last: u8) -> Found {
-        Found { address: ([10, 0, 0, last], 80).into(), host: "a:80".into(), weight: 1, priority: 0 }
+    fn address_with_last_octet(last: u8) -> ResolvedAddress {
+        ResolvedAddress {
+            address: ([10, 0, 0, last], 80).into(),
+            host: "a:80".into(),
+            weight: 1,
+            priority: 0,
+        }
     }
 
     #[test]
     fn missing_addresses_stay_for_their_ttl_and_new_ones_are_used_immediately() {
         let (mut addresses, start, ttl) = (Addresses::default(), Instant::now(), Duration::from_secs(600));
         let at = |second| start + Duration::from_secs(second);
-        let all = |addresses: &Addresses| -> Vec<Found> {
+        let all = |addresses: &Addresses| -> Vec<ResolvedAddress> {
             addresses.usable_addresses(9).iter().flat_map(|all| all.iter().cloned()).collect()
         };
         addresses.record_response(vec![address_with_last_octet(1), address_with_last_octet(2)], ttl, at(0));

@@ -7,7 +7,7 @@ use tracing::error;
 use crate::{
     config::{
         self, Problem,
-        named_file::{self, Changing, LOOK, Stamp},
+        named_file::{self, FileChangeDebouncer, LOOK, Stamp},
     },
     control::publish::compile,
 };
@@ -15,7 +15,7 @@ use crate::{
 /// Waits until the file's metadata differs from `seen` and has stopped changing, and returns the new
 /// metadata.
 pub(super) async fn wait_for_file_change(path: &Path, seen: Option<Stamp>) -> Option<Stamp> {
-    let mut changing = Changing::default();
+    let mut changing = FileChangeDebouncer::default();
     loop {
         tokio::time::sleep(LOOK).await;
         let now = read_file_metadata(path).await;
