@@ -137,12 +137,12 @@ routes:
         200 => Ok(()),
         other => Err(other.to_string()),
     });
-    cluster.await_log(0, &["no leases of cluster-wide budgets"], 1);
+    cluster.await_log(0, &["renew this node's share of cluster-wide"], 1);
     let log = cluster.log(0);
-    assert_eq!(log.matches("no leases of cluster-wide budgets").count(), 1, "the loss is logged once");
+    assert_eq!(log.matches("renew this node's share of cluster-wide").count(), 1, "the loss is logged once");
     eventually(SETTLE_TIMEOUT, "the recovery is logged", || {
         let log = cluster.log(0);
-        if log.contains("has leases of cluster-wide budgets again") { Ok(()) } else { Err(log) }
+        if log.contains("has its share of cluster-wide rate limits again") { Ok(()) } else { Err(log) }
     });
 }
 

@@ -308,7 +308,7 @@ fn restarted_node_does_not_reapply_a_rolled_back_file() {
     eventually(Duration::from_secs(30), "it leaves the file alone", || {
         let log = cluster.log(2).split_off(before);
         // The node may read the file while it is catching up and has not applied the rollback yet.
-        let reasons = ["applied elsewhere and replaced since", "matches the active configuration"];
+        let reasons = ["equals an earlier configuration version", "matches the active configuration"];
         if reasons.iter().any(|reason| log.contains(reason)) { Ok(()) } else { Err(log) }
     });
     let current = get(cluster.admin(0), "/v1/config").unwrap();
@@ -349,7 +349,7 @@ fn changed_unwatched_gateway_file_is_applied_on_sighup() {
     cluster.stop(0);
     std::fs::write(&file, document_with_route("/third", service.address)).unwrap();
     cluster.start_node(0);
-    cluster.await_log(0, &["changed while this node was away"], 1);
+    cluster.await_log(0, &["changed while this node was stopped"], 1);
     await_served(&cluster, "/second");
     cluster.signal(0, Signal::HUP);
     await_served(&cluster, "/third");

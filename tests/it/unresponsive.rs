@@ -7,7 +7,8 @@ use rustix::process::Signal;
 use crate::harness::{TestCluster, eventually};
 
 /// The message that the leader logs when it times out waiting for a node before it activates a document.
-const NODE_TIMEOUT_LOG_MESSAGE: &str = "node does not respond: the document is activated without it";
+const NODE_TIMEOUT_LOG_MESSAGE: &str =
+    "a node does not respond; activating the new configuration without waiting for that node";
 
 #[test]
 fn documents_are_activated_without_waiting_for_a_node_that_is_known_to_be_unresponsive() {

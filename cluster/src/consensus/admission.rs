@@ -103,7 +103,7 @@ impl NodeAdmission {
 
     /// Waits for the lock on membership changes, and returns `None` at `deadline`. Waiting is worthwhile
     /// because a learner's repeated promotion requests each hold the lock briefly.
-    pub(crate) async fn lock_membership_until(
+    pub(crate) async fn lock_membership_with_deadline(
         &self,
         deadline: Instant,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
@@ -149,7 +149,7 @@ impl NodeAdmission {
         let membership = self.group.core.state_watcher().membership();
         let waiting = is_new_node(request, &membership).then(|| self.pending_joins.add(request)).flatten();
         let membership_lock = match waiting {
-            Some(_) => self.lock_membership_until(Instant::now() + MEMBERSHIP_LOCK_TIMEOUT).await,
+            Some(_) => self.lock_membership_with_deadline(Instant::now() + MEMBERSHIP_LOCK_TIMEOUT).await,
             None => self.try_lock_membership(),
         };
         let _membership_lock =

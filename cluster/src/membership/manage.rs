@@ -354,7 +354,7 @@ async fn transfer_leadership(
             return Err(ManageError::Refused(format!("node {to} is a learner: promote it first")));
         }
     }
-    let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
+    let Some(_one_at_a_time) = node.admission.lock_membership_with_deadline(deadline).await else {
         return Err(change_in_progress_error());
     };
     let membership = node.group.core.state_watcher().membership();
@@ -505,7 +505,7 @@ async fn add_member(
         };
         if reply.process != 0 && node.group.core.state_watcher().membership().nodes.get(&id) != Some(&record)
         {
-            let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
+            let Some(_one_at_a_time) = node.admission.lock_membership_with_deadline(deadline).await else {
                 return Err(change_in_progress_error());
             };
             let moved = node.admission.update_member_address(id, record, reply.process).await;
@@ -597,7 +597,7 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
 }
 
 async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
-    let Some(_one_at_a_time) = node.admission.lock_membership_until(deadline).await else {
+    let Some(_one_at_a_time) = node.admission.lock_membership_with_deadline(deadline).await else {
         return Err(change_in_progress_error());
     };
     let membership = node.group.core.state_watcher().membership();

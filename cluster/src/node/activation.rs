@@ -118,7 +118,7 @@ impl ConfigActivator {
                 match self.request_readiness(id, record, version).await {
                     Ok(reply) => reply,
                     Err(problem) => {
-                        tracing::info!(node = id, name = record.name, %problem, "node does not respond: the document is activated without it");
+                        tracing::info!(node = id, name = record.name, %problem, "a node does not respond; activating the new configuration without waiting for that node");
                         return (&record.name, Ok(()));
                     }
                 }

@@ -322,7 +322,7 @@ fn a_retry_with_an_idempotency_key_returns_the_first_outcome() {
 }
 
 #[test]
-fn a_retried_registration_returns_its_tags_without_caching_them() {
+fn the_idempotency_cache_omits_tags_but_a_retried_registration_still_returns_them() {
     let Command::Register(registration) = register("a", 0) else { unreachable!() };
     let registration = Registration { tags: vec!["x".repeat(10_000)], ..registration };
     let registrar = Registrar { name: "shop".into(), instances_max: 1, bytes_max: 20_000, is_checked: true };

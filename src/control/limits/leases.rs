@@ -222,7 +222,7 @@ impl LeaseKeeper {
         let is_leased = lease.places == 1 || lease.until.is_some_and(|until| until > now);
         if usage.budgets.is_empty() || is_leased {
             if self.has_warned {
-                info!("rate limiting recovered: this node has leases of cluster-wide budgets again");
+                info!("rate limiting recovered: this node has its share of cluster-wide rate limits again");
             }
             (usage.unleased_since, self.has_warned) = (None, false);
             self.was_leased |= is_leased && !usage.budgets.is_empty();
@@ -233,7 +233,7 @@ impl LeaseKeeper {
         if !self.has_warned && (self.was_leased || now.saturating_duration_since(since) >= LEASE) {
             self.has_warned = true;
             warn!(
-                "rate limiting degraded: no leases of cluster-wide budgets, because the leader cannot be reached: each budget's `on_partition` applies"
+                "cannot reach the leader to renew this node's share of cluster-wide rate limits; requests are allowed or rejected according to each budget's `on_partition` setting"
             );
         }
     }

@@ -185,7 +185,7 @@ impl Reload {
             FileAction::Propose(current)
                 if current > 0 && why == STARTUP_RELOAD_REASON && !self.watch && saved.sha256 != sha256 =>
             {
-                info!(%file, "configuration file not applied at startup: the gateway file changed while this node was away; send SIGHUP to apply it");
+                info!(%file, "the gateway file changed while this node was stopped, and is not applied because the file is not watched; send SIGHUP to apply it");
                 return true;
             }
             FileAction::Propose(current) => match self.propose(content, current, why).await {
@@ -201,7 +201,7 @@ impl Reload {
                 String::new()
             }
             FileAction::Replaced(version) => {
-                info!(%file, why, version, "skipping the changed gateway file, because it would undo a newer configuration (the same content was applied elsewhere and replaced since); use `gogate config apply` to apply it anyway");
+                info!(%file, why, version, "skipping the changed gateway file, because it equals an earlier configuration version and would undo newer changes; use `gogate config apply` to apply it anyway");
                 String::new()
             }
         };

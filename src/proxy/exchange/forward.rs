@@ -383,16 +383,16 @@ impl<'a> RetryState<'a> {
 fn report_passive_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
     match status {
         RetryReason::Status(StatusCode::BAD_GATEWAY) => {
-            selected.record_failed_attempt("it responded with 502")
+            selected.record_failed_attempt("it responded with 502");
         }
         RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => {
-            selected.record_failed_attempt("it responded with 503")
+            selected.record_failed_attempt("it responded with 503");
         }
         RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => {
-            selected.record_failed_attempt("it responded with 504")
+            selected.record_failed_attempt("it responded with 504");
         }
         RetryReason::Grpc(grpc::UNAVAILABLE) => {
-            selected.record_failed_attempt("it responded with grpc-status 14")
+            selected.record_failed_attempt("it responded with grpc-status 14");
         }
         _ => selected.record_success(last_tick_time),
     }

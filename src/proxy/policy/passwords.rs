@@ -158,7 +158,7 @@ impl VerificationQueue {
             match thread.spawn(move || run_jobs(&jobs, &state)) {
                 Ok(_) => started += 1,
                 Err(error) => {
-                    tracing::error!(%error, "cannot start a password verification thread for basic authentication")
+                    tracing::error!(%error, "cannot start a password verification thread for basic authentication");
                 }
             }
         }

@@ -264,7 +264,7 @@ async fn run_checks(
             match &outcome {
                 Ok(()) => info!(%service, endpoint, "upstream health check passed: an endpoint is healthy"),
                 Err(reason) => {
-                    warn!(%service, endpoint, %reason, "upstream health check failed: an endpoint is unhealthy")
+                    warn!(%service, endpoint, %reason, "upstream health check failed: an endpoint is unhealthy");
                 }
             }
             state.set_health(health);

@@ -19,7 +19,7 @@ const LINE_STRUCTURE_ERRORS: [&str; 6] = [
 const UNCLOSED_QUOTE_MESSAGE: &str = "the quote that begins here is not closed";
 
 /// Maps fragments of parser messages to an explanation and a suggestion. The first match wins.
-const EXPLANATIONS: [(&str, &str, &str); 6] = [
+const SYNTAX_ERROR_HINTS: [(&str, &str, &str); 6] = [
     ("quoted scalar, found unexpected", UNCLOSED_QUOTE_MESSAGE, "close it"),
     ("invalid indentation in quoted", UNCLOSED_QUOTE_MESSAGE, "close it"),
     (
@@ -120,7 +120,7 @@ fn diagnose_leading_indicator(text: &str, place: Place, info: &str) -> Option<Sy
 }
 
 fn look_up_explanation(place: Place, info: &str) -> Option<SyntaxErrorDiagnosis> {
-    let (_, problem, suggestion) = EXPLANATIONS.iter().find(|(rule, ..)| info.contains(rule))?;
+    let (_, problem, suggestion) = SYNTAX_ERROR_HINTS.iter().find(|(rule, ..)| info.contains(rule))?;
     Some((place, (*problem).into(), (*suggestion).into()))
 }
 
