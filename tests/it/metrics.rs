@@ -76,7 +76,7 @@ fn documented_metrics_and_reasons_match_the_source() {
         include_str!("../../src/proxy/downstream/permit.rs"),
         include_str!("../../src/proxy/downstream/http2.rs"),
     ] {
-        reasons.extend(found(r#"const (?:EVICTED|RESETS|FLOOD): &str = "(\w+)""#, text));
+        reasons.extend(found(r#"const \w+_REASON: &str = "(\w+)""#, text));
     }
     assert_eq!(reasons, found(r"(?m)^\| `(\w+)` \| (?:\d{3}|none) \|", METRICS_DOC));
 }
