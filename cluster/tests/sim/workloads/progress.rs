@@ -31,7 +31,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 pub struct WriteProgressChecker {
     writes: Rc<ReadWriteWorkload>,
     /// For each machine, the last membership that it appended to its log.
-    memberships: RefCell<BTreeMap<usize, MembershipRecord>>,
+    memberships: RefCell<BTreeMap<usize, (LogPosition, MembershipRecord)>>,
     /// The newest Raft membership in any node's log. It is tracked separately, because a node that installs a
     /// snapshot never appends the membership entry.
     newest: RefCell<Option<(LogPosition, MembershipRecord)>>,
@@ -62,6 +62,17 @@ impl WriteProgressChecker {
         }
     }
 
+    /// Forgets the newest membership if only `machine` has it, because that machine discards its diverged log. A
+    /// restored node can write a membership with a higher term than that of the cluster's real membership.
+    fn forget_discarded_membership(&self, machine: usize) {
+        let (mut memberships, mut newest) = (self.memberships.borrow_mut(), self.newest.borrow_mut());
+        let holders = memberships.iter().filter(|(_, last)| Some(*last) == newest.as_ref());
+        if holders.map(|(holder, _)| *holder).eq([machine]) {
+            memberships.remove(&machine);
+            *newest = memberships.values().max_by_key(|(position, _)| *position).cloned();
+        }
+    }
+
     /// Returns whether `machines` were a healthy, connected majority for so long that one of them should have written.
     fn is_healthy_majority_stalled(&self, machines: &[&Machine], view: &SimulationView<'_>) -> bool {
         let since = now() - WRITE_DEADLINE;
@@ -81,16 +92,19 @@ impl WriteProgressChecker {
             && self.last_membership_change.get() < since
             && holds_for_all_pairs(machines, |one, other| view.network.was_connected(one, other, since))
             && self.newest.borrow().as_ref().is_some_and(|(_, newest)| is_majority(machines, newest))
-            && views.all(|membership| is_majority(machines, membership))
+            && views.all(|(_, membership)| is_majority(machines, membership))
     }
 }
 
 impl Workload for WriteProgressChecker {
     fn observe_disk_writes(&self, machine: usize, event: &DiskEvent) {
+        if let DiskEvent::SetAside(_) = event {
+            self.forget_discarded_membership(machine);
+        }
         if let DiskEvent::Appended(entry) = event
             && let PayloadRecord::Membership(membership) = &entry.payload
         {
-            self.memberships.borrow_mut().insert(machine, membership.clone());
+            self.memberships.borrow_mut().insert(machine, (entry.position, membership.clone()));
             let mut newest = self.newest.borrow_mut();
             if newest.as_ref().is_none_or(|(position, _)| *position < entry.position) {
                 *newest = Some((entry.position, membership.clone()));
