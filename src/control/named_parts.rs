@@ -13,7 +13,7 @@ use gogate_cluster::{
 };
 use tokio::time::Instant;
 
-use super::publish::{ActiveConfigStatus, compile};
+use super::publish::{compile, published::ActiveConfigStatus};
 use crate::{
     clock::wall_clock_ms,
     config::{

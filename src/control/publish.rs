@@ -12,7 +12,7 @@ mod changes;
 pub mod compile;
 mod degraded_config;
 mod endpoints;
-mod published;
+pub(super) mod published;
 
 use std::{
     collections::BTreeMap,

@@ -14,7 +14,7 @@ use crate::{
     config::node::NodeConfig,
     control::{
         named_parts::{self, PartReplacementOutcome, ReplaceError},
-        publish::ActiveConfigStatus,
+        publish::published::ActiveConfigStatus,
         secrets::Secrets,
     },
 };
