@@ -243,6 +243,10 @@ impl Election {
             return Some(suspension.to_string());
         } else if self.has_leader() {
             "it has a leader"
+        } else if self.group.latency().is_disk_stalled() {
+            // A vote counts only when it is on disk. Granting the pre-vote would let a candidate that cannot
+            // win raise the term, and so interrupt the campaign of one that can.
+            "its disk does not respond"
         } else if their_log < own_log {
             "its log is longer"
         } else if self.replica.has_diverged_from(request.fingerprint) {

@@ -72,3 +72,8 @@ fn diverged_writes_are_backed_up_before_installing_a_snapshot_from_a_reused_term
 fn a_leader_behind_a_firewall_hands_over_although_one_voter_is_partitioned_from_it() {
     assert_no_violation(SimulationPlan::from_seed(1462));
 }
+
+#[test]
+fn three_healthy_voters_elect_a_leader_beside_a_hanging_and_a_failed_disk() {
+    assert_no_violation(SimulationPlan::from_seed(4863));
+}
