@@ -310,10 +310,11 @@ impl GlobalOptions {
             _ => return Err(CliError::Usage("--cert and --key must be used together".into())),
         };
         let Some(ca) = file(&self.ca, "GOGATE_CA") else {
-            return Ok(Client::new(addresses, token)?);
+            return Ok(Client::new(addresses, token)?.on_unreached_nodes(output::warn_of_unreached_nodes));
         };
         let tls = crate::tls::client(&ca, own, &["http/1.1"]);
-        Ok(Client::with_tls(addresses, token, tls.map_err(CliError::Failed)?)?)
+        Ok(Client::with_tls(addresses, token, tls.map_err(CliError::Failed)?)?
+            .on_unreached_nodes(output::warn_of_unreached_nodes))
     }
 }
 

@@ -65,6 +65,7 @@ pub struct Client {
     response_timeout: Duration,
     /// Index of the node that responded most recently. The next call tries this node first.
     preferred_node: Arc<AtomicUsize>,
+    on_unreached_nodes: fn(&str),
 }
 
 /// A bearer token that is redacted in `Debug` output.
@@ -250,6 +251,7 @@ impl Client {
             tls,
             response_timeout: RESPONSE_TIMEOUT,
             preferred_node: Arc::default(),
+            on_unreached_nodes: |_| {},
         })
     }
 
@@ -263,6 +265,13 @@ impl Client {
     #[must_use]
     pub fn with_timeout(&self, response_timeout: Duration) -> Self {
         Self { response_timeout, ..self.clone() }
+    }
+
+    /// Sets a callback for changes that succeeded although some nodes did not confirm them. The callback
+    /// receives the names of those nodes, separated by commas.
+    #[must_use]
+    pub fn on_unreached_nodes(self, on_unreached_nodes: fn(&str)) -> Self {
+        Self { on_unreached_nodes, ..self }
     }
 
     /// Sends a call, failing over between nodes, and returns the successful response.
@@ -375,6 +384,9 @@ impl Client {
         };
         let response = async {
             let (head, body) = connection.send(request).await?.into_parts();
+            if let Some(Ok(names)) = head.headers.get("x-gogate-unreached").map(|names| names.to_str()) {
+                (self.on_unreached_nodes)(names);
+            }
             let body = connection.drive_until(Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
             Ok::<_, String>(Reply {
                 status: head.status,

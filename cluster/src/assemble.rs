@@ -86,7 +86,8 @@ pub(crate) async fn open_node(
     let configured = &profile.configured;
     let commit = before.map_or_else(Arc::default, |before| before.commit.clone());
     let fsync: Arc<DurationHistogram> = before.map_or_else(Arc::default, |before| before.fsync.clone());
-    let replica = Arc::new(Replica::new());
+    let record_revision = before.map(|before| before.replica.record_revision().clone()).unwrap_or_default();
+    let replica = Arc::new(Replica::new(record_revision));
     let RaftStores { formats, log, snapshots } = stores;
     let machine = StateMachine::open(replica.clone(), snapshots, formats.clone())?;
     let (log, writer) = RaftLog::open(
@@ -159,6 +160,7 @@ pub(crate) async fn open_node(
         report: before.map_or_else(Arc::default, |before| before.report.clone()),
         certificates: before.map_or_else(Arc::default, |before| before.certificates.clone()),
         observe: before.map_or_else(Arc::default, |before| before.observe.clone()),
+        topics: before.map_or_else(Arc::default, |before| before.topics.clone()),
         budgets: before.map_or_else(Arc::default, |before| before.budgets.clone()),
         readiness: before.map_or_else(|| Arc::new(ConfigReadiness::new()), |before| before.readiness.clone()),
         committed,

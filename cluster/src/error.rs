@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use crate::storage::StorageError;
+use crate::{state::RecordRefusal, storage::StorageError};
 
 /// The error message for a request that reached no leader, because the cluster has no quorum or this node is
 /// partitioned.
@@ -55,6 +55,17 @@ pub enum ProposeError {
         /// The time that was spent waiting for the outcome, in milliseconds.
         waited_ms: u64,
     },
+}
+
+/// The error of a write to the record tables.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    /// The write was committed as a refusal, and changed nothing.
+    #[error(transparent)]
+    Refused(#[from] RecordRefusal),
+    /// The write was not committed, or its outcome is unknown.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
 }
 
 /// The error of a linearizable read.

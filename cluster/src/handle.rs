@@ -3,6 +3,8 @@
 //! Calls that depend on other nodes have a timeout. A failed change is reported as `NotDone` only if it
 //! cannot have happened, and as `Unknown` otherwise.
 
+mod coordination;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -621,6 +623,7 @@ impl Cluster {
             tracing::error!("consensus supervisor task panicked");
         }
         participation::join_or_abort(server).await;
+        self.node().topics.remove_handlers();
     }
 }
 

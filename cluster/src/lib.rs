@@ -72,7 +72,7 @@ pub use budgets::division::{LeaseDemand, divide, grants};
 pub use budgets::owners::Spent;
 pub use config::{ClusterConfig, Timers};
 pub use consensus::batch::COMMAND_BYTES_MAX;
-pub use error::{ManageError, ProposeError, ReadError, StartError};
+pub use error::{ManageError, ProposeError, ReadError, RecordError, StartError};
 pub use gogate_proto::v1::CertificateReport;
 pub use handle::{Changes, Cluster, SealedChanges};
 pub use metrics::{BUCKETS, ClusterMetrics, DurationTotals};

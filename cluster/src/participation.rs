@@ -205,6 +205,7 @@ pub(crate) async fn supervise_raft(
                 next.node.election.mark_draining();
             }
             published.node.send_replace(next.node.clone());
+            next.node.replica.announce_records();
             published.absence.send_replace(None);
             tracing::info!("this node has rejoined the consensus");
         }

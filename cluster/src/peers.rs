@@ -517,6 +517,25 @@ impl Peer for PeerService {
         Ok(Response::new(v1::ObserveReply { json }))
     }
 
+    async fn call_topic(
+        &self,
+        request: Request<v1::TopicRequest>,
+    ) -> Result<Response<v1::TopicReply>, Status> {
+        let topics = self.check_addressed_to_this_node(&request)?.topics.clone();
+        let v1::TopicRequest { topic, body } = request.into_inner();
+        let body = topics.handle(&topic, body).await.ok_or_else(|| Status::unimplemented("unknown topic"))?;
+        Ok(Response::new(v1::TopicReply { body }))
+    }
+
+    async fn enforcement(
+        &self,
+        request: Request<v1::EnforcementRequest>,
+    ) -> Result<Response<v1::EnforcementReply>, Status> {
+        let topics = self.check_addressed_to_this_node(&request)?.topics.clone();
+        let v1::EnforcementRequest { topic, revision } = request.into_inner();
+        Ok(Response::new(v1::EnforcementReply { enforced: topics.poll_enforced(&topic, revision).await }))
+    }
+
     async fn readiness(
         &self,
         request: Request<v1::ReadinessRequest>,

@@ -40,6 +40,10 @@ pub(super) fn write(bytes: &[u8]) -> Result<bool, CliError> {
     }
 }
 
+pub(super) fn warn_of_unreached_nodes(names: &str) {
+    eprintln!("warning: these nodes did not confirm the change, and apply it when they return: {names}");
+}
+
 /// Replaces `file` atomically. Only the owner can access the new file.
 pub(super) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());

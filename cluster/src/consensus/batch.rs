@@ -33,8 +33,8 @@ use crate::{
     metrics::DurationHistogram,
     raft::{PeerLink, RaftStateWatcher, Replica, SubmitError},
     state::{
-        Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, Registrar, Registration,
-        RestoreStep, Seal, State, checks_bytes,
+        Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, RecordWrite, Registrar,
+        Registration, RestoreStep, Seal, State, checks_bytes,
     },
     storage::codec::{self, Batch},
 };
@@ -238,6 +238,7 @@ fn estimated_size(command: &Command) -> usize {
                 Seal::Request { public, .. } => public.len(),
                 Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
             },
+            Command::WriteRecords(writes) => writes.iter().map(RecordWrite::size).sum(),
             Command::Check(change) => health_check_change_size(change),
             Command::Restore { step, .. } => match step {
                 RestoreStep::Checks(all) => {
@@ -246,6 +247,7 @@ fn estimated_size(command: &Command) -> usize {
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
+                RestoreStep::Records(writes) => writes.iter().map(RecordWrite::size).sum(),
                 RestoreStep::Instances(instances) => instances.iter().map(instance_size).sum(),
                 RestoreStep::Document(version) => version.content.len() + version.by.len(),
                 RestoreStep::Begin { .. } | RestoreStep::Finish { .. } => 0,

@@ -19,7 +19,9 @@ use crate::{
     node::Node,
     platform,
     profile::NodeProfile,
-    state::{Checks, Command, Instance, Outcome, Refusal, RestoreStep, SealedBackup, State, Version},
+    state::{
+        Checks, Command, Instance, Outcome, RecordWrite, Refusal, RestoreStep, SealedBackup, State, Version,
+    },
     storage::codec,
 };
 
@@ -30,6 +32,8 @@ const VERSION: u8 = 1;
 const VERSION_WITH_SECRETS: u8 = 2;
 /// The file version of a backup with health checks, which are stored after the optional secrets.
 const VERSION_WITH_HEALTH_CHECKS: u8 = 3;
+/// The file version of a backup with state of storage format 7, which is stored after the health checks.
+const VERSION_WITH_RECORDS: u8 = 4;
 const HEADER_BYTES: usize = 8 + 1 + 8;
 const CHECKSUM_BYTES: usize = 4;
 
@@ -66,6 +70,9 @@ pub struct Backup {
     /// The health checks, by instance id.
     #[serde(skip)]
     pub checks: Vec<(Arc<str>, Checks)>,
+    /// The writes that recreate the record tables.
+    #[serde(skip)]
+    pub records: Vec<RecordWrite>,
 }
 
 impl Backup {
@@ -81,6 +88,7 @@ impl Backup {
             instances: state.registry().iter().cloned().collect(),
             versions: state.documents().iter().cloned().collect(),
             sealed: state.sealed().backup(),
+            records: state.records_for_backup(),
             checks: state.registry().all_checks().map(|(id, checks)| (id.clone(), checks.clone())).collect(),
         }
     }
@@ -89,6 +97,9 @@ impl Backup {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
+            sealed if !self.records.is_empty() => {
+                (VERSION_WITH_RECORDS, codec::encode(&(self, sealed, &self.checks, &self.records)))
+            }
             sealed if !self.checks.is_empty() => {
                 (VERSION_WITH_HEALTH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
             }
@@ -117,10 +128,8 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if !matches!(version, VERSION | VERSION_WITH_SECRETS | VERSION_WITH_HEALTH_CHECKS) {
-            return Err(format!(
-                "its version is {version}, this build reads up to {VERSION_WITH_HEALTH_CHECKS}"
-            ));
+        if !(VERSION..=VERSION_WITH_RECORDS).contains(&version) {
+            return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_RECORDS}"));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -137,6 +146,8 @@ impl Backup {
             VERSION_WITH_HEALTH_CHECKS => {
                 codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
             }
+            VERSION_WITH_RECORDS => codec::decode("a backup", body)
+                .map(|(rest, sealed, checks, records)| Self { sealed, checks, records, ..rest }),
             _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
         };
         decoded.map_err(|error| error.to_string())
@@ -147,29 +158,11 @@ impl Backup {
         let (instances, versions) = (self.instances.len() as u64, self.versions.len() as u64);
         let index = self.index;
         let mut steps = vec![RestoreStep::Begin { force }];
-        let mut part = Vec::new();
-        let mut bytes = 0;
-        for instance in self.instances {
-            bytes += instance_size(&instance);
-            part.push(Arc::unwrap_or_clone(instance));
-            if bytes >= RESTORE_CHUNK_BYTES {
-                steps.push(RestoreStep::Instances(std::mem::take(&mut part)));
-                bytes = 0;
-            }
-        }
-        if !part.is_empty() {
-            steps.push(RestoreStep::Instances(part));
-        }
-        let (mut part, mut bytes) = (Vec::new(), 0);
-        let mut checks = self.checks.into_iter().peekable();
-        while let Some((id, own)) = checks.next() {
-            bytes += health_checks_size(&id, &own);
-            part.push((id, own));
-            if bytes >= RESTORE_CHUNK_BYTES || checks.peek().is_none() {
-                steps.push(RestoreStep::Checks(std::mem::take(&mut part)));
-                bytes = 0;
-            }
-        }
+        let owned_instances = self.instances.into_iter().map(Arc::unwrap_or_clone);
+        steps.extend(split_into_chunks(owned_instances, instance_size).map(RestoreStep::Instances));
+        let checks = split_into_chunks(self.checks, |(id, checks)| health_checks_size(id, checks));
+        steps.extend(checks.map(RestoreStep::Checks));
+        steps.extend(split_into_chunks(self.records, RecordWrite::size).map(RestoreStep::Records));
         for version in self.versions {
             for content in split_text_into_chunks(&version.content) {
                 steps.push(RestoreStep::Document(Version {
@@ -185,6 +178,24 @@ impl Backup {
         steps.push(RestoreStep::Finish { instances, versions, index });
         steps
     }
+}
+
+/// Groups `items` into chunks. A chunk ends with the item by which it reaches [`RESTORE_CHUNK_BYTES`].
+fn split_into_chunks<T>(
+    items: impl IntoIterator<Item = T>,
+    size: impl Fn(&T) -> usize,
+) -> impl Iterator<Item = Vec<T>> {
+    let mut items = items.into_iter().fuse();
+    std::iter::from_fn(move || {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        while bytes < RESTORE_CHUNK_BYTES
+            && let Some(item) = items.next()
+        {
+            bytes += size(&item);
+            chunk.push(item);
+        }
+        (!chunk.is_empty()).then_some(chunk)
+    })
 }
 
 /// Splits `text` at character boundaries into chunks of at most [`RESTORE_CHUNK_BYTES`]. An empty text yields
@@ -285,6 +296,7 @@ mod tests {
             versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(RESTORE_CHUNK_BYTES))],
             sealed: None,
             checks: Vec::new(),
+            records: Vec::new(),
         }
     }
 

@@ -13,6 +13,7 @@ pub(super) mod live_members;
 pub(super) mod readiness;
 pub(super) mod set_aside;
 pub(super) mod status;
+pub(super) mod topics;
 
 use std::{
     path::PathBuf,
@@ -38,6 +39,7 @@ use crate::{
     node::{
         inbox::{HeartbeatInbox, UncommittedHeartbeats},
         readiness::ConfigReadiness,
+        topics::Topics,
     },
     profile::NodeProfile,
     raft::{CommitIndexWriter, Membership, Replica},
@@ -65,6 +67,7 @@ pub(crate) struct Node {
     pub(crate) report: Arc<Mutex<ConfigReport>>,
     pub(crate) certificates: Arc<OnceLock<CertificateStatusCallback>>,
     pub(crate) observe: Arc<OnceLock<DiagnosticsCallback>>,
+    pub(crate) topics: Arc<Topics>,
     pub(crate) budgets: Arc<OnceLock<RateLimitUsageCallback>>,
     pub(crate) readiness: Arc<ConfigReadiness>,
     pub(crate) committed: CommitIndexWriter,

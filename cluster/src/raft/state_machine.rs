@@ -53,6 +53,8 @@ pub(crate) struct Replica {
     /// Notifies subscribers when the encrypted secrets change. It also fires when the data format or the
     /// number of members changes, because key management depends on both.
     sealed: watch::Sender<()>,
+    /// The revision of the record tables. The channel is passed on to the next replica when Raft restarts.
+    record_revision: watch::Sender<u64>,
     recent_hashes: Mutex<RecentHashes>,
     /// The learners according to the last applied membership.
     learners: Mutex<BTreeSet<NodeId>>,
@@ -96,7 +98,7 @@ pub(crate) struct StateSnapshotBuilder {
 type SnapshotMetadata = SnapshotMeta<NodeId, NodeRecord>;
 
 impl Replica {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(record_revision: watch::Sender<u64>) -> Self {
         let (applied, _) = watch::channel(0);
         let (changes, _) = broadcast::channel(CHANGES_QUEUE_CAPACITY);
         Self {
@@ -105,6 +107,7 @@ impl Replica {
             applied_at: Mutex::new(Instant::now()),
             changes,
             sealed: watch::Sender::new(()),
+            record_revision,
             recent_hashes: Mutex::default(),
             learners: Mutex::default(),
         }
@@ -136,6 +139,16 @@ impl Replica {
 
     pub(crate) fn subscribe_to_changes(&self) -> broadcast::Receiver<Arc<[Change]>> {
         self.changes.subscribe()
+    }
+
+    pub(crate) fn record_revision(&self) -> &watch::Sender<u64> {
+        &self.record_revision
+    }
+
+    /// Notifies the subscribers of the record tables even if the revision is unchanged, because a replaced
+    /// state can have other records at the same revision.
+    pub(crate) fn announce_records(&self) {
+        self.record_revision.send_replace(self.read(|state| state.records().revision()));
     }
 
     pub(crate) fn watch_secret_changes(&self) -> watch::Receiver<()> {
@@ -227,6 +240,8 @@ impl Replica {
         if have_secrets_changed {
             self.sealed.send_replace(());
         }
+        let revision = self.read(|state| state.records().revision());
+        self.record_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
         for changes in published {
             // Sending fails only if there are no subscribers.
             let _ = self.changes.send(changes.into());
@@ -253,6 +268,7 @@ impl Replica {
             *current = state;
         }
         self.sealed.send_replace(());
+        self.announce_records();
         let _ = self.changes.send([Change { index, kind: ChangeKind::Reset }].into());
     }
 }

@@ -38,7 +38,7 @@ impl StoreBuilder<TypeConfig, RaftLog, StateMachine, tempfile::TempDir> for Test
         let formats = Arc::new(formats.map_err(|error| convert::storage_read_error(&error))?);
         let (log, _writer) = RaftLog::open(log, formats.clone(), Arc::default(), Arc::default(), covered)
             .map_err(|error| convert::storage_write_error(&error))?;
-        let machine = StateMachine::open(Arc::new(Replica::new()), snapshots, formats)
+        let machine = StateMachine::open(Arc::new(Replica::new(Default::default())), snapshots, formats)
             .map_err(|error| convert::storage_write_error(&error))?;
         Ok((folder, log, machine))
     }

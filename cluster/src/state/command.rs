@@ -12,6 +12,7 @@ use super::{
     budget::Grant,
     check::{CheckStatus, Checks, NewCheck},
     held::HoldReason,
+    records::{RecordRefusal, RecordWrite},
     types::{Instance, NodeId, Version},
 };
 
@@ -148,6 +149,8 @@ pub enum Command {
     Seal(Seal),
     /// Changes an instance or its health checks on behalf of a Consul client.
     Check(CheckChange),
+    /// Applies all of these writes to the record tables, or none.
+    WriteRecords(Vec<RecordWrite>),
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.
     #[cfg(feature = "next-format")]
@@ -241,6 +244,8 @@ pub enum RestoreStep {
     },
     /// A batch of health checks, by instance id.
     Checks(Vec<(Arc<str>, Checks)>),
+    /// A batch of records.
+    Records(Vec<RecordWrite>),
 }
 
 /// A heartbeat that a node has received from an instance.
@@ -385,6 +390,11 @@ pub enum Outcome {
     },
     /// The change to the instance or its checks was applied.
     Checked,
+    /// The records were written.
+    RecordsWritten {
+        /// The revision of the written records.
+        revision: u64,
+    },
 }
 
 /// Why a [`Command`] changed nothing.
@@ -525,4 +535,7 @@ pub enum Refusal {
         /// The maximum number of checks per instance.
         max: u64,
     },
+    /// A write to the record tables was refused.
+    #[error(transparent)]
+    Record(RecordRefusal),
 }

@@ -18,6 +18,7 @@ mod held;
 mod lineage;
 mod members;
 mod once;
+mod records;
 mod registry;
 mod restore;
 mod sealed;
@@ -48,6 +49,7 @@ pub(crate) use held::InstanceHolds;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::HashCheckpoints;
 pub use members::Members;
+pub use records::{RECORDS_SINCE, Record, RecordRefusal, RecordWrite, Records, Table};
 pub use registry::{EXPIRY_GRACE_MS, InstanceHealth, Registry, SPREAD_MIN, SPREAD_TICKS};
 pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
 use serde::{Deserialize, Serialize};
@@ -94,6 +96,9 @@ pub struct State {
     /// do not see secrets.
     #[serde(skip)]
     sealed: Sealed,
+    /// The record tables, stored since storage format 7. Changing them does not advance `index`.
+    #[serde(skip)]
+    records: Records,
     /// A counter of deregistrations, which upgrade tests use as the state of a future release.
     #[cfg(feature = "next-format")]
     #[serde(skip)]
@@ -136,6 +141,8 @@ pub struct StateSnapshot {
     legacy_loopback: LegacyLoopbackInstances,
     #[serde(skip)]
     sealed: Sealed,
+    #[serde(skip)]
+    records: Records,
     #[cfg(feature = "next-format")]
     #[serde(skip)]
     counted: u64,
@@ -225,9 +232,11 @@ impl State {
                 }
                 self.outcomes.expire(now_ms);
                 self.uploads.expire(now_ms);
+                self.records.expire(now_ms);
                 self.restores.expire(now_ms);
                 if !self.restores.is_in_progress() {
                     self.sealed.discard_restore();
+                    self.records.discard_restore();
                 }
                 self.budgets.expire(now_ms, |node| self.members.is_retired(node));
                 Outcome::Ticked
@@ -330,6 +339,10 @@ impl State {
             Command::Seal(change) => match self.sealed.apply(change, &self.members) {
                 Ok(revision) => Outcome::Sealed { revision },
                 Err(refusal) => Outcome::Refused(refusal),
+            },
+            Command::WriteRecords(writes) => match self.records.write(writes, now_ms) {
+                Ok(revision) => Outcome::RecordsWritten { revision },
+                Err(refusal) => Outcome::Refused(Refusal::Record(refusal)),
             },
             Command::Check(change) => self.apply_check_change(change, now_ms, changes),
             #[cfg(feature = "next-format")]
@@ -475,6 +488,7 @@ impl State {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
                 self.sealed.discard_restore();
+                self.records.discard_restore();
                 Outcome::Gathered
             }
             RestoreProgress::Sealed(key, values) => match self.sealed.buffer_restored_secrets(key, values) {
@@ -482,6 +496,13 @@ impl State {
                 Err(refusal) => {
                     self.restores.abandon();
                     Outcome::Refused(refusal)
+                }
+            },
+            RestoreProgress::Records(writes) => match self.records.buffer_restored(writes, now_ms) {
+                Ok(()) => Outcome::Gathered,
+                Err(refusal) => {
+                    self.restores.abandon();
+                    Outcome::Refused(Refusal::Record(refusal))
                 }
             },
             RestoreProgress::Done(index) => Outcome::Restored { index },
@@ -510,6 +531,7 @@ impl State {
                 self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
                 self.record_document_hashes();
                 self.sealed.finish_restore();
+                self.records.finish_restore();
                 self.record_change(ChangeKind::Reset, changes);
                 self.restores.mark_finished(restore, self.index);
                 Outcome::Restored { index: self.index }
@@ -559,6 +581,7 @@ impl State {
             lineage,
             legacy_loopback,
             sealed,
+            records,
             #[cfg(feature = "next-format")]
             counted,
         } = self;
@@ -579,6 +602,7 @@ impl State {
             lineage: lineage.clone(),
             legacy_loopback: legacy_loopback.clone(),
             sealed: sealed.clone(),
+            records: records.clone(),
             #[cfg(feature = "next-format")]
             counted: *counted,
         }
@@ -655,6 +679,10 @@ impl State {
         Self { sealed, ..self }
     }
 
+    pub(crate) fn with_records(self, records: Records) -> Self {
+        Self { records, ..self }
+    }
+
     pub(crate) fn with_checks(mut self, (stored, gathered): (ChecksSnapshot, RestoredChecks)) -> Self {
         self.registry.load_checks(stored);
         self.restores.set_checks(gathered);
@@ -695,6 +723,16 @@ impl State {
     #[must_use]
     pub fn sealed(&self) -> &Sealed {
         &self.sealed
+    }
+
+    /// Returns the record tables.
+    #[must_use]
+    pub fn records(&self) -> &Records {
+        &self.records
+    }
+
+    pub(crate) fn records_for_backup(&self) -> Vec<RecordWrite> {
+        self.records.backup(self.clock.now_plus_ms(0))
     }
 
     /// The nodes that were ever part of the cluster.
@@ -748,6 +786,10 @@ impl StateSnapshot {
 
     pub(crate) fn sealed(&self) -> &Sealed {
         &self.sealed
+    }
+
+    pub(crate) fn records(&self) -> &Records {
+        &self.records
     }
 
     pub(crate) fn checks(&self) -> (ChecksSnapshot, &[(Arc<str>, Checks)]) {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     check::Checks,
     command::RestoreStep,
+    records::RecordWrite,
     registry::INSTANCES_MAX,
     types::{Instance, Version},
 };
@@ -55,6 +56,8 @@ pub(super) enum RestoreProgress {
     /// The caller must buffer these encrypted secrets until the restore finishes. The number is the id of
     /// their encryption key.
     Sealed(u64, Vec<(Arc<str>, Bytes)>),
+    /// The caller must buffer these records until the restore finishes.
+    Records(Vec<RecordWrite>),
     /// The command is a retry for a finished restore. The number is the state's change counter after that
     /// restore.
     Done(u64),
@@ -120,6 +123,7 @@ impl RestoreTracker {
             }
             RestoreStep::Document(version) => gathered.add_document_chunk(version),
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
+            RestoreStep::Records(writes) => return RestoreProgress::Records(writes),
             RestoreStep::Finish { instances, versions, index } => {
                 let complete = gathered.instances.len() as u64 == instances
                     && gathered.versions.len() as u64 == versions;

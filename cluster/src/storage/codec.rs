@@ -182,6 +182,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
         write: |state, bytes| append_encoded(bytes, &state.checks()),
         read: |state, bytes| read_section(state, bytes, State::with_checks),
     },
+    SnapshotSection {
+        since: 7,
+        write: |state, bytes| append_encoded(bytes, state.records()),
+        read: |state, bytes| read_section(state, bytes, State::with_records),
+    },
     #[cfg(feature = "next-format")]
     SnapshotSection {
         since: 8,

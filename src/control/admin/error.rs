@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use gogate_api as api;
 use gogate_cluster::{
-    ManageError, ProposeError, ReadError,
+    ManageError, ProposeError, ReadError, RecordError,
     state::{NodeId, Refusal},
 };
 use http::{HeaderValue, StatusCode, header};
@@ -281,6 +281,15 @@ impl From<ManageError> for ApiError {
     }
 }
 
+impl From<RecordError> for ApiError {
+    fn from(error: RecordError) -> Self {
+        match error {
+            RecordError::Refused(refusal) => Refusal::Record(refusal).into(),
+            RecordError::Propose(error) => error.into(),
+        }
+    }
+}
+
 impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> Self {
         Self::Unavailable(error.reason)
@@ -300,7 +309,7 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownInstance { .. } | Refusal::UnknownVersion { .. } => Self::NotFound(detail),
             Refusal::StaleDocument { current, .. } => Self::Stale { current, detail },
             Refusal::RegistryFull { .. } | Refusal::UploadGone => Self::Unavailable(detail),
-            Refusal::Replaced { .. } => Self::Refused(detail),
+            Refusal::Replaced { .. } | Refusal::Record(_) => Self::Refused(detail),
             Refusal::Staging { .. } => Self::Conflict { detail, nodes: BTreeMap::new() },
             Refusal::TooManyInstances { .. } | Refusal::TooManyBytes { .. } => Self::NotAllowed { detail },
             Refusal::UnknownCheck { .. } => Self::NotFound(detail),

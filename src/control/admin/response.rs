@@ -28,6 +28,9 @@ pub(crate) const CHANGE_INDEX_HEADER: HeaderName = HeaderName::from_static("x-go
 /// The header with the version of the gateway document.
 pub(crate) const CONFIG_VERSION_HEADER: HeaderName = HeaderName::from_static("x-gogate-version");
 
+/// The header with the names of the nodes that did not confirm a change.
+const UNREACHED_HEADER: HeaderName = HeaderName::from_static("x-gogate-unreached");
+
 /// A response extension that marks a watch stream.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WatchMarker;
@@ -113,6 +116,16 @@ pub(crate) fn no_content() -> Response {
 /// Adds the index of the last change that the response includes.
 pub(crate) fn with_index_header(mut response: Response, index: u64) -> Response {
     response.headers_mut().insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
+    response
+}
+
+/// Adds the names of the nodes that did not confirm a change, if there are any.
+pub(crate) fn with_unreached_header(mut response: Response, nodes: &[String]) -> Response {
+    if !nodes.is_empty()
+        && let Ok(names) = HeaderValue::try_from(nodes.join(", "))
+    {
+        response.headers_mut().insert(UNREACHED_HEADER, names);
+    }
     response
 }
 

@@ -64,6 +64,7 @@ const MERGE_PATCH_BODY: RequestBody = RequestBody {
 };
 
 const INDEX_HEADERS: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
+const UNREACHED_HEADERS: &[(&str, &str)] = &[("X-Gogate-Unreached", "Unreached")];
 const VERSION_HEADERS: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version", "Version")];
 
 pub(crate) const READINESS_PARAMETERS: &[Parameter] =
